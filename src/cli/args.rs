@@ -88,6 +88,10 @@ pub(super) struct Args {
     #[arg(long, env = "ZK_JSON", hide_env_values = true, value_parser = FalseyValueParser::new(), global = true, help_heading = GLOBAL)]
     pub(super) json: bool,
 
+    /// End each line with a null byte, for xargs -0
+    #[arg(short = '0', long = "print0", global = true, help_heading = GLOBAL)]
+    pub(super) print0: bool,
+
     /// Read and print names as plain text: no wildcards, no escapes
     #[arg(long, env = "ZK_LITERAL", hide_env_values = true, value_parser = FalseyValueParser::new(), global = true, help_heading = GLOBAL)]
     pub(super) literal: bool,
@@ -464,8 +468,20 @@ pub(super) struct Cp {
 To prevent accidents, -r refuses a whole cell (/zk/nyc) and the nodes directly
 below it (/zk/nyc/vt), also if a wildcard matches them. Nothing is deleted then.
 --force-top allows it. With --server, this protects the nodes directly below /,
-and / itself is never deleted.")]
+and / itself is never deleted.
+
+On a terminal, rm asks before it deletes more than 100 nodes.
+
+Examples:
+  zk rm -rn /zk/nyc/app/jobs        list what would be deleted
+  zk rm -rf '/zk/*/app/jobs'        delete it in all cells")]
 pub(super) struct Rm {
+    /// Print the nodes, and delete nothing
+    #[arg(short = 'n', long)]
+    pub(super) dry_run: bool,
+    /// Do not ask
+    #[arg(short, long)]
+    pub(super) yes: bool,
     /// Also delete all descendants
     #[arg(short)]
     pub(super) recursive: bool,

@@ -82,7 +82,11 @@ impl Context {
         Context {
             conn,
             cells,
-            out: Output::new(if args.json { args.verb.json_form() } else { Form::Text }),
+            out: Output::new(match (args.json, args.print0) {
+                (true, _) => args.verb.json_form(),
+                (false, true) => Form::NullEnded,
+                (false, false) => Form::Text,
+            }),
             timeout,
             give_up_after: args.give_up_after(),
             signal_owner,

@@ -13,7 +13,8 @@ use super::args::Ls;
 use super::context::Context;
 use super::describe::{long_line, missing_line};
 use super::names::{is_cell_list, shown};
-use super::output::Stop;
+use super::observed::ObservedConn;
+use super::output::{Colour, Stop};
 use super::target::{self, Target};
 use crate::item::Item;
 
@@ -41,6 +42,8 @@ pub(super) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
     let reads = unknown.map(|node| Read::Exists(node.path.clone())).collect();
     let mut stats = context.read_all(reads, stat).await.into_iter();
     for List { parent, nodes } in lists {
+        // The reader of `-0` is a program, which needs full paths.
+        let parent = parent.filter(|_| !context.out.is_null_ended());
         context.out.block()?;
         if let Some(parent) = &parent {
             if several {
@@ -97,8 +100,8 @@ async fn descendants(context: &mut Context, targets: Vec<Target>) -> Vec<Target>
             tops.push((target, false));
         }
     }
-    let conn = context.conn.clone();
-    let walks: Vec<_> = tops.iter().map(|(top, _)| tree::walk_partial(&*conn, &top.path)).collect();
+    let conn = ObservedConn::listing(context.conn.clone());
+    let walks: Vec<_> = tops.iter().map(|(top, _)| tree::walk_partial(&conn, &top.path)).collect();
     let walks: Vec<_> = stream::iter(walks).buffered(WALKS_AT_ONCE).collect().await;
     let mut nodes = Vec::new();
     for ((top, is_cell), walked) in tops.into_iter().zip(walks) {
@@ -144,7 +147,14 @@ fn show(
     let stat = stat.filter(|_| args.long);
     context.out.item(|| Item::new(path).with("stat", stat))?;
     match stat {
-        Some(stat) => context.out.line(long_line(&stat, name)),
+        Some(stat) => {
+            let name = match stat {
+                stat if stat.is_ephemeral() => context.out.paint(Colour::Yellow, name),
+                Stat { num_children: 1.., .. } => context.out.paint(Colour::Blue, name),
+                _ => name.into(),
+            };
+            context.out.line(long_line(&stat, &name))
+        }
         None if args.long => context.out.line(missing_line(name)),
         None => context.out.line(name),
     }

@@ -2,15 +2,19 @@
 
 use std::error::Error as _;
 use std::fmt::Display;
-use std::io::{self, BufWriter, IsTerminal as _, Stdout, Write as _};
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileTypeExt as _;
 
+use clap::builder::styling::AnsiColor;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use crate::error::{Error, ErrorKind};
 
 use super::names::{is_node, shown};
+use super::progress;
 use crate::item::Item;
 
 /// Why a command ends early.
@@ -34,10 +38,54 @@ impl From<Error> for Stop {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Text,
+    /// Text whose lines end with a null byte.
+    NullEnded,
     /// A JSON array with one object per line.
     Array,
     /// One JSON object per line.
     Objects,
+}
+
+/// A colour of text on a terminal.
+pub(super) type Colour = AnsiColor;
+
+/// Standard output, which shares the screen with the line of progress.
+#[derive(Debug, PartialEq, Eq)]
+enum Stdout {
+    Terminal,
+    Pipe,
+    File,
+}
+
+impl Stdout {
+    fn new() -> Self {
+        let file = io::stdout().as_fd().try_clone_to_owned().map(File::from);
+        match file.and_then(|file| file.metadata()) {
+            _ if io::stdout().is_terminal() => Stdout::Terminal,
+            Ok(file) if file.file_type().is_fifo() => Stdout::Pipe,
+            _ => Stdout::File,
+        }
+    }
+}
+
+impl Write for Stdout {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        match self {
+            Stdout::Terminal => {
+                let mut screen = progress::hide();
+                screen.is_taken = !data.ends_with(b"\n");
+                return io::stdout().write_all(data).map(|()| data.len());
+            }
+            // From now on the reader, such as `less`, may write to the screen at any time.
+            Stdout::Pipe => progress::hide().is_taken = true,
+            Stdout::File => {}
+        }
+        io::stdout().write(data)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stdout().flush()
+    }
 }
 
 /// Standard output: text or JSON.
@@ -47,27 +95,45 @@ pub(super) enum Form {
 pub(super) struct Output {
     to: BufWriter<Stdout>,
     form: Form,
+    has_colours: bool,
     /// How many JSON objects or blocks of text have been printed.
     count: usize,
 }
 
 impl Output {
     pub(super) fn new(form: Form) -> Self {
-        Output { to: BufWriter::new(io::stdout()), form, count: 0 }
+        let to = Stdout::new();
+        let variable = |name| std::env::var_os(name).unwrap_or_default();
+        let has_colours = to == Stdout::Terminal
+            && form == Form::Text
+            && variable("NO_COLOR").is_empty()
+            && variable("TERM") != "dumb";
+        Output { to: BufWriter::new(to), form, has_colours, count: 0 }
+    }
+
+    /// Returns `text` in `colour` for a terminal without `NO_COLOR`, and otherwise unchanged.
+    pub(super) fn paint(&self, colour: Colour, text: impl Display) -> String {
+        let style = colour.on_default();
+        if self.has_colours { format!("{style}{text}{style:#}") } else { text.to_string() }
+    }
+
+    /// Whether lines end with a null byte. Such output should have no headings.
+    pub(super) fn is_null_ended(&self) -> bool {
+        self.form == Form::NullEnded
     }
 
     pub(super) fn is_json(&self) -> bool {
-        self.form != Form::Text
+        matches!(self.form, Form::Array | Form::Objects)
     }
 
     pub(super) fn is_terminal(&self) -> bool {
-        self.to.get_ref().is_terminal()
+        *self.to.get_ref() == Stdout::Terminal
     }
 
     /// Prints a JSON object. Prints nothing as text.
     pub(super) fn item(&mut self, item: impl FnOnce() -> Item) -> Result<(), Stop> {
         let (before, after) = match self.form {
-            Form::Text => return Ok(()),
+            Form::Text | Form::NullEnded => return Ok(()),
             Form::Array if self.count == 0 => ("[\n", ""),
             Form::Array => (",\n", ""),
             Form::Objects => ("", "\n"),
@@ -78,12 +144,17 @@ impl Output {
 
     /// Prints a line of text. Prints nothing as JSON.
     pub(super) fn line(&mut self, text: impl Display) -> Result<(), Stop> {
-        if self.is_json() { Ok(()) } else { writeln!(self.to, "{text}").map_err(Stop::Output) }
+        match self.form {
+            Form::Text => writeln!(self.to, "{text}").map_err(Stop::Output)?,
+            Form::NullEnded => write!(self.to, "{text}\0").map_err(Stop::Output)?,
+            Form::Array | Form::Objects => return Ok(()),
+        }
+        if self.is_terminal() { self.flush() } else { Ok(()) }
     }
 
     /// Starts a block of text. A blank line separates it from the block before.
     pub(super) fn block(&mut self) -> Result<(), Stop> {
-        if self.is_json() {
+        if self.form != Form::Text {
             return Ok(());
         }
         self.count += 1;
@@ -207,6 +278,7 @@ pub(super) fn with_causes(err: &Error) -> String {
 /// Prints a line on stderr.
 pub(super) fn print_message(line: impl Display) {
     let line = line.to_string().replace(char::is_control, " ");
+    let _hidden = progress::hide();
     // If stderr is closed, there is no place for the message.
     let _ = writeln!(io::stderr(), "zk: {line}");
 }

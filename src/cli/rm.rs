@@ -1,23 +1,33 @@
 //! `zk rm`: deletes nodes. Whole cells need `--force-top`.
 
+use std::collections::{HashMap, HashSet};
+
 use futures::stream::{self, StreamExt as _};
 
 use crate::conn::ConnExt as _;
 use crate::error::{Error, ErrorKind};
 use crate::node::Version;
+use crate::path::ZkPath;
+use crate::request::{Read, ReadReply, Reply};
 use crate::tree;
 
 use super::args::Rm;
 use super::context::Context;
+use super::describe::counted;
 use super::names;
-use super::output::Stop;
-use super::target;
+use super::observed::{ObservedConn, listed};
+use super::output::{Stop, print_message};
+use super::progress::Progress;
+use super::prompt;
+use super::target::{self, Target};
 use crate::item::Item;
 
 /// How many nodes are deleted at the same time.
 const AT_ONCE: usize = 64;
 /// How many subtrees are deleted at the same time.
 const TREES_AT_ONCE: usize = 4;
+
+const USE_R: &str = "use -r to delete them, too";
 
 pub(super) async fn run(context: &mut Context, args: Rm) -> Result<(), Stop> {
     if args.recursive
@@ -26,30 +36,145 @@ pub(super) async fn run(context: &mut Context, args: Rm) -> Result<(), Stop> {
         context.report_as_typed(err);
         return Ok(());
     }
-    let targets = target::resolve(context, &args.nodes).await;
-    let deletes = targets.into_iter().map(|target| {
-        let conn = context.conn.clone();
-        async move {
-            let done = match args.recursive {
-                true => tree::remove_all(&*conn, &target.path).await.map(drop),
-                false => conn.delete(&target.path, Version::Any).await,
-            };
-            (target, done)
+    let mut targets = target::resolve(context, &args.nodes).await;
+    if args.dry_run {
+        return dry_run(context, &args, targets).await;
+    }
+    if !args.yes && prompt::is_possible() {
+        if args.recursive {
+            let count;
+            (targets, count) = count_trees(context, targets).await;
+            prompt::confirm_deletes(count).await?;
+        } else {
+            prompt::confirm_deletes(targets.len()).await?;
         }
+    }
+    delete(context, &args, targets).await
+}
+
+/// Counts the nodes of subtrees. Reports and leaves out subtrees whose size is not known.
+async fn count_trees(context: &mut Context, targets: Vec<Target>) -> (Vec<Target>, usize) {
+    let (mut kept, mut nodes) = (Vec::new(), HashSet::new());
+    for (target, walked) in walk(context, targets).await {
+        // A node that may not be listed is deleted only if it has no children.
+        let paths = walked.and_then(|mut walked| {
+            walked.failed.retain(|err| err.kind() != ErrorKind::NoAuth);
+            walked.complete()
+        });
+        match paths {
+            Err(err) if err.kind() != ErrorKind::NoAuth => {
+                context.report_unless(target.missing, err)
+            }
+            paths => {
+                nodes.extend(paths.into_iter().flatten().chain([target.path.clone()]));
+                kept.push(target);
+            }
+        }
+    }
+    (kept, nodes.len())
+}
+
+async fn walk(
+    context: &Context,
+    targets: Vec<Target>,
+) -> Vec<(Target, Result<tree::Walked, Error>)> {
+    let conn = ObservedConn::listing(context.conn.clone());
+    let walks: Vec<_> = targets.iter().map(|top| tree::walk_partial(&conn, &top.path)).collect();
+    let walks: Vec<_> = stream::iter(walks).buffered(TREES_AT_ONCE).collect().await;
+    targets.into_iter().zip(walks).collect()
+}
+
+/// Prints the nodes that would be deleted, children before their parents.
+async fn dry_run(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Result<(), Stop> {
+    let mut paths = Vec::new();
+    if args.recursive {
+        for (target, walked) in walk(context, targets).await {
+            let Some(walked) = context.check(target.missing, walked) else { continue };
+            walked.failed.into_iter().for_each(|err| context.report(err));
+            paths.extend(walked.paths.into_iter().rev().chain([target.path]));
+        }
+    } else {
+        let reads = targets.iter().map(|target| Read::Exists(target.path.clone())).collect();
+        let stat = |reply| if let ReadReply::Exists(stat) = reply { Some(stat) } else { None };
+        let stats = context.read_all(reads, stat).await;
+        let mut deleted_children: HashMap<ZkPath, i32> = HashMap::new();
+        for (Target { path, missing, .. }, stat) in targets.into_iter().zip(stats) {
+            let gone = deleted_children.get(&path).copied().unwrap_or(0);
+            let result = stat.and_then(|stat| match stat {
+                Some(stat) if stat.num_children <= gone => Ok(()),
+                Some(_) => Err(Error::new("", &path, ErrorKind::NotEmpty).with_detail(USE_R)),
+                None => Err(Error::new("", &path, ErrorKind::NoNode)),
+            });
+            if let (Some(()), Some(parent)) = (context.check(missing, result), path.parent()) {
+                *deleted_children.entry(parent).or_default() += 1;
+                paths.push(path);
+            }
+        }
+    }
+    let mut seen = HashSet::new();
+    for path in paths.iter().filter(|path| seen.insert(*path)) {
+        context.out.item(|| Item::new(path))?;
+        context.out.line(names::shown(path))?;
+    }
+    Ok(())
+}
+
+async fn delete(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Result<(), Stop> {
+    let progress = Progress::new("nodes deleted");
+    let tops = targets.len();
+    progress.add_total(tops);
+    let mut unfinished = Unfinished(Some(progress.clone()));
+    let conn = &ObservedConn { inner: context.conn.clone(), progress, count };
+    let deletes = targets.into_iter().map(|target| async move {
+        let done = match args.recursive {
+            true => tree::remove_all(conn, &target.path).await.map(drop),
+            false => conn.delete(&target.path, Version::Any).await,
+        };
+        (target, done)
     });
     let deletes: Vec<_> = deletes.collect();
     let at_once = if args.recursive { TREES_AT_ONCE } else { AT_ONCE };
     let mut results = stream::iter(deletes).buffered(at_once);
+    let mut has_failed = false;
     while let Some((target, done)) = results.next().await {
+        has_failed |= done.as_ref().is_err_and(|err| err.kind() != ErrorKind::NoNode);
         let done = done.map_err(|err| match err.kind() {
-            ErrorKind::NotEmpty if !args.recursive => err.with_detail("use -r to delete them, too"),
+            ErrorKind::NotEmpty if !args.recursive => err.with_detail(USE_R),
             _ => err,
         });
         if context.check(target.missing, done).is_some() {
             context.out.item(|| Item::new(&target.path))?;
         }
     }
+    // Without -r, the errors name each node that is left.
+    let has_begun = conn.progress.count() > 0 || conn.progress.total() > tops;
+    if !(has_failed && args.recursive && has_begun) {
+        unfinished.0 = None;
+    }
     Ok(())
+}
+
+fn count(progress: &Progress, reply: &Reply) {
+    match reply {
+        Reply::Done => progress.add(1),
+        Reply::Multi(deletes) => progress.add(deletes.len()),
+        reply => progress.add_total(listed(reply)),
+    }
+}
+
+/// Reports the deletes when it is dropped, which a signal does, too.
+struct Unfinished(Option<Progress>);
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        if let Some(progress) = &self.0 {
+            // Deletes without a reply may have been applied.
+            let nodes = counted(progress.count(), "node");
+            print_message(format_args!(
+                "rm: stopped after deleting {nodes} or more; repeat it with -f to delete the rest"
+            ));
+        }
+    }
 }
 
 /// Returns why `rm -r` is refused, if one of the paths is a whole cell or a node directly below one.

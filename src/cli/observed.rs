@@ -1,0 +1,58 @@
+//! A connection that shows its replies to a function, to count the progress of library calls.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::conn::{Conn, Pending};
+use crate::request::{ReadReply, Reply, Request};
+
+use super::progress::Progress;
+
+/// Calls `count` with each successful reply of `inner`.
+#[derive(Debug)]
+pub(super) struct ObservedConn {
+    pub(super) inner: Arc<dyn Conn>,
+    pub(super) progress: Progress,
+    pub(super) count: fn(&Progress, &Reply),
+}
+
+impl ObservedConn {
+    /// Shows how many nodes have been listed.
+    pub(super) fn listing(inner: Arc<dyn Conn>) -> Self {
+        let progress = Progress::new("nodes found");
+        ObservedConn { inner, progress, count: |progress, reply| progress.add(listed(reply)) }
+    }
+}
+
+/// Returns how many children `reply` names.
+pub(super) fn listed(reply: &Reply) -> usize {
+    let names = |reply: &ReadReply| match reply {
+        ReadReply::Children(names) => names.len(),
+        _ => 0,
+    };
+    match reply {
+        Reply::Children(children, _) => children.names.len(),
+        Reply::Many(replies) => replies.iter().flatten().map(names).sum(),
+        _ => 0,
+    }
+}
+
+impl Conn for ObservedConn {
+    fn call(&self, request: Request) -> Pending<Reply> {
+        let (progress, count) = (self.progress.clone(), self.count);
+        self.inner.call(request).and_then(move |reply| {
+            count(&progress, &reply);
+            Ok(reply)
+        })
+    }
+
+    fn close(&self) -> Pending<()> {
+        self.inner.close()
+    }
+}
+
+impl fmt::Display for ObservedConn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "observed({})", self.inner)
+    }
+}

@@ -1,0 +1,40 @@
+//! Asks the user before many nodes are deleted.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use crate::error::{Error, ErrorKind};
+
+use super::progress;
+
+/// How many nodes are deleted without a question.
+const FEW: usize = 100;
+
+/// Whether a user can see a question and answer it.
+pub(super) fn is_possible() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks on a terminal before more than 100 deletes. Callers skip this with `--yes`.
+///
+/// # Errors
+///
+/// `Cancelled` unless the answer is yes.
+pub(super) async fn confirm_deletes(count: usize) -> Result<(), Error> {
+    if count <= FEW || !is_possible() || ask(&format!("delete {count} nodes?")).await {
+        return Ok(());
+    }
+    Err(Error::from(ErrorKind::Cancelled).with_detail("nothing was deleted"))
+}
+
+/// Returns whether the user answers `question` with yes.
+pub(super) async fn ask(question: &str) -> bool {
+    let was_taken = std::mem::replace(&mut progress::hide().is_taken, true);
+    let question = format!("zk: {question} [y/N] ");
+    let answer = tokio::task::spawn_blocking(move || {
+        io::stderr().write_all(question.as_bytes()).ok()?;
+        io::stdin().lines().next()?.ok()
+    });
+    let answer = answer.await.ok().flatten().unwrap_or_default();
+    progress::hide().is_taken = was_taken;
+    matches!(&*answer.trim().to_lowercase(), "y" | "yes")
+}
