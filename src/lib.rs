@@ -53,7 +53,7 @@
 //!
 //! | layer | modules |
 //! |---|---|
-//! | nouns | [`Error`], [`ZkPath`], [`Hosts`], [`Auth`], [`Tls`], [`Deadline`], [`Stat`], [`Watch`], [`Session`], [`Request`](conn::plumbing::Request), [`fault`] |
+//! | nouns | [`Error`], [`ZkPath`], [`Hosts`], [`Auth`], [`Tls`], [`Deadline`], [`Stat`], [`Watch`], [`Session`], [`Request`](conn::plumbing::Request), [`fault`], [`decode`] |
 //! | contract | [`Conn`] and [`ConnExt`]; [`cells`] |
 //! | connections | [`ZkConn`], [`MemoryConn`], [`GlobalConn`], [`ConnCache`], [`MetaConn`], [`WithTimeout`], [`CachedConn`] |
 //! | helpers | [`tree`], [`change`], [`wildcard`], [`view`], [`repair`] |
@@ -112,6 +112,7 @@
 //! |---|---|
 //! | `cache` (default) | [`CachedConn`] |
 //! | `cli` (default) | the command `zk` |
+//! | `decode` (default) | [`decode`]: compressed and binary data as text |
 //! | `dns` (default) | names of services as DNS: `serve::Dns` |
 //! | `serve` (default) | [`serve`]: a ZooKeeper server in memory, and a gateway to all cells |
 //! | `testing` | `testing`: the contract suite for implementations of [`Conn`], local cells, faults, and history checkers |
@@ -131,6 +132,8 @@ pub mod change;
 pub mod cli;
 pub mod conn;
 mod deadline;
+#[cfg(feature = "decode")]
+pub mod decode;
 mod error;
 pub mod fault;
 mod hosts;

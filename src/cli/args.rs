@@ -316,9 +316,12 @@ Examples:
   zk ls -l /zk/nyc/vt               with kind, size and modification time
   zk ls -d '/zk/*/vt/tablets/*'     full paths of the tablets in all cells")]
 pub(super) struct Ls {
-    /// Also print kind, size and modification time
+    /// Also print kind, size and modification time; on a terminal, the start of the data too
     #[arg(short)]
     pub(super) long: bool,
+    /// With -l: print the start of the decoded data also into pipes and files
+    #[arg(long, requires = "long")]
+    pub(super) decode: bool,
     /// List the nodes themselves instead of their children, one full path per line
     #[arg(short = 'd', conflicts_with = "recursive")]
     pub(super) itself: bool,
@@ -331,7 +334,21 @@ pub(super) struct Ls {
 
 /// The arguments of `zk cat`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Pipes and files get the exact bytes. A terminal gets text: gzip, zlib and zstd
+are unpacked, JSON is indented, and the binary data of Java, HBase, Hadoop,
+Flink, NiFi, Pulsar and Vitess is decoded. Other binary data is hexadecimal.
+
+Examples:
+  zk cat /zk/nyc/hbase/master
+  zk cat --decode /zk/nyc/pinot/IDEALSTATES/events | jq .id")]
 pub(super) struct Cat {
+    /// Decode the data also for pipes and files; with --json, add the field `text`
+    #[arg(short = 'p', long, conflicts_with = "raw")]
+    pub(super) decode: bool,
+    /// Do not decode the data for a terminal; only escape control characters
+    #[arg(long)]
+    pub(super) raw: bool,
     /// Print each path before its data
     #[arg(short)]
     pub(super) long: bool,

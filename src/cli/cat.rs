@@ -6,24 +6,34 @@ use super::names::shown;
 use super::output::Stop;
 use super::read_ahead::ReadAhead;
 use super::target;
+use crate::decode;
 use crate::item::Item;
 
 pub(super) async fn run(context: &mut Context, args: Cat) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let paths = targets.iter().map(|target| target.path.clone());
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);
+    let is_for_people = context.out.is_terminal() && !context.out.is_json();
+    let decodes = args.decode || (is_for_people && !args.raw);
     for target in &targets {
         // There is a reply for each path.
         let Some(reply) = ahead.next().await else { break };
         let Some(node) = context.check(target.missing, reply) else { continue };
         let out = &mut context.out;
-        out.item(|| Item::new(&target.path).with_data(&node.data).with("stat", node.stat))?;
+        let text = decodes.then(|| decode::text(&target.path, &node.data));
+        out.item(|| {
+            Item::new(&target.path)
+                .with_data(&node.data)
+                .with("text", &text)
+                .with("stat", node.stat)
+        })?;
         if args.long {
             out.line(format_args!("{}:", shown(&target.path)))?;
         }
-        out.data(&node.data)?;
+        let data = text.as_ref().map_or(&*node.data, String::as_bytes);
+        out.data(data)?;
         // On a terminal, the prompt should start on its own line. Otherwise the data is not changed.
-        if (args.long || out.is_terminal()) && !node.data.ends_with(b"\n") {
+        if (args.long || out.is_terminal()) && !data.ends_with(b"\n") {
             out.line("")?;
         }
     }

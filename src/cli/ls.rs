@@ -3,6 +3,7 @@
 use futures::stream::{self, StreamExt as _};
 
 use crate::cells::Cells;
+use crate::decode::Decoded;
 use crate::error::{Error, ErrorKind};
 use crate::node::Stat;
 use crate::path::ZkPath;
@@ -15,11 +16,15 @@ use super::describe::{long_line, missing_line};
 use super::names::{is_cell_list, shown};
 use super::observed::ObservedConn;
 use super::output::{Colour, Stop};
+use super::read_ahead::ReadAhead;
 use super::target::{self, Target};
 use crate::item::Item;
 
 /// How many subtrees are listed at the same time. Several dead cells then cost one timeout together.
 const WALKS_AT_ONCE: usize = 16;
+
+/// How many characters of data `-l` prints.
+const PREVIEW: usize = 60;
 
 /// Nodes that are printed together.
 struct List {
@@ -41,6 +46,15 @@ pub(super) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
     let unknown = lists.iter().flat_map(|list| &list.nodes).filter(|node| needs_stat(&args, node));
     let reads = unknown.map(|node| Read::Exists(node.path.clone())).collect();
     let mut stats = context.read_all(reads, stat).await.into_iter();
+    let is_for_people = context.out.is_terminal() && !context.out.is_json();
+    let decodes = args.long && (args.decode || is_for_people);
+    let has_preview = |stat: &Result<Option<Stat>, Error>| {
+        decodes && matches!(stat, Ok(Some(stat)) if stat.data_length > 0)
+    };
+    // With -l, each node has a stat.
+    let all = lists.iter().flat_map(|list| &list.nodes).zip(stats.as_slice());
+    let paths = all.filter(|(_, stat)| has_preview(stat)).map(|(node, _)| node.path.clone());
+    let mut ahead = ReadAhead::new(context.conn.clone(), paths);
     for List { parent, nodes } in lists {
         // The reader of `-0` is a program, which needs full paths.
         let parent = parent.filter(|_| !context.out.is_null_ended());
@@ -56,10 +70,24 @@ pub(super) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
         for node in nodes {
             let stat = if needs_stat(&args, &node) { stats.next() } else { None };
             let name = if parent.is_some() { node.path.name() } else { node.path.as_str() };
-            show(context, &args, &node, &shown(name), stat)?;
+            let read =
+                if stat.as_ref().is_some_and(has_preview) { ahead.next().await } else { None };
+            let text = read.map(|read| match read {
+                Ok(read) => preview(&Decoded::new(&node.path, &read.data)),
+                Err(err) => format!("({})", err.kind()),
+            });
+            show(context, &args, &node, &shown(name), stat, text)?;
         }
     }
     Ok(())
+}
+
+/// Returns the formats and the start of the data in one line.
+fn preview(decoded: &Decoded<'_>) -> String {
+    match decoded.formats.is_empty() {
+        true => decoded.line(PREVIEW),
+        false => format!("({}) {}", decoded.formats.join(", "), decoded.line(PREVIEW)),
+    }
 }
 
 /// Whether the node must be read: for `-l`, and if it may be missing.
@@ -127,6 +155,7 @@ fn show(
     node: &Target,
     name: &str,
     stat: Option<Result<Option<Stat>, Error>>,
+    preview: Option<String>,
 ) -> Result<(), Stop> {
     let path = &node.path;
     let stat = match stat {
@@ -145,7 +174,8 @@ fn show(
     };
     context.done();
     let stat = stat.filter(|_| args.long);
-    context.out.item(|| Item::new(path).with("stat", stat))?;
+    context.out.item(|| Item::new(path).with("stat", stat).with("preview", &preview))?;
+    let preview = preview.map(|text| format!("  {text}")).unwrap_or_default();
     match stat {
         Some(stat) => {
             let name = match stat {
@@ -153,7 +183,7 @@ fn show(
                 Stat { num_children: 1.., .. } => context.out.paint(Colour::Blue, name),
                 _ => name.into(),
             };
-            context.out.line(long_line(&stat, &name))
+            context.out.line(long_line(&stat, &name) + &preview)
         }
         None if args.long => context.out.line(missing_line(name)),
         None => context.out.line(name),

@@ -377,6 +377,8 @@ async fn nodes_can_be_read_by_http() {
     assert!(text.contains("\"data\":\"1\"") && text.contains("\"children\":[\"a b\"]"), "{text}");
     let (_, text) = http(&address, &get(&format!("/v1/zk/nyc{root}/a%20b")), "}").await;
     assert!(text.contains("\"data_base64\":\"/w==\""), "{text}");
+    let (_, text) = http(&address, &get(&format!("/v1/zk/nyc{root}/a%20b?decode=true")), "}").await;
+    assert!(text.contains("\"text\":\"000000  ff "), "{text}");
     let (status, text) = http(&address, &get("/v1/zk/nyc/none"), "}").await;
     assert_eq!(status, 404, "{text}");
     let body = format!("{{\"paths\": [\"/zk/nyc{root}\", \"/zk/lax\"]}}");

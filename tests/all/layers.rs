@@ -22,6 +22,7 @@ const LAYERS: &[&[&str]] = &[
         "backoff",
         "fault",
         "wire",
+        "decode",
     ],
     &["conn", "cells"],
     &[

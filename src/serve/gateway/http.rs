@@ -30,6 +30,7 @@ use super::upstream::{Credentials, Upstream};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::conn::cached::CachedReply;
+use crate::decode::Decoded;
 use crate::error::{Error, ErrorKind};
 use crate::path::ZkPath;
 use crate::request::{Read, ReadReply};
@@ -43,6 +44,9 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The streams of changes at the same time. Each keeps its nodes in memory.
 const MAX_STREAMS: usize = 100;
+
+/// The characters of decoded data in a reply, at most.
+const MAX_TEXT: usize = 2 << 20;
 
 /// Returns the metrics of this process in the format of Prometheus.
 pub(in crate::serve) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
@@ -59,11 +63,14 @@ struct Paths {
     paths: Vec<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct Listing {
     /// How many children to list with their stats.
     #[serde(default)]
     list: usize,
+    /// Whether to add the data as text for people.
+    #[serde(default)]
+    decode: bool,
 }
 
 type Reply<T> = Result<T, (StatusCode, Json<Value>)>;
@@ -135,6 +142,23 @@ fn data(bytes: &Bytes) -> (&'static str, String) {
     }
 }
 
+/// Returns the `formats` and the `text` of data. Returns `None` if the runtime is ending.
+async fn decoded(path: ZkPath, data: Bytes) -> Option<Value> {
+    // Unpacked data can be large, so one node is decoded at a time, and on another thread.
+    static TURN: Semaphore = Semaphore::const_new(1);
+    let turn = TURN.acquire().await.ok()?;
+    let decode = move || {
+        let _turn = turn;
+        let decoded = Decoded::new(&path, &data);
+        let mut text = decoded.text();
+        if let Some((end, _)) = text.char_indices().nth(MAX_TEXT) {
+            text.replace_range(end.., "\n… zk cat --decode prints the rest");
+        }
+        json!({ "formats": decoded.formats, "text": text })
+    };
+    tokio::task::spawn_blocking(decode).await.ok()
+}
+
 /// Reads the stats of up to `limit` children. Those that may not be read have none.
 async fn list(
     upstream: &Upstream,
@@ -155,7 +179,7 @@ async fn list(
 }
 
 /// Reads a node with its children.
-async fn read(upstream: &Upstream, path: &str, limit: usize) -> Result<Value, Error> {
+async fn read(upstream: &Upstream, path: &str, listing: Listing) -> Result<Value, Error> {
     let path = ZkPath::new(path)?;
     let node = upstream.conn.read(Read::Get(path.clone()));
     let children = upstream.conn.read(Read::Children(path.clone()));
@@ -164,11 +188,13 @@ async fn read(upstream: &Upstream, path: &str, limit: usize) -> Result<Value, Er
         return Err(Error::unexpected_reply("get", &path));
     };
     let (key, text) = data(&node.data);
-    let listed = list(upstream, &path, &names, limit).await?;
+    let listed = list(upstream, &path, &names, listing.list).await?;
+    let decoded = if listing.decode { decoded(path.clone(), node.data).await } else { None };
     Ok(json!({
         "path": path.as_str(),
         "list": listed,
         key: text,
+        "decoded": decoded,
         "stat": node.stat,
         "children": names,
         "cached": is_cached,
@@ -232,9 +258,9 @@ async fn cells(State(served): State<Served>) -> Json<Value> {
 async fn node(
     State(served): State<Served>,
     Path(path): Path<String>,
-    Query(Listing { list }): Query<Listing>,
+    Query(listing): Query<Listing>,
 ) -> Reply<Json<Value>> {
-    let found = read(&served.upstream(), &format!("{}/{path}", Cells::PREFIX), list).await;
+    let found = read(&served.upstream(), &format!("{}/{path}", Cells::PREFIX), listing).await;
     found.map(Json).map_err(|err| refused(&err))
 }
 
@@ -247,7 +273,7 @@ async fn nodes(
         return Err((StatusCode::PAYLOAD_TOO_LARGE, Json(error)));
     }
     let upstream = served.upstream();
-    let found = join_all(paths.iter().map(|path| read(&upstream, path, 0))).await;
+    let found = join_all(paths.iter().map(|path| read(&upstream, path, Listing::default()))).await;
     let found = paths.iter().zip(found).map(|(path, found)| {
         found.unwrap_or_else(|err| json!({ "path": path, "error": err.to_string() }))
     });

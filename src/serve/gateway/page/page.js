@@ -6,8 +6,6 @@ const TOP = "/zk";
 const LISTED = 500;
 /** How often cells are asked whether they are reachable, and how soon to try again, in milliseconds. */
 const PAUSE = 2000;
-/** The bytes that are shown of data that is no text. */
-const BYTES = 4096;
 
 const byId = (id) => document.getElementById(id);
 
@@ -63,48 +61,6 @@ const request = async (where, options) => {
 // --- formats
 
 const time = (millis) => new Date(millis).toLocaleString("sv");
-
-/** Indents JSON without a change to its numbers and strings. Returns other text as it is. */
-const indent = (text) => {
-  if (!/^\s*[[{]/.test(text)) return text;
-  try {
-    JSON.parse(text);
-  } catch {
-    return text;
-  }
-  let depth = 0;
-  const line = () => `\n${"  ".repeat(depth)}`;
-  const tokens = text.match(/"(?:[^"\\]|\\.)*"|[[\]{},:]|[^\s[\]{},:"]+/g);
-  return tokens.map((token, index) => {
-    switch (token) {
-      case "{": case "[":
-        if ("}]".includes(tokens[index + 1])) return token;
-        depth += 1;
-        return token + line();
-      case "}": case "]":
-        if ("{[".includes(tokens[index - 1])) return token;
-        depth -= 1;
-        return line() + token;
-      case ",": return token + line();
-      case ":": return ": ";
-      default: return token;
-    }
-  }).join("");
-};
-
-/** Shows bytes in hexadecimal and as text, 16 in a line. */
-const dump = (base64) => {
-  const bytes = atob(base64);
-  const lines = [];
-  for (let at = 0; at < Math.min(bytes.length, BYTES); at += 16) {
-    const part = [...bytes.slice(at, at + 16)];
-    const hex = part.map((byte) => byte.charCodeAt(0).toString(16).padStart(2, "0")).join(" ");
-    const text = part.map((byte) => (byte >= " " && byte <= "~" ? byte : ".")).join("");
-    lines.push(`${at.toString(16).padStart(6, "0")}  ${hex.padEnd(47)}  ${text}`);
-  }
-  if (bytes.length > BYTES) lines.push(`… ${bytes.length - BYTES} more bytes`);
-  return lines.join("\n");
-};
 
 const table = (columns, rows) => make("table", {},
   make("thead", {}, make("tr", {}, ...columns.map((name) => make("th", { scope: "col" }, name)))),
@@ -277,16 +233,15 @@ const drawWho = (items) => {
     table(["State", "Host", "Process", "Since", "Token", "Node"], contenders));
 };
 
-const drawData = ({ data, data_base64: base64, stat }) => {
+const drawData = ({ data, decoded: { formats, text }, stat }) => {
   const size = stat.data_length;
-  const heading = make("h2", {}, size ? `Data, ${size.toLocaleString("en")} bytes` : "No data");
+  const heading = make("h2", {}, size ? [`Data, ${size.toLocaleString("en")} bytes`, ...formats].join(", ") : "No data");
   const buttons = [];
   if (state.writable) {
     const button = (text, action, disabled = false) => make("button", { type: "button", onclick: action, disabled }, text);
-    buttons.push(button("Edit", edit, base64 !== undefined), button("New node", create),
+    buttons.push(button("Edit", edit, data === undefined || formats.length > 0), button("New node", create),
       button("Delete", remove, stat.num_children > 0));
   }
-  const text = base64 === undefined ? indent(data) : dump(base64);
   fill("data", heading, ...(size ? [make("pre", { tabIndex: 0 }, text)] : []), ...buttons);
 };
 
@@ -326,7 +281,7 @@ const read = async () => {
     return note("");
   }
   try {
-    const node = await request(url("zk", path));
+    const node = await request(`${url("zk", path)}?decode=true`);
     if (!isNewest()) return undefined;
     state.node = node;
     note(node.reachable ? "" : `${cellOf(path)} is not reachable. This is its state of ${Math.round(node.age_ms / 1000)} s ago.`, !node.reachable);

@@ -1,0 +1,80 @@
+//! Unpacks and packs compressed data.
+
+use std::io::{self, Read};
+
+use flate2::bufread::{GzEncoder, MultiGzDecoder, ZlibDecoder, ZlibEncoder};
+
+use super::MAX_UNPACKED;
+
+/// A format of compressed data.
+///
+/// ```
+/// use zkcells::decode::Compression;
+///
+/// let packed = Compression::Gzip.pack(b"hello")?;
+/// assert_eq!(Compression::unpack(&packed), Some((Compression::Gzip, b"hello".to_vec())));
+/// assert_eq!(Compression::unpack(b"hello"), None);
+/// # Ok::<(), std::io::Error>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Compression {
+    /// RFC 1952, used by Helix, Pinot, Druid and Curator.
+    Gzip,
+    /// RFC 1950, used by Solr and Zuul.
+    Zlib,
+    /// RFC 8878, used by Storm and Pulsar.
+    Zstd,
+}
+
+impl Compression {
+    /// Returns the format and the content of `data`.
+    ///
+    /// Returns `None` if `data` is not compressed, is damaged, ends with other bytes, or contains
+    /// more than [`MAX_UNPACKED`] bytes.
+    pub fn unpack(mut data: &[u8]) -> Option<(Self, Vec<u8>)> {
+        let unpacked = match data {
+            [0x1f, 0x8b, ..] => (Self::Gzip, bounded(MultiGzDecoder::new(&mut data))?),
+            [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => {
+                (Self::Zlib, bounded(ZlibDecoder::new(&mut data))?)
+            }
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => {
+                (Self::Zstd, bounded(zstd::Decoder::with_buffer(&mut data).ok()?)?)
+            }
+            _ => return None,
+        };
+        data.is_empty().then_some(unpacked)
+    }
+
+    /// Compresses `content` at the default level of the format.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the compressor gets no memory.
+    pub fn pack(self, content: &[u8]) -> io::Result<Vec<u8>> {
+        let level = flate2::Compression::default();
+        let mut packed = Vec::new();
+        match self {
+            Self::Gzip => GzEncoder::new(content, level).read_to_end(&mut packed)?,
+            Self::Zlib => ZlibEncoder::new(content, level).read_to_end(&mut packed)?,
+            // Unlike a stream, this frame has the size of the content. Some readers need it.
+            Self::Zstd => return zstd::bulk::compress(content, 0),
+        };
+        Ok(packed)
+    }
+
+    /// The name in lower case, such as `gzip`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Gzip => "gzip",
+            Self::Zlib => "zlib",
+            Self::Zstd => "zstd",
+        }
+    }
+}
+
+fn bounded(decoder: impl Read) -> Option<Vec<u8>> {
+    let mut content = Vec::new();
+    decoder.take(MAX_UNPACKED as u64 + 1).read_to_end(&mut content).ok()?;
+    (content.len() <= MAX_UNPACKED).then_some(content)
+}

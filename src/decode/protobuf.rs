@@ -1,0 +1,128 @@
+//! Prints protobuf messages with a table of their fields.
+
+use super::MAX_UNPACKED;
+use super::layout::hex;
+
+/// How deep messages may be nested. Deeper ones are shown as bytes.
+const DEPTH: usize = 12;
+
+/// The known fields of a message: number, name and type.
+pub(super) type Fields = &'static [(u64, &'static str, Type)];
+
+/// How the value of a field is shown.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Type {
+    Number,
+    Text,
+    Hex,
+    /// The names of the numbers from 0.
+    Enum(&'static [&'static str]),
+    Message(Fields),
+}
+
+enum Value<'a> {
+    Varint(u64),
+    Fixed(&'a [u8]),
+    Bytes(&'a [u8]),
+}
+
+/// Returns one line per field. Returns `None` if `data` is no message with these `fields`.
+pub(super) fn text(data: &[u8], fields: Fields) -> Option<String> {
+    // Some short texts are valid messages. Real ones start with a known field, or with field 1,
+    // whose tag is a line end.
+    let is_known = |(number, _)| fields.iter().any(|field| field.0 == number);
+    if super::as_text(data).is_some() && !data.starts_with(b"\n") && !is_known(field(&mut &*data)?)
+    {
+        return None;
+    }
+    let mut text = String::new();
+    write(&mut text, data, fields, 0).map(|()| text)
+}
+
+fn write(text: &mut String, mut data: &[u8], fields: Fields, depth: usize) -> Option<()> {
+    let indent = "  ".repeat(depth);
+    while !data.is_empty() {
+        let (number, value) = field(&mut data)?;
+        let (name, kind) = match fields.iter().find(|field| field.0 == number) {
+            Some((_, name, kind)) => (name.to_string(), *kind),
+            None => (number.to_string(), guess(&value, depth)),
+        };
+        let line = match (kind, value) {
+            (Type::Number, Value::Varint(number)) => format!("{name}: {}", number.cast_signed()),
+            (Type::Enum(names), Value::Varint(number)) => {
+                match usize::try_from(number).ok().and_then(|index| names.get(index)) {
+                    Some(value) => format!("{name}: {value}"),
+                    None => format!("{name}: {number}"),
+                }
+            }
+            (Type::Text, Value::Bytes(bytes)) => {
+                format!("{name}: {:?}", std::str::from_utf8(bytes).ok()?)
+            }
+            (Type::Hex, Value::Bytes(bytes) | Value::Fixed(bytes)) => {
+                format!("{name}: <{}>", hex(bytes))
+            }
+            (Type::Message(fields), Value::Bytes(bytes)) => {
+                text.push_str(&format!("{indent}{name} {{\n"));
+                write(text, bytes, fields, depth + 1)?;
+                "}".into()
+            }
+            _ => return None,
+        };
+        text.extend([&indent, &line, "\n"]);
+        if text.len() > MAX_UNPACKED {
+            return None;
+        }
+    }
+    Some(())
+}
+
+/// Chooses a type for an unknown field.
+fn guess(value: &Value<'_>, depth: usize) -> Type {
+    let is_text = |bytes| std::str::from_utf8(bytes).is_ok_and(|it| !it.contains(char::is_control));
+    match *value {
+        Value::Varint(_) => Type::Number,
+        Value::Bytes(bytes) if is_text(bytes) => Type::Text,
+        Value::Bytes(bytes) if depth < DEPTH && is_message(bytes) => Type::Message(&[]),
+        Value::Bytes(_) | Value::Fixed(_) => Type::Hex,
+    }
+}
+
+fn is_message(mut data: &[u8]) -> bool {
+    while field(&mut data).is_some() {
+        if data.is_empty() {
+            return true;
+        }
+    }
+    false
+}
+
+/// Takes the next field from `data`, and returns its number and value.
+fn field<'a>(data: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+    let tag = varint(data).filter(|tag| tag >> 3 > 0)?;
+    let value = match tag & 7 {
+        0 => Value::Varint(varint(data)?),
+        1 => Value::Fixed(data.split_off(..8)?),
+        2 => Value::Bytes(delimited(data)?),
+        5 => Value::Fixed(data.split_off(..4)?),
+        _ => return None,
+    };
+    Some((tag >> 3, value))
+}
+
+/// Takes a length and that many bytes from `data`.
+pub(super) fn delimited<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(varint(data)?).ok()?;
+    data.split_off(..length)
+}
+
+fn varint(data: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = data.split_off_first()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(value);
+        }
+    }
+    None
+}
