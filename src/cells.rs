@@ -134,6 +134,8 @@ pub struct CellConfig {
     /// The `jute.maxbuffer` of its servers in bytes, if it is not the default. It limits the size of
     /// requests and of nodes.
     pub max_request: Option<usize>,
+    /// Whether sessions keep [null data](crate::null) apart from empty data.
+    pub null_data: bool,
     /// The index of this quorum in a replicated cell, from 0.
     pub(crate) replica: usize,
     /// The quorums in memory of this configuration.
@@ -152,6 +154,7 @@ impl CellConfig {
             acl: None,
             session_timeout: None,
             max_request: None,
+            null_data: false,
             replica: 0,
             embedded: Embedded::default(),
         }
@@ -303,6 +306,7 @@ impl Cells {
             name,
             session_timeout: settings.session_timeout.or(entry.session_timeout),
             max_request: settings.max_request.or(entry.max_request),
+            null_data: settings.null_data,
             embedded: embedded.clone(),
             auth: [&entry.auth[..], &settings.auth].concat(),
             tls: match (settings.tls.clone(), entry.tls) {

@@ -142,6 +142,7 @@ mod item;
 mod lease;
 pub mod naming;
 mod node;
+pub mod null;
 mod path;
 pub mod repair;
 mod reports;
@@ -167,7 +168,6 @@ mod watch;
 #[cfg(any(feature = "cli", feature = "serve"))]
 mod who;
 pub mod wildcard;
-#[cfg(any(test, feature = "serve", feature = "testing"))]
 pub mod wire;
 
 pub use auth::{Auth, Secret};

@@ -52,9 +52,20 @@ pub struct Stat {
 }
 
 impl Stat {
+    /// The number that the next sequential child gets: how many children were ever created.
+    pub fn next_sequence(&self) -> u32 {
+        // `cversion` counts creations and deletions, and may have wrapped around.
+        self.cversion.wrapping_add(self.num_children).cast_unsigned() / 2
+    }
+
     /// Whether the node ends with the session that made it.
     pub fn is_ephemeral(&self) -> bool {
-        self.ephemeral_owner != 0
+        self.ephemeral_owner != 0 && !self.is_container()
+    }
+
+    /// Whether the server shows the node as a container. ClickHouse Keeper does, ZooKeeper never.
+    pub fn is_container(&self) -> bool {
+        self.ephemeral_owner == i64::MIN
     }
 
     /// [`ctime`](Self::ctime) as a time.

@@ -1,6 +1,6 @@
 //! Operations on whole subtrees.
 //!
-//! These functions are the `mkdir -p`, `rm -r`, `find` and `cp -r` of ZooKeeper. They need few round
+//! These functions are the `mkdir -p`, `rm -r`, `find`, `cp -r`, `diff -r` and `rsync` of ZooKeeper. They need few round
 //! trips, because they send up to 1,000 reads or 500 writes in one request.
 //!
 //! One request is atomic, but a whole operation is not. Each function documents what may be left after
@@ -18,17 +18,23 @@
 //! ```
 
 mod ancestors;
-mod batch;
+pub(crate) mod batch;
 mod copy;
 mod create;
 mod create_many;
+pub(crate) mod diff;
 mod remove;
-mod walk;
+pub(crate) mod scan;
+pub(crate) mod sync;
+pub(crate) mod walk;
 
 pub use copy::{Copied, copy};
 pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
+pub use diff::{Aspects, Pair, Scope, Source, Subtree, diff};
 pub use remove::remove_all;
+pub use scan::{Entries, Entry, ScanOptions, scan};
+pub use sync::{Step, SyncOptions, sync};
 pub use walk::{Walked, walk, walk_partial};
 
 /// How often an operation starts again after concurrent changes of the tree.

@@ -44,6 +44,7 @@ pub struct CellsBuilder {
     pub(super) global_addrs: Option<String>,
     pub(super) session_timeout: Option<Duration>,
     pub(super) max_request: Option<usize>,
+    pub(super) null_data: bool,
     pub(super) tls: Option<Tls>,
     pub(super) auth: Vec<Auth>,
     environment: Environment,
@@ -67,6 +68,7 @@ impl CellsBuilder {
             global_addrs: None,
             session_timeout: None,
             max_request: None,
+            null_data: false,
             tls: None,
             auth: Vec::new(),
             environment: Environment::real(),
@@ -149,6 +151,12 @@ impl CellsBuilder {
     /// Adds credentials for all cells.
     pub fn auth(mut self, auth: Auth) -> Self {
         self.auth.push(auth);
+        self
+    }
+
+    /// Keeps [null data](crate::null) apart from empty data in all cells, which exact copies need.
+    pub fn null_data(mut self) -> Self {
+        self.null_data = true;
         self
     }
 

@@ -205,6 +205,7 @@ fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions
         max_request: cell.max_request,
         give_up_after,
         tls: cell.tls.clone(),
+        null_data: cell.null_data,
         acl: cell.acl.clone().unwrap_or(options.acl),
         ..options
     }

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::{Conn, Pending};
 use crate::background::sleep;
 use crate::backoff::Backoff;
@@ -11,6 +9,7 @@ use crate::deadline::Deadline;
 use crate::error::{Error, ErrorKind};
 use crate::lease::Lease;
 use crate::node::{Acl, Children, CreateOptions, Node, Stat, Version};
+use crate::null;
 use crate::path::{IntoPath, ZkPath};
 use crate::request::{
     LeaseFrom, LeaveWatch, Multi, MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request,
@@ -196,7 +195,7 @@ pub trait ConnExt: Conn {
     ) -> Pending<(ZkPath, Stat)> {
         let options = options.into();
         let path = create_path(path, &options);
-        let op = Op::Create { data: Bytes::copy_from_slice(data.as_ref()), options };
+        let op = Op::Create { data: null::copy(data.as_ref()), options };
         let created = send(self, op, path, expect!(Reply::Created(path, stat) => (path, stat)));
         created.map_err(|err| missing_parent(err, |_| true))
     }
@@ -207,7 +206,7 @@ pub trait ConnExt: Conn {
     ///
     /// `NoNode`, `BadVersion`, `NoAuth` without `WRITE`, `TooLarge`, `QuotaExceeded`.
     fn set(&self, path: impl IntoPath, data: impl AsRef<[u8]>, version: Version) -> Pending<Stat> {
-        let op = Op::Set { data: Bytes::copy_from_slice(data.as_ref()), version };
+        let op = Op::Set { data: null::copy(data.as_ref()), version };
         send(self, op, path.into_path(), expect!(Reply::Stat(stat) => stat))
     }
 

@@ -54,6 +54,10 @@ pub struct SessionOptions {
     /// ([`Session::valid_until`](crate::Session::valid_until)). `None` assumes half of the session
     /// timeout, the longest that servers allow.
     pub tick: Option<Duration>,
+    /// Whether [null data](crate::null) is kept apart from empty data. Default: no.
+    ///
+    /// All requests then pass through a port of this process, which costs some microseconds each.
+    pub null_data: bool,
 }
 
 impl Default for SessionOptions {
@@ -67,6 +71,7 @@ impl Default for SessionOptions {
             tls: None,
             label: None,
             tick: None,
+            null_data: false,
         }
     }
 }
@@ -165,6 +170,13 @@ impl SessionOptions {
     #[must_use]
     pub fn with_label(mut self, label: impl Into<String>) -> Self {
         self.label = Some(label.into());
+        self
+    }
+
+    /// Sets [`null_data`](Self::null_data), which exact copies need.
+    #[must_use]
+    pub fn with_null_data(mut self) -> Self {
+        self.null_data = true;
         self
     }
 }

@@ -8,6 +8,7 @@
 //! | has an unbounded queue and executes requests later, even after a disconnection | has a bounded queue with deadlines; passes on at most 256 requests at once, and only while connected |
 //! | reconnects with delays that double without a limit | uses one client per connection and reconnects itself, within half a second of a server's return |
 //! | does not restore tree watches after a reconnect, and cannot reconnect with more than 128 KiB of watched paths | restores every watch; fails with `TooManyWatches` past 100 KiB |
+//! | reads and writes null data as empty data | keeps it on request, by a placeholder that a local tunnel replaces |
 //! | gives a session up after 7/5 of its timeout | only a server ends a session |
 //! | reports a broken connection by many different errors | treats the outcome of a write as unknown after any of them |
 //! | loses the connection if a request has more than 1 MiB | fails with `TooLarge` before sending |
@@ -18,6 +19,7 @@ mod dial;
 mod driver;
 mod exec;
 mod names;
+mod null_data;
 mod queue;
 mod read_many;
 mod report;
@@ -31,6 +33,7 @@ mod tests;
 mod tls;
 mod translate;
 mod transport;
+mod tunnel;
 mod watches;
 
 use std::fmt;

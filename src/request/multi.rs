@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::create_path;
 use crate::error::Error;
 use crate::node::{CreateOptions, Stat, Version};
+use crate::null;
 use crate::path::{IntoPath, ZkPath};
 
 /// One operation of a [`Multi`].
@@ -143,14 +144,14 @@ impl Multi {
     ) -> Self {
         let options = options.into();
         let path = create_path(path, &options);
-        let data = Bytes::copy_from_slice(data.as_ref());
+        let data = null::copy(data.as_ref());
         self.push(path.map(|path| MultiOp::Create { path, data, options }))
     }
 
     /// Adds an operation that sets the data of a node.
     #[must_use]
     pub fn set(self, path: impl IntoPath, data: impl AsRef<[u8]>, version: Version) -> Self {
-        let data = Bytes::copy_from_slice(data.as_ref());
+        let data = null::copy(data.as_ref());
         self.push(path.into_path().map(|path| MultiOp::Set { path, data, version }))
     }
 

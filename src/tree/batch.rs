@@ -9,6 +9,7 @@ use super::{IN_FLIGHT, ancestors};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
+use crate::node::{Acl, CreateOptions, Version};
 use crate::path::{CellName, ZkPath};
 use crate::request::{LeaveWatch, MAX_REQUEST, MultiOp, Op, Request};
 
@@ -20,12 +21,25 @@ const BYTES: usize = MAX_REQUEST - 64;
 
 /// Writes in one request.
 #[derive(Debug, Default)]
-struct Batch {
-    ops: Vec<MultiOp>,
+pub(crate) struct Batch {
+    pub(crate) ops: Vec<MultiOp>,
     bytes: usize,
 }
 
 impl Batch {
+    /// Whether `ops` keep the batch so small that servers with a low `jute.maxbuffer` take it, too.
+    pub(crate) fn takes(&self, ops: &[MultiOp]) -> bool {
+        let bytes: usize = ops.iter().map(MultiOp::wire_size).sum();
+        self.ops.is_empty() || self.bytes + bytes <= 60_000
+    }
+
+    pub(crate) fn extend(&mut self, ops: impl IntoIterator<Item = MultiOp>) {
+        for op in ops {
+            self.bytes += op.wire_size();
+            self.ops.push(op);
+        }
+    }
+
     /// Adds `op`, or returns it if the batch is full.
     fn push(&mut self, op: MultiOp) -> Option<MultiOp> {
         let size = op.wire_size();
@@ -41,6 +55,18 @@ impl Batch {
     fn has_room_for(&self, other: &Batch) -> bool {
         self.ops.len() + other.ops.len() <= STEPS && self.bytes + other.bytes <= BYTES
     }
+}
+
+/// Raises the sequence counter of `parent` by one. Both operations belong into one batch.
+pub(crate) fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
+    create_and_delete(parent.child(".zkcells-counter"))
+}
+
+/// Creates `path` and deletes it again, so that only watches and counters show it.
+pub(crate) fn create_and_delete(path: ZkPath) -> [MultiOp; 2] {
+    let options = CreateOptions::default().with_acl(Acl::open());
+    let create = MultiOp::Create { path: path.clone(), data: Default::default(), options };
+    [create, MultiOp::Delete { path, version: Version::Any }]
 }
 
 /// Batches that do not depend on one another.

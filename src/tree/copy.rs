@@ -2,16 +2,11 @@
 
 use std::future::Future;
 
-use bytes::Bytes;
-use futures::stream::{self, StreamExt};
-
-use super::create_many::write_all;
-use super::walk::walk;
-use crate::conn::{Conn, ConnExt};
+use super::{Aspects, Step, Subtree, SyncOptions, sync};
+use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
-use crate::node::CreateOptions;
-use crate::path::{IntoPath, Rebase, ZkPath};
-use crate::request::{Read, ReadReply};
+use crate::node::{CreateOptions, Mode};
+use crate::path::IntoPath;
 
 /// The result of [`copy`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +25,7 @@ pub struct Copied {
 /// `to` is the path of the copy, also if it exists. Missing ancestors are created. Existing nodes get
 /// the copied data, and keep their access lists and other children. New nodes get `options`.
 ///
+/// Sequence counters and null data are copied as by [`sync`].
 /// Access lists are not copied, because another cell may have other users. Ephemeral nodes are not
 /// copied, because they belong to a session. The copy is not a snapshot: it may contain a part of the
 /// changes that other clients make at the same time.
@@ -48,7 +44,7 @@ pub struct Copied {
 /// # Errors
 ///
 /// - `NoNode` if `from` does not exist.
-/// - `BadArguments` if `to` is `from` or below it, or if the mode is not persistent.
+/// - `BadArguments` if one of `from` and `to` contains the other, or if the mode is not persistent.
 /// - All errors of reads and writes. Nodes that were copied before stay.
 ///
 /// # Cancel safety
@@ -64,64 +60,41 @@ pub fn copy(
     let options = options.into();
     async move {
         let (from, to) = paths.map_err(|err| err.with_op(VERB))?;
-        if let Some(why) = why_not(&from, &to, &options) {
-            return Err(Error::new(VERB, &to, ErrorKind::BadArguments).with_detail(why));
+        if options.mode != Mode::Persistent {
+            let err = Error::new(VERB, &to, ErrorKind::BadArguments);
+            return Err(err.with_detail("copies must be persistent nodes"));
         }
-        let mut nodes = walk(conn, &from).await.map_err(|err| err.with_op(VERB))?;
-        nodes.insert(0, from.clone());
-        let place = Rebase::new(from, to);
+        let aspects = Aspects { acl: false, counters: true };
+        let options =
+            SyncOptions { aspects, keep_extra: true, acl: options.acl, ..SyncOptions::default() };
+        let (source, target) = (Subtree::at(conn, from)?, Subtree::at(conn, to)?);
         let mut done = Copied::default();
-        let reads: Vec<_> = nodes.chunks(NODES_AT_ONCE).map(|chunk| read(conn, chunk)).collect();
-        let mut reads = stream::iter(reads).buffered(CHUNKS_AT_ONCE);
-        while let Some(chunk) = reads.next().await {
-            let chunk = chunk?;
-            done.ephemerals += chunk.ephemerals;
-            let nodes = chunk.nodes.into_iter();
-            let nodes = nodes.filter_map(|(path, data)| Some((place.apply(&path)?, data)));
-            let put = write_all(conn, nodes.collect(), &options, VERB).await?;
-            done.created += put.created;
-            done.overwritten += put.existed.len();
+        let mut tries = 0;
+        loop {
+            let mut skipped = None;
+            done.ephemerals = 0;
+            let synced = sync(&source, &target, &options, |step| match step {
+                Step::Created(_) => done.created += 1,
+                Step::Set(_) => done.overwritten += 1,
+                Step::Ephemeral(_) => done.ephemerals += 1,
+                Step::Skipped(err) => skipped = skipped.take().or(Some(err)),
+                _ => {}
+            });
+            tries += 1;
+            match synced.await {
+                Err(err) if is_conflict(err.kind()) && tries < super::ROUNDS => {}
+                Err(err) => return Err(err.with_op(VERB)),
+                Ok(()) => return skipped.map_or(Ok(done), |err| Err(err.with_op(VERB))),
+            }
         }
-        Ok(done)
     }
 }
 
 const VERB: &str = "copy";
 
-/// How many nodes one request reads with their data.
-const NODES_AT_ONCE: usize = 250;
-/// How many such chunks are in memory at the same time.
-const CHUNKS_AT_ONCE: usize = 2;
-
-fn why_not(from: &ZkPath, to: &ZkPath, options: &CreateOptions) -> Option<String> {
-    if to.is_in(from) {
-        return Some(format!("it is inside {from}, which cannot be copied into itself"));
-    }
-    if options.mode != crate::node::Mode::Persistent {
-        return Some("copies must be persistent nodes".into());
-    }
-    None
-}
-
-struct Chunk {
-    nodes: Vec<(ZkPath, Bytes)>,
-    ephemerals: usize,
-}
-
-async fn read(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Chunk, Error> {
-    let answers = conn.read_many(paths.iter().cloned().map(Read::Get)).await;
-    let mut chunk = Chunk { nodes: Vec::with_capacity(paths.len()), ephemerals: 0 };
-    for (path, answer) in paths.iter().zip(answers.map_err(|err| err.with_op(VERB))?) {
-        match answer {
-            Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() => chunk.ephemerals += 1,
-            Ok(ReadReply::Node(node)) => chunk.nodes.push((path.clone(), node.data)),
-            // Deleted since it was listed.
-            Err(err) if err.kind() == ErrorKind::NoNode => {}
-            Err(err) => return Err(err.with_op(VERB)),
-            Ok(_) => return Err(Error::new(VERB, path, ErrorKind::Unexpected)),
-        }
-    }
-    Ok(chunk)
+/// Whether another client may have changed the copy.
+fn is_conflict(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::NoNode | ErrorKind::NodeExists | ErrorKind::BadVersion)
 }
 
 #[cfg(test)]

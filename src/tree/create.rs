@@ -11,6 +11,7 @@ use crate::backoff;
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
 use crate::node::{CreateOptions, Mode, Stat, Version};
+use crate::null;
 use crate::path::{IntoPath, ZkPath};
 use crate::request::{MultiOp, MultiReply, create_path};
 
@@ -52,7 +53,7 @@ pub fn create_all(
 ) -> impl Future<Output = Result<(ZkPath, Stat), Error>> + Send {
     let options = options.into();
     let path = create_path(path, &options);
-    let data = Bytes::copy_from_slice(data.as_ref());
+    let data = null::copy(data.as_ref());
     async move {
         let path = path.map_err(|err| err.with_op(VERB))?;
         make(conn, path, data, &options, VERB).await
@@ -219,7 +220,7 @@ pub fn put(
     const VERB: &str = "put";
     let options = options.into();
     let path = path.into_path();
-    let data = Bytes::copy_from_slice(data.as_ref());
+    let data = null::copy(data.as_ref());
     async move {
         let path = path.map_err(|err| err.with_op(VERB))?;
         if options.mode.is_sequential() {

@@ -9,6 +9,7 @@ use super::{ancestors, batch, put};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 use crate::node::{CreateOptions, Version};
+use crate::null;
 use crate::path::{IntoPath, ZkPath};
 use crate::request::MultiOp;
 
@@ -67,7 +68,7 @@ const VERB: &str = "create_many";
 fn parse<P: IntoPath, D: AsRef<[u8]>>(
     nodes: impl IntoIterator<Item = (P, D)>,
 ) -> Result<Vec<(ZkPath, Bytes)>, Error> {
-    let bytes = |data: D| Bytes::copy_from_slice(data.as_ref());
+    let bytes = |data: D| null::copy(data.as_ref());
     nodes.into_iter().map(|(path, data)| Ok((path.into_path()?, bytes(data)))).collect()
 }
 
@@ -163,7 +164,7 @@ pub fn put_many<P: IntoPath, D: AsRef<[u8]>>(
 }
 
 /// Creates missing nodes, and sets the data of the others.
-pub(super) async fn write_all(
+async fn write_all(
     conn: &dyn Conn,
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,

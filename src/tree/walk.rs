@@ -134,7 +134,7 @@ async fn list(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Listed, Error> {
 }
 
 /// Compares by component. As plain text, `/a-b` would be between `/a` and `/a/b`.
-fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
+pub(crate) fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
     // Paths do not contain the byte 0.
     let slash_first = |byte| if byte == b'/' { 0 } else { byte };
     one.as_str().bytes().map(slash_first).cmp(other.as_str().bytes().map(slash_first))

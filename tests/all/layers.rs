@@ -13,6 +13,7 @@ const LAYERS: &[&[&str]] = &[
         "tls",
         "deadline",
         "node",
+        "null",
         "watch",
         "session",
         "lease",

@@ -17,6 +17,7 @@ use crate::deadline::Deadline;
 use crate::error::{Error, ErrorKind};
 use crate::lease::Lease;
 use crate::node::{Children, Perms};
+use crate::null;
 use crate::path::ZkPath;
 use crate::request::{LeaseFrom, MultiOp, Op, Reply};
 use crate::session::{Session, SessionSender};
@@ -127,15 +128,13 @@ impl State {
             }
             Op::Create { data, options } => {
                 let (path, stat) = self.write(Some(session), |writes| {
-                    writes.create(path.as_str(), Some(data.clone()), options)
+                    writes.create(path.as_str(), null::to_option(data.clone()), options)
                 })?;
                 Reply::Created(path, stat)
             }
-            Op::Set { data, version } => {
-                Reply::Stat(self.write(Some(session), |writes| {
-                    writes.set(path, Some(data.clone()), *version)
-                })?)
-            }
+            Op::Set { data, version } => Reply::Stat(self.write(Some(session), |writes| {
+                writes.set(path, null::to_option(data.clone()), *version)
+            })?),
             Op::Delete { version } => {
                 self.write(Some(session), |writes| writes.delete(path.as_str(), *version))?;
                 Reply::Done

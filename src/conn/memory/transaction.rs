@@ -12,6 +12,7 @@ use super::lives::Life;
 use super::tree::{Record, Stamp, Tree, Undo};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Acl, CreateOptions, Perms, Stat, Version};
+use crate::null;
 use crate::path::ZkPath;
 use crate::request::{MultiOp, MultiReply};
 use crate::watch::{Event, EventKind};
@@ -54,11 +55,12 @@ impl<'a> Transaction<'a> {
     pub(super) fn step(&mut self, op: &MultiOp) -> Result<MultiReply, Error> {
         match op {
             MultiOp::Create { path, data, options } => {
-                let (path, stat) = self.create(path.as_str(), Some(data.clone()), options)?;
+                let (path, stat) =
+                    self.create(path.as_str(), null::to_option(data.clone()), options)?;
                 Ok(MultiReply::Created { path, stat: Some(stat) })
             }
             MultiOp::Set { path, data, version } => {
-                self.set(path, Some(data.clone()), *version).map(MultiReply::Set)
+                self.set(path, null::to_option(data.clone()), *version).map(MultiReply::Set)
             }
             MultiOp::Delete { path, version } => {
                 self.delete(path.as_str(), *version).map(|()| MultiReply::Deleted)

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::lives::{Life, Lives};
 use crate::node::{Acl, Node, Perms, Stat};
+use crate::null;
 use crate::path::ZkPath;
 
 /// The number and time of a transaction.
@@ -72,7 +73,7 @@ impl Record {
     }
 
     pub(super) fn node(&self) -> Node {
-        Node { data: self.data.clone().unwrap_or_default(), stat: self.stat() }
+        Node { data: self.data.clone().unwrap_or_else(null::data), stat: self.stat() }
     }
 
     pub(super) fn stat(&self) -> Stat {

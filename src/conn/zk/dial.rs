@@ -16,8 +16,9 @@ use zookeeper_client as zk;
 use super::exec::commit;
 use super::names::Names;
 use super::survey::{AGAIN, Answer, Found, Refusals, Survey, survey};
-use super::tls::{Encryption, Tunnel};
+use super::tls::Encryption;
 use super::transport::Transport;
+use super::tunnel::{Destination, Tunnel};
 use crate::background::SESSION_IO;
 use crate::conn::options::SessionOptions;
 use crate::deadline::Deadline;
@@ -194,13 +195,9 @@ async fn open(
     options: &SessionOptions,
     wanted: &Wanted,
 ) -> Result<(Transport, Deadline), zk::Error> {
-    let tunnel = match encryption {
-        None => None,
-        Some(encryption) => {
-            let tunnel = Tunnel::open(encryption, host, address).await;
-            Some(tunnel.map_err(|err| zk::Error::UnexpectedError(err.to_string()))?)
-        }
-    };
+    let (encryption, null_data) = (encryption.cloned(), options.null_data);
+    let tunnel = Tunnel::open(Destination { host: host.into(), address, encryption, null_data });
+    let tunnel = tunnel.await.map_err(|err| zk::Error::UnexpectedError(err.to_string()))?;
     let mut connector = zk::Client::connector().with_session_timeout(options.session_timeout);
     for auth in &options.auth {
         let secret = auth.secret.expose();

@@ -270,6 +270,10 @@ impl Driver {
         let sent = Deadline::now();
         self.last_sent = sent;
         let answered = move |answer| Signal::Answered { seq, sent, answer };
+        let request = match self.options.null_data && request.op.is_write() {
+            true => super::null_data::to_crate(&request),
+            false => request,
+        };
         let answer = exec::run(client, request, job.state.watched, answered);
         self.check_by(job.request.deadline);
         if let Some(alive) = &self.alive {

@@ -257,7 +257,7 @@ fn with_watch(reply: Reply, watcher: zk::OneshotWatcher) -> Answer {
 }
 
 fn node(data: Vec<u8>, stat: &zk::Stat) -> Node {
-    Node { data: data.into(), stat: translate::stat(stat) }
+    Node { data: super::null_data::from_crate(data), stat: translate::stat(stat) }
 }
 
 fn children(names: Vec<String>, stat: &zk::Stat) -> Children {

@@ -1,13 +1,13 @@
 //! Takes the place of `tls` in builds without that feature.
 
 use std::io;
-use std::net::SocketAddr;
 
 use tokio::net::TcpStream;
 
 use crate::tls::Tls;
 
 /// Cannot be created in this build.
+#[derive(Clone)]
 pub(super) enum Encryption {}
 
 impl Encryption {
@@ -25,15 +25,5 @@ impl Encryption {
 
     pub(super) fn explain(&self, _: &io::Error) -> String {
         match *self {}
-    }
-}
-
-pub(super) struct Tunnel {
-    pub(super) address: SocketAddr,
-}
-
-impl Tunnel {
-    pub(super) async fn open(by: &Encryption, _: &str, _: SocketAddr) -> io::Result<Self> {
-        match *by {}
     }
 }

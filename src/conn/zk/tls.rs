@@ -6,13 +6,10 @@
 
 use std::fs;
 use std::io::{self, Read as _};
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio::io::copy_bidirectional_with_sizes;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::AbortHandle;
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -24,14 +21,8 @@ use tokio_rustls::rustls::{
 use crate::auth::Secret;
 use crate::tls::Tls;
 
-/// An open connection in `/proc/net/tcp`.
-const ESTABLISHED: &str = "01";
-
 /// A larger file is not a list of certificates.
 const MAX_FILE: u64 = 4 << 20;
-
-/// The size of the buffers of a tunnel, in each direction.
-const BUFFER: usize = 64 * 1024;
 
 /// Makes encrypted connections to the servers of one quorum.
 #[derive(Clone)]
@@ -67,12 +58,6 @@ impl Encryption {
     pub(super) fn is_final(&self, err: &io::Error) -> bool {
         err.kind() == io::ErrorKind::InvalidInput
             || err.get_ref().is_some_and(|err| err.is::<TlsError>())
-    }
-
-    async fn connect(&self, host: &str, to: SocketAddr) -> io::Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect(to).await?;
-        stream.set_nodelay(true)?;
-        self.handshake(host, stream).await
     }
 
     /// The reason of a failed handshake, or of an error right after it.
@@ -194,75 +179,6 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
         Ok(_) => Err(format!("{shown}: no certificate in PEM")),
         Err(err) => Err(format!("{shown}: {err}")),
     }
-}
-
-/// A local port that leads through an encrypted connection to a server. Dropping it breaks the
-/// connection.
-pub(super) struct Tunnel {
-    pub(super) address: SocketAddr,
-    task: AbortHandle,
-}
-
-impl Tunnel {
-    /// Connects to the server `to` of `host`.
-    pub(super) async fn open(by: &Encryption, host: &str, to: SocketAddr) -> io::Result<Self> {
-        let mut first = Some(by.connect(host, to).await?);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let address = listener.local_addr()?;
-        let (by, host) = (by.clone(), host.to_string());
-        let task = tokio::spawn(async move {
-            // The client crate connects again if it closes a session and gets no reply.
-            while let Ok(mut client) = accept_own(&listener).await {
-                let server = match first.take() {
-                    Some(server) => Ok(server),
-                    None => by.connect(&host, to).await,
-                };
-                if let Ok(mut server) = server {
-                    // Both ends see an error as the end of their connection.
-                    let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER)
-                        .await;
-                }
-            }
-        });
-        Ok(Tunnel { address, task: task.abort_handle() })
-    }
-}
-
-impl Drop for Tunnel {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-/// Accepts the first connection of this user. Others must not use this process's certificate.
-async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
-    let own = rustix::process::geteuid().as_raw();
-    loop {
-        let (stream, peer) = listener.accept().await?;
-        let sockets = fs::read_to_string("/proc/self/net/tcp")?;
-        if owner(&sockets, peer, listener.local_addr()?) == Some(own) {
-            stream.set_nodelay(true)?;
-            return Ok(stream);
-        }
-    }
-}
-
-/// The user who owns the open socket `local`, which is connected to `remote`.
-///
-/// Closed sockets do not count: the system shows them as those of user 0.
-fn owner(sockets: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-    let hex = |address: SocketAddr| match address {
-        SocketAddr::V4(v4) => {
-            format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port())
-        }
-        SocketAddr::V6(_) => String::new(),
-    };
-    let (local, remote) = (hex(local), hex(remote));
-    sockets.lines().find_map(|line| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let [_, at, to, ESTABLISHED, _, _, _, user, ..] = columns[..] else { return None };
-        (at == local && to == remote).then(|| user.parse().ok())?
-    })
 }
 
 #[cfg(test)]

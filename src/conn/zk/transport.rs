@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use zookeeper_client as zk;
 
 use super::socket::NextSocket;
-use super::tls::Tunnel;
+use super::tunnel::Tunnel;
 
 /// A connection of a session. Dropping it breaks the connection but does not end the session.
 pub(super) struct Transport {

@@ -1,11 +1,12 @@
 //! Tests of `copy`.
 
 use super::*;
+use crate::conn::ConnExt as _;
 use crate::conn::MemoryConn;
 use crate::node::{Acl, Mode, Perms, Version};
-use crate::request::Op;
+use crate::request::{Op, Read};
 use crate::spy::Spy;
-use crate::tree::create_all;
+use crate::tree::{create_all, walk};
 
 async fn source() -> MemoryConn {
     let conn = MemoryConn::new();
@@ -63,11 +64,11 @@ async fn a_large_tree_is_copied_in_chunks() {
     crate::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
     let spy = Spy::new(conn);
     let done = copy(&spy, "/from", "/to", Mode::Persistent).await.unwrap();
-    assert_eq!((done.created, spy.count("get")), (2006, 2006));
-    assert!(spy.take().len() < 40);
+    assert_eq!((done.created, spy.count("get")), (2006, 2007));
+    assert!(spy.take().len() < 100);
     assert_eq!(spy.get("/to/3/1998").await.unwrap().data, "1998");
     let again = copy(&spy, "/from", "/to", Mode::Persistent).await.unwrap();
-    assert_eq!((again.created, again.overwritten), (0, 2006));
+    assert_eq!((again.created, again.overwritten), (0, 0));
 }
 
 #[tokio::test]

@@ -1,0 +1,119 @@
+//! A local port between the client crate and a server, for what the crate lacks: our TLS, and null data.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::{fs, io};
+
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::AbortHandle;
+
+use super::null_data;
+use super::tls::Encryption;
+
+/// An open connection in `/proc/net/tcp`.
+const ESTABLISHED: &str = "01";
+
+/// The size of the buffers of a tunnel, in each direction.
+pub(super) const BUFFER: usize = 64 * 1024;
+
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
+/// The server at the end of a tunnel, and what happens on the way.
+pub(super) struct Destination {
+    pub(super) host: String,
+    pub(super) address: SocketAddr,
+    pub(super) encryption: Option<Encryption>,
+    pub(super) null_data: bool,
+}
+
+impl Destination {
+    async fn connect(&self) -> io::Result<Box<dyn Socket>> {
+        let stream = TcpStream::connect(self.address).await?;
+        stream.set_nodelay(true)?;
+        Ok(match &self.encryption {
+            Some(encryption) => Box::new(encryption.handshake(&self.host, stream).await?),
+            None => Box::new(stream),
+        })
+    }
+
+    async fn relay(&self, mut client: TcpStream, mut server: Box<dyn Socket>) -> io::Result<()> {
+        if self.null_data {
+            return null_data::relay(client, server).await;
+        }
+        copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await.map(drop)
+    }
+}
+
+/// A local port that leads to a server. Dropping it breaks the connection.
+pub(super) struct Tunnel {
+    pub(super) address: SocketAddr,
+    task: AbortHandle,
+}
+
+impl Tunnel {
+    /// Connects to the server. Returns `None` if the client crate needs no tunnel to it.
+    pub(super) async fn open(to: Destination) -> io::Result<Option<Self>> {
+        if to.encryption.is_none() && !to.null_data {
+            return Ok(None);
+        }
+        let mut first = Some(to.connect().await?);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let address = listener.local_addr()?;
+        let task = tokio::spawn(async move {
+            // The client crate connects again if it closes a session and gets no reply.
+            while let Ok(client) = accept_own(&listener).await {
+                let server = match first.take() {
+                    Some(server) => Ok(server),
+                    None => to.connect().await,
+                };
+                if let Ok(server) = server {
+                    // Both ends see an error as the end of their connection.
+                    let _ = to.relay(client, server).await;
+                }
+            }
+        });
+        Ok(Some(Tunnel { address, task: task.abort_handle() }))
+    }
+}
+
+impl Drop for Tunnel {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Accepts the first connection of this user. Others must not use this process's certificate.
+async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
+    let own = rustix::process::geteuid().as_raw();
+    loop {
+        let (stream, peer) = listener.accept().await?;
+        let sockets = fs::read_to_string("/proc/self/net/tcp")?;
+        if owner(&sockets, peer, listener.local_addr()?) == Some(own) {
+            stream.set_nodelay(true)?;
+            return Ok(stream);
+        }
+    }
+}
+
+/// The user who owns the open socket `local`, which is connected to `remote`.
+///
+/// Closed sockets do not count: the system shows them as those of user 0.
+fn owner(sockets: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+    let hex = |address: SocketAddr| match address {
+        SocketAddr::V4(v4) => {
+            format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port())
+        }
+        SocketAddr::V6(_) => String::new(),
+    };
+    let (local, remote) = (hex(local), hex(remote));
+    sockets.lines().find_map(|line| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let [_, at, to, ESTABLISHED, _, _, _, user, ..] = columns[..] else { return None };
+        (at == local && to == remote).then(|| user.parse().ok())?
+    })
+}
+
+#[cfg(test)]
+mod tests;

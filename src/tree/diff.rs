@@ -1,0 +1,298 @@
+//! Compares two trees, each of them in a quorum or in a file.
+
+use std::cmp::Ordering;
+
+use futures::future::{self, join};
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+
+use super::scan::{Entries, Entry, ScanOptions, scan_all};
+use super::walk::depth_first;
+use crate::conn::Conn;
+use crate::error::{Error, ErrorKind};
+use crate::node::Acl;
+use crate::null;
+use crate::path::{IntoPath, Rebase, ZkPath};
+
+/// Which nodes belong to a [`Source`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scope {
+    /// The subtrees, in the order of [`walk`](super::walk). None contains another.
+    pub roots: Vec<ZkPath>,
+    /// Parts of them that are left out. They are left out on the other side of a comparison, too.
+    pub excluded: Vec<ZkPath>,
+}
+
+impl Scope {
+    /// The scope of the subtrees `roots`, without `/zookeeper` and `/zkcells`, which belong to a quorum.
+    pub fn new(roots: impl IntoIterator<Item = ZkPath>) -> Self {
+        let mut roots: Vec<_> = roots.into_iter().collect();
+        roots.sort_unstable_by(depth_first);
+        roots.dedup_by(|later, earlier| later.is_in(earlier));
+        let excluded =
+            roots.iter().filter(|root| root.is_root()).flat_map(Self::reserved).collect();
+        Scope { roots, excluded }
+    }
+
+    /// The subtrees that belong to the quorum whose root is at `root`.
+    pub(crate) fn reserved(root: &ZkPath) -> [ZkPath; 2] {
+        ["zookeeper", "zkcells"].map(|name| root.child(name))
+    }
+
+    /// The path that corresponds to the top of the other side: the only root, or else `/`.
+    pub fn top(&self) -> ZkPath {
+        if let [only] = &self.roots[..] { only.clone() } else { ZkPath::root() }
+    }
+}
+
+/// A tree that can be read more than once: a [`Subtree`] or a backup.
+pub trait Source: Send + Sync {
+    /// Returns which nodes belong to the tree.
+    fn scope(&self) -> &Scope;
+
+    /// Reads the subtrees `roots`, like [`scan`](super::scan).
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_>;
+
+    /// Returns the connection to the tree, unless it is in a file.
+    fn conn(&self) -> Option<&dyn Conn> {
+        None
+    }
+}
+
+/// Nodes of a connection, as one side of [`diff`] or [`sync`](super::sync).
+#[derive(Clone, Debug)]
+pub struct Subtree<'a> {
+    /// The connection.
+    pub conn: &'a dyn Conn,
+    /// The nodes.
+    pub scope: Scope,
+}
+
+impl<'a> Subtree<'a> {
+    /// The node `path` and its descendants.
+    ///
+    /// # Errors
+    ///
+    /// `BadPath` if `path` is not valid.
+    pub fn at(conn: &'a dyn Conn, path: impl IntoPath) -> Result<Self, Error> {
+        Ok(Subtree { conn, scope: Scope::new([path.into_path()?]) })
+    }
+}
+
+impl Source for Subtree<'_> {
+    fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+        scan_all(self.conn, roots, options)
+    }
+
+    fn conn(&self) -> Option<&dyn Conn> {
+        Some(self.conn)
+    }
+}
+
+/// What is compared and copied besides names and data. Default: everything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Aspects {
+    /// Access lists.
+    pub acl: bool,
+    /// Sequence counters.
+    pub counters: bool,
+}
+
+impl Default for Aspects {
+    fn default() -> Self {
+        Aspects { acl: true, counters: true }
+    }
+}
+
+/// The same node in two trees.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pair {
+    /// The path in the target.
+    pub path: ZkPath,
+    /// The node in the source, with its path there.
+    pub source: Option<Entry>,
+    /// The node in the target.
+    pub target: Option<Entry>,
+}
+
+impl Pair {
+    fn both(&self) -> Option<(&Entry, &Entry)> {
+        self.source.as_ref().zip(self.target.as_ref())
+    }
+
+    /// Whether both nodes exist and have different data. Null differs from empty.
+    pub fn data_differs(&self) -> bool {
+        self.both().is_some_and(|(source, target)| !null::is_same(&source.data, &target.data))
+    }
+
+    /// Whether both access lists were read and differ.
+    ///
+    /// Servers hide the hashes of passwords from readers without `ADMIN`. Then only users are compared.
+    pub fn acl_differs(&self) -> bool {
+        let Some((Entry { acl: source, .. }, Entry { acl: target, .. })) = self.both() else {
+            return false;
+        };
+        let is_same = |one: &Acl, other: &Acl| {
+            let is_same_id = match one.is_hidden() || other.is_hidden() {
+                true => one.id.split(':').next() == other.id.split(':').next(),
+                false => one.id == other.id,
+            };
+            is_same_id && (&one.scheme, one.perms) == (&other.scheme, other.perms)
+        };
+        let lacks = |list: &[Acl], all: &[Acl]| {
+            !all.iter().all(|one| list.iter().any(|other| is_same(one, other)))
+        };
+        !source.is_empty() && !target.is_empty() && (lacks(source, target) || lacks(target, source))
+    }
+
+    /// How far the sequence counter of the target is behind. Being ahead is harmless and cannot be undone.
+    pub fn counter_lag(&self) -> u32 {
+        let counter =
+            |entry: &Option<Entry>| entry.as_ref().map_or(0, |entry| entry.stat.next_sequence());
+        counter(&self.source).saturating_sub(counter(&self.target))
+    }
+
+    /// Returns the pair without ephemeral nodes, if it then differs.
+    pub(crate) fn into_difference(mut self, aspects: Aspects) -> Option<Pair> {
+        self.source.take_if(|entry| entry.stat.is_ephemeral());
+        self.target.take_if(|entry| entry.stat.is_ephemeral());
+        let differs = self.source.is_some() != self.target.is_some()
+            || self.data_differs()
+            || self.acl_differs()
+            || (aspects.counters && self.counter_lag() > 0);
+        differs.then_some(self)
+    }
+}
+
+/// Returns the nodes in which `target` differs from `source`, in the order of [`walk`](super::walk).
+///
+/// Ephemeral nodes, versions and times are not compared. Memory is that of two [scans](super::scan).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use futures::TryStreamExt;
+/// use zkcells::tree::{self, Aspects, Subtree};
+/// let conn = zkcells::MemoryQuorum::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
+/// let (a, b) = (Subtree::at(&conn, "/a")?, Subtree::at(&conn, "/b")?);
+/// let found: Vec<_> = tree::diff(&a, &b, Aspects::default()).try_collect().await?;
+/// assert!(found.len() == 1 && found[0].path == "/b/motd" && found[0].data_differs());
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// `NoAuth` names a subtree that was not compared, and the stream goes on. Any other error ends it,
+/// such as `NoNode` for a missing root of `source`.
+///
+/// # Cancel safety
+///
+/// Dropping the future of `next` loses nothing.
+pub fn diff<'a>(
+    source: &'a dyn Source,
+    target: &'a dyn Source,
+    aspects: Aspects,
+) -> BoxStream<'a, Result<Pair, Error>> {
+    pairs(source, target, aspects)
+        .try_filter_map(move |pair| future::ok(pair.into_difference(aspects)))
+        .boxed()
+}
+
+/// Returns the mapping of paths from `source` to `target`, and the common scope in paths of `target`.
+pub(super) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
+    let place = Rebase::new(source.top(), target.top());
+    let excluded = [moved(&source.excluded, &place), target.excluded.clone()].concat();
+    let roots = moved(&source.roots, &place);
+    (place, Scope { roots, excluded })
+}
+
+fn moved(paths: &[ZkPath], by: &Rebase) -> Vec<ZkPath> {
+    paths.iter().filter_map(|path| by.apply(path)).collect()
+}
+
+/// As [`diff`], but with equal and ephemeral nodes.
+pub(crate) fn pairs<'a>(
+    source: &'a dyn Source,
+    target: &'a dyn Source,
+    aspects: Aspects,
+) -> BoxStream<'a, Result<Pair, Error>> {
+    let (place, Scope { roots, excluded }) = common_scope(source.scope(), target.scope());
+    let options = |excluded| ScanOptions { acl: aspects.acl, excluded, max_depth: None };
+    let source =
+        source.entries(source.scope().roots.clone(), options(moved(&excluded, &place.inverse())));
+    let target = target.entries(roots, options(excluded)).filter(|entry| {
+        future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))
+    });
+    let merge = Merge {
+        source: Side { entries: source.fuse(), place: Some(place), head: None },
+        target: Side { entries: target.boxed().fuse(), place: None, head: None },
+        unreadable: None,
+    };
+    let pairs = stream::try_unfold(merge, |mut merge| async {
+        Ok::<_, Error>(merge.next().await?.map(|pair| (pair, merge)))
+    });
+    pairs.map(|pair| pair?).boxed()
+}
+
+/// Joins two sorted streams of nodes.
+struct Merge<'a> {
+    source: Side<'a>,
+    target: Side<'a>,
+    /// The last subtree that one side could not read.
+    unreadable: Option<ZkPath>,
+}
+
+impl Merge<'_> {
+    /// Returns the next pair or unreadable subtree. The outer error ends the comparison.
+    async fn next(&mut self) -> Result<Option<Result<Pair, Error>>, Error> {
+        let skip = self.unreadable.as_ref();
+        let (source, target) = join(self.source.peek(skip), self.target.peek(skip)).await;
+        let (order, path) = match (source?, target?) {
+            (None, None) => return Ok(None),
+            (Some(path), None) => (Ordering::Less, path),
+            (None, Some(path)) => (Ordering::Greater, path),
+            (Some(source), Some(target)) => match depth_first(&source, &target) {
+                Ordering::Greater => (Ordering::Greater, target),
+                order => (order, source),
+            },
+        };
+        let source = self.source.head.take_if(|_| order.is_le()).map(|(_, entry)| entry);
+        let target = self.target.head.take_if(|_| order.is_ge()).map(|(_, entry)| entry);
+        Ok(Some(match (source.transpose(), target.transpose()) {
+            (Ok(source), Ok(target)) => Ok(Pair { path, source, target }),
+            (Err(err), _) | (_, Err(err)) => {
+                self.unreadable = Some(path);
+                Err(err)
+            }
+        }))
+    }
+}
+
+struct Side<'a> {
+    entries: stream::Fuse<Entries<'a>>,
+    place: Option<Rebase>,
+    /// The next node, and its path in the target.
+    head: Option<(ZkPath, Result<Entry, Error>)>,
+}
+
+impl Side<'_> {
+    /// Returns the path in the target of the next node outside of `skip`.
+    async fn peek(&mut self, skip: Option<&ZkPath>) -> Result<Option<ZkPath>, Error> {
+        loop {
+            self.head.take_if(|(path, _)| skip.is_some_and(|skip| path.is_in(skip)));
+            if let Some((path, _)) = &self.head {
+                return Ok(Some(path.clone()));
+            }
+            let Some(entry) = self.entries.next().await else { return Ok(None) };
+            let path = match &entry {
+                Ok(entry) => entry.path.clone(),
+                Err(err) if err.kind() == ErrorKind::NoAuth => ZkPath::new(err.path())?,
+                Err(err) => return Err(err.clone()),
+            };
+            let path = self.place.as_ref().map_or(Some(path.clone()), |place| place.apply(&path));
+            self.head = path.map(|path| (path, entry));
+        }
+    }
+}

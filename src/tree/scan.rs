@@ -1,0 +1,270 @@
+//! Reads a subtree as a stream of nodes, in bounded memory.
+//!
+//! A queue holds the work in the order of the result. Each round sends the requests for the front of
+//! the queue at the same time, and puts the replies in their places.
+
+use std::collections::VecDeque;
+use std::vec;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
+
+use crate::cells::Cells;
+use crate::conn::{Conn, ConnExt as _, Pending};
+use crate::error::{Error, ErrorKind};
+use crate::node::{Acl, Children, Stat};
+use crate::path::{IntoPath, ZkPath};
+use crate::request::{Read, ReadReply};
+
+/// Nodes in one request, and in the first round.
+const CHUNK: usize = 32;
+/// Nodes in one round.
+const NODES: usize = 2048;
+/// Bytes of data in one round.
+const BYTES: usize = 4 << 20;
+
+const VERB: &str = "scan";
+
+/// A node with its path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The whole path.
+    pub path: ZkPath,
+    /// The data, which may be [null](crate::null).
+    pub data: Bytes,
+    /// The metadata.
+    pub stat: Stat,
+    /// The access list; empty if it was not read.
+    pub acl: Vec<Acl>,
+}
+
+/// Nodes in the order of [`walk`](super::walk). An error takes the place of a subtree.
+pub type Entries<'a> = BoxStream<'a, Result<Entry, Error>>;
+
+/// What [`scan`] reads.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ScanOptions {
+    /// The deepest level; 0 is the first node alone. Default: no limit.
+    pub max_depth: Option<usize>,
+    /// Whether access lists are read, which takes one request for each node. Default: no.
+    pub acl: bool,
+    /// Subtrees that are left out.
+    pub excluded: Vec<ZkPath>,
+}
+
+impl ScanOptions {
+    /// Sets [`max_depth`](Self::max_depth).
+    #[must_use]
+    pub fn with_max_depth(mut self, depth: usize) -> Self {
+        self.max_depth = Some(depth);
+        self
+    }
+
+    /// Also reads access lists.
+    #[must_use]
+    pub fn with_acl(mut self) -> Self {
+        self.acl = true;
+        self
+    }
+
+    pub(crate) fn excludes(&self, path: &ZkPath) -> bool {
+        self.excluded.iter().any(|excluded| path.is_in(excluded))
+    }
+}
+
+/// Reads `path` and all its descendants. Each node comes before its children, and siblings are sorted.
+///
+/// The result is not a snapshot. For each level of the tree, memory holds one list of children and
+/// at most 2,048 nodes. Their data is limited to 4 MiB: exactly with access lists, and otherwise by
+/// the sizes of earlier nodes.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use futures::TryStreamExt;
+/// use zkcells::{MemoryConn, Mode, tree};
+/// let conn = MemoryConn::new();
+/// tree::create_all(&conn, "/app/motd", "hello", Mode::Persistent).await?;
+/// let nodes: Vec<_> = tree::scan(&conn, "/app", Default::default()).try_collect().await?;
+/// assert_eq!((nodes[1].path.as_str(), &nodes[1].data[..]), ("/app/motd", &b"hello"[..]));
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// An error names a node that could not be read, and the stream goes on after its subtree. If a cell
+/// does not answer, the stream goes on with the next cell. `NoNode` is only reported for `path`.
+///
+/// # Cancel safety
+///
+/// Dropping the future of `next` loses no node.
+pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entries<'_> {
+    match path.into_path() {
+        Ok(path) => scan_all(conn, vec![path], options),
+        Err(err) => stream::iter([Err(err.with_op(VERB))]).boxed(),
+    }
+}
+
+/// As [`scan`], for several subtrees.
+pub(super) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+    let roots = roots.into_iter().filter(|root| !options.excludes(root));
+    let queue = roots.map(|path| Work { path, depth: 0, state: State::Unread }).collect();
+    let scan = Scan { conn, options, queue, window: CHUNK };
+    stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).fuse().boxed()
+}
+
+struct Work {
+    path: ZkPath,
+    depth: usize,
+    state: State,
+}
+
+enum State {
+    Unread,
+    /// The node was read, and has children.
+    Unlisted(Entry),
+    Listing(Entry, Pending<Children>),
+    /// The children that have no place in the queue yet.
+    Names(vec::IntoIter<String>),
+    Done(Result<Entry, Error>),
+}
+
+struct Scan<'a> {
+    conn: &'a dyn Conn,
+    options: ScanOptions,
+    queue: VecDeque<Work>,
+    /// The number of nodes in the next round.
+    window: usize,
+}
+
+impl Scan<'_> {
+    async fn next(&mut self) -> Option<Result<Entry, Error>> {
+        loop {
+            let work = self.queue.pop_front()?;
+            match work.state {
+                State::Done(Ok(entry)) => return Some(Ok(entry)),
+                // Deleted since it was listed.
+                State::Done(Err(err)) if err.kind() == ErrorKind::NoNode && work.depth > 0 => {}
+                State::Done(Err(err)) => {
+                    if err.is_unavailable() || err.kind() == ErrorKind::Closed {
+                        let cell = Cells::cell_of(&work.path).ok();
+                        self.queue.retain(|other| Cells::cell_of(&other.path).ok() != cell);
+                    }
+                    return Some(Err(err.with_op(VERB).at(work.path)));
+                }
+                _ => {
+                    self.queue.push_front(work);
+                    self.round().await;
+                }
+            }
+        }
+    }
+
+    async fn round(&mut self) {
+        let mut front = self.take_front();
+        self.read(front.iter_mut().filter(|work| matches!(work.state, State::Unread)).collect())
+            .await;
+        for Work { path, depth, mut state } in front.into_iter().rev() {
+            if let State::Listing(mut entry, children) = state {
+                state = State::Done(children.await.map(|Children { names, stat }| {
+                    let state = State::Names(names.into_iter());
+                    self.queue.push_front(Work { path: path.clone(), depth, state });
+                    // The sequence counter must not be older than the names.
+                    let Stat { cversion, num_children, pzxid, .. } = stat;
+                    entry.stat = Stat { cversion, num_children, pzxid, ..entry.stat };
+                    entry
+                }));
+            }
+            self.queue.push_front(Work { path, depth, state });
+        }
+    }
+
+    /// Takes the work of one round from the queue, and asks for its lists of children.
+    fn take_front(&mut self) -> Vec<Work> {
+        let (mut front, mut listed) = (Vec::new(), 0);
+        while front.len() + listed < self.window
+            && let Some(mut work) = self.queue.pop_front()
+        {
+            match work.state {
+                State::Names(ref mut names) => {
+                    let Some(name) = names.next() else { continue };
+                    let path = work.path.child(&name);
+                    if !self.options.excludes(&path) {
+                        front.push(Work { path, depth: work.depth + 1, state: State::Unread });
+                    }
+                    self.queue.push_front(work);
+                }
+                State::Unlisted(entry) => {
+                    listed += entry.stat.num_children.unsigned_abs() as usize;
+                    let state = State::Listing(entry, self.conn.children(&work.path));
+                    front.push(Work { state, ..work });
+                }
+                _ => front.push(work),
+            }
+        }
+        front
+    }
+
+    /// Reads as many nodes of `unread` as fit into a round.
+    async fn read(&mut self, unread: Vec<&mut Work>) {
+        let chosen = match self.options.acl {
+            true => read_acls(self.conn, unread).await,
+            false => unread.into_iter().map(|work| (work, Vec::new())).collect(),
+        };
+        let paths: Vec<_> = chosen.iter().map(|(work, _)| work.path.clone()).collect();
+        let mut bytes = 1;
+        for ((work, acl), entry) in chosen.into_iter().zip(get_all(self.conn, &paths).await) {
+            bytes += entry.as_ref().map_or(0, |entry| entry.data.len());
+            let is_last_level = self.options.max_depth == Some(work.depth);
+            work.state = match entry.map(|entry| Entry { acl, ..entry }) {
+                Ok(entry) if entry.stat.num_children > 0 && !is_last_level => {
+                    State::Unlisted(entry)
+                }
+                entry => State::Done(entry),
+            };
+        }
+        if !paths.is_empty() {
+            let most = self.window.max(paths.len() * 4).min(NODES);
+            self.window = (BYTES / bytes.div_ceil(paths.len())).clamp(1, most);
+        }
+    }
+}
+
+/// Reads access lists. Their replies show the sizes of the nodes, so only those that fit are returned.
+async fn read_acls<'a>(
+    conn: &dyn Conn,
+    unread: Vec<&'a mut Work>,
+) -> Vec<(&'a mut Work, Vec<Acl>)> {
+    let replies: Vec<_> = unread.iter().map(|work| conn.acl(&work.path)).collect();
+    let (mut chosen, mut bytes) = (Vec::new(), 0);
+    for (work, reply) in unread.into_iter().zip(replies) {
+        match reply.await {
+            Ok((acl, stat)) => {
+                bytes += stat.data_length.unsigned_abs() as usize;
+                if bytes > BYTES && !chosen.is_empty() {
+                    break;
+                }
+                chosen.push((work, acl));
+            }
+            Err(err) => work.state = State::Done(Err(err)),
+        }
+    }
+    chosen
+}
+
+/// Reads `paths` in one round trip, without access lists.
+pub(crate) async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry, Error>> {
+    let send = |chunk: &[ZkPath]| conn.read_many(chunk.iter().cloned().map(Read::Get));
+    let replies: Vec<_> = paths.chunks(CHUNK).map(send).collect();
+    let mut entries = Vec::with_capacity(paths.len());
+    for (chunk, replies) in paths.chunks(CHUNK).zip(replies) {
+        let replies = replies.await.unwrap_or_else(|err| vec![Err(err); chunk.len()]);
+        entries.extend(chunk.iter().cloned().zip(replies).map(|(path, reply)| match reply? {
+            ReadReply::Node(node) => {
+                Ok(Entry { path, data: node.data, stat: node.stat, acl: Vec::new() })
+            }
+            _ => Err(Error::unexpected_reply(VERB, path)),
+        }));
+    }
+    entries
+}

@@ -1,0 +1,349 @@
+//! Makes a subtree equal to another tree.
+//!
+//! One pass compares both trees, parents first, and creates and sets nodes on its way. When it leaves
+//! a node, it raises the sequence counter and sets the access list. Deletes wait for the end of the pass.
+
+mod writer;
+
+use futures::stream::StreamExt as _;
+
+use self::writer::Writer;
+use super::diff::{Aspects, Pair, Source, Subtree, common_scope, pairs};
+use super::scan::Entry;
+use crate::cells::Cells;
+use crate::conn::ConnExt as _;
+use crate::error::{Error, ErrorKind};
+use crate::node::{Acl, CreateOptions, Mode, Version};
+use crate::path::ZkPath;
+use crate::request::MultiOp;
+
+/// How many deletes one pass remembers. If there are more, another pass follows.
+const DELETES: usize = if cfg!(test) { 100 } else { 200_000 };
+
+const VERB: &str = "sync";
+
+/// How [`sync`] works.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct SyncOptions {
+    /// What is copied besides names and data.
+    pub aspects: Aspects,
+    /// Whether nodes that only the target has are kept. Default: they are deleted.
+    pub keep_extra: bool,
+    /// Whether steps are only reported, and nothing is written. Default: no.
+    pub dry_run: bool,
+    /// New nodes are containers if their path in the target matches one of these patterns.
+    pub containers: Vec<glob::Pattern>,
+    /// The access list of new nodes if access lists are not copied. Default: that of the connection.
+    pub acl: Vec<Acl>,
+}
+
+/// Something that [`sync`] has done. Writes are reported when the server has confirmed them.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Step {
+    /// One more node was compared.
+    Compared,
+    /// The node was created.
+    Created(ZkPath),
+    /// The data of the node was replaced.
+    Set(ZkPath),
+    /// The access list of the node was replaced.
+    AclSet(ZkPath),
+    /// The sequence counter of the node was raised by this number.
+    CounterRaised(ZkPath, u32),
+    /// The node was deleted.
+    Deleted(ZkPath),
+    /// This node of the source was left out, because it is ephemeral.
+    Ephemeral(ZkPath),
+    /// A subtree was left as it is, for this reason. The result is partial.
+    Skipped(Error),
+}
+
+/// Makes `target` equal to `source`, and passes each step to `report`.
+///
+/// - Data and access lists are exact, and so is [null data](crate::null) if both connections keep it.
+/// - Sequence counters are raised to those of the source, by creating and deleting a child once for
+///   each missing number.
+/// - Ephemeral nodes are neither copied nor deleted.
+/// - Containers and nodes with a time to live become persistent, because ZooKeeper does not show
+///   them. See [`SyncOptions::containers`].
+/// - Nothing is deleted before both trees were read to their end, and nothing if a part was unreadable.
+///
+/// A new node gets its access list at once if that lets this session create its children. Otherwise
+/// the session also has all rights there until the children exist. If the session has no
+/// credentials, all clients have these rights for that time.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::tree::{self, Subtree, SyncOptions};
+/// use zkcells::{ConnExt, MemoryConn, Mode, Version};
+/// let (old, new) = (MemoryConn::new(), MemoryConn::new());
+/// tree::create_all(&old, "/jobs/job-", "", Mode::PersistentSequential).await?;
+/// old.delete("/jobs/job-0000000000", Version::Any).await?;
+///
+/// let (source, target) = (Subtree::at(&old, "/jobs")?, Subtree::at(&new, "/jobs")?);
+/// tree::sync(&source, &target, &SyncOptions::default(), |step| println!("{step:?}")).await?;
+/// let (next, _) = new.create("/jobs/job-", "", Mode::PersistentSequential).await?;
+/// assert_eq!(next, "/jobs/job-0000000001");
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// - `NoNode` if a root of `source` does not exist, and `BadArguments` if one tree contains the other.
+/// - The first failed read or write, also if another client has changed the target meanwhile.
+///
+/// # Cancel safety
+///
+/// After an error or a drop, a part of the steps is done. Another call does the rest.
+pub async fn sync(
+    source: &dyn Source,
+    target: &Subtree<'_>,
+    options: &SyncOptions,
+    mut report: impl FnMut(Step) + Send,
+) -> Result<(), Error> {
+    let (place, scope) = common_scope(source.scope(), &target.scope);
+    check_apart(source, target).await?;
+    loop {
+        if let Some(conn) = source.conn().filter(|_| !options.keep_extra) {
+            // A server that lags behind would hide new nodes. The list of cells cannot be synced.
+            match conn.sync(place.from()).await {
+                Err(err) if err.is_unavailable() => return Err(err),
+                _ => {}
+            }
+        }
+        let mut pass = Pass {
+            writer: Writer::new(target.conn, options, &mut report),
+            options,
+            excluded: &scope.excluded,
+            open: Vec::new(),
+            extra: Vec::new(),
+            skipped: None,
+            is_partial: false,
+        };
+        let done = pass.run(source, target).await;
+        // Also after an error, so that all confirmed writes are reported.
+        let flushed = pass.writer.flush().await;
+        if done.and_then(|deleted| flushed.map(|()| deleted)).map_err(|err| err.with_op(VERB))?
+            < DELETES
+            || options.dry_run
+        {
+            return Ok(());
+        }
+    }
+}
+
+/// Refuses trees that overlap: the copy would be copied again, or the source deleted.
+async fn check_apart(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Error> {
+    let conn = target.conn;
+    if !source.conn().is_some_and(|other| std::ptr::addr_eq(conn, other)) {
+        return Ok(());
+    }
+    let (from, to) = (source.scope().top(), target.scope.top());
+    let has_alias =
+        [&from, &to].iter().any(|path| Cells::cell_of(path).is_ok_and(|cell| cell.is_local()));
+    let is_same_cell =
+        has_alias && conn.session(&from).await?.cell() == conn.session(&to).await?.cell();
+    let mut names = from.components().zip(to.components()).skip(if is_same_cell { 2 } else { 0 });
+    if names.all(|(one, other)| one == other) {
+        let why = format!("it overlaps with {from}; choose a place outside of the source");
+        return Err(Error::new(VERB, &to, ErrorKind::BadArguments).with_detail(why));
+    }
+    Ok(())
+}
+
+/// What is left to do for a node after its children.
+struct Open {
+    path: ZkPath,
+    counter_lag: u32,
+    acl: Option<Vec<Acl>>,
+    /// The version of a node that only the target has.
+    delete: Option<i32>,
+}
+
+struct Pass<'a> {
+    writer: Writer<'a>,
+    options: &'a SyncOptions,
+    excluded: &'a [ZkPath],
+    /// The ancestors of the current node.
+    open: Vec<Open>,
+    /// Nodes to delete and their versions, children first.
+    extra: Vec<(ZkPath, i32)>,
+    skipped: Option<ZkPath>,
+    is_partial: bool,
+}
+
+impl Pass<'_> {
+    /// Returns the number of deleted nodes.
+    async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize, Error> {
+        let before = origin(source).await;
+        let mut pairs = pairs(source, target, self.options.aspects);
+        while let Some(pair) = pairs.next().await {
+            match pair {
+                Ok(pair) => self.enter(pair).await?,
+                Err(err) if err.kind() == ErrorKind::NoAuth => self.skip(err),
+                Err(err) => return Err(err),
+            }
+        }
+        self.leave_until(None).await?;
+        self.writer.flush().await?;
+        if self.is_partial || self.extra.is_empty() {
+            return Ok(0);
+        }
+        // If servers lose their data during the pass, all remaining nodes seem to be deleted.
+        if origin(source).await? != before? {
+            let err = Error::new(VERB, source.scope().top(), ErrorKind::Contended);
+            return Err(err.with_detail(
+                "it was replaced or its session ended while it was read, so nothing was deleted",
+            ));
+        }
+        let count = self.extra.len();
+        self.delete_extra().await.map(|()| count)
+    }
+
+    async fn delete_extra(&mut self) -> Result<(), Error> {
+        for (path, version) in std::mem::take(&mut self.extra) {
+            let step = Step::Deleted(path.clone());
+            self.writer
+                .write(MultiOp::Delete { path, version: Version::Exact(version) }, step)
+                .await?;
+        }
+        Ok(())
+    }
+
+    fn skip(&mut self, why: Error) {
+        self.is_partial = true;
+        self.writer.report(Step::Skipped(why.with_op(VERB)));
+    }
+
+    async fn enter(&mut self, mut pair: Pair) -> Result<(), Error> {
+        let path = pair.path.clone();
+        self.writer.report(Step::Compared);
+        if self.skipped.as_ref().is_some_and(|skipped| path.is_in(skipped)) {
+            return Ok(());
+        }
+        self.leave_until(Some(&path)).await?;
+        if let Some(entry) = pair.source.take_if(|entry| entry.stat.is_ephemeral()) {
+            self.writer.report(Step::Ephemeral(entry.path));
+        }
+        if let Some(why) = obstacle(&pair) {
+            self.skipped = Some(path);
+            self.skip(why);
+            return Ok(());
+        }
+        let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
+        let (data_differs, acl_differs) = (pair.data_differs(), pair.acl_differs());
+        let mut open = Open { path: path.clone(), counter_lag, acl: None, delete: None };
+        match (pair.source, pair.target) {
+            (Some(source), None) => open.acl = self.create(path, source).await?,
+            (Some(Entry { data, acl, .. }), Some(target)) => {
+                if data_differs {
+                    let (step, version) =
+                        (Step::Set(path.clone()), Version::Exact(target.stat.version));
+                    self.writer.write(MultiOp::Set { path, data, version }, step).await?;
+                }
+                open.acl = acl_differs.then_some(acl);
+            }
+            (None, Some(target)) if target.stat.is_ephemeral() => self.keep_ancestors(&path),
+            (None, Some(target)) => {
+                let stays =
+                    self.options.keep_extra || self.excluded.iter().any(|kept| kept.is_in(&path));
+                open.delete = (!stays).then_some(target.stat.version);
+            }
+            (None, None) => {}
+        }
+        self.open.push(open);
+        Ok(())
+    }
+
+    fn keep_ancestors(&mut self, ephemeral: &ZkPath) {
+        for open in &mut self.open {
+            if open.delete.take().is_some() {
+                let why = format!(
+                    "it stays for the ephemeral node {ephemeral}; stop the owner of that node"
+                );
+                let err = Error::new(VERB, &open.path, ErrorKind::NotEmpty).with_detail(why);
+                self.writer.report(Step::Skipped(err));
+            }
+        }
+    }
+
+    /// Creates the node. Returns its access list if that must be set later.
+    async fn create(&mut self, path: ZkPath, source: Entry) -> Result<Option<Vec<Acl>>, Error> {
+        match self.open.last_mut() {
+            Some(parent) => parent.counter_lag = parent.counter_lag.saturating_sub(1),
+            None => self.writer.create_ancestors(&path).await?,
+        }
+        let by_name =
+            glob::MatchOptions { require_literal_separator: true, ..glob::MatchOptions::new() };
+        let is_container = source.stat.is_container()
+            || self.options.containers.iter().any(|glob| glob.matches_with(path.as_str(), by_name));
+        let mode = if is_container { Mode::Container } else { Mode::Persistent };
+        let acl = if source.acl.is_empty() { self.options.acl.clone() } else { source.acl };
+        let rights = match source.stat.next_sequence() {
+            0 => None,
+            _ => self.writer.missing_rights(&path, &acl).await?,
+        };
+        let later = rights.is_some().then(|| acl.clone());
+        let options = CreateOptions::from(mode).with_acl(acl.into_iter().chain(rights).collect());
+        let step = Step::Created(path.clone());
+        self.writer.write(MultiOp::Create { path, data: source.data, options }, step).await?;
+        Ok(later)
+    }
+
+    /// Finishes the open nodes that are not ancestors of `next`.
+    async fn leave_until(&mut self, next: Option<&ZkPath>) -> Result<(), Error> {
+        while let Some(open) =
+            self.open.pop_if(|open| next.is_none_or(|next| !next.is_in(&open.path)))
+        {
+            self.writer.raise_counter(&open.path, open.counter_lag).await?;
+            if let Some(acl) = open.acl {
+                self.writer.set_acl(open.path, acl).await?;
+            } else if let Some(version) = open.delete {
+                if self.options.dry_run && self.extra.len() == DELETES && !self.is_partial {
+                    self.delete_extra().await?;
+                }
+                if self.extra.len() < DELETES {
+                    self.extra.push((open.path, version));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns why the source of `pair` cannot be copied, if so.
+fn obstacle(pair: &Pair) -> Option<Error> {
+    let source = pair.source.as_ref()?;
+    if pair.target.as_ref().is_some_and(|target| target.stat.is_ephemeral()) {
+        let err = Error::new(VERB, &pair.path, ErrorKind::NodeExists);
+        return Some(
+            err.with_detail("it is ephemeral here, but not in the source; stop its owner"),
+        );
+    }
+    hidden_acl(source).filter(|_| pair.target.is_none() || pair.acl_differs())
+}
+
+/// Returns an error if the access list of `entry` lacks its hashes. A copy of it would lock the owner out.
+pub(crate) fn hidden_acl(entry: &Entry) -> Option<Error> {
+    entry.acl.iter().any(Acl::is_hidden).then(|| {
+        Error::new(VERB, &entry.path, ErrorKind::NoAuth).with_detail(
+            "only clients with the right ADMIN see its whole access list; \
+             use such credentials, or leave access lists out",
+        )
+    })
+}
+
+/// Returns the transaction that created each root of `source`, and the session that reads it.
+async fn origin(source: &dyn Source) -> Result<Vec<(i64, i64)>, Error> {
+    let Some(conn) = source.conn() else { return Ok(Vec::new()) };
+    let mut created = Vec::new();
+    for root in &source.scope().roots {
+        // The root of a quorum is never replaced, but a loss of data also ends the session.
+        let stat = conn.exists(root).await?.unwrap_or_default();
+        let session = conn.session(root).await.map_or(0, |session| session.id());
+        created.push((stat.czxid, session));
+    }
+    Ok(created)
+}

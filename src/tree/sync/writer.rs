@@ -1,0 +1,183 @@
+//! Sends the writes of a sync in order, in batches, without waiting for each reply.
+
+use std::collections::{HashMap, VecDeque};
+
+use super::{Step, SyncOptions, VERB};
+use crate::cells::Cells;
+use crate::conn::{Conn, ConnExt as _, Pending};
+use crate::error::{Error, ErrorKind};
+use crate::node::{Acl, CreateOptions, Perms, Version};
+use crate::path::ZkPath;
+use crate::request::{Multi, MultiOp, MultiReply};
+use crate::tree::batch::{Batch, counter_step};
+use crate::tree::{IN_FLIGHT, ensure_path};
+
+/// How many access lists wait to be set, and how many results of probes are remembered.
+const ACLS: usize = 1000;
+
+pub(super) struct Writer<'a> {
+    conn: &'a dyn Conn,
+    dry_run: bool,
+    report: &'a mut (dyn FnMut(Step) + Send),
+    batch: Batch,
+    /// The steps that `batch` completes.
+    steps: Vec<Step>,
+    sent: VecDeque<(Pending<Vec<MultiReply>>, Vec<Step>)>,
+    /// Access lists to set. They wait for all earlier writes, which they may forbid.
+    acls: Vec<(ZkPath, Vec<Acl>)>,
+    missing_rights: HashMap<Vec<Acl>, Option<Acl>>,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(
+        conn: &'a dyn Conn,
+        options: &SyncOptions,
+        report: &'a mut (dyn FnMut(Step) + Send),
+    ) -> Self {
+        Writer {
+            conn,
+            dry_run: options.dry_run,
+            report,
+            batch: Batch::default(),
+            steps: Vec::new(),
+            sent: VecDeque::new(),
+            acls: Vec::new(),
+            missing_rights: HashMap::new(),
+        }
+    }
+
+    pub(super) fn report(&mut self, step: Step) {
+        (self.report)(step);
+    }
+
+    pub(super) async fn write(&mut self, op: MultiOp, step: Step) -> Result<(), Error> {
+        if !self.dry_run {
+            self.push([op]).await?;
+        }
+        self.completes(step);
+        Ok(())
+    }
+
+    pub(super) async fn raise_counter(&mut self, path: &ZkPath, by: u32) -> Result<(), Error> {
+        // The list of cells is no node.
+        if by == 0 || (*path == "/zk" && self.conn.session(path).await.is_err()) {
+            return Ok(());
+        }
+        if !self.dry_run {
+            // If an earlier batch fails, its nodes are created later and raise the counter once more.
+            self.wait_until(0).await?;
+            for _ in 0..by {
+                if self.push(counter_step(path)).await? {
+                    self.wait_until(0).await?;
+                }
+            }
+        }
+        self.completes(Step::CounterRaised(path.clone(), by));
+        Ok(())
+    }
+
+    pub(super) async fn set_acl(&mut self, path: ZkPath, acl: Vec<Acl>) -> Result<(), Error> {
+        match self.dry_run {
+            true => self.report(Step::AclSet(path)),
+            false => self.acls.push((path, acl)),
+        }
+        if self.acls.len() < ACLS { Ok(()) } else { self.flush().await }
+    }
+
+    pub(super) async fn create_ancestors(&mut self, path: &ZkPath) -> Result<(), Error> {
+        match path.parent() {
+            Some(parent) if !self.dry_run && self.conn.exists(&parent).await?.is_none() => {
+                ensure_path(self.conn, parent).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the entry that `acl` lacks for this session to fill the new node `path`.
+    pub(super) async fn missing_rights(
+        &mut self,
+        path: &ZkPath,
+        acl: &[Acl],
+    ) -> Result<Option<Acl>, Error> {
+        if self.dry_run || acl.is_empty() || acl.contains(&Acl::world(Perms::ALL)) {
+            return Ok(None);
+        }
+        if let Some(known) = self.missing_rights.get(acl) {
+            return Ok(known.clone());
+        }
+        self.flush().await?;
+        let mut missing = Some(Acl::world(Perms::ALL));
+        for entry in [None, Some(Acl::creator(Perms::ALL))] {
+            // The last operation always fails, so the server only checks the rights.
+            let options = CreateOptions::default().with_acl([acl, entry.as_slice()].concat());
+            let mut probe = Multi::new().create(path, "", options);
+            probe.extend(counter_step(path));
+            match self.conn.multi(probe.delete(path, Version::Exact(1))).await {
+                Err(err) if err.index() == Some(3) => {
+                    missing = entry;
+                    break;
+                }
+                Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::InvalidAcl) => {}
+                Err(err) => return Err(err.at_index(None)),
+                Ok(_) => return Err(Error::unexpected_reply(VERB, path)),
+            }
+        }
+        if self.missing_rights.len() == ACLS {
+            self.missing_rights.clear();
+        }
+        self.missing_rights.insert(acl.to_vec(), missing.clone());
+        Ok(missing)
+    }
+
+    /// Sends everything, and waits for the replies.
+    pub(super) async fn flush(&mut self) -> Result<(), Error> {
+        self.send();
+        self.wait_until(0).await?;
+        let conn = self.conn;
+        let acls =
+            self.acls.drain(..).map(|(path, acl)| (conn.set_acl(&path, acl, Version::Any), path));
+        let mut done = Ok(());
+        for (reply, path) in acls.collect::<Vec<_>>() {
+            done = done.and(reply.await.map(|_| self.report(Step::AclSet(path))));
+        }
+        done
+    }
+
+    fn completes(&mut self, step: Step) {
+        if self.dry_run { self.report(step) } else { self.steps.push(step) }
+    }
+
+    /// Adds `ops` to one batch. Returns whether the batch before was sent for that.
+    async fn push<const N: usize>(&mut self, ops: [MultiOp; N]) -> Result<bool, Error> {
+        let cell = |ops: &[MultiOp]| Cells::cell_of(ops.first()?.path()).ok();
+        let is_full = !self.batch.takes(&ops) || cell(&self.batch.ops) != cell(&ops);
+        if is_full {
+            self.send();
+            self.wait_until(IN_FLIGHT).await?;
+        }
+        self.batch.extend(ops);
+        Ok(is_full)
+    }
+
+    fn send(&mut self) {
+        let ops = std::mem::take(&mut self.batch).ops;
+        if !ops.is_empty() {
+            self.sent.push_back((self.conn.multi(ops), std::mem::take(&mut self.steps)));
+        }
+    }
+
+    /// Waits until `left` batches are unanswered. After an error it waits for all, and drops unsent writes.
+    async fn wait_until(&mut self, left: usize) -> Result<(), Error> {
+        let mut done = Ok(());
+        while (self.sent.len() > left || done.is_err())
+            && let Some((reply, steps)) = self.sent.pop_front()
+        {
+            done = done.and(reply.await.map(|_| steps.into_iter().for_each(&mut *self.report)));
+        }
+        done.map_err(|err: Error| {
+            self.batch = Batch::default();
+            self.acls.clear();
+            err.at_index(None)
+        })
+    }
+}
