@@ -19,11 +19,14 @@ mod barrier;
 mod cat;
 mod cells;
 mod command;
+mod completion;
 mod context;
 mod cp;
+mod create;
 mod describe;
 mod dns;
 mod early;
+mod edit;
 mod elect;
 mod elock;
 mod end;
@@ -33,6 +36,8 @@ mod group;
 mod load;
 mod lock;
 mod ls;
+mod man;
+mod multi;
 mod names;
 mod observed;
 mod output;
@@ -40,6 +45,7 @@ mod pdns;
 mod progress;
 mod prompt;
 mod qlock;
+mod quota;
 mod read_ahead;
 mod rm;
 #[cfg(feature = "serve")]
@@ -48,19 +54,18 @@ mod set;
 mod shards;
 mod signals;
 mod stat;
+mod suggest;
 mod supervise;
 mod target;
 mod touch;
+mod usage;
 mod wait;
 mod watch;
 mod who;
 
 use std::process::ExitCode;
 
-use clap::builder::Resettable;
-use clap::{CommandFactory as _, FromArgMatches as _};
-
-use args::{Args, Verb};
+use args::Verb;
 use context::Context;
 use output::Stop;
 
@@ -68,14 +73,8 @@ use output::Stop;
 ///
 /// Errors are printed on stderr.
 pub fn main() -> ExitCode {
-    // An empty variable counts as unset.
-    let command = Args::command().mut_args(|arg| match arg.get_env().and_then(std::env::var_os) {
-        Some(value) if value.is_empty() => arg.env(Resettable::Reset),
-        _ => arg,
-    });
-    // Both exit with code 2 on a usage error.
-    let args = Args::from_arg_matches(&command.get_matches()).unwrap_or_else(|err| err.exit());
-    names::set(args.literal, args.only_server().is_some());
+    // Exits with code 2 on a usage error.
+    let args = usage::parse(std::env::args_os()).unwrap_or_else(|err| err.exit());
     let code = end::run(args).unwrap_or_else(|err| {
         output::print_error(&err);
         context::FAILED
@@ -92,6 +91,11 @@ async fn dispatch(context: &mut Context, verb: Verb) -> Result<(), Stop> {
         Verb::Stat(args) => stat::run(context.named("stat"), args).await,
         Verb::Touch(args) => touch::run(context.named("touch"), args).await,
         Verb::Acl(args) => acl::run(context.named("acl"), args).await,
+        Verb::Chmod(args) => acl::chmod::run(context.named("chmod"), args).await,
+        Verb::Quota(args) => quota::run(context.named("quota"), args).await,
+        Verb::Create(args) => create::run(context.named("create"), args).await,
+        Verb::Edit(args) => edit::run(context.named("edit"), args).await,
+        Verb::Multi(args) => multi::run(context.named("multi"), args).await,
         Verb::Set(args) => set::run(context.named("set"), args).await,
         Verb::Cp(args) => cp::run(context.named("cp"), args).await,
         Verb::Rm(args) => rm::run(context.named("rm"), args).await,
@@ -104,7 +108,7 @@ async fn dispatch(context: &mut Context, verb: Verb) -> Result<(), Stop> {
         Verb::Wait(args) => wait::run(context.named("wait"), args).await,
         Verb::Barrier(args) => barrier::run(context, args).await,
         // `end::run` has handled them, because they need no connection.
-        Verb::Supervise(_) => Ok(()),
+        Verb::Supervise(_) | Verb::Completion(_) | Verb::Man(_) => Ok(()),
         #[cfg(feature = "serve")]
         Verb::Serve(_) => Ok(()),
         Verb::Load(args) => load::run(context.named("load"), args).await,

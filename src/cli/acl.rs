@@ -1,7 +1,10 @@
 //! `zk acl`: prints and changes access lists.
 
+pub(super) mod chmod;
+
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use futures::stream::{self, StreamExt as _};
@@ -19,7 +22,9 @@ use crate::tree;
 use super::args::{self, AclAction, AclChange, AclNodes};
 use super::context::Context;
 use super::names::{self, shown};
+use super::observed::ObservedConn;
 use super::output::Stop;
+use super::progress::Progress;
 use super::target::{self, Target};
 use crate::item::Item;
 
@@ -35,6 +40,7 @@ enum Change {
     Add(Vec<Acl>),
     /// The users to remove, as `scheme:id`.
     Remove(Vec<String>),
+    Perms(chmod::PermsChange),
 }
 
 /// A change, and how to apply it.
@@ -47,11 +53,14 @@ struct Update {
 
 pub(super) async fn run(context: &mut Context, args: args::Acl) -> Result<(), Stop> {
     if let AclAction::Set(args) | AclAction::Add(args) | AclAction::Remove(args) = &args.action
-        && let Some(err) = refused_top(args)
+        && !args.force_top
+        && !args.dry_run
+        && let Some(err) = refused_top(&args.nodes)
     {
         context.report_as_typed(err);
         return Ok(());
     }
+    let entries = |args: &AclChange| parse(&args.entries, args.password_file.as_deref());
     let (nodes, update) = match args.action {
         AclAction::Get(nodes) => {
             (nodes, Update { change: Change::Nothing, dry_run: true, no_admin: true })
@@ -62,6 +71,10 @@ pub(super) async fn run(context: &mut Context, args: args::Acl) -> Result<(), St
             update(Change::Remove(args.entries.split(',').map(String::from).collect()), args)
         }
     };
+    update_all(context, nodes, update).await
+}
+
+async fn update_all(context: &mut Context, nodes: AclNodes, update: Update) -> Result<(), Stop> {
     let targets = nodes_below(context, &nodes).await;
     let has_names = nodes.recursive || targets.len() > 1;
     let (conn, update) = (context.conn.clone(), &update);
@@ -72,8 +85,11 @@ pub(super) async fn run(context: &mut Context, args: args::Acl) -> Result<(), St
             (target, list)
         }
     });
+    let progress = Progress::new("access lists");
+    progress.add_total(lists.len());
     let mut lists = stream::iter(lists).buffered(AT_ONCE);
     while let Some((target, list)) = lists.next().await {
+        progress.add(1);
         let Some(list) = context.check(target.missing, list) else { continue };
         context.out.item(|| Item::new(&target.path).with("acl", &list))?;
         if update.dry_run {
@@ -90,12 +106,12 @@ pub(super) async fn run(context: &mut Context, args: args::Acl) -> Result<(), St
 }
 
 /// Returns why a change is refused, if it is for all nodes of a cell.
-fn refused_top(args: &AclChange) -> Option<Error> {
-    if !args.nodes.recursive || args.force_top || args.dry_run {
+fn refused_top(args: &AclNodes) -> Option<Error> {
+    if !args.recursive {
         return None;
     }
     let is_top = |path: &&String| target::depth(path) <= names::cell_depth();
-    let path = args.nodes.nodes.paths.iter().find(is_top)?;
+    let path = args.nodes.paths.iter().find(is_top)?;
     let err = Error::new("", path.escape_debug().to_string(), ErrorKind::BadArguments);
     Some(err.with_detail("refusing to change a whole cell; use --force-top to allow it"))
 }
@@ -107,9 +123,10 @@ fn update(change: Change, args: AclChange) -> (AclNodes, Update) {
 /// Returns the nodes that `args` names, with their descendants if wanted.
 async fn nodes_below(context: &mut Context, args: &AclNodes) -> Vec<Target> {
     let mut nodes = Vec::new();
+    let conn = ObservedConn::listing(context.conn.clone());
     for target in target::resolve(context, &args.nodes).await {
         if args.recursive {
-            let walked = tree::walk_partial(&*context.conn, &target.path).await;
+            let walked = tree::walk_partial(&conn, &target.path).await;
             let Some(walked) = context.check(target.missing, walked) else { continue };
             walked.failed.into_iter().for_each(|err| context.report(err));
             nodes.push(target);
@@ -157,7 +174,7 @@ impl Change {
         match self {
             Change::Nothing => return Ok(list),
             Change::Set(new) => return Ok(new.clone()),
-            Change::Add(_) | Change::Remove(_) => {}
+            Change::Add(_) | Change::Remove(_) | Change::Perms(_) => {}
         }
         // Written back, it would lock this user out.
         if let Some(hidden) = list.iter().find(|entry| entry.is_hidden()) {
@@ -182,6 +199,13 @@ impl Change {
                     return Err(err.with_detail("no entry is of these users"));
                 }
             }
+            Change::Perms(change) => {
+                let is_found = change.apply(&mut list);
+                if !is_found {
+                    let err = Error::new("", path, ErrorKind::BadArguments);
+                    return Err(err.with_detail("no entry is of this user; zk acl add adds one"));
+                }
+            }
             _ => {}
         }
         Ok(list)
@@ -200,8 +224,8 @@ fn is_of(entry: &Acl, user: &str) -> bool {
 }
 
 /// Parses entries. Reads a password for each digest entry without a hash.
-fn entries(args: &AclChange) -> Result<Vec<Acl>, Stop> {
-    let list: Result<Vec<Acl>, Error> = args.entries.split(',').map(str::parse).collect();
+pub(super) fn parse(entries: &str, password_file: Option<&Path>) -> Result<Vec<Acl>, Stop> {
+    let list: Result<Vec<Acl>, Error> = entries.split(',').map(str::parse).collect();
     let mut list = list.map_err(Stop::Usage)?;
     let mut has_read_file = false;
     for entry in list.iter_mut().filter(|entry| entry.scheme == "digest") {
@@ -215,7 +239,7 @@ fn entries(args: &AclChange) -> Result<Vec<Acl>, Stop> {
         if entry.id.contains(':') {
             continue;
         }
-        let password = match &args.password_file {
+        let password = match password_file {
             Some(_) if has_read_file => {
                 return Err(failed("--password-file has the password of one user only".into()));
             }

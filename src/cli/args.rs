@@ -176,10 +176,21 @@ pub(super) enum Verb {
     Cat(Cat),
     /// Print the metadata and access lists of nodes
     Stat(Stat),
-    /// Create empty nodes, or update the modification time of existing ones
+    /// Create empty nodes, or update the modification time of nodes
     Touch(Touch),
     /// Show and change access lists
     Acl(Acl),
+    /// Add and remove permissions in access lists
+    Chmod(super::acl::chmod::Chmod),
+    /// Show and change the limits of subtrees
+    #[command(subcommand)]
+    Quota(super::quota::Quota),
+    /// Create a node: plain, sequential, ephemeral, container or with TTL
+    Create(super::create::Create),
+    /// Change the data of a node in an editor
+    Edit(super::edit::Edit),
+    /// Apply several writes together or not at all
+    Multi(super::multi::Multi),
     /// Write data to an existing node
     Set(Set),
     /// Copy data between nodes and files
@@ -196,13 +207,13 @@ pub(super) enum Verb {
     Elock(Elock),
     /// Wait until a node is the first in its queue
     Qlock(Qlock),
-    /// Print nodes and each change of them, or run a command after changes
+    /// Print nodes and their changes, or run a command after changes
     Watch(super::watch::Watch),
-    /// Wait until a node exists, is gone, or has a value
+    /// Wait until a node exists, is gone, has a value, or changes
     Wait(super::wait::WaitFor),
     /// Close a barrier, open it, or wait until it is open
     Barrier(super::barrier::Barrier),
-    /// Show all cells to any ZooKeeper client, or run a server in memory for tests
+    /// Serve all cells to any ZooKeeper client, or a tree for tests
     #[cfg(feature = "serve")]
     Serve(Box<super::serve::Serve>),
     /// Measure how fast servers answer
@@ -212,12 +223,16 @@ pub(super) enum Verb {
     Dns(super::dns::Dns),
     /// Answer the questions of PowerDNS for names of services
     Pdns(super::pdns::Pdns),
+    /// Print the script that completes verbs, flags and paths in a shell
+    Completion(super::completion::Completion),
+    /// Write manual pages
+    Man(super::man::Man),
     /// The first process of the group that `lock` and `elect` start
     #[command(hide = true)]
     Supervise(Supervise),
     /// Show the ranges of a shard lock and their holders
     Shards(super::shards::Shards),
-    /// Set up, check and repair a replicated cell: one tree on several quorums
+    /// Set up, check and repair a cell replicated on several quorums
     #[command(subcommand)]
     Global(Global),
 }
@@ -275,7 +290,8 @@ impl Verb {
     /// What the verb prints with `--json`.
     pub(super) fn json_form(&self) -> Form {
         match self {
-            Verb::Watch(_) => Form::Objects,
+            Verb::Watch(_) | Verb::Wait(_) => Form::Objects,
+            Verb::Create(args) if args.ephemeral => Form::Objects,
             Verb::Barrier(_) => Form::Text,
             verb if verb.waits() => Form::Text,
             _ => Form::Array,

@@ -1,6 +1,6 @@
 //! What every verb gets: the connection, the cells, the output, and counters for the exit code.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
@@ -40,6 +40,8 @@ pub(super) struct Context {
     /// How long a cell that has never answered may refuse connections.
     pub(super) give_up_after: Option<Duration>,
     pub(super) signal_owner: SignalOwner,
+    /// The path of the first error about a missing node or cell.
+    pub(super) first_missing: OnceLock<ZkPath>,
     /// Whether there is only one quorum, and no configuration.
     is_only: bool,
     /// The verb, for errors.
@@ -91,6 +93,7 @@ impl Context {
             give_up_after: args.give_up_after(),
             signal_owner,
             is_only: args.only_server().is_some(),
+            first_missing: OnceLock::new(),
             verb: "",
             waits: args.verb.waits(),
             tally: Tally::default(),
@@ -137,7 +140,16 @@ impl Context {
 
     /// Prints an error of the verb without counting it.
     pub(super) fn print(&self, err: Error) {
+        self.note_missing(&err);
         print_error(&err.with_op(self.verb));
+    }
+
+    fn note_missing(&self, err: &Error) {
+        if let (ErrorKind::NoNode | ErrorKind::UnknownCell, Ok(path)) =
+            (err.kind(), ZkPath::new(err.path()))
+        {
+            self.first_missing.get_or_init(|| path);
+        }
     }
 
     /// Prints and counts an error of one path. The verb continues with other paths.
@@ -158,6 +170,7 @@ impl Context {
     /// As [`report`](Self::report), for an error with text from the command line in place of a path.
     pub(super) fn report_as_typed(&mut self, err: Error) {
         self.tally.failed += 1;
+        self.note_missing(&err);
         print_error_as_typed(&err.with_op(self.verb));
     }
 

@@ -1,5 +1,6 @@
 //! Runs a verb: reads the configuration, connects, handles signals, and closes all sessions.
 
+use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ const CLOSE_EARLY: Duration = Duration::from_secs(2);
 
 /// How long a session that only read may take to close. The request has been sent by then, and waiting for
 /// a distant cell would double the time of a short command.
-const CLOSE_AFTER_READS: Duration = Duration::from_millis(50);
+pub(super) const CLOSE_AFTER_READS: Duration = Duration::from_millis(50);
 
 /// The name of the only cell, if there is no configuration.
 const ONLY_CELL: &str = "server";
@@ -41,8 +42,11 @@ const LAST_OUTPUT: Duration = Duration::from_millis(500);
 
 /// Runs the command line, and returns the exit code.
 pub(super) fn run(args: Args) -> Result<u8, Error> {
-    if let Verb::Supervise(args) = args.verb {
-        return Ok(supervise::run(args));
+    match args.verb {
+        Verb::Supervise(args) => return Ok(supervise::run(args)),
+        Verb::Completion(args) => return super::completion::run(&args).map(|()| 0),
+        Verb::Man(args) => return super::man::run(&args).map(|()| 0),
+        _ => super::names::set(args.literal, args.only_server().is_some()),
     }
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -63,7 +67,7 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     code
 }
 
-fn cells(args: &Args) -> Result<Cells, Error> {
+pub(super) fn cells(args: &Args) -> Result<Cells, Error> {
     let mut builder = Cells::builder();
     if let Some(addrs) = args.only_server() {
         if !addrs.starts_with("memory:") {
@@ -125,7 +129,13 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     // In a task of its own, because a verb may block on a full pipe, and signals must still work.
     let mut verb = tokio::spawn(async move {
         let done = dispatch(&mut context, args.verb).await;
-        context.finish(done)
+        let code = context.finish(done);
+        // Scripts test for missing nodes, and should not wait for hints.
+        if let Some(path) = context.first_missing.get().filter(|_| std::io::stderr().is_terminal())
+        {
+            super::suggest::print(&context, path).await;
+        }
+        code
     });
     let (code, close_time) = tokio::select! {
         ended = &mut verb => match ended {

@@ -86,3 +86,8 @@ pub(super) fn missing_parent(err: Error, path: &ZkPath) -> Error {
         _ => err,
     }
 }
+
+/// Returns the names that can follow `/zk/`.
+pub(super) fn of_cells(cells: &Cells) -> Vec<String> {
+    cells.known().iter().map(ToString::to_string).chain(["local".into()]).collect()
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Parser as _;
 
+use super::args::Args;
 use super::*;
 use crate::cells::Cells;
 use crate::conn::{ConnExt as _, MemoryConn};

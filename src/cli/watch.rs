@@ -55,6 +55,9 @@ pub(super) struct Watch {
         value_parser = humantime::parse_duration
     )]
     debounce: Duration,
+    /// Print the data of each node below its line
+    #[arg(long, conflicts_with = "command")]
+    data: bool,
     /// Nodes to watch; wildcards are allowed
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
@@ -73,7 +76,7 @@ pub(super) async fn run(context: &mut Context, args: Watch) -> Result<(), Stop> 
     }
     let changes = select_all(changes).boxed();
     match args.command.is_empty() {
-        true => print(context, changes).await,
+        true => print(context, changes, &args).await,
         false => run_after_changes(context, changes, &args).await,
     }
 }
@@ -127,7 +130,7 @@ impl Line {
     }
 }
 
-async fn print(context: &mut Context, mut lines: Lines) -> Result<(), Stop> {
+async fn print(context: &mut Context, mut lines: Lines, args: &Watch) -> Result<(), Stop> {
     let mut reader_gone = pin!(reader_gone());
     loop {
         let line = match lines.next().now_or_never() {
@@ -145,6 +148,11 @@ async fn print(context: &mut Context, mut lines: Lines) -> Result<(), Stop> {
             Some(Ok(line)) => {
                 context.out.item(|| line.item())?;
                 context.out.line(line.text())?;
+                if let Some(node) = line.node.filter(|_| args.data) {
+                    for text in crate::decode::text(&line.path, &node.data).lines() {
+                        context.out.line(format_args!("  {text}"))?;
+                    }
+                }
             }
             Some(Err(err)) => context.report(err),
             None => return Ok(()),

@@ -104,6 +104,24 @@ fn quorum(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConn
     }
 }
 
+/// Connects to the servers of `cell` without a chroot. Also returns the top of the cell on them.
+#[cfg(feature = "cli")]
+pub(crate) fn whole_quorum(
+    cell: &CellConfig,
+    give_up_after: Option<Duration>,
+) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
+    let top = cell.mount().to().clone();
+    let (address, top) = match &cell.address {
+        Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
+        Address::Memory(_) => (cell.address.clone(), top),
+        Address::Replicated(_) => {
+            let err = Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported);
+            return Err(err.with_detail("the cell has several quorums; choose one with --server"));
+        }
+    };
+    Ok((quorum(&CellConfig { address, ..cell.clone() }, give_up_after)?.conn, top))
+}
+
 fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection, Error> {
     let key = (cell.name.clone(), cell.replica, cell.address.clone());
     let quorum = cell.embedded.quorum(key, || match file {

@@ -22,7 +22,7 @@ fn demo(name: &str) -> Sandbox {
     sandbox
 }
 
-fn prepare(command: &mut Command) {
+pub(crate) fn prepare(command: &mut Command) {
     let zk = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
     let path = format!("{}:{}", zk.display(), std::env::var("PATH").unwrap());
     command.env("PATH", path);
@@ -45,6 +45,7 @@ macro_rules! transcripts {
             let mut files: Vec<String> = std::fs::read_dir(directory())
                 .unwrap()
                 .map(|file| file.unwrap().file_name().into_string().unwrap())
+                .filter(|name| directory().join(name).is_file())
                 .collect();
             files.sort();
             assert_eq!(files, [$(stringify!($name)),*]);
@@ -53,7 +54,7 @@ macro_rules! transcripts {
 }
 
 transcripts! {
-    acl barrier cat cells configuration cp dead_cell global json lock ls names rm serve set shards stat touch usage
+    acl barrier cat cells completion configuration cp dead_cell global json lock ls names rm serve set shards stat touch usage
     wait watch who
 }
 
@@ -166,10 +167,11 @@ fn shards_watch_ends_when_its_reader_ends() {
 
 /// Runs a shell command on a terminal, and types one of `keys` after each prompt. Returns the output.
 fn on_terminal(command: &str, keys: &[(&str, &str)]) -> String {
-    let sandbox = demo("terminal");
+    let sandbox = demo(&format!("terminal-{}", fastrand::u64(..)));
     let mut terminal = Command::new("script");
     prepare(&mut terminal);
     terminal.args(["-qec", command, "/dev/null"]).env("SHELL", "/bin/sh");
+    terminal.env("TERM", "xterm").env_remove("NO_COLOR");
     terminal.current_dir(sandbox.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = terminal.spawn().unwrap();
     let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
@@ -198,6 +200,48 @@ fn a_typed_password_is_not_shown_and_the_terminal_is_restored() {
     assert!(shown.contains("the two are not equal"), "{shown}");
     let interrupted = on_terminal(add, &[(first, "\x03")]);
     assert!(interrupted.contains(" echo "), "{interrupted}");
+}
+
+#[test]
+fn rm_asks_on_a_terminal_before_more_than_100_deletes() {
+    let rm = |children: usize, flags: &str, keys: &[(&str, &str)]| {
+        let rm = format!("timeout --foreground 60 zk rm {flags} /a/b");
+        let script = format!("zk touch -p $(seq -f /a/b/%g {children}); {rm}; zk ls -d /a/b");
+        let serve = "zk serve --memory --port 0 --exit-with-parent >out & read a b ZK_SERVER <out";
+        on_terminal(&format!("mkfifo out; {serve}; export ZK_SERVER; {script}; kill $!"), keys)
+    };
+    let question = "delete 101 nodes? [y/N] ";
+    let refused = rm(100, "-r", &[(question, "\n")]);
+    assert!(refused.contains("nothing was deleted\r\n/a/b\r\n"), "{refused}");
+    for shown in [rm(100, "-r", &[(question, "y\n")]), rm(100, "-ry", &[]), rm(99, "-r", &[])] {
+        assert!(shown.contains("ls /a/b: no such node"), "{shown}");
+    }
+}
+
+#[test]
+fn progress_appears_only_on_a_terminal_and_is_erased_before_a_message() {
+    let (_listener, address) = silent();
+    let rm = format!("exec zk --server {address} rm -ry /a/b --timeout");
+    let shown = on_terminal(&format!("{rm} 60s"), &[("0 of 1 nodes deleted", "\x03")]);
+    assert!(shown.contains("\r\x1b[2Kzk: rm: stopped after deleting 0 nodes"), "{shown:?}");
+    let piped = on_terminal(&format!("{rm} 1500ms 2>&1 | cat"), &[]);
+    assert!(!piped.contains("deleted") && !piped.contains('\x1b'), "{piped:?}");
+}
+
+#[test]
+fn only_a_terminal_without_no_color_gets_colours() {
+    let ls = "zk ls -l /zk/nyc";
+    assert!(on_terminal(ls, &[]).contains("\x1b[34mvt\x1b[0m"));
+    assert!(!on_terminal(&format!("NO_COLOR=1 {ls}; {ls} | cat"), &[]).contains("\x1b[34m"));
+}
+
+#[test]
+fn a_terminal_gets_similar_names_of_nodes_and_cells() {
+    let shown =
+        on_terminal("zk cat /zk/nyc/vt/tablest/x; zk ls /zk/ncy/vt; zk ls /zk/nyc/other", &[]);
+    let hints: Vec<_> =
+        shown.lines().filter_map(|line| line.strip_prefix("zk: did you mean ")).collect();
+    assert_eq!(hints, ["/zk/nyc/vt/tablets?", "/zk/nyc?"], "{shown}");
 }
 
 #[test]

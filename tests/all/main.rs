@@ -12,6 +12,8 @@ mod blocked_log;
 mod cli;
 mod cli_cells;
 mod cli_lock;
+#[cfg(feature = "serve")]
+mod cli_writes;
 mod conn_zk;
 mod contract;
 mod deadlines;

@@ -1,0 +1,233 @@
+//! `zk edit`: changes the data of a node in an editor. Edits that were not written stay in a file.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use similar::TextDiff;
+use tokio::process::Command;
+
+use crate::conn::{Conn, ConnExt as _};
+use crate::decode::{self, Compression, MAX_UNPACKED};
+use crate::error::{Error, ErrorKind};
+use crate::item::Item;
+use crate::node::{Node, Stat, Version};
+use crate::path::ZkPath;
+
+use super::context::{Context, Missing};
+use super::endpoint::Endpoint;
+use super::names::shell_quoted;
+use super::output::{Stop, print_message};
+use super::signals::{self, Owner, Signals};
+use super::target;
+
+/// How often the write is tried while other clients write the old data again.
+const ATTEMPTS: usize = 10;
+
+/// The arguments of `zk edit`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. Data in gzip,
+zlib or zstd is unpacked for the editor and packed again. If text had no final
+line end, the one that the editor adds is removed.
+
+If another client changes the data meanwhile, nothing is written. zk shows that
+change, keeps your edits in a file, and prints the command that continues.
+
+Examples:
+  zk edit /zk/nyc/app/config
+  EDITOR='sed -i s/db1/db2/' zk edit /zk/nyc/app/config")]
+pub(super) struct Edit {
+    /// Ignore a missing node
+    #[arg(short)]
+    force: bool,
+    /// Allow data that is not text
+    #[arg(long)]
+    binary: bool,
+    /// Start with the content of this file instead of the node's data
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    /// Start only if the node has this version
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    version: Option<i32>,
+    /// An existing node, without wildcards
+    path: String,
+}
+
+pub(super) async fn run(context: &mut Context, args: Edit) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    let missing = if args.force { Missing::Ignore } else { Missing::Report };
+    let node = context.conn.get(&path).await;
+    let Some(node) = context.check(missing, node) else { return Ok(()) };
+    let mut draft = Draft::open(path, node, &args).await?;
+    let mut signals = Signals::new().map_err(|err| unusable(&draft.file, err))?;
+    if !context.signal_owner.claim(Owner::Verb) {
+        // The process is already ending.
+        return Ok(());
+    }
+    let ended = match run_editor(&draft.file, &mut signals).await {
+        Ok(None) => tokio::select! {
+            saved = draft.save(&*context.conn) => Ok(saved),
+            signal = signals.recv() => Err(signal),
+        },
+        Ok(Some(signal)) => Err(signal),
+        Err(err) => Ok(Err(err.at(&draft.path))),
+    };
+    match ended {
+        Ok(Ok(written)) => {
+            draft.is_saved = true;
+            let item = Item::new(&draft.path).with("changed", written.is_some());
+            context.out.item(|| item.with("stat", written))?;
+        }
+        // Before `draft` says where the edits are.
+        Ok(Err(err)) => {
+            context.print(err);
+            context.exit_with(super::context::FAILED);
+        }
+        Err(signal) => context.exit_with(signals::exit_code(signal)),
+    }
+    Ok(())
+}
+
+/// Waits for the editor, or returns a signal that ends this process.
+async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>, Error> {
+    let set = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
+    let editor = set("VISUAL").or_else(|| set("EDITOR")).unwrap_or("vi".into());
+    let failed = |why: String| {
+        let why = format!("the editor `{editor}` failed ({why}), so nothing was written");
+        Error::from(ErrorKind::Cancelled).with_detail(why)
+    };
+    // Ctrl-C reaches the shell and this process too, but it is meant for the editor.
+    let script = format!("trap : INT; {editor} \"$1\"");
+    let child = Command::new("/bin/sh").args(["-c", &script, "sh"]).arg(file).spawn();
+    let mut child = child.map_err(|err| failed(err.to_string()))?;
+    let status = loop {
+        tokio::select! {
+            biased;
+            signal = signals.recv() => if signal != Signal::INT {
+                return Ok(Some(signal));
+            },
+            status = child.wait() => break status.map_err(|err| failed(err.to_string()))?,
+        }
+    };
+    if status.success() { Ok(None) } else { Err(failed(status.to_string())) }
+}
+
+/// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.
+struct Draft {
+    file: PathBuf,
+    path: ZkPath,
+    /// The node at the start, with the `stat` of the last change that the user has seen.
+    node: Node,
+    compression: Option<Compression>,
+    /// The unpacked data at the start.
+    content: Vec<u8>,
+    is_binary: bool,
+    is_saved: bool,
+}
+
+impl Draft {
+    async fn open(path: ZkPath, node: Node, args: &Edit) -> Result<Self, Error> {
+        let version = node.stat.version;
+        if args.version.is_some_and(|expected| expected != version) {
+            let why = format!("it has version {version} now; zk cat shows its data");
+            return Err(Error::new("", &path, ErrorKind::BadVersion).with_detail(why));
+        }
+        let (compression, content) = Compression::unpack(&node.data).unzip();
+        let content = content.unwrap_or_else(|| node.data.to_vec());
+        let is_odd = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
+        if !args.binary && !str::from_utf8(&content).is_ok_and(|text| !text.contains(is_odd)) {
+            let why = "its data is not text, and an editor may damage it; --binary allows that";
+            return Err(Error::new("", &path, ErrorKind::BadArguments).with_detail(why));
+        }
+        let start = match &args.from {
+            Some(file) => Endpoint::File(file.clone()).read(MAX_UNPACKED).await?,
+            None => content.clone().into(),
+        };
+        // Editors choose their syntax by the end of the name.
+        let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
+        let name: String = path.name().chars().filter(is_plain).take(100).collect();
+        let file = std::env::temp_dir().join(format!("zk-edit-{:08x}-{name}", fastrand::u32(..)));
+        let created = File::options().write(true).create_new(true).mode(0o600).open(&file);
+        created.and_then(|mut to| to.write_all(&start)).map_err(|err| unusable(&file, err))?;
+        Ok(Draft {
+            file,
+            path,
+            node,
+            compression,
+            content,
+            is_binary: args.binary,
+            is_saved: false,
+        })
+    }
+
+    /// Writes the file to the node. Returns `None` if there is nothing to change.
+    async fn save(&mut self, conn: &dyn Conn) -> Result<Option<Stat>, Error> {
+        let edited = Endpoint::File(self.file.clone()).read(MAX_UNPACKED).await?;
+        let edited = match self.is_binary || self.content.ends_with(b"\n") {
+            true => &edited,
+            false => edited.strip_suffix(b"\r\n").or(edited.strip_suffix(b"\n")).unwrap_or(&edited),
+        };
+        if edited == self.content {
+            return Ok(None);
+        }
+        let data = match self.compression {
+            Some(format) => format.pack(edited).map_err(|err| unusable(&self.file, err))?,
+            None => edited.to_vec(),
+        };
+        for _ in 0..ATTEMPTS {
+            // Versions are not enough: a node that was created again may have the same one.
+            conn.sync(&self.path).await?;
+            let now = conn.get(&self.path).await?;
+            if now.data != self.node.data {
+                return Err(self.conflict(&now));
+            }
+            match conn.set(&self.path, &data, Version::Exact(now.stat.version)).await {
+                Err(err) if err.kind() == ErrorKind::BadVersion => {}
+                written => return written.map(Some),
+            }
+        }
+        Err(Error::new("", &self.path, ErrorKind::Contended))
+    }
+
+    /// Shows the change of another client, and returns the error for it.
+    fn conflict(&mut self, now: &Node) -> Error {
+        let [old, new] = [&self.node, now].map(|node| decode::text(&self.path, &node.data));
+        let [from, to] = [&self.node, now].map(|node| format!("version {}", node.stat.version));
+        let diff = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
+        let diff = diff.unified_diff().missing_newline_hint(false).header(&from, &to).to_string();
+        // If stderr is closed, there is no place for the change.
+        let _ = io::stderr().write_all(diff.as_bytes());
+        self.node.stat = now.stat;
+        let why = "another client has changed the data, so nothing was written";
+        Error::new("", &self.path, ErrorKind::BadVersion).with_detail(why)
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let Ok(file) = fs::metadata(&self.file) else { return };
+        let is_unchanged = file.len() == self.content.len() as u64
+            && fs::read(&self.file).is_ok_and(|content| content == self.content);
+        if self.is_saved || is_unchanged {
+            // The system deletes what is left.
+            let _ = fs::remove_file(&self.file);
+            return;
+        }
+        let file = self.file.to_string_lossy();
+        print_message(format_args!(
+            "edit: your edits are kept; continue with: zk edit {}--version {} --from {} {}",
+            if self.is_binary { "--binary " } else { "" },
+            self.node.stat.version,
+            shlex::try_quote(&file).unwrap_or_default(),
+            shell_quoted(&self.path)
+        ));
+    }
+}
+
+fn unusable(file: &Path, err: io::Error) -> Error {
+    Error::new("", file.display().to_string(), ErrorKind::Input).with_cause(err)
+}
