@@ -3,6 +3,9 @@
 
 mod barriers;
 mod foreign;
+mod systems;
+
+use std::collections::HashMap;
 
 use futures::future::try_join_all;
 
@@ -16,9 +19,10 @@ pub(crate) use self::barriers::BarrierState;
 #[cfg(feature = "cli")]
 pub(crate) use self::barriers::state_of;
 pub(crate) use self::foreign::Foreign;
+pub(crate) use self::systems::Holder;
 
-/// The child of an election that contains its candidates: of Vitess and this crate, Flink, Spark, Tooz.
-const CANDIDATES: [&str; 4] = ["candidates", "latch", "leader_election", "leader"];
+/// Where an election has its candidates: of Vitess and this crate, Flink, Spark, Tooz.
+const CANDIDATES: [&str; 5] = ["candidates", "latch", "leader/latch", "leader_election", "leader"];
 
 /// What there is at a path.
 #[derive(Debug)]
@@ -36,9 +40,25 @@ pub(crate) enum Found {
 pub(crate) struct Queue {
     pub(crate) is_election: bool,
     pub(crate) contenders: Vec<Contender>,
+    /// The processes that other nodes describe, by session.
+    processes: HashMap<i64, String>,
 }
 
 impl Queue {
+    async fn new(conn: &dyn Conn, contenders: Vec<Contender>) -> Self {
+        let is_election = contenders.iter().any(|one| one.names == LockNames::CuratorLatch);
+        let processes = match contenders.iter().find(|one| one.data.is_empty()) {
+            Some(unnamed) => systems::processes(conn, &unnamed.path).await,
+            None => HashMap::new(),
+        };
+        Queue { is_election, contenders, processes }
+    }
+
+    /// Describes the process of `contender` by another node of its session.
+    pub(crate) fn process(&self, contender: &Contender) -> Option<&String> {
+        self.processes.get(&contender.stat.ephemeral_owner)
+    }
+
     pub(crate) fn item(&self, path: &ZkPath, contender: &Contender) -> Item {
         Item::new(path)
             .with("node", contender.path.name())
@@ -47,6 +67,7 @@ impl Queue {
             .with("mode", contender.mode.to_string())
             .with("names", contender.names.name())
             .with_owner_or_data(contender.owner.as_ref(), &contender.data)
+            .with("who", self.process(contender))
             .with("token", contender.holds.then(|| contender.token.to_string()))
             .with_origin(&contender.stat)
     }
@@ -80,14 +101,13 @@ pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
 pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Found, Error> {
     let found = contenders(conn, path).await?;
     if !found.is_empty() {
-        let is_election = found.iter().any(|one| one.names == LockNames::CuratorLatch);
-        return Ok(Found::Queue(Queue { is_election, contenders: found }));
+        return Ok(Found::Queue(Queue::new(conn, found).await));
     }
     // At the same time, to save round trips. Each of them reads little.
     let (barrier, workers, elections) = tokio::join!(
         BarrierState::find(conn, path),
         shard_contenders(conn, path),
-        try_join_all(CANDIDATES.map(|name| candidates(conn, path.child(name)))),
+        try_join_all(CANDIDATES.map(|name| candidates(conn, path, name))),
     );
     if let Some(barrier) = barrier? {
         return Ok(Found::Barrier(barrier));
@@ -98,14 +118,16 @@ pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Found, Error>
         return Ok(Found::Shards(workers));
     }
     match elections?.into_iter().find(|found| !found.is_empty()) {
-        Some(contenders) => Ok(Found::Queue(Queue { is_election: true, contenders })),
+        Some(contenders) => {
+            Ok(Found::Queue(Queue { is_election: true, ..Queue::new(conn, contenders).await }))
+        }
         None => Foreign::find(conn, path).await.map(Found::Other),
     }
 }
 
-/// Lists the candidates of an election in the directory `path`.
-async fn candidates(conn: &dyn Conn, path: ZkPath) -> Result<Vec<Contender>, Error> {
-    match contenders(conn, path).await {
+/// Lists the candidates of an election in the directory `name` below `path`.
+async fn candidates(conn: &dyn Conn, path: &ZkPath, name: &str) -> Result<Vec<Contender>, Error> {
+    match contenders(conn, path.join(name)?).await {
         // `path` is directly below /zk, where only cells are.
         Err(err) if err.kind() == ErrorKind::UnknownCell => Ok(Vec::new()),
         found => found,

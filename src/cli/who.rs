@@ -56,7 +56,7 @@ impl Found {
                 out.line(format_args!("a shard lock with {workers}; see zk shards {}", shown(path)))
             }
             Found::Barrier(barrier) => barrier.show(path, out),
-            Found::Other(foreign) => foreign.show(out),
+            Found::Other(foreign) => foreign.show(path, out),
         }
     }
 }
@@ -69,7 +69,23 @@ impl Queue {
         if self.is_election {
             out.line("an election with these candidates")?;
         }
-        table(out, &self.contenders.iter().map(|contender| self.row(contender)).collect::<Vec<_>>())
+        table(
+            out,
+            &self.contenders.iter().map(|contender| self.row(contender)).collect::<Vec<_>>(),
+        )?;
+        for one in self.contenders.iter().filter(|one| one.data.is_empty()) {
+            let session = session(&one.stat);
+            match self.process(one) {
+                Some(process) => out.line(format_args!("session {session} is {process}"))?,
+                None if one.holds && self.is_election => {
+                    out.line(
+                        "the leader has left no name here; ask the candidates which one leads",
+                    )?;
+                }
+                None => {}
+            }
+        }
+        Ok(())
     }
 
     fn row(&self, contender: &Contender) -> Vec<String> {

@@ -1,21 +1,21 @@
 //! Guesses what a path is for if there is no known lock, election or barrier.
 
+use super::{Holder, systems};
 use crate::conn::{Conn, ConnExt as _};
 use crate::error::Error;
 use crate::item::Item;
-use crate::node::Node;
 use crate::path::ZkPath;
 use crate::recipes::{Json as _, Owner, Record};
 use crate::request::{Read, ReadReply};
 
-/// Ephemeral children that belong to a leader: of Patroni, and of HDFS and YARN.
-const LEADERS: [&str; 2] = ["leader", "ActiveStandbyElectorLock"];
+/// The node in which HDFS and YARN keep their last leader.
+const LAST_LEADER: &str = "ActiveBreadCrumb";
 
 /// What a path may be to another library.
 #[derive(Debug)]
 pub(crate) enum Foreign {
-    /// An ephemeral node, such as that of a leader. Its session holds it.
-    Held(ZkPath, Node),
+    /// Ephemeral nodes, such as those of leaders.
+    Held(Vec<Holder>),
     /// A guess in words.
     #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command prints it"))]
     Guess(String),
@@ -28,7 +28,9 @@ impl Foreign {
         if names.is_empty() {
             // A free lock with a delay stores its last holder, and is no barrier.
             return Ok(match conn.get(path).await {
-                Ok(node) if node.stat.is_ephemeral() => Foreign::Held(path.clone(), node),
+                Ok(node) if node.stat.is_ephemeral() => {
+                    Foreign::Held(vec![Holder::new(path.clone(), node)])
+                }
                 Ok(node) if !node.data.is_empty() && Record::from_json(&node.data).is_none() => {
                     Foreign::Guess(
                         "no holders; if this is a barrier of another library, it is closed".into(),
@@ -37,13 +39,14 @@ impl Foreign {
                 _ => Foreign::Guess(nothing.into()),
             });
         }
-        for leader in LEADERS.iter().filter(|leader| names.iter().any(|name| name == *leader)) {
-            let path = path.child(leader);
-            if let Ok(node) = conn.get(&path).await
-                && node.stat.is_ephemeral()
-            {
-                return Ok(Foreign::Held(path, node));
-            }
+        let leaders = systems::leaders(conn, path, &names).await?;
+        if !leaders.is_empty() {
+            return Ok(Foreign::Held(leaders));
+        }
+        if names.iter().any(|name| name == LAST_LEADER) {
+            let path = path.child(LAST_LEADER);
+            let last = systems::describe(&path, &conn.get(&path).await?.data);
+            return Ok(Foreign::Guess(format!("no leader; the last one was {last}")));
         }
         let found = conn.read_many(names.iter().map(|name| Read::Exists(path.child(name)))).await;
         let is_member = |one: &Result<ReadReply, Error>| match one {
@@ -59,10 +62,17 @@ impl Foreign {
         }))
     }
 
-    /// `None` for a guess.
-    pub(crate) fn item(&self) -> Option<Item> {
-        let Foreign::Held(path, Node { data, stat }) = self else { return None };
-        let item = Item::new(path).with("kind", "node");
-        Some(item.with_owner_or_data(Owner::parse(data).as_ref(), data).with_origin(stat))
+    /// Returns an item for each holder, and none for a guess.
+    pub(crate) fn items(&self) -> Vec<Item> {
+        let Foreign::Held(holders) = self else { return Vec::new() };
+        let item = |Holder { path, node, who }: &Holder| {
+            let owner = Owner::parse(&node.data);
+            Item::new(path)
+                .with("kind", "node")
+                .with_owner_or_data(owner.as_ref(), &node.data)
+                .with("who", who.as_ref().filter(|_| owner.is_none()))
+                .with_origin(&node.stat)
+        };
+        holders.iter().map(item).collect()
     }
 }

@@ -505,11 +505,11 @@ fn leaders_of_other_systems_are_shown_with_data_or_session() {
     }
     let (_, output, errors) = zk.run(&["who", &zk.path("spark")]);
     let lines: Vec<&str> = output.lines().collect();
-    assert!(lines.len() == 3 && lines[0].starts_with("an election"), "{output}{errors}");
+    assert!(lines.len() == 4 && lines[0].starts_with("an election"), "{output}{errors}");
     assert!(lines[1].starts_with(&format!("leads  session {session}")), "{output}");
     assert!(lines[2].starts_with(&format!("waits  session {session}")), "{output}");
     // The node of Patroni's leader contains its name.
-    make("batman/members/pg-1", "{}", Mode::Ephemeral);
+    make("batman/members/pg-1", "", Mode::Ephemeral);
     make("batman/leader", "pg-1", Mode::Ephemeral);
     for path in ["batman", "batman/leader"] {
         let (_, output, _) = zk.run(&["who", &zk.path(path)]);

@@ -2,25 +2,30 @@
 
 use super::owner_text;
 use crate::cli::describe::since;
+use crate::cli::names::shown;
 use crate::cli::output::{Output, Stop};
 use crate::item::session;
-use crate::node::Node;
+use crate::path::ZkPath;
 use crate::recipes::Owner;
-use crate::who::Foreign;
+use crate::who::{Foreign, Holder};
 
 impl Foreign {
-    pub(super) fn show(&self, out: &mut Output) -> Result<(), Stop> {
-        let (path, Node { data, stat }) = match self {
-            Foreign::Held(path, node) => (path, node),
+    pub(super) fn show(&self, top: &ZkPath, out: &mut Output) -> Result<(), Stop> {
+        let holders = match self {
+            Foreign::Held(holders) => holders,
             Foreign::Guess(text) => return out.line(text),
         };
-        if let Some(item) = self.item() {
+        for (Holder { path, node, who }, item) in holders.iter().zip(self.items()) {
             out.item(|| item)?;
+            let below = path.as_str().strip_prefix(top.as_str()).filter(|rest| !rest.is_empty());
+            let name = shown(below.unwrap_or(path.name()).trim_start_matches('/'));
+            let (since, session) = (since(&node.stat), session(&node.stat));
+            let owner = owner_text(Owner::parse(&node.data).as_ref(), &[]);
+            out.line(match owner.as_ref().or(who.as_ref()) {
+                Some(who) => format!("{name}: held by {who} since {since}, in session {session}"),
+                None => format!("{name}: held by session {session} since {since}"),
+            })?;
         }
-        let (name, since, session) = (path.name(), since(stat), session(stat));
-        out.line(match owner_text(Owner::parse(data).as_ref(), data) {
-            Some(who) => format!("{name}: held by {who} since {since}, in session {session}"),
-            None => format!("{name}: held by session {session} since {since}"),
-        })
+        Ok(())
     }
 }

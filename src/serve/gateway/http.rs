@@ -240,9 +240,7 @@ async fn who(State(served): State<Served>, Path(path): Path<String>) -> Reply<Re
             }
             Found::Shards(workers) => vec![shards_item(&path, workers).to_string()],
             Found::Barrier(barrier) => vec![barrier.item(&path).to_string()],
-            Found::Other(foreign) => {
-                foreign.item().map(|item| item.to_string()).into_iter().collect()
-            }
+            Found::Other(foreign) => foreign.items().iter().map(ToString::to_string).collect(),
         })
     };
     let found: Vec<String> = found.await.map_err(|err: Error| refused(&err))?;

@@ -187,9 +187,9 @@ byId("tree").addEventListener("keydown", (event) => {
 
 // --- the selected node
 
-const owner = ({ hostname, pid, data, session }) => hostname
+const owner = ({ hostname, pid, who, data, session }) => hostname
   ? [hostname, String(pid)]
-  : [data || (session && `session ${session}`), null];
+  : [who || data || (session && `session ${session}`), null];
 
 const drawWho = (items) => {
   const [first] = items;
