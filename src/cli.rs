@@ -48,6 +48,7 @@ mod qlock;
 mod quota;
 mod read_ahead;
 mod rm;
+mod search;
 #[cfg(feature = "serve")]
 mod serve;
 mod set;
@@ -89,6 +90,7 @@ async fn dispatch(context: &mut Context, verb: Verb) -> Result<(), Stop> {
         Verb::Ls(args) => ls::run(context.named("ls"), args).await,
         Verb::Cat(args) => cat::run(context.named("cat"), args).await,
         Verb::Stat(args) => stat::run(context.named("stat"), args).await,
+        Verb::Search(verb) => search::run(context, verb).await,
         Verb::Touch(args) => touch::run(context.named("touch"), args).await,
         Verb::Acl(args) => acl::run(context.named("acl"), args).await,
         Verb::Chmod(args) => acl::chmod::run(context.named("chmod"), args).await,

@@ -131,6 +131,8 @@ pub use guard::{Guard, Released, with};
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use json::Json;
 pub use lock::Lock;
+#[cfg(feature = "cli")]
+pub(crate) use names::ContenderName;
 pub use names::{LockMode, LockNames};
 pub use owner::Owner;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};

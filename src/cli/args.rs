@@ -176,6 +176,8 @@ pub(super) enum Verb {
     Cat(Cat),
     /// Print the metadata and access lists of nodes
     Stat(Stat),
+    #[command(flatten)]
+    Search(super::search::Verb),
     /// Create empty nodes, or update the modification time of nodes
     Touch(Touch),
     /// Show and change access lists
@@ -281,6 +283,7 @@ impl Verb {
             Verb::Ls(_)
                 | Verb::Cat(_)
                 | Verb::Stat(_)
+                | Verb::Search(_)
                 | Verb::Who(_)
                 | Verb::Watch(_)
                 | Verb::Wait(_)
@@ -530,8 +533,10 @@ pub(super) struct Rm {
 #[command(after_help = "\
 PATH may be a lock, an election or a barrier, also one of another library:
   locks        Vitess, Curator, Kazoo, zksync
-  elections    the same, Spark, Flink and Tooz
-  single node  leaders of Patroni and HDFS
+  elections    the same, Spark, Flink, Zuul and Tooz
+  leaders      the top node of Kafka, HBase, Solr or Mesos; a cluster of Patroni,
+               HDFS, YARN or Helix; a collection of Solr; a table of ClickHouse;
+               the jobs of TaskFlow
 
 Holders come first, then waiters in the order of their turns. Columns: state,
 host, process, creation time (clock of the server), fencing token, library,

@@ -3,7 +3,10 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
+use super::output::{Colour, Output};
+use crate::decode::Decoded;
 use crate::node::Stat;
+use crate::path::ZkPath;
 use crate::recipes::Owner;
 
 /// How many characters of text from another client are printed.
@@ -19,6 +22,24 @@ pub(super) fn long_line(stat: &Stat, name: &str) -> String {
     };
     let size = stat.data_length;
     format!("{kind} zk zk {size:>8} {:>20} {name}", time(stat.mtime, "%F %T"))
+}
+
+/// Returns the name of a node in the colour of its kind.
+pub(super) fn coloured(out: &Output, stat: &Stat, name: &str) -> String {
+    match stat {
+        stat if stat.is_ephemeral() => out.paint(Colour::Yellow, name),
+        Stat { num_children: 1.., .. } => out.paint(Colour::Blue, name),
+        _ => name.into(),
+    }
+}
+
+/// Returns the formats and the start of the decoded data in one line.
+pub(super) fn preview(path: &ZkPath, data: &[u8]) -> String {
+    let decoded = Decoded::new(path, data);
+    match decoded.formats.is_empty() {
+        true => decoded.line(SHOWN),
+        false => format!("({}) {}", decoded.formats.join(", "), decoded.line(SHOWN)),
+    }
 }
 
 /// A line of `ls -l` for a cell whose own node is not known.

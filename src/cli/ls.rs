@@ -3,7 +3,6 @@
 use futures::stream::{self, StreamExt as _};
 
 use crate::cells::Cells;
-use crate::decode::Decoded;
 use crate::error::{Error, ErrorKind};
 use crate::node::Stat;
 use crate::path::ZkPath;
@@ -12,19 +11,16 @@ use crate::tree::{self, Walked};
 
 use super::args::Ls;
 use super::context::Context;
-use super::describe::{long_line, missing_line};
+use super::describe::{coloured, long_line, missing_line, preview};
 use super::names::{is_cell_list, shown};
 use super::observed::ObservedConn;
-use super::output::{Colour, Stop};
+use super::output::Stop;
 use super::read_ahead::ReadAhead;
 use super::target::{self, Target};
 use crate::item::Item;
 
 /// How many subtrees are listed at the same time. Several dead cells then cost one timeout together.
 const WALKS_AT_ONCE: usize = 16;
-
-/// How many characters of data `-l` prints.
-const PREVIEW: usize = 60;
 
 /// Nodes that are printed together.
 struct List {
@@ -73,21 +69,13 @@ pub(super) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
             let read =
                 if stat.as_ref().is_some_and(has_preview) { ahead.next().await } else { None };
             let text = read.map(|read| match read {
-                Ok(read) => preview(&Decoded::new(&node.path, &read.data)),
+                Ok(read) => preview(&node.path, &read.data),
                 Err(err) => format!("({})", err.kind()),
             });
             show(context, &args, &node, &shown(name), stat, text)?;
         }
     }
     Ok(())
-}
-
-/// Returns the formats and the start of the data in one line.
-fn preview(decoded: &Decoded<'_>) -> String {
-    match decoded.formats.is_empty() {
-        true => decoded.line(PREVIEW),
-        false => format!("({}) {}", decoded.formats.join(", "), decoded.line(PREVIEW)),
-    }
 }
 
 /// Whether the node must be read: for `-l`, and if it may be missing.
@@ -178,11 +166,7 @@ fn show(
     let preview = preview.map(|text| format!("  {text}")).unwrap_or_default();
     match stat {
         Some(stat) => {
-            let name = match stat {
-                stat if stat.is_ephemeral() => context.out.paint(Colour::Yellow, name),
-                Stat { num_children: 1.., .. } => context.out.paint(Colour::Blue, name),
-                _ => name.into(),
-            };
+            let name = coloured(&context.out, &stat, name);
             context.out.line(long_line(&stat, &name) + &preview)
         }
         None if args.long => context.out.line(missing_line(name)),

@@ -54,7 +54,7 @@ macro_rules! transcripts {
 }
 
 transcripts! {
-    acl barrier cat cells completion configuration cp dead_cell global json lock ls names rm serve set shards stat touch usage
+    acl barrier cat cells completion configuration cp dead_cell global json lock ls names rm search serve set shards stat touch usage
     wait watch who
 }
 

@@ -40,6 +40,7 @@ mod recipes_history;
 mod recipes_pauses;
 mod reload;
 mod rw_lock;
+mod search;
 mod secured;
 mod serve;
 mod sessions;
