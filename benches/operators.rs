@@ -35,7 +35,9 @@ fn main() -> Result<(), Failure> {
             Some(("width", number)) => width = number.parse::<std::num::NonZeroUsize>()?.get(),
             None if PARTS.contains(&&*arg) => parts.push(arg),
             _ => {
-                return Err(format!("{arg}: expected {PARTS:?}, nodes=N, large=N or width=N").into());
+                return Err(
+                    format!("{arg}: expected {PARTS:?}, nodes=N, large=N or width=N").into()
+                );
             }
         }
     }
