@@ -202,6 +202,12 @@ impl Cells {
         CellsBuilder::new()
     }
 
+    /// Returns the settings from which this configuration was built.
+    #[cfg(feature = "cli")]
+    pub(crate) fn settings(&self) -> CellsBuilder {
+        self.0.settings.clone()
+    }
+
     /// Reads the same sources again, and returns a new snapshot.
     ///
     /// Both snapshots share their quorums in memory.

@@ -15,6 +15,7 @@
 
 mod acl;
 mod args;
+mod backup;
 mod barrier;
 mod cat;
 mod cells;
@@ -24,6 +25,7 @@ mod context;
 mod cp;
 mod create;
 mod describe;
+mod diff;
 mod dns;
 mod early;
 mod edit;
@@ -42,6 +44,7 @@ mod names;
 mod observed;
 mod output;
 mod pdns;
+mod place;
 mod progress;
 mod prompt;
 mod qlock;
@@ -57,12 +60,14 @@ mod signals;
 mod stat;
 mod suggest;
 mod supervise;
+mod sync;
 mod target;
 mod touch;
 mod usage;
 mod wait;
 mod watch;
 mod who;
+mod zip;
 
 use std::process::ExitCode;
 
@@ -101,6 +106,12 @@ async fn dispatch(context: &mut Context, verb: Verb) -> Result<(), Stop> {
         Verb::Set(args) => set::run(context.named("set"), args).await,
         Verb::Cp(args) => cp::run(context.named("cp"), args).await,
         Verb::Rm(args) => rm::run(context.named("rm"), args).await,
+        Verb::Backup(args) => backup::run(context.named("backup"), args).await,
+        Verb::Restore(args) => sync::restore(context.named("restore"), args).await,
+        Verb::Sync(args) => sync::run(context.named("sync"), args).await,
+        Verb::Diff(args) => diff::run(context.named("diff"), args).await,
+        Verb::Zip(args) => zip::zip(context.named("zip"), args).await,
+        Verb::Unzip(args) => zip::unzip(context.named("unzip"), args).await,
         Verb::Lock(args) => lock::run(context.named("lock"), args).await,
         Verb::Elect(args) => elect::run(context.named("elect"), args).await,
         Verb::Who(args) => who::run(context.named("who"), args).await,

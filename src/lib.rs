@@ -56,7 +56,7 @@
 //! | nouns | [`Error`], [`ZkPath`], [`Hosts`], [`Auth`], [`Tls`], [`Deadline`], [`Stat`], [`Watch`], [`Session`], [`Request`](conn::plumbing::Request), [`fault`], [`decode`] |
 //! | contract | [`Conn`] and [`ConnExt`]; [`cells`] |
 //! | connections | [`ZkConn`], [`MemoryConn`], [`GlobalConn`], [`ConnCache`], [`MetaConn`], [`WithTimeout`], [`CachedConn`] |
-//! | helpers | [`tree`], [`change`], [`wildcard`], [`view`], [`repair`] |
+//! | helpers | [`tree`], [`change`], [`wildcard`], [`view`], [`archive`], [`repair`] |
 //! | recipes | [`recipes`]: locks, read-write locks, queue locks, elections, barriers, shard locks, pid nodes, fenced registers |
 //! | names | [`naming`]: hosts, addresses and ports of services, and answers for DNS |
 //! | programs | the server `serve`, and the command `zk` |
@@ -110,6 +110,7 @@
 //!
 //! | feature | what it adds |
 //! |---|---|
+//! | `archive` (default) | [`archive`]: backups in files |
 //! | `cache` (default) | [`CachedConn`] |
 //! | `cli` (default) | the command `zk` |
 //! | `decode` (default) | [`decode`]: compressed and binary data as text |
@@ -123,6 +124,8 @@
 #[cfg(not(target_os = "linux"))]
 compile_error!("zkcells runs on Linux only: leases need its clock, which counts suspended time");
 
+#[cfg(feature = "archive")]
+pub mod archive;
 mod auth;
 mod background;
 mod backoff;

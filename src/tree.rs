@@ -22,19 +22,24 @@ pub(crate) mod batch;
 mod copy;
 mod create;
 mod create_many;
-pub(crate) mod diff;
+mod diff;
 mod remove;
-pub(crate) mod scan;
-pub(crate) mod sync;
-pub(crate) mod walk;
+mod scan;
+mod sync;
+mod walk;
 
 pub use copy::{Copied, copy};
 pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
+pub(crate) use diff::pairs;
 pub use diff::{Aspects, Pair, Scope, Source, Subtree, diff};
 pub use remove::remove_all;
+#[cfg(feature = "cli")]
+pub(crate) use scan::scan_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
+pub(crate) use sync::hidden_acl;
 pub use sync::{Step, SyncOptions, sync};
+pub(crate) use walk::depth_first;
 pub use walk::{Walked, walk, walk_partial};
 
 /// How often an operation starts again after concurrent changes of the tree.

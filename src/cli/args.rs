@@ -38,8 +38,8 @@ Exit codes:
   0  done
   1  an error; stderr says which
   2  wrong usage; nothing was done
-  3  some cells did not answer, and the rest is complete; or the quorums of a
-     replicated cell differ
+  3  some cells or subtrees could not be read, and the rest is complete; or
+     compared trees differ
   4  a lock, a leadership or a node was lost
   5  a lock, a leadership or a node was not acquired within --timeout";
 
@@ -199,6 +199,18 @@ pub(super) enum Verb {
     Cp(Cp),
     /// Delete nodes
     Rm(Rm),
+    /// Save subtrees to a file
+    Backup(super::backup::Backup),
+    /// Make a subtree equal to a backup
+    Restore(super::sync::Restore),
+    /// Make a subtree equal to another one, also in another quorum
+    Sync(super::sync::SyncTrees),
+    /// Compare subtrees and backups
+    Diff(super::diff::Diff),
+    /// Save the data of subtrees to a zip archive, as Vitess does
+    Zip(super::zip::Zip),
+    /// Write the nodes of a zip archive
+    Unzip(super::zip::Unzip),
     /// Run a command while holding a lock
     Lock(Lock),
     /// Run a command while this process is the leader
@@ -288,6 +300,26 @@ impl Verb {
                 | Verb::Watch(_)
                 | Verb::Wait(_)
         )
+    }
+
+    /// Whether the verb must tell null data from empty data.
+    pub(super) fn copies(&self) -> bool {
+        matches!(
+            self,
+            Verb::Cp(_) | Verb::Backup(_) | Verb::Restore(_) | Verb::Sync(_) | Verb::Diff(_)
+        )
+    }
+
+    /// Whether all trees of the verb are files or name their servers.
+    pub(super) fn needs_no_cells(&self) -> bool {
+        let trees = match self {
+            Verb::Backup(args) => args.paths.iter().collect(),
+            Verb::Restore(args) => args.path.iter().collect(),
+            Verb::Sync(args) => vec![&args.source, &args.target],
+            Verb::Diff(args) => vec![&args.source, &args.target],
+            _ => Vec::new(),
+        };
+        !trees.is_empty() && !trees.iter().any(|text| super::names::is_node(text) || *text == "/")
     }
 
     /// What the verb prints with `--json`.
@@ -488,9 +520,15 @@ Names that begin with /zk/ are nodes, - is standard input or output, and all
 others are files. With --server, all names that begin with / are nodes; write
 file:/tmp/x for the file /tmp/x. If there are several sources, or the
 destination ends with a slash, each copy keeps its name and goes into the
-destination. Existing data is overwritten. Children and access lists are not
-copied.")]
+destination. Existing data is overwritten. Access lists are not copied; use
+zk sync for an exact copy.")]
 pub(super) struct Cp {
+    /// Also copy all descendants and sequence counters, from nodes to nodes
+    #[arg(short = 'r', short_alias = 'R')]
+    pub(super) recursive: bool,
+    /// Only show what would be copied
+    #[arg(short = 'n', long)]
+    pub(super) dry_run: bool,
     /// Nodes or files, or - for standard input; wildcards are allowed
     #[arg(required = true, value_name = "SOURCE")]
     pub(super) sources: Vec<String>,

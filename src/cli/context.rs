@@ -1,6 +1,7 @@
 //! What every verb gets: the connection, the cells, the output, and counters for the exit code.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
@@ -9,7 +10,7 @@ use crate::cells::Cells;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt as _};
 use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::path::{CellName, ZkPath};
 use crate::request::{MAX_REQUEST, Read, ReadReply, largest_request};
 
 use super::args::Args;
@@ -49,6 +50,8 @@ pub(super) struct Context {
     /// Whether the verb waits for something.
     waits: bool,
     tally: Tally,
+    /// Connections to quorums that arguments name, by their servers.
+    pub(super) quorums: Arc<Mutex<HashMap<String, Arc<dyn Conn>>>>,
     /// Overrides the exit code that follows from `tally`.
     code: Option<u8>,
 }
@@ -97,6 +100,7 @@ impl Context {
             verb: "",
             waits: args.verb.waits(),
             tally: Tally::default(),
+            quorums: Arc::default(),
             code: None,
         }
     }
@@ -105,6 +109,19 @@ impl Context {
     pub(super) fn another_conn(&self) -> Result<Arc<dyn Conn>, Error> {
         let tree = super::end::connect(self.cells.clone(), self.is_only, self.give_up_after)?;
         Ok(Arc::new(WithTimeout::new(tree, self.timeout)))
+    }
+
+    /// Returns a connection to `servers`, with the credentials of the command line.
+    pub(super) fn quorum(&mut self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
+        let cells = super::end::only_quorum(self.cells.settings(), servers)?.build()?;
+        let address = |cells: &Cells| cells.cell(&CellName::local()).map(|cell| cell.address).ok();
+        if self.is_only && address(&cells) == address(&self.cells) {
+            return Ok(self.conn.clone());
+        }
+        let conn =
+            WithTimeout::new(super::end::connect(cells, true, self.give_up_after)?, self.timeout);
+        let mut quorums = self.quorums.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(quorums.entry(servers.into()).or_insert(Arc::new(conn)).clone())
     }
 
     /// Sets the name of the verb in errors.

@@ -7,15 +7,16 @@ use futures::stream::{self, StreamExt as _};
 
 use crate::error::{Error, ErrorKind};
 use crate::node::Mode;
-use crate::tree;
+use crate::tree::{self, Aspects, SyncOptions};
 
 use super::args::{Cp, Nodes};
 use super::context::{Context, Missing};
 use super::endpoint::Endpoint;
 use super::names::is_node;
 use super::output::Stop;
+use super::place::Place;
 use super::read_ahead::ReadAhead;
-use super::target;
+use super::{sync, target};
 use crate::item::Item;
 
 /// The largest number of copies in one batch.
@@ -68,6 +69,23 @@ pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
             Err(err) => context.report(err),
         }
     }
+    if args.recursive {
+        let aspects = Aspects { acl: false, counters: true };
+        let options = SyncOptions {
+            aspects,
+            keep_extra: true,
+            dry_run: args.dry_run,
+            ..SyncOptions::default()
+        };
+        for (from, _, to) in copies {
+            let (Endpoint::Node(from), Endpoint::Node(to)) = (from, to) else {
+                return Err(usage("", "-r copies nodes to nodes; use zk backup for a file"));
+            };
+            let [from, to] = [from, to].map(|path| Place::nodes(context, vec![path]));
+            sync::apply(context, &from, &to, &options).await?;
+        }
+        return Ok(());
+    }
     let paths: Vec<_> = copies.iter().filter_map(|(from, ..)| from.path().cloned()).collect();
     let most = context.largest_node();
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);
@@ -82,6 +100,11 @@ pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
             _ => from.read(most).await,
         };
         match data {
+            Ok(data) if args.dry_run => {
+                context.done();
+                context.out.line(format!("copy {} to {}", from.shown(), to.shown()))?;
+                context.out.item(|| item(&from, &to, &data))?;
+            }
             Ok(data) => {
                 bytes += data.len();
                 batch.push(Copy { from, to, data });
@@ -120,13 +143,14 @@ async fn write(context: &mut Context, batch: Vec<Copy>) -> Result<(), Stop> {
         if *to == Endpoint::Stream {
             context.out.data(data)?;
         }
-        context.out.item(|| {
-            let (source, destination) = (from.to_string(), to.to_string());
-            let item = Item::default().with("source", source).with("destination", destination);
-            item.with("size", data.len())
-        })?;
+        context.out.item(|| item(from, to, data))?;
     }
     Ok(())
+}
+
+fn item(from: &Endpoint, to: &Endpoint, data: &[u8]) -> Item {
+    let item = Item::default().with("source", from.to_string()).with("destination", to.to_string());
+    item.with("size", data.len())
 }
 
 /// Returns the sources in the order of the command line, with patterns replaced by their matches.

@@ -1,7 +1,7 @@
 //! Runs a verb: reads the configuration, connects, handles signals, and closes all sessions.
 
 use std::io::IsTerminal as _;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -70,11 +70,9 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
 pub(super) fn cells(args: &Args) -> Result<Cells, Error> {
     let mut builder = Cells::builder();
     if let Some(addrs) = args.only_server() {
-        if !addrs.starts_with("memory:") {
-            addrs.parse::<Hosts>().map_err(|err| err.with_op("--server"))?;
-        }
-        let config = json!({ ONLY_CELL: { "addrs": addrs, "root": "/" } });
-        builder = builder.config_json(config.to_string()).local_cell(ONLY_CELL);
+        builder = only_quorum(builder, &addrs)?;
+    } else if args.verb.needs_no_cells() {
+        builder = builder.cell(ONLY_CELL, "memory:");
     } else if let Some(file) = &args.config {
         builder = builder.config_file(file);
     }
@@ -87,10 +85,22 @@ pub(super) fn cells(args: &Args) -> Result<Cells, Error> {
     if let Some(timeout) = args.session_timeout {
         builder = builder.session_timeout(timeout);
     }
+    if args.verb.copies() {
+        builder = builder.null_data();
+    }
     if let Some(tls) = args.access.tls() {
         builder = builder.tls(tls);
     }
     args.access.credentials()?.into_iter().fold(builder, CellsBuilder::auth).build()
+}
+
+/// Configures the whole tree of the servers `addrs` as the local cell.
+pub(super) fn only_quorum(builder: CellsBuilder, addrs: &str) -> Result<CellsBuilder, Error> {
+    if !addrs.starts_with("memory:") {
+        addrs.parse::<Hosts>().map_err(|err| err.with_op("--server"))?;
+    }
+    let config = json!({ ONLY_CELL: { "addrs": addrs, "root": "/" } });
+    Ok(builder.config_json(config.to_string()).local_cell(ONLY_CELL))
 }
 
 fn start_error(err: std::io::Error) -> Error {
@@ -126,6 +136,7 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     let owner = SignalOwner::default();
     let mut context = Context::new(conn.clone(), cells, timeout, owner.clone(), &args);
     let close_time = if args.verb.only_reads() { CLOSE_AFTER_READS } else { timeout };
+    let quorums = context.quorums.clone();
     // In a task of its own, because a verb may block on a full pipe, and signals must still work.
     let mut verb = tokio::spawn(async move {
         let done = dispatch(&mut context, args.verb).await;
@@ -156,9 +167,11 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     // Forgets signals that the verb has handled.
     let fresh = if owner.claim(Owner::Process) { None } else { Signals::new().ok() };
     let mut signals = fresh.unwrap_or(signals);
+    let quorums = std::mem::take(&mut *quorums.lock().unwrap_or_else(PoisonError::into_inner));
+    let closed = futures::future::join_all(quorums.values().chain([&conn]).map(Conn::close));
     tokio::select! {
         // If a session cannot be closed, the servers end it. The exit code does not change.
-        _ = tokio::time::timeout(close_time, conn.close()) => Ok(code),
+        _ = tokio::time::timeout(close_time, closed) => Ok(code),
         signal = signals.recv() => Ok(signals::exit_code(signal)),
     }
 }

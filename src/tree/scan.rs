@@ -106,7 +106,7 @@ pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entri
 }
 
 /// As [`scan`], for several subtrees.
-pub(super) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+pub(crate) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
     let roots = roots.into_iter().filter(|root| !options.excludes(root));
     let queue = roots.map(|path| Work { path, depth: 0, state: State::Unread }).collect();
     let scan = Scan { conn, options, queue, window: CHUNK };

@@ -347,3 +347,6 @@ async fn origin(source: &dyn Source) -> Result<Vec<(i64, i64)>, Error> {
     }
     Ok(created)
 }
+
+#[cfg(test)]
+mod tests;

@@ -43,7 +43,7 @@ const LAYERS: &[&[&str]] = &[
         "conn::meta",
         "conn::cached",
     ],
-    &["tree", "change", "wildcard", "view", "repair"],
+    &["tree", "change", "wildcard", "view", "archive", "repair"],
     &["recipes", "naming", "item", "who"],
     &["serve"],
     &["cli"],

@@ -7,6 +7,7 @@
 mod support;
 mod transcript;
 
+mod backups;
 mod barriers;
 mod blocked_log;
 mod cli;

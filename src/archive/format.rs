@@ -1,0 +1,231 @@
+//! The lines of a backup, and a reader that checks them.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::fs::FileExt as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use super::BackupOptions;
+use crate::error::{Error, ErrorKind};
+use crate::node::{Acl, Perms, Stat};
+use crate::null;
+use crate::path::ZkPath;
+use crate::tree::{Entry, Scope, depth_first};
+
+const VERSION: u64 = 1;
+const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+/// More than the largest node that servers can send, in Base64.
+const LONGEST_LINE: u64 = 400 << 20;
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Header {
+    zkcells_backup: u64,
+    roots: Vec<ZkPath>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    excluded: Vec<ZkPath>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    no_acl: bool,
+}
+
+impl Header {
+    pub(super) fn new(scope: &Scope, options: BackupOptions) -> Self {
+        let Scope { roots, excluded } = scope.clone();
+        Header { zkcells_backup: VERSION, roots, excluded, no_acl: options.no_acl }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct End {
+    pub(super) end: usize,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Line {
+    path: String,
+    #[serde(skip_serializing_if = "is_default")]
+    data: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    base64: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    acl: Vec<(String, String, u32)>,
+    #[serde(skip_serializing_if = "is_default")]
+    next: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    owner: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    unreadable: Option<String>,
+}
+
+impl Line {
+    pub(super) fn of(Entry { path, data, stat, acl }: &Entry) -> Self {
+        let text = std::str::from_utf8(data).ok().filter(|text| !text.contains('\0'));
+        let acl = if *acl == Acl::open() { &[][..] } else { acl };
+        Line {
+            path: path.to_string(),
+            data: text.filter(|_| !null::is_null(data)).map(String::from),
+            base64: text.is_none().then(|| STANDARD.encode(data)),
+            acl: acl.iter().map(|it| (it.scheme.clone(), it.id.clone(), it.perms.bits())).collect(),
+            next: stat.next_sequence(),
+            owner: (stat.ephemeral_owner != 0).then(|| format!("{:#x}", stat.ephemeral_owner)),
+            unreadable: None,
+        }
+    }
+
+    pub(super) fn unreadable(path: ZkPath, why: ErrorKind) -> Self {
+        Line { path: path.to_string(), unreadable: Some(why.to_string()), ..Line::default() }
+    }
+
+    fn into_entry(self, path: ZkPath, header: &Header) -> io::Result<Entry> {
+        let data = match (self.data, self.base64) {
+            (None, None) => null::data(),
+            (Some(text), None) => text.into(),
+            (None, Some(text)) => STANDARD.decode(text).map_err(io::Error::other)?.into(),
+            (Some(_), Some(_)) => return Err(io::Error::other("it has both data and base64")),
+        };
+        let owner =
+            self.owner.map_or(Ok(0), |it| u64::from_str_radix(it.trim_start_matches("0x"), 16));
+        let cversion =
+            self.next.checked_mul(2).ok_or_else(|| io::Error::other("next is too large"))?;
+        let stat = Stat {
+            cversion: cversion.cast_signed(),
+            ephemeral_owner: owner.map_err(io::Error::other)?.cast_signed(),
+            data_length: data.len().try_into().unwrap_or(i32::MAX),
+            ..Stat::default()
+        };
+        let entry =
+            |(scheme, id, bits): (String, String, _)| Acl::new(Perms::from_bits(bits), scheme, id);
+        let acl = match self.acl.is_empty() && !header.no_acl {
+            true => Acl::open(),
+            false => self.acl.into_iter().map(entry).collect(),
+        };
+        Ok(Entry { path, data, stat, acl })
+    }
+}
+
+pub(super) fn write_line(to: &mut impl Write, line: &impl Serialize) -> io::Result<()> {
+    serde_json::to_writer(&mut *to, line)?;
+    to.write_all(b"\n")
+}
+
+/// A file with a position of its own.
+struct Cursor<'a>(&'a File, u64);
+
+impl Read for Cursor<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.0.read_at(to, self.1).inspect(|count| self.1 += *count as u64)
+    }
+}
+
+/// A path with its node, or with the reason why the backup lacks it.
+type Saved = (ZkPath, Result<Entry, Error>);
+
+pub(super) struct Reader<'a> {
+    text: Box<dyn BufRead + Send + 'a>,
+    header: Header,
+    previous: Option<ZkPath>,
+    nodes: usize,
+    roots: usize,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(file: &'a File) -> io::Result<Self> {
+        let mut text: Box<dyn BufRead + Send> = Box::new(BufReader::new(Cursor(file, 0)));
+        if text.fill_buf()?.starts_with(&ZSTD) {
+            text = Box::new(BufReader::new(zstd::Decoder::with_buffer(text)?));
+        }
+        let first = match text.fill_buf()? {
+            [b'{', ..] => serde_json::from_slice(&read_line(&mut text)?).unwrap_or_default(),
+            [b'P', b'K', ..] => return Err(io::Error::other("it is a zip archive; use zk unzip")),
+            _ => serde_json::Value::Null,
+        };
+        let header = match first.get("zkcells_backup") {
+            Some(version) if *version == VERSION => serde_json::from_value(first)?,
+            Some(version) => {
+                return Err(io::Error::other(format!(
+                    "its format has version {version}; update zkcells"
+                )));
+            }
+            None => return Err(io::Error::other("it is not a backup of zkcells")),
+        };
+        Ok(Reader { text, header, previous: None, nodes: 0, roots: 0 })
+    }
+
+    pub(super) fn scope(&self) -> Scope {
+        Scope { roots: self.header.roots.clone(), excluded: self.header.excluded.clone() }
+    }
+
+    /// Returns the next node, or `None` at a valid end.
+    pub(super) fn next(&mut self) -> io::Result<Option<Saved>> {
+        let number = self.nodes + 2;
+        self.read().map_err(|err| io::Error::other(format!("line {number}: {err}")))
+    }
+
+    fn read(&mut self) -> io::Result<Option<Saved>> {
+        let text = read_line(&mut self.text)?;
+        if text.is_empty() {
+            return Err(io::Error::other("the backup is incomplete: its last line is missing"));
+        }
+        let mut line: Line = match serde_json::from_slice(&text) {
+            Ok(line) => line,
+            Err(err) => {
+                return self.check_end(serde_json::from_slice(&text).or(Err(err))?).map(|()| None);
+            }
+        };
+        let path = ZkPath::new(&line.path).map_err(io::Error::other)?;
+        self.check_place(&path)?;
+        let entry = match line.unreadable.take() {
+            None => Ok(line.into_entry(path.clone(), &self.header)?),
+            Some(why) => Err(Error::new("restore", &path, ErrorKind::NoAuth).with_detail(format!(
+                "the backup is partial, because this could not be read ({why})"
+            ))),
+        };
+        Ok(Some((path, entry)))
+    }
+
+    /// Checks the order of nodes. A comparison with unsorted nodes would delete the wrong ones.
+    fn check_place(&mut self, path: &ZkPath) -> io::Result<()> {
+        let previous = self.previous.replace(path.clone());
+        let root = self.roots.checked_sub(1).and_then(|last| self.header.roots.get(last));
+        let has_parent = if root.is_some_and(|root| path.is_in(root)) {
+            previous.as_ref().zip(path.parent()).is_some_and(|(it, parent)| it.is_in(&parent))
+        } else {
+            self.roots += 1;
+            self.header.roots.get(self.roots - 1) == Some(path)
+        };
+        self.nodes += 1;
+        match has_parent && previous.is_none_or(|previous| depth_first(&previous, path).is_lt()) {
+            true => Ok(()),
+            false => Err(io::Error::other(format!(
+                "{path} must follow its parent, and siblings must be sorted"
+            ))),
+        }
+    }
+
+    fn check_end(&mut self, End { end }: End) -> io::Result<()> {
+        let why = match self.header.roots.get(self.roots) {
+            Some(root) => format!("the node {root} is missing"),
+            None if end != self.nodes => {
+                format!("it counts {end} nodes, but the file has {}", self.nodes)
+            }
+            // Reading to the end also verifies the checksum.
+            None if !self.text.fill_buf()?.is_empty() => "more text follows the end".into(),
+            None => return Ok(()),
+        };
+        Err(io::Error::other(why))
+    }
+}
+
+fn read_line(text: &mut impl BufRead) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    text.take(LONGEST_LINE).read_until(b'\n', &mut line).map(|_| line)
+}

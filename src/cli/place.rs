@@ -1,0 +1,130 @@
+//! The trees that `backup`, `restore`, `sync` and `diff` name: in a cell, in any quorum, or in a file.
+
+use std::sync::Arc;
+
+use crate::archive::Archive;
+use crate::cells::Cells;
+use crate::conn::Conn;
+use crate::error::{Error, ErrorKind};
+use crate::path::ZkPath;
+use crate::tree::{Aspects, Entries, ScanOptions, Scope, Source, Subtree, scan_all};
+
+use super::context::Context;
+use super::output::Stop;
+use super::{names, target};
+
+/// What a comparison leaves out.
+#[derive(Debug, clap::Args)]
+pub(super) struct Filter {
+    /// Leave out this subtree on both sides; the path is relative to the trees
+    #[arg(long, value_name = "SUBPATH")]
+    exclude: Vec<String>,
+    /// Ignore access lists, which is faster; new nodes get the default of their cell
+    #[arg(long)]
+    no_acl: bool,
+    /// Ignore sequence counters
+    #[arg(long)]
+    no_counters: bool,
+}
+
+impl Filter {
+    /// Removes the excluded subtrees from `source`, and returns what is compared.
+    pub(super) fn apply(&self, source: &mut Place) -> Result<Aspects, Stop> {
+        source.exclude(&self.exclude)?;
+        Ok(Aspects { acl: !self.no_acl, counters: !self.no_counters })
+    }
+}
+
+pub(super) struct Place {
+    scope: Scope,
+    store: Store,
+}
+
+enum Store {
+    Nodes(Arc<dyn Conn>),
+    File(Archive),
+}
+
+impl Place {
+    /// Opens a path, `zk://SERVERS/PATH`, or a file.
+    pub(super) fn open(context: &mut Context, text: &str) -> Result<Place, Error> {
+        if let Some(rest) = text.strip_prefix("zk://") {
+            let (servers, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
+            let scope = Scope::new([target::literal(path)?]);
+            return Ok(Place { scope, store: Store::Nodes(context.quorum(servers)?) });
+        }
+        match names::is_node(text) || text == "/" {
+            true => Ok(Place::nodes(context, vec![target::literal(text)?])),
+            false => Place::file(text, None),
+        }
+    }
+
+    pub(super) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Place {
+        let mut scope = Scope::new(roots);
+        // A cell with the root `/` shows the nodes that belong to its quorum.
+        for name in context.cells.known().into_iter().chain([crate::path::CellName::local()]) {
+            let top = Cells::path_of(&name);
+            let is_whole = context.cells.cell(&name).is_ok_and(|cell| cell.mount().to().is_root());
+            if is_whole && names::cell_depth() > 0 && scope.roots.iter().any(|root| top.is_in(root))
+            {
+                scope.excluded.extend(Scope::reserved(&top));
+            }
+        }
+        Place { scope, store: Store::Nodes(context.conn.clone()) }
+    }
+
+    /// Opens a backup, or only its `subtree`.
+    pub(super) fn file(name: &str, subtree: Option<&str>) -> Result<Place, Error> {
+        let name =
+            if name == "-" { "/dev/stdin" } else { name.strip_prefix("file:").unwrap_or(name) };
+        let mut archive = Archive::open(name)?;
+        if let Some(path) = subtree {
+            archive = archive.subtree(target::literal(path)?)?;
+        }
+        Ok(Place { scope: archive.scope().clone(), store: Store::File(archive) })
+    }
+
+    /// Leaves out the relative `paths` below each root.
+    pub(super) fn exclude(&mut self, paths: &[String]) -> Result<(), Stop> {
+        for path in paths {
+            if path.is_empty() || path.starts_with('/') {
+                let err = Error::new("", &**path, ErrorKind::BadArguments);
+                return Err(Stop::Usage(
+                    err.with_detail("--exclude takes a relative path, such as locks/old"),
+                ));
+            }
+            let path = target::literal(&format!("/{path}"))?;
+            let below =
+                |root: &ZkPath| path.components().fold(root.clone(), |at, name| at.child(name));
+            self.scope.excluded.extend(self.scope.roots.iter().map(below));
+        }
+        Ok(())
+    }
+
+    /// Returns the number of nodes; 0 if it is not known.
+    pub(super) fn total(&self) -> usize {
+        if let Store::File(archive) = &self.store { archive.nodes() } else { 0 }
+    }
+
+    /// Returns the nodes, unless this is a file.
+    pub(super) fn subtree(&self) -> Option<Subtree<'_>> {
+        Some(Subtree { conn: self.conn()?, scope: self.scope.clone() })
+    }
+}
+
+impl Source for Place {
+    fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+        match &self.store {
+            Store::Nodes(conn) => scan_all(&**conn, roots, options),
+            Store::File(archive) => archive.entries(roots, options),
+        }
+    }
+
+    fn conn(&self) -> Option<&dyn Conn> {
+        if let Store::Nodes(conn) = &self.store { Some(&**conn) } else { None }
+    }
+}

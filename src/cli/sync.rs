@@ -1,0 +1,238 @@
+//! `zk sync` and `zk restore`: make a subtree equal to another tree.
+
+use crate::error::{Error, ErrorKind};
+use crate::item::Item;
+use crate::path::ZkPath;
+use crate::tree::{self, Source as _, Step, SyncOptions};
+
+use super::context::Context;
+use super::names::{is_node, shown};
+use super::output::{Stop, print_message};
+use super::place::{Filter, Place};
+use super::progress::Progress;
+
+/// The arguments of `zk sync`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  zk sync /zk/nyc/app /zk/sjc/app               show the plan
+  zk sync /zk/nyc/app /zk/sjc/app --yes         do it
+  zk sync zk://old:2181/ zk://new:2181/ --yes   move a whole quorum
+
+Copies data, access lists and sequence counters, and leaves ephemeral nodes
+alone. Nodes that only the target has are deleted at the end. If a subtree
+cannot be read, nothing is deleted, and the exit code is 3.
+
+After an interruption, run the same command again.")]
+pub(super) struct SyncTrees {
+    #[command(flatten)]
+    how: How,
+    /// A node, zk://HOST:PORT/PATH, or a backup
+    pub(super) source: String,
+    /// The node or zk://HOST:PORT/PATH to change
+    pub(super) target: String,
+}
+
+/// The arguments of `zk restore`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  zk restore app.zst /zk/nyc/app          show the plan
+  zk restore app.zst /zk/nyc/app --yes    do it
+  zk restore all.zst --only /zk/nyc/app/config --yes
+
+If the backup has one subtree, its top becomes PATH. If it has several, their
+whole paths go below PATH. Nodes in these subtrees that the backup lacks are
+deleted, unless the backup is partial.
+
+The whole file is checked first. After an interruption, run the same command
+again.")]
+pub(super) struct Restore {
+    #[command(flatten)]
+    how: How,
+    /// Restore only this subtree of the backup
+    #[arg(long, value_name = "SAVED_PATH")]
+    only: Option<String>,
+    /// A file of zk backup, or - for standard input
+    file: String,
+    /// A node or zk://HOST:PORT/PATH [default: the saved paths]
+    pub(super) path: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+struct How {
+    /// Make the changes, instead of showing them
+    #[arg(short, long)]
+    yes: bool,
+    /// Keep nodes that only the target has
+    #[arg(long)]
+    keep: bool,
+    /// Create nodes as containers if their new path matches, such as '**/locks/*'
+    #[arg(long, value_name = "GLOB")]
+    container: Vec<glob::Pattern>,
+    /// Allow a subtree to replace a whole cell or quorum
+    #[arg(long)]
+    force_top: bool,
+    #[command(flatten)]
+    filter: Filter,
+}
+
+pub(super) async fn run(context: &mut Context, args: SyncTrees) -> Result<(), Stop> {
+    let target = open_target(context, &args.target)?;
+    let source = Place::open(context, &args.source)?;
+    start(context, source, target, args.how).await
+}
+
+pub(super) async fn restore(context: &mut Context, args: Restore) -> Result<(), Stop> {
+    let source = Place::file(&args.file, args.only.as_deref())?;
+    let target = match args.path {
+        Some(path) => open_target(context, &path)?,
+        None => Place::nodes(context, vec![source.scope().top()]),
+    };
+    start(context, source, target, args.how).await
+}
+
+fn open_target(context: &mut Context, text: &str) -> Result<Place, Stop> {
+    match is_node(text) || text == "/" || text.starts_with("zk://") {
+        true => Ok(Place::open(context, text)?),
+        false => Err(not_a_node(text)),
+    }
+}
+
+fn not_a_node(text: &str) -> Stop {
+    let err = Error::new("", text, ErrorKind::BadArguments);
+    Stop::Usage(err.with_detail("the target must be a node; use zk backup to write a file"))
+}
+
+async fn start(
+    context: &mut Context,
+    mut source: Place,
+    target: Place,
+    how: How,
+) -> Result<(), Stop> {
+    let (from, to) = (source.scope().top(), target.scope().top());
+    if is_top(&to) && !is_top(&from) && !how.keep && !how.force_top {
+        let why = format!(
+            "{} would replace all of it; name a node below it, or use --keep or --force-top",
+            shown(from)
+        );
+        return Err(Stop::Usage(Error::new("", to, ErrorKind::BadArguments).with_detail(why)));
+    }
+    let options = SyncOptions {
+        aspects: how.filter.apply(&mut source)?,
+        keep_extra: how.keep,
+        dry_run: !how.yes,
+        containers: how.container,
+        acl: Vec::new(),
+    };
+    if apply(context, &source, &target, &options).await? > 0 && !how.yes {
+        print_message("nothing was changed; add --yes to do it");
+    }
+    Ok(())
+}
+
+/// Whether `path` is a whole quorum, all cells, or one cell.
+fn is_top(path: &ZkPath) -> bool {
+    matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
+}
+
+/// Syncs, and prints the plan or a summary. Returns the number of changes.
+pub(super) async fn apply(
+    context: &mut Context,
+    source: &Place,
+    target: &Place,
+    options: &SyncOptions,
+) -> Result<usize, Stop> {
+    let target = target.subtree().ok_or_else(|| not_a_node(""))?;
+    let mut summary =
+        Summary { is_plan: options.dry_run, is_finished: false, counts: Counts::default() };
+    let progress = Progress::new("nodes");
+    progress.add_total(source.total());
+    let mut printed = Ok(());
+    let synced = tree::sync(source, &target, options, |step| {
+        let (count, action, path) = match &step {
+            Step::Compared => return progress.add(1),
+            Step::Created(path) => (&mut summary.counts.created, "create", path),
+            Step::Set(path) => (&mut summary.counts.set, "set", path),
+            Step::AclSet(path) => (&mut summary.counts.acls, "acl", path),
+            Step::CounterRaised(path, _) => (&mut summary.counts.counters, "counter", path),
+            Step::Deleted(path) => (&mut summary.counts.deleted, "delete", path),
+            Step::Ephemeral(_) => return summary.counts.ephemerals += 1,
+            Step::Skipped(err) => {
+                context.differs();
+                context.print(err.clone());
+                return summary.counts.skipped += 1;
+            }
+        };
+        *count += 1;
+        let by = if let Step::CounterRaised(_, by) = step { Some(by) } else { None };
+        if printed.is_ok() {
+            printed = context.out.item(|| Item::new(path).with("action", action).with("by", by));
+        }
+        if printed.is_ok() && options.dry_run {
+            let by = by.map(|by| format!(" +{by}")).unwrap_or_default();
+            printed = context.out.line(format!("{action:8}{}{by}", shown(path)));
+        }
+    });
+    let synced = synced.await;
+    let printed = printed.and(context.out.flush());
+    if synced.is_err() && summary.counts.changes() == 0 {
+        // The error says it all.
+        summary.is_plan = true;
+    }
+    synced?;
+    summary.is_finished = true;
+    context.done();
+    printed.map(|()| summary.counts.changes())
+}
+
+#[derive(Default)]
+struct Counts {
+    created: usize,
+    set: usize,
+    acls: usize,
+    counters: usize,
+    deleted: usize,
+    ephemerals: usize,
+    skipped: usize,
+}
+
+impl Counts {
+    fn changes(&self) -> usize {
+        self.created + self.set + self.acls + self.counters + self.deleted
+    }
+}
+
+/// Prints what was done when it is dropped, so also after a signal.
+struct Summary {
+    is_plan: bool,
+    is_finished: bool,
+    counts: Counts,
+}
+
+impl Drop for Summary {
+    fn drop(&mut self) {
+        let Counts { created, set, acls, counters, deleted, ephemerals, skipped } = self.counts;
+        let counts = [
+            ("created", created),
+            ("set", set),
+            ("with a new access list", acls),
+            ("with a raised counter", counters),
+            ("deleted", deleted),
+            ("ephemeral left out", ephemerals),
+            ("skipped", skipped),
+        ];
+        let counts = counts.into_iter().filter(|(_, count)| *count > 0);
+        let counts: Vec<_> = counts.map(|(name, count)| format!("{count} {name}")).collect();
+        let counts = if counts.is_empty() { "no changes".into() } else { counts.join(", ") };
+        let partial = if skipped > 0 { " (partial)" } else { "" };
+        match (self.is_plan, self.is_finished) {
+            (true, true) => print_message(format!("plan{partial}: {counts}")),
+            (true, false) => {}
+            (false, true) => print_message(format!("done{partial}: {counts}")),
+            (false, false) => print_message(format!(
+                "stopped: {counts}, and perhaps the last writes; run the command again to finish"
+            )),
+        }
+    }
+}

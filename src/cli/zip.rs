@@ -1,0 +1,192 @@
+//! `zk zip` and `zk unzip`: the archives of Vitess, with one file for each node, named by its path.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
+use std::path::PathBuf;
+
+use futures::stream::StreamExt as _;
+use zip::write::SimpleFileOptions;
+use zip::{ZipArchive, ZipWriter};
+
+use crate::error::ErrorKind;
+use crate::item::Item;
+use crate::node::Mode;
+use crate::path::ZkPath;
+use crate::tree::{self, Entry, ScanOptions, Scope, Source as _};
+
+use super::args::Nodes;
+use super::backup::{NewFile, file_error};
+use super::context::{Context, FAILED};
+use super::names::shown;
+use super::output::{Stop, print_message};
+use super::place::Place;
+use super::progress::Progress;
+use super::target;
+
+/// `unzip` writes when it has read this many bytes of paths and data.
+const BYTES: usize = 256 << 10;
+
+/// The arguments of `zk zip`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  zk zip /zk/nyc/vt vt.zip
+
+Saves the data of all persistent nodes below each PATH. Access lists, sequence
+counters, null data and the data of PATH itself are lost; zk backup keeps them.")]
+pub(super) struct Zip {
+    /// Paths of nodes; wildcards are allowed
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<String>,
+    /// The file to write; its name ends with .zip
+    #[arg(value_parser = zip_name)]
+    file: PathBuf,
+}
+
+/// The arguments of `zk unzip`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  zk unzip vt.zip /               to the saved paths
+  zk unzip vt.zip /zk/sjc/old     the whole saved paths below this node
+
+Existing data is overwritten, and nothing is deleted.")]
+pub(super) struct Unzip {
+    /// Only show which nodes would be written
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// A zip archive
+    file: PathBuf,
+    /// The node below which the saved paths go
+    path: String,
+}
+
+fn zip_name(name: &str) -> Result<PathBuf, &'static str> {
+    name.ends_with(".zip").then(|| name.into()).ok_or("the name must end with .zip")
+}
+
+pub(super) async fn zip(context: &mut Context, args: Zip) -> Result<(), Stop> {
+    let found = target::resolve(context, &Nodes { force: false, paths: args.paths }).await;
+    if context.code() == FAILED {
+        return Ok(());
+    }
+    let source = Place::nodes(context, found.into_iter().map(|target| target.path).collect());
+    let Scope { roots, excluded } = source.scope().clone();
+    let mut entries =
+        source.entries(roots.clone(), ScanOptions { excluded, ..ScanOptions::default() });
+    let (output, progress) = (NewFile::create(&args.file)?, Progress::new("nodes saved"));
+    let mut archive = ZipWriter::new(BufWriter::new(&output.file));
+    while let Some(entry) = entries.next().await {
+        match entry {
+            Ok(entry) if entry.stat.is_ephemeral() || roots.contains(&entry.path) => {}
+            Ok(entry) => {
+                let options = SimpleFileOptions::default()
+                    .last_modified_time(modified(&entry).unwrap_or_default());
+                let started =
+                    archive.start_file(entry.path.as_str(), options).map_err(io::Error::from);
+                started
+                    .and_then(|()| archive.write_all(&entry.data))
+                    .map_err(|err| output.error(err))?;
+                progress.add(1);
+            }
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                context.differs();
+                context.print(err);
+            }
+            Err(err) => return Err(err.into()),
+        }
+    }
+    let finished = archive.finish().map_err(io::Error::from).and_then(|mut file| file.flush());
+    finished.map_err(|err| output.error(err))?;
+    output.finish()?;
+    context.out.item(|| Item::default().with("nodes", progress.count()))
+}
+
+fn modified(entry: &Entry) -> Option<zip::DateTime> {
+    let time = jiff::Timestamp::from_millisecond(entry.stat.mtime).ok()?;
+    jiff::tz::Offset::UTC.to_datetime(time).try_into().ok()
+}
+
+pub(super) async fn unzip(context: &mut Context, args: Unzip) -> Result<(), Stop> {
+    let (top, largest) = (target::literal(&args.path)?, context.largest_node());
+    let failed = |err| file_error(&args.file, err);
+    let file = BufReader::new(File::open(&args.file).map_err(failed)?);
+    let mut archive = ZipArchive::new(file).map_err(|err| failed(err.into()))?;
+    let count = archive.len();
+    // A damaged archive must write nothing.
+    for index in 0..count {
+        let Some((path, _)) = read(&mut archive, index, &top, largest).map_err(failed)? else {
+            continue;
+        };
+        if args.dry_run {
+            context.out.line(shown(&path))?;
+            context.out.item(|| Item::new(&path))?;
+        }
+    }
+    if args.dry_run {
+        return Ok(());
+    }
+    let mut written = Written { progress: Progress::new("nodes written"), is_finished: false };
+    written.progress.add_total(count);
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for index in 0..count {
+        if let Some((path, data)) = read(&mut archive, index, &top, largest).map_err(failed)? {
+            bytes += path.as_str().len() + data.len();
+            batch.push((path, data));
+        }
+        if bytes >= BYTES || index + 1 == count {
+            tree::put_many(&*context.conn, batch.clone(), Mode::Persistent).await?;
+            written.progress.add(batch.len());
+            batch.drain(..).try_for_each(|(path, _)| context.out.item(|| Item::new(&path)))?;
+            bytes = 0;
+        }
+    }
+    written.finish();
+    Ok(())
+}
+
+/// Returns the path and the data of a file in `archive`, or `None` for a directory.
+fn read(
+    archive: &mut ZipArchive<BufReader<File>>,
+    index: usize,
+    top: &ZkPath,
+    largest: usize,
+) -> io::Result<Option<(ZkPath, Vec<u8>)>> {
+    let file = archive.by_index(index)?;
+    if file.name_raw().ends_with(b"/") {
+        return Ok(None);
+    }
+    // Old versions of Go wrote UTF-8 without the flag that says so.
+    let name = std::str::from_utf8(file.name_raw()).map_err(io::Error::other)?;
+    let path = top.join(name.trim_start_matches('/')).map_err(io::Error::other)?;
+    let mut data = Vec::new();
+    if file.take(largest as u64 + 1).read_to_end(&mut data)? > largest {
+        return Err(io::Error::other(format!(
+            "{path} is too large: a node holds less than {largest} bytes"
+        )));
+    }
+    Ok(Some((path, data)))
+}
+
+/// Says how far `unzip` came if it is dropped early.
+struct Written {
+    progress: Progress,
+    is_finished: bool,
+}
+
+impl Written {
+    fn finish(&mut self) {
+        self.is_finished = true;
+    }
+}
+
+impl Drop for Written {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            let count = self.progress.count();
+            print_message(format!(
+                "stopped: at least {count} written; run the command again to finish"
+            ));
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Backups, syncs and comparisons of random trees, with faults and interruptions.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use zkcells::archive::{self, Archive, BackupOptions};
+use zkcells::testing::Intercept;
+use zkcells::testing::cells::fresh_root;
+use zkcells::testing::proxy::{FaultProxy, OpKind};
+use zkcells::testing::servers::Ensemble;
+use zkcells::tree::{self, Aspects, ScanOptions, Source, Step, Subtree, SyncOptions};
+use zkcells::{
+    Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode, Pending,
+    Perms, SessionOptions, Version, ZkConn, null,
+};
+
+use crate::support::command::{Workdir, outcome, signal};
+use crate::support::random::{random, rounds};
+use crate::support::servers::addrs;
+use crate::support::until;
+
+fn session() -> SessionOptions {
+    SessionOptions::default().with_null_data().with_auth(Auth::digest("ann", "secret"))
+}
+
+fn memory() -> MemoryConn {
+    MemoryQuorum::new().connect_with(session())
+}
+
+fn real(servers: &str) -> ZkConn {
+    ZkConn::new(servers, session()).unwrap()
+}
+
+fn at<'a>(conn: &'a dyn Conn, path: &str) -> Subtree<'a> {
+    Subtree::at(conn, path).unwrap()
+}
+
+async fn sync(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Error> {
+    tree::sync(source, target, &SyncOptions::default(), |step| {
+        assert!(!matches!(step, Step::Skipped(_)), "{step:?}")
+    })
+    .await
+}
+
+/// Creates a random tree at `top`. Some of its nodes then allow no new children.
+async fn plant(conn: &dyn Conn, top: &str, random: &mut fastrand::Rng) {
+    const NAMES: [&str; 9] = ["a", "a-b", "a b", "a.", "*", "ü", "\"", "\\", "zookeeper"];
+    tree::ensure_path(conn, top).await.unwrap();
+    let mut paths = vec![top.to_string()];
+    for _ in 0..120 {
+        let path = format!("{}/{}", random.choice(&paths).unwrap(), random.choice(NAMES).unwrap());
+        let data = match random.u8(..4) {
+            0 => null::data(),
+            1 => Bytes::new(),
+            2 => "two\nlines".into(),
+            _ => (0..random.usize(..9000)).map(|_| random.u8(..)).collect(),
+        };
+        let mode =
+            if paths.contains(&path) { Mode::PersistentSequential } else { Mode::Persistent };
+        let (path, _) = conn.create(path, data, mode).await.unwrap();
+        match random.u8(..4) {
+            0 => conn.delete(path, Version::Any).await.unwrap(),
+            _ => paths.push(path.to_string()),
+        }
+    }
+    for path in &paths[1..] {
+        let perms = [Perms::ALL, Perms::READ | Perms::ADMIN];
+        if let Some(perms) = perms.get(random.usize(..5)) {
+            conn.set_acl(path, vec![Acl::digest(*perms, "ann", "secret")], Version::Any)
+                .await
+                .unwrap();
+        }
+    }
+}
+
+/// Reads a tree without the code under test: data, whether it is null, access list and `cversion`.
+async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<Acl>, i32)> {
+    let mut nodes = BTreeMap::new();
+    for path in tree::walk(conn, top).await.unwrap() {
+        let (data, (acl, stat)) =
+            (conn.get(&path).await.unwrap().data, conn.acl(&path).await.unwrap());
+        nodes.insert(
+            path.as_str()[top.len()..].into(),
+            (data.clone(), null::is_null(&data), acl, stat.cversion),
+        );
+    }
+    nodes
+}
+
+async fn round_trip(from: &dyn Conn, to: &dyn Conn, random: &mut fastrand::Rng) {
+    let [top, restored, synced] = [(); 3].map(|()| format!("/{}/top", fresh_root()));
+    plant(from, &top, random).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let saved = archive::backup(&at(from, &top), file.as_file(), BackupOptions::default(), |it| {
+        assert!(it.is_ok())
+    })
+    .await;
+    saved.unwrap();
+    let archive = Archive::open(file.path()).unwrap();
+    sync(&archive, &at(to, &restored)).await.unwrap();
+    sync(&at(from, &top), &at(to, &synced)).await.unwrap();
+
+    let original = dump(from, &top).await;
+    assert!(original.values().any(|(_, is_null, ..)| *is_null));
+    let (next, _) = from.create(format!("{top}/"), "", Mode::PersistentSequential).await.unwrap();
+    for copy in [restored, synced] {
+        assert!(dump(to, &copy).await == original, "{copy}");
+        let found: Vec<_> =
+            tree::diff(&archive, &at(to, &copy), Aspects::default()).try_collect().await.unwrap();
+        assert_eq!(found, []);
+        let (created, _) =
+            to.create(format!("{copy}/"), "", Mode::PersistentSequential).await.unwrap();
+        assert_eq!(created.name(), next.name());
+    }
+}
+
+#[tokio::test]
+async fn random_trees_are_restored_and_synced_exactly() {
+    let mut random = random("round trips");
+    for _ in 0..rounds(2, 50) {
+        round_trip(&memory(), &memory(), &mut random).await;
+        round_trip(&real(&addrs("nyc")), &real(&addrs("sjc")), &mut random).await;
+    }
+}
+
+#[tokio::test]
+async fn servers_store_no_bytes_for_null() {
+    let (conn, path) = (real(&addrs("nyc")), format!("/{}", fresh_root()));
+    let plain = ZkConn::new(&addrs("nyc"), SessionOptions::default()).unwrap();
+    assert_eq!(conn.create(&path, null::data(), Mode::Ephemeral).await.unwrap().1.data_length, 0);
+    assert_eq!(conn.set(&path, null::data(), Version::Any).await.unwrap().data_length, 0);
+    assert!(null::is_null(&conn.get(&path).await.unwrap().data));
+    assert_eq!(plain.set(&path, null::data(), Version::Any).await.unwrap().data_length, 0);
+    assert!(!null::is_null(&conn.get(&path).await.unwrap().data));
+}
+
+#[tokio::test]
+async fn a_sync_that_fails_at_any_request_is_finished_by_the_next() {
+    let (source, mut random) = (memory(), random("failing syncs"));
+    plant(&source, "/top", &mut random).await;
+    let original = dump(&source, "/top").await;
+    for mut left in 0.. {
+        let target = Intercept::new(Arc::new(memory())).on(move |request| {
+            left -= 1;
+            (left == -1).then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
+        });
+        let first = sync(&at(&source, "/top"), &at(&target, "/top")).await;
+        let target = target.inner();
+        sync(&at(&source, "/top"), &at(&target, "/top")).await.unwrap();
+        assert!(dump(&target, "/top").await == original, "{first:?}");
+        if first.is_ok() {
+            break;
+        }
+    }
+}
+
+async fn fill(conn: &dyn Conn, top: &str, count: usize) {
+    let nodes = (0..count).map(|n| (format!("{top}/{}/{n}", n % 10), [b'x'; 300]));
+    tree::create_many(conn, nodes, Mode::Persistent).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_source_that_loses_its_data_while_it_is_read_causes_no_delete() {
+    for top in ["/", "/top"] {
+        let (source, target) = (Intercept::new(Arc::new(memory())), memory());
+        fill(&source, "/top", 1000).await;
+        fill(&target, "/top", 1000).await;
+        let (from, to, options, mut compared) =
+            (at(&source, top), at(&target, top), SyncOptions::default(), 0);
+        let synced = tree::sync(&from, &to, &options, |_| {
+            compared += 1;
+            if compared == 10 {
+                source.replace(Arc::new(memory()));
+            }
+        });
+        assert_eq!(synced.await.unwrap_err().kind(), ErrorKind::Contended);
+        assert_eq!(tree::walk(&target, "/top").await.unwrap().len(), 1010);
+    }
+}
+
+#[tokio::test]
+async fn cuts_and_restarts_cause_no_wrong_delete() {
+    let (server, mut random) = (Ensemble::start(1).await.unwrap(), random("cuts"));
+    let proxy = FaultProxy::to(server.addr(1)).await.unwrap();
+    let (direct, faulty) = (real(server.addr(1)), real(&proxy.addr()));
+    fill(&direct, "/a", 600).await;
+    for round in 0..rounds(4, 100) {
+        fill(&direct, "/b", 900).await;
+        let before = direct.exists("/b/9/599").await.unwrap().unwrap().czxid;
+        let (from, to, options) = (at(&faulty, "/a"), at(&faulty, "/b"), SyncOptions::default());
+        let mut left = random.i32(1..600);
+        let synced = tree::sync(&from, &to, &options, |step| {
+            if let Step::Deleted(path) = step {
+                assert!(path.name().parse::<usize>().unwrap() >= 600, "{path}");
+            }
+            left -= 1;
+            match (left, round % 4) {
+                (0, 0) => proxy.cut(),
+                (0, 1) => proxy.swallow_reply(OpKind::Write),
+                (0, 2) => proxy.drop_request(OpKind::Write),
+                (0, _) => {
+                    server.kill(1);
+                    server.restart(1);
+                }
+                _ => {}
+            }
+        });
+        println!("round {round}: {:?}", synced.await.map_err(|err| err.to_string()));
+        server.until_serving(1).await;
+        assert!(tree::walk(&direct, "/b").await.unwrap().len() >= 610);
+        sync(&at(&direct, "/a"), &at(&direct, "/b")).await.unwrap();
+        assert_eq!(tree::walk(&direct, "/b").await.unwrap().len(), 610);
+        assert_eq!(direct.exists("/b/9/599").await.unwrap().unwrap().czxid, before);
+    }
+}
+
+#[tokio::test]
+async fn ephemeral_nodes_of_the_target_and_their_parents_stay() {
+    let conn = memory();
+    tree::ensure_path(&conn, "/a").await.unwrap();
+    tree::ensure_path(&conn, "/b/old").await.unwrap();
+    tree::create_all(&conn, "/b/lock/holder", "", Mode::Ephemeral).await.unwrap();
+    tree::sync(&at(&conn, "/a"), &at(&conn, "/b"), &SyncOptions::default(), drop).await.unwrap();
+    assert_eq!(tree::walk(&conn, "/b").await.unwrap(), ["/b/lock", "/b/lock/holder"]);
+}
+
+#[tokio::test]
+async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
+    let (conn, file) = (memory(), tempfile::NamedTempFile::new().unwrap());
+    let lines = [
+        r#"{"zkcells_backup":1,"roots":["/a"]}"#,
+        r#"{"path":"/a"}"#,
+        r#"{"path":"/a/keeper","next":1,"owner":"0x8000000000000000"}"#,
+        r#"{"path":"/a/lock","next":1}"#,
+        r#"{"path":"/a/plain","next":1}"#,
+        r#"{"end":4}"#,
+    ];
+    std::fs::write(&file, lines.join("\n")).unwrap();
+    let mut options = SyncOptions::default();
+    options.containers.push("**/lo*".parse().unwrap());
+    tree::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options, drop).await.unwrap();
+    assert_eq!(conn.children("/a").await.unwrap().names, ["keeper", "lock", "plain"]);
+    conn.quorum().advance(std::time::Duration::from_secs(200));
+    assert_eq!(conn.children("/a").await.unwrap().names, ["plain"]);
+}
+
+#[tokio::test]
+async fn a_backup_that_is_cut_off_anywhere_is_refused() {
+    let (conn, mut whole, file) = (memory(), Vec::new(), tempfile::NamedTempFile::new().unwrap());
+    fill(&conn, "/a", 20).await;
+    archive::backup(&at(&conn, "/a"), &mut whole, BackupOptions::default(), |_| {}).await.unwrap();
+    for length in 0..=whole.len() {
+        std::fs::write(&file, &whole[..length]).unwrap();
+        assert_eq!(Archive::open(&file).is_ok(), length == whole.len(), "{length}");
+    }
+}
+
+#[tokio::test]
+async fn a_scan_has_the_order_of_a_walk() {
+    let conn = memory();
+    plant(&conn, "/top", &mut random("scan")).await;
+    fill(&conn, "/top/wide", 5000).await;
+    let scanned = tree::scan(&conn, "/top", ScanOptions::default()).map_ok(|entry| entry.path);
+    assert_eq!(
+        scanned.try_collect::<Vec<_>>().await.unwrap()[1..],
+        tree::walk(&conn, "/top").await.unwrap()
+    );
+}
+
+#[tokio::test]
+async fn an_interrupted_verb_says_so_and_is_finished_by_the_next() {
+    let (servers, dir, mut random) = (addrs("nyc"), Workdir::new("{}"), random("signals"));
+    let (conn, proxy) = (real(&servers), FaultProxy::to(&servers).await.unwrap());
+    let zk = |servers: &str, args: &[&str]| dir.zk(&[&["--server", servers], args].concat());
+    let source = &*format!("/{}", fresh_root());
+    fill(&conn, source, 2000).await;
+    assert!(zk(&servers, &["backup", source, "-o", "saved"]).output().unwrap().status.success());
+    assert!(zk(&servers, &["zip", source, "saved.zip"]).output().unwrap().status.success());
+    for verb in [
+        &["sync", "--yes", source][..],
+        &["restore", "--yes", "saved"],
+        &["cp", "-r", source],
+        &["unzip", "saved.zip"],
+    ] {
+        let target = format!("/{}", fresh_root());
+        let args = [verb, &[&target]].concat();
+        proxy.clear_log();
+        proxy.throttle(Some(1_000_000));
+        let child = zk(&proxy.addr(), &args).stderr(Stdio::piped()).spawn().unwrap();
+        let writes = random.usize(1..3);
+        until("writes", || async {
+            proxy.log().iter().filter(|it| it.is_request(OpKind::Write)).count() >= writes
+        })
+        .await;
+        proxy.down();
+        signal(child.id(), "-INT");
+        let (code, _, errors) = outcome(child.wait_with_output().unwrap());
+        // On a busy machine the verb may be faster than this test.
+        assert!(
+            code == Some(0) || (code == Some(130) && errors.contains("zk: stopped: ")),
+            "{verb:?}: {errors}"
+        );
+        proxy.join();
+
+        // Writes of the interrupted verb may still arrive, which is a conflict.
+        until("the end", || async { zk(&servers, &args).output().unwrap().status.success() }).await;
+        let copy = if verb[0] == "unzip" { format!("{target}{source}") } else { target.clone() };
+        assert_eq!(outcome(zk(&servers, &["diff", source, &copy]).output().unwrap()).0, Some(0));
+        tree::remove_all(&conn, &target).await.unwrap();
+    }
+}
