@@ -19,7 +19,6 @@ use crate::path::ZkPath;
 
 use super::context::{Context, Missing};
 use super::endpoint::Endpoint;
-use super::names::shell_quoted;
 use super::output::{Stop, print_message};
 use super::signals::{self, Owner, Signals};
 use super::target;
@@ -29,17 +28,20 @@ const ATTEMPTS: usize = 10;
 
 /// The arguments of `zk edit`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
+#[command(
+    args_override_self = true,
+    after_help = "\
 zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. Data in gzip,
 zlib or zstd is unpacked for the editor and packed again. If text had no final
 line end, the one that the editor adds is removed.
 
 If another client changes the data meanwhile, nothing is written. zk shows that
-change, keeps your edits in a file, and prints the command that continues.
+change, keeps your edits in a file, and says how to continue with them.
 
 Examples:
   zk edit /zk/nyc/app/config
-  EDITOR='sed -i s/db1/db2/' zk edit /zk/nyc/app/config")]
+  EDITOR='sed -i s/db1/db2/' zk edit /zk/nyc/app/config"
+)]
 pub(super) struct Edit {
     /// Ignore a missing node
     #[arg(short)]
@@ -219,11 +221,9 @@ impl Drop for Draft {
         }
         let file = self.file.to_string_lossy();
         print_message(format_args!(
-            "edit: your edits are kept; continue with: zk edit {}--version {} --from {} {}",
-            if self.is_binary { "--binary " } else { "" },
+            "edit: your edits are kept; to continue, repeat the command with --version {} --from {}",
             self.node.stat.version,
             shlex::try_quote(&file).unwrap_or_default(),
-            shell_quoted(&self.path)
         ));
     }
 }
