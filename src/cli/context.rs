@@ -16,6 +16,7 @@ use crate::request::{MAX_REQUEST, Read, ReadReply, largest_request};
 use super::args::Args;
 use super::names::is_cell_list;
 use super::output::{Form, Output, Stop, print_error, print_error_as_typed};
+use super::progress::Progress;
 use super::signals::SignalOwner;
 
 /// How many reads one request contains.
@@ -270,8 +271,14 @@ impl Context {
         open: fn(ReadReply) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
         let requests: Vec<_> = reads.chunks(READS).map(|reads| read(&*self.conn, reads)).collect();
-        let replies: Vec<Vec<_>> = stream::iter(requests).buffered(REQUESTS).collect().await;
-        let replies = reads.iter().zip(replies.into_iter().flatten());
+        let progress = (requests.len() > REQUESTS).then(|| Progress::new("nodes read"));
+        progress.iter().for_each(|progress| progress.add_total(reads.len()));
+        let (mut requests, mut replies) = (stream::iter(requests).buffered(REQUESTS), Vec::new());
+        while let Some(more) = requests.next().await {
+            progress.iter().for_each(|progress| progress.add(more.len()));
+            replies.extend(more);
+        }
+        let replies = reads.iter().zip(replies);
         let opened = replies.map(|(read, reply)| {
             open(reply?).ok_or_else(|| Error::unexpected_reply(read.name(), read.path()))
         });

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, HumanDuration, ProgressBar, ProgressStyle};
 
@@ -92,13 +92,18 @@ fn draw(counts: &Weak<Counts>, unit: &str) {
     let Ok(style) = ProgressStyle::with_template("{wide_msg}") else { return };
     // Only this thread draws, under the lock. The hidden bar estimates the rate.
     let (line, estimate) = (ProgressBar::no_length().with_style(style), ProgressBar::hidden());
-    thread::sleep(DELAY);
+    let start = Instant::now();
     let read = |counts: Arc<Counts>| (counts.done.load(Relaxed), counts.total.load(Relaxed));
     while let Some((done, total)) = counts.upgrade().map(read) {
         estimate.set_length(total);
         estimate.set_position(done);
+        // The time before the first result, such as that of a listing, would lower the rate.
+        if done == 0 {
+            estimate.reset_eta();
+        }
+        let is_due = start.elapsed() >= DELAY && !line.is_hidden();
         let mut screen = screen();
-        if !screen.is_taken && !line.is_hidden() && counts.strong_count() > 0 {
+        if is_due && !screen.is_taken && counts.strong_count() > 0 {
             line.set_message(text(&estimate, unit));
             screen.has_progress = true;
         }
