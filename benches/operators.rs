@@ -186,6 +186,9 @@ impl Bench {
         compare("sync", &sync, "zk-shell mirror", &copied(&|| self.zk_shell(&mirror))?, 50);
         // The `diff` of zk-shell cannot compare two quorums.
         compare("diff", &diff, "zk-shell mirror of equal trees", &self.zk_shell(&mirror)?, 50);
+        let mirror = mirror.replace("false false", "true false");
+        let theirs = copied(&|| self.zk_shell(&mirror))?;
+        compare("sync", &sync, "zk-shell mirror with asynchronous listing", &theirs, 50);
         remove(copy)
     }
 

@@ -44,6 +44,11 @@ const run = async (browser) => {
     assert.equal(await page.getByRole("button", { name: "Edit" }).isVisible(), false);
     await shot("data");
 
+    // Compressed data is unpacked.
+    execFileSync("zk", ["set", `${root}/config`, "-"], { input: require("node:zlib").gzipSync('{"packed":1}') });
+    await shows('"packed": 1');
+    await shows("bytes, gzip");
+
     // Changes appear by themselves.
     zk("set", `${root}/config`, "changed");
     await shows("changed");
