@@ -32,7 +32,7 @@ use self::format::{End, Header, Line, Reader, write_line};
 use crate::cells::Cells;
 use crate::error::{Error, ErrorKind};
 use crate::path::{IntoPath, ZkPath};
-use crate::tree::{Entries, Entry, ScanOptions, Scope, Source, hidden_acl};
+use crate::tree::{Entries, Entry, ScanOptions, Scope, Source, check_origin, hidden_acl, origin};
 
 /// The encoding of a backup. Readers recognize it by themselves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,10 +96,12 @@ async fn write_lines(
     for root in &scope.roots {
         let scan =
             ScanOptions { acl: !options.no_acl, excluded: scope.excluded.clone(), max_depth: None };
+        let before = origin(source, root).await;
         let mut entries = source.entries(vec![root.clone()], scan);
         while let Some(entry) = entries.next().await {
             let line = match &entry {
-                Ok(entry) if entry.stat.is_ephemeral() => {
+                // Readers need a line for each root.
+                Ok(entry) if entry.stat.is_ephemeral() && entry.path != *root => {
                     options.ephemerals.then(|| Line::of(entry))
                 }
                 Ok(entry) => {
@@ -124,6 +126,9 @@ async fn write_lines(
                 write_line(&mut to, &line).map_err(write_error)?;
                 end += 1;
             }
+        }
+        if let Ok(before) = before {
+            check_origin(source, root, before).await?;
         }
     }
     write_line(&mut to, &End { end }).and_then(|()| to.flush()).map_err(write_error)

@@ -39,6 +39,8 @@ pub(crate) use scan::scan_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
 pub(crate) use sync::hidden_acl;
 pub use sync::{Step, SyncOptions, sync};
+#[cfg(feature = "archive")]
+pub(crate) use sync::{check_origin, origin};
 pub(crate) use walk::depth_first;
 pub use walk::{Walked, walk, walk_partial};
 

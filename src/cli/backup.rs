@@ -65,7 +65,10 @@ pub(super) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
         [only] if only.starts_with("zk://") => Place::open(context, only)?,
         _ => {
             let found = target::resolve(context, &Nodes { force: false, paths: args.paths }).await;
-            if context.code() == FAILED {
+            // The file could not say which matches are missing.
+            if context.code() != 0 {
+                context.exit_with(FAILED);
+                print_message("no backup was written");
                 return Ok(());
             }
             Place::nodes(context, found.into_iter().map(|target| target.path).collect())
@@ -117,6 +120,8 @@ impl NewFile {
                 return Ok((File::create(name)?, None));
             }
             let directory = resolved(name)?.with_file_name("");
+            directory.metadata()?;
+            // The name of the temporary file would only confuse.
             let created = tempfile::NamedTempFile::new_in(directory).map_err(|err| err.kind());
             let (file, path) = created?.into_parts();
             Ok((file, Some(path)))

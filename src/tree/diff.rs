@@ -204,7 +204,8 @@ pub fn diff<'a>(
 pub(super) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
     let place = Rebase::new(source.top(), target.top());
     let excluded = [moved(&source.excluded, &place), target.excluded.clone()].concat();
-    let roots = moved(&source.roots, &place);
+    let roots =
+        if target.roots.len() > 1 { target.roots.clone() } else { moved(&source.roots, &place) };
     (place, Scope { roots, excluded })
 }
 

@@ -11,9 +11,9 @@ use self::writer::Writer;
 use super::diff::{Aspects, Pair, Source, Subtree, common_scope, pairs};
 use super::scan::Entry;
 use crate::cells::Cells;
-use crate::conn::ConnExt as _;
+use crate::conn::{Conn, ConnExt as _};
 use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Mode, Version};
+use crate::node::{Acl, CreateOptions, Mode, Stat, Version};
 use crate::path::ZkPath;
 use crate::request::MultiOp;
 
@@ -103,22 +103,16 @@ pub async fn sync(
     options: &SyncOptions,
     mut report: impl FnMut(Step) + Send,
 ) -> Result<(), Error> {
-    let (place, scope) = common_scope(source.scope(), &target.scope);
+    let (_, scope) = common_scope(source.scope(), &target.scope);
     check_apart(source, target).await?;
     loop {
-        if let Some(conn) = source.conn().filter(|_| !options.keep_extra) {
-            // A server that lags behind would hide new nodes. The list of cells cannot be synced.
-            match conn.sync(place.from()).await {
-                Err(err) if err.is_unavailable() => return Err(err),
-                _ => {}
-            }
-        }
         let mut pass = Pass {
             writer: Writer::new(target.conn, options, &mut report),
             options,
             excluded: &scope.excluded,
             open: Vec::new(),
             extra: Vec::new(),
+            last_acls: Vec::new(),
             skipped: None,
             is_partial: false,
         };
@@ -137,20 +131,39 @@ pub async fn sync(
 /// Refuses trees that overlap: the copy would be copied again, or the source deleted.
 async fn check_apart(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Error> {
     let conn = target.conn;
-    if !source.conn().is_some_and(|other| std::ptr::addr_eq(conn, other)) {
-        return Ok(());
-    }
+    let Some(other) = source.conn() else { return Ok(()) };
+    let is_same_conn = std::ptr::addr_eq(conn, other);
     let (from, to) = (source.scope().top(), target.scope.top());
     let has_alias =
         [&from, &to].iter().any(|path| Cells::cell_of(path).is_ok_and(|cell| cell.is_local()));
-    let is_same_cell =
-        has_alias && conn.session(&from).await?.cell() == conn.session(&to).await?.cell();
+    let is_same_cell = is_same_conn
+        && has_alias
+        && conn.session(&from).await?.cell() == conn.session(&to).await?.cell();
+    let may_be_alias =
+        !is_same_conn || (!is_same_cell && Cells::cell_of(&from).ok() != Cells::cell_of(&to).ok());
     let mut names = from.components().zip(to.components()).skip(if is_same_cell { 2 } else { 0 });
-    if names.all(|(one, other)| one == other) {
+    if (is_same_conn && names.all(|(one, other)| one == other))
+        || (may_be_alias
+            && (is_below((other, &from), (conn, &to)).await?
+                || is_below((conn, &to), (other, &from)).await?))
+    {
         let why = format!("it overlaps with {from}; choose a place outside of the source");
         return Err(Error::new(VERB, &to, ErrorKind::BadArguments).with_detail(why));
     }
     Ok(())
+}
+
+/// Whether an ancestor of `inner` is the node `outer`, also if they have different addresses.
+async fn is_below(inner: (&dyn Conn, &ZkPath), outer: (&dyn Conn, &ZkPath)) -> Result<bool, Error> {
+    let ancestors =
+        std::iter::successors(inner.1.parent(), ZkPath::parent).map(|path| inner.0.exists(path));
+    let (ancestors, outer) =
+        tokio::join!(futures::future::join_all(ancestors), outer.0.exists(outer.1));
+    let outer = match outer {
+        Err(err) if err.is_unavailable() => return Err(err.with_op(VERB)),
+        outer => outer.ok().flatten().filter(|stat| stat.pzxid != 0),
+    };
+    Ok(ancestors.into_iter().flatten().flatten().any(|stat| Some(stat) == outer))
 }
 
 /// What is left to do for a node after its children.
@@ -170,6 +183,8 @@ struct Pass<'a> {
     open: Vec<Open>,
     /// Nodes to delete and their versions, children first.
     extra: Vec<(ZkPath, i32)>,
+    /// Access lists that may forbid these deletes.
+    last_acls: Vec<(ZkPath, Vec<Acl>)>,
     skipped: Option<ZkPath>,
     is_partial: bool,
 }
@@ -177,7 +192,10 @@ struct Pass<'a> {
 impl Pass<'_> {
     /// Returns the number of deleted nodes.
     async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize, Error> {
-        let before = origin(source).await;
+        let mut origins = Vec::new();
+        for root in source.scope().roots.iter().filter(|_| !self.options.keep_extra) {
+            origins.push((root, origin(source, root).await?));
+        }
         let mut pairs = pairs(source, target, self.options.aspects);
         while let Some(pair) = pairs.next().await {
             match pair {
@@ -188,18 +206,19 @@ impl Pass<'_> {
         }
         self.leave_until(None).await?;
         self.writer.flush().await?;
-        if self.is_partial || self.extra.is_empty() {
-            return Ok(0);
+        let count = if self.is_partial { 0 } else { self.extra.len() };
+        if count > 0 {
+            for (root, before) in origins {
+                check_origin(source, root, before).await?;
+            }
+            self.delete_extra().await?;
         }
-        // If servers lose their data during the pass, all remaining nodes seem to be deleted.
-        if origin(source).await? != before? {
-            let err = Error::new(VERB, source.scope().top(), ErrorKind::Contended);
-            return Err(err.with_detail(
-                "it was replaced or its session ended while it was read, so nothing was deleted",
-            ));
+        if count < DELETES || self.options.dry_run {
+            for (path, acl) in std::mem::take(&mut self.last_acls) {
+                self.writer.set_acl(path, acl).await?;
+            }
         }
-        let count = self.extra.len();
-        self.delete_extra().await.map(|()| count)
+        Ok(count)
     }
 
     async fn delete_extra(&mut self) -> Result<(), Error> {
@@ -237,7 +256,12 @@ impl Pass<'_> {
         let mut open = Open { path: path.clone(), counter_lag, acl: None, delete: None };
         match (pair.source, pair.target) {
             (Some(source), None) => open.acl = self.create(path, source).await?,
-            (Some(Entry { data, acl, .. }), Some(target)) => {
+            (Some(Entry { data, acl, stat, .. }), Some(target)) => {
+                if acl_differs
+                    && (data_differs || stat.next_sequence() > 0 || target.stat.num_children > 0)
+                {
+                    self.writer.add_rights(&target, &acl).await?;
+                }
                 if data_differs {
                     let (step, version) =
                         (Step::Set(path.clone()), Version::Exact(target.stat.version));
@@ -299,7 +323,14 @@ impl Pass<'_> {
         {
             self.writer.raise_counter(&open.path, open.counter_lag).await?;
             if let Some(acl) = open.acl {
-                self.writer.set_acl(open.path, acl).await?;
+                match self.extra.last() {
+                    // The next pass sets it.
+                    _ if self.extra.len() == DELETES && !self.options.dry_run => {}
+                    Some((path, _)) if path.is_in(&open.path) => {
+                        self.last_acls.push((open.path, acl))
+                    }
+                    _ => self.writer.set_acl(open.path, acl).await?,
+                }
             } else if let Some(version) = open.delete {
                 if self.options.dry_run && self.extra.len() == DELETES && !self.is_partial {
                     self.delete_extra().await?;
@@ -335,17 +366,29 @@ pub(crate) fn hidden_acl(entry: &Entry) -> Option<Error> {
     })
 }
 
-/// Returns the transaction that created each root of `source`, and the session that reads it.
-async fn origin(source: &dyn Source) -> Result<Vec<(i64, i64)>, Error> {
-    let Some(conn) = source.conn() else { return Ok(Vec::new()) };
-    let mut created = Vec::new();
-    for root in &source.scope().roots {
-        // The root of a quorum is never replaced, but a loss of data also ends the session.
-        let stat = conn.exists(root).await?.unwrap_or_default();
-        let session = conn.session(root).await.map_or(0, |session| session.id());
-        created.push((stat.czxid, session));
+/// Returns the transaction that created `root`, and the session that reads it.
+pub(crate) async fn origin(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64), Error> {
+    let Some(conn) = source.conn() else { return Ok((0, 0)) };
+    // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
+    match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
+        (Err(err), ..) | (_, Err(err), _) if err.is_unavailable() => Err(err),
+        (_, stat, session) => {
+            Ok((stat.ok().flatten().map_or(0, |it| it.czxid), session.map_or(0, |it| it.id())))
+        }
     }
-    Ok(created)
+}
+
+/// Fails if the servers may have lost `root` since `before`. Its remaining nodes then seemed to be deleted.
+pub(crate) async fn check_origin(
+    source: &dyn Source,
+    root: &ZkPath,
+    before: (i64, i64),
+) -> Result<(), Error> {
+    if origin(source, root).await? == before {
+        return Ok(());
+    }
+    let why = "it was deleted or its session ended while it was read; try again";
+    Err(Error::new(VERB, root, ErrorKind::Contended).with_detail(why))
 }
 
 #[cfg(test)]

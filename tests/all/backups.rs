@@ -312,3 +312,33 @@ async fn an_interrupted_verb_says_so_and_is_finished_by_the_next() {
         tree::remove_all(&conn, &target).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn overlapping_trees_are_refused_on_different_connections() {
+    let one = memory();
+    tree::ensure_path(&one, "/a/b").await.unwrap();
+    let other = one.quorum().connect();
+    for (from, to) in [("/a/b", "/a"), ("/a", "/a/b/c"), ("/a", "/")] {
+        assert_eq!(
+            sync(&at(&one, from), &at(&other, to)).await.unwrap_err().kind(),
+            ErrorKind::BadArguments
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_backup_can_have_an_ephemeral_root_but_not_one_that_is_lost_meanwhile() {
+    let (conn, file) =
+        (Intercept::new(Arc::new(memory())), tempfile::NamedTempFile::new().unwrap());
+    fill(&conn, "/a", 1000).await;
+    conn.create("/e", "", Mode::Ephemeral).await.unwrap();
+    archive::backup(&at(&conn, "/e"), file.as_file(), BackupOptions::default(), |_| {})
+        .await
+        .unwrap();
+    Archive::open(&file).unwrap();
+    let source = at(&conn, "/a");
+    let saved = archive::backup(&source, Vec::new(), BackupOptions::default(), |_| {
+        drop(conn.replace(Arc::new(memory())))
+    });
+    assert_eq!(saved.await.unwrap_err().kind(), ErrorKind::Contended);
+}

@@ -10,7 +10,7 @@ use crate::node::{Acl, CreateOptions, Perms, Version};
 use crate::path::ZkPath;
 use crate::request::{Multi, MultiOp, MultiReply};
 use crate::tree::batch::{Batch, counter_step};
-use crate::tree::{IN_FLIGHT, ensure_path};
+use crate::tree::{Entry, IN_FLIGHT, ensure_path};
 
 /// How many access lists wait to be set, and how many results of probes are remembered.
 const ACLS: usize = 1000;
@@ -82,6 +82,15 @@ impl<'a> Writer<'a> {
             false => self.acls.push((path, acl)),
         }
         if self.acls.len() < ACLS { Ok(()) } else { self.flush().await }
+    }
+
+    /// Adds the entries of `acl` to the list of `node`, because the next writes may need them.
+    pub(super) async fn add_rights(&mut self, node: &Entry, acl: &[Acl]) -> Result<(), Error> {
+        if self.dry_run || node.acl.contains(&Acl::world(Perms::ALL)) {
+            return Ok(());
+        }
+        let version = Version::Exact(node.stat.aversion);
+        self.conn.set_acl(&node.path, [&node.acl, acl].concat(), version).await.map(drop)
     }
 
     pub(super) async fn create_ancestors(&mut self, path: &ZkPath) -> Result<(), Error> {
