@@ -1,14 +1,9 @@
-//! The cost of a replicated cell on three quorums compared with one quorum: reads and writes, with a
-//! round trip of 20 ms to each quorum. Then, without delays, the speed and the memory of comparing and
-//! repairing trees.
+//! A replicated cell on three quorums compared with one quorum, with a round trip of 20 ms to each. Then,
+//! without delays, the first copy and the promotion of a large tree.
 //!
 //! `cargo bench --features testing --bench global`
 //!
-//! Calls to one and to three quorums alternate, because the speed of the machine may change. The goals:
-//! a write takes at most 2.2 times as long as on one quorum, and a read takes the same time. That is for
-//! a single writer. A write after that of another process (`in turn`) takes one more round trip.
-//!
-//! `ZKCELLS_NODES` is the size of the trees, 100,000 by default.
+//! `ZKCELLS_NODES` is the size of that tree, 100,000 by default.
 
 #[path = "support/cells.rs"]
 mod cells;
@@ -16,185 +11,107 @@ mod cells;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use zkcells::repair::{self, Repair};
+use futures::future::try_join_all;
+use zkcells::replication::{Promotion, Replicate};
 use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
-    Conn, ConnExt as _, GlobalConn, GlobalOptions, Mode, Multi, SessionOptions, Version, ZkConn,
-    ZkPath, tree,
+    Conn, ConnExt as _, Error, GlobalConn, GlobalOptions, Mode, Require, SessionOptions, Version,
+    ZkConn, ZkPath, tree,
 };
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
-const ROUNDS: usize = 100;
+const ROUNDS: usize = 50;
+const WRITERS: usize = 100;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<(), Failure> {
     cells::provide()?;
-    let cells = LocalCells::up()?;
-    let mut proxies = Vec::new();
+    let (cells, mut servers) = (LocalCells::up()?, Vec::new());
     for cell in ["nyc", "sjc", "global"] {
-        let addrs = cells.addrs(cell)?;
-        let server = addrs.split(',').next().unwrap_or(&addrs);
-        proxies.push(FaultProxy::to(server).await?);
+        servers.extend(cells.addrs(cell)?.split(',').next().map(String::from));
     }
-    let connect = |proxy: &FaultProxy| -> Result<Arc<dyn Conn>, Failure> {
-        Ok(Arc::new(ZkConn::new(&proxy.addr(), SessionOptions::default())?))
-    };
-    let one = connect(&proxies[0])?;
-    let root = fresh_root();
-    let options = GlobalOptions::default().with_home(ZkPath::new(format!("/zkcells/{root}"))?);
-    let set = || -> Result<GlobalConn, Failure> {
-        let quorums: Result<Vec<_>, Failure> = proxies.iter().map(connect).collect();
-        Ok(GlobalConn::new(quorums?, options.clone()))
-    };
-    let three = set()?;
-    three.init().await?;
-    let (other_of_three, other_of_one) = (set()?, connect(&proxies[0])?);
-    let (alone, shared) = (format!("/{root}-alone"), format!("/{root}"));
-    one.create(&alone, "", Mode::Persistent).await?;
-    three.create(&shared, "", Mode::Persistent).await?;
-    for node in ["/set", "/get"] {
-        one.create(format!("{alone}{node}"), "", Mode::Persistent).await?;
-        three.create(format!("{shared}{node}"), "", Mode::Persistent).await?;
-    }
-    for proxy in &proxies {
-        proxy.round_trip(ROUND_TRIP);
-    }
-    println!("goal: writes of one process at most 2.2 times one quorum's, reads about 1.0");
-    println!(
-        "what        ratio    three      one   (medians of {ROUNDS}, {ROUND_TRIP:?} round trip)"
-    );
-    let any = Version::Any;
-    let mut pairs: Vec<(&str, Vec<f64>, Vec<f64>)> =
-        ["set", "create", "multi", "delete", "get", "in turn"]
-            .map(|what| (what, vec![], vec![]))
-            .into();
-    for round in 0..=ROUNDS {
-        for (what, on_three, on_one) in &mut pairs {
-            let mut sides = [
-                (&three as &dyn Conn, &other_of_three as &dyn Conn, &shared, on_three),
-                (&*one as &dyn Conn, &*other_of_one as &dyn Conn, &alone, on_one),
-            ];
-            if round % 2 == 1 {
-                sides.reverse();
-            }
-            for (conn, other, top, took) in sides {
-                if *what == "in turn" {
-                    other.set(format!("{top}/set"), "theirs", any).await?;
-                }
-                let start = Instant::now();
-                match *what {
-                    "set" | "in turn" => drop(conn.set(format!("{top}/set"), "x", any).await?),
-                    "create" => {
-                        let path = format!("{top}/n-{round}");
-                        drop(conn.create(path, "x", Mode::Persistent).await?);
-                    }
-                    "multi" => {
-                        let steps = Multi::new().set(format!("{top}/n-{round}"), "y", any).set(
-                            format!("{top}/set"),
-                            "y",
-                            any,
-                        );
-                        drop(conn.multi(steps).await?);
-                    }
-                    "delete" => conn.delete(format!("{top}/n-{round}"), any).await?,
-                    _ => drop(conn.get(format!("{top}/get")).await?),
-                }
-                // The first round warms up.
-                if round > 0 {
-                    took.push(start.elapsed().as_secs_f64() * 1e3);
-                }
-            }
-        }
-    }
-    for (what, on_three, on_one) in &mut pairs {
-        let (three, one) = (median(on_three), median(on_one));
-        println!("{what:10} {:6.2} {three:6.1} ms {one:6.1} ms", three / one);
-    }
-    for conn in [&three, &other_of_three] {
-        conn.close().await?;
-    }
-    for conn in [one, other_of_one] {
-        conn.close().await?;
-    }
-    trees(&cells).await
+    writes(&servers).await?;
+    promotion(&servers).await
 }
 
-/// Compares equal trees, and repairs one that lacks a tenth of its nodes.
-async fn trees(cells: &LocalCells) -> Result<(), Failure> {
-    let nodes: usize = match std::env::var("ZKCELLS_NODES") {
-        Ok(text) => text.parse()?,
-        Err(_) => 100_000,
-    };
-    let root = fresh_root();
-    let session = || SessionOptions::default();
-    let mut quorums = Vec::new();
-    for cell in ["nyc", "sjc", "global"] {
-        quorums.push(Arc::new(ZkConn::new(&cells.addrs(cell)?, session())?) as Arc<dyn Conn>);
-    }
-    let home = ZkPath::new(format!("/zkcells/{root}"))?;
-    let set = GlobalConn::new(quorums.clone(), GlobalOptions::default().with_home(home));
-    let set = Arc::new(set);
-    set.init().await?;
-    // A thousand nodes in each directory, with some data.
-    let top = format!("/{root}");
-    for quorum in &quorums {
-        for part in (0..nodes).collect::<Vec<_>>().chunks(10_000) {
-            let node = |n: &usize| (format!("{top}/{:03}/{n:06}", n / 1000), format!("{n:0100}"));
-            tree::create_many(&**quorum, part.iter().map(node), Mode::Persistent).await?;
+fn new_cell() -> Result<GlobalOptions, Error> {
+    let name = fresh_root();
+    let options = GlobalOptions::default().with_home(ZkPath::new(format!("/zkcells/{name}"))?);
+    Ok(options.with_top(ZkPath::new(format!("/{name}"))?))
+}
+
+fn connect(servers: &[String], options: GlobalOptions) -> Result<GlobalConn, Error> {
+    let session = SessionOptions::default().with_null_data();
+    let conns =
+        servers.iter().map(|it| Ok(Arc::new(ZkConn::new(it, session.clone())?) as Arc<dyn Conn>));
+    Ok(GlobalConn::new(conns.collect::<Result<Vec<_>, Error>>()?, options))
+}
+
+async fn writes(servers: &[String]) -> Result<(), Failure> {
+    let proxies = try_join_all(servers.iter().map(|server| FaultProxy::to(server))).await?;
+    let servers: Vec<_> = proxies.iter().map(FaultProxy::addr).collect();
+    let (cell, alone) = (new_cell()?, new_cell()?.top);
+    let replicator = connect(&servers, cell.clone())?;
+    replicator.init().await?;
+    let client = cell.clone().with_replicate(Replicate::Never);
+    let one = ZkConn::new(&servers[0], SessionOptions::default())?;
+    let unconfirmed = connect(&servers, client.clone().with_require(Require::AtLeast(0)))?;
+    let confirmed = connect(&servers, client)?;
+    proxies.iter().for_each(|proxy| proxy.round_trip(ROUND_TRIP));
+
+    println!("{:12} {:>10} {:>6} {:>5}  {WRITERS} writers", "", "one write", "ratio", "goal");
+    let sides: [(_, &dyn Conn, _, _); 3] = [
+        ("one quorum", &one, &alone, 1.0),
+        ("unconfirmed", &unconfirmed, &cell.top, 1.1),
+        ("confirmed", &confirmed, &cell.top, 4.5),
+    ];
+    let mut base = None;
+    for (name, conn, top, goal) in sides {
+        let paths: Vec<_> = (0..WRITERS).map(|n| format!("{top}/{name}-{n}")).collect();
+        tree::create_many(conn, paths.iter().map(|path| (path, "")), Mode::Persistent).await?;
+        let mut times = Vec::new();
+        for round in 0..ROUNDS {
+            let start = Instant::now();
+            conn.set(&paths[0], round.to_string(), Version::Any).await?;
+            times.push(start.elapsed());
         }
+        times.sort();
+        let (median, start) = (times[ROUNDS / 2], Instant::now());
+        let writers = paths.iter().map(async |path| {
+            for round in 0..ROUNDS {
+                conn.set(path, round.to_string(), Version::Any).await?;
+            }
+            Ok::<_, Error>(())
+        });
+        try_join_all(writers).await?;
+        let rate = (WRITERS * ROUNDS) as f64 / start.elapsed().as_secs_f64();
+        let ratio = median.div_duration_f64(*base.get_or_insert(median));
+        println!("{name:12} {median:10.1?} {ratio:6.2} {goal:5.1}  {rate:6.0}/s");
+        conn.close().await?;
     }
-    println!("\nwhat        paths     took   paths/s   memory   differences");
-    let before = memory();
-    let told = |what: &str, work: &Repair, start: Instant, found: usize| {
-        let (compared, took) = (work.progress().compared, start.elapsed().as_secs_f64());
-        let (rate, grown) = (compared as f64 / took, memory().saturating_sub(before));
-        println!("{what:8} {compared:8} {took:6.1} s  {rate:8.0}  {grown:3} MiB   {found}");
-    };
-    for _ in 0..3 {
-        let (start, mut diff) = (Instant::now(), repair::diff(&set, &*top)?);
-        let found = count(&mut diff).await?;
-        told("diff", &diff, start, found);
+    Ok(replicator.close().await?)
+}
+
+async fn promotion(servers: &[String]) -> Result<(), Failure> {
+    let nodes: usize = std::env::var("ZKCELLS_NODES").map_or(Ok(100_000), |text| text.parse())?;
+    let (cell, primary) = (new_cell()?, ZkConn::new(&servers[0], SessionOptions::default())?);
+    let node = |n| (format!("{}/{}/{n}", cell.top, n / 1000), format!("{n:0100}"));
+    tree::create_many(&primary, (0..nodes).map(node), Mode::Persistent).await?;
+    let (conn, start) = (connect(servers, cell.clone())?, Instant::now());
+    conn.init().await?;
+    conn.settled().await?;
+    println!("\nfirst copy of {nodes} nodes to two replicas: {:.1?}", start.elapsed());
+    let start = Instant::now();
+    conn.promote(Promotion::default()).await?;
+    println!("promotion: {:.2?} (goal: under 1 s)", start.elapsed());
+    conn.set(&cell.top, "", Version::Any).await?;
+    println!("until the first confirmed write after it: {:.2?}", start.elapsed());
+    conn.close().await?;
+    for server in servers {
+        tree::remove_all(&ZkConn::new(server, SessionOptions::default())?, &cell.top).await?;
     }
-    for part in 0..nodes.div_ceil(10_000) {
-        tree::remove_all(&*quorums[1], format!("{top}/{:03}", part * 10)).await?;
-    }
-    for what in ["diff", "repair", "diff"] {
-        let start = Instant::now();
-        let mut work = match what {
-            "repair" => repair::repair(&set, &*top)?,
-            _ => repair::diff(&set, &*top)?,
-        };
-        let found = count(&mut work).await?;
-        told(what, &work, start, found);
-    }
-    for quorum in &quorums {
-        tree::remove_all(&**quorum, &*top).await?;
-    }
-    set.close().await?;
     Ok(())
-}
-
-async fn count(work: &mut Repair) -> Result<usize, Failure> {
-    let mut found = 0;
-    while let Some(one) = work.next().await {
-        one?;
-        found += 1;
-    }
-    Ok(found)
-}
-
-/// The peak memory of this process, in MiB.
-fn memory() -> usize {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kib = most.and_then(|text| text.trim().trim_end_matches(" kB").parse::<usize>().ok());
-    kib.unwrap_or(0) / 1024
-}
-
-fn median(values: &mut [f64]) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }

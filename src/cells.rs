@@ -46,7 +46,7 @@
 //! * `replicas` replaces `addrs` for a replicated cell: several quorums with the same tree, the
 //!   primary first. See [`GlobalConn`](crate::GlobalConn).
 //!   * `require` is the number of replicas that must confirm a write, or `"all"`, the default.
-//!   * `reads` is `"first"`, the default: the primary answers reads. `"compare"` reads from all.
+//!   * `reads` is `"primary"` (or `"first"`), the default: the primary answers reads. `"compare"` reads from all.
 //! * `local` is not a key, because each process has its own local cell.
 //!
 //! File names are relative to the directory of the configuration file. Secrets are read with the

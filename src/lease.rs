@@ -51,9 +51,7 @@ pub struct Lease {
     session: Session,
     state: Arc<State>,
     /// Keeps the renewals running while any clone exists.
-    handle: Arc<()>,
-    /// Another lease that must be valid, too.
-    upon: Option<Box<Lease>>,
+    _handle: Arc<()>,
 }
 
 #[derive(Debug)]
@@ -110,7 +108,7 @@ impl Lease {
             Arc::new(State { validity: Mutex::new(validity), loss: watch::Sender::new(None) });
         let handle = Arc::new(());
         let sender = LeaseSender { state: state.clone(), handle: Arc::downgrade(&handle) };
-        (sender, Lease { path, session, state, handle, upon: None })
+        (sender, Lease { path, session, state, _handle: handle })
     }
 
     /// The node, as the caller spelled it.
@@ -131,12 +129,11 @@ impl Lease {
     }
 
     fn renewed_until(&self) -> Deadline {
-        let own = match *self.state.validity() {
+        match *self.state.validity() {
             Validity::Until(until) => until,
             Validity::Local => Deadline::after(self.session.timeout() / 2),
             Validity::Unrenewed => self.session.valid_until(),
-        };
-        self.upon.as_ref().map_or(own, |upon| own.min(upon.renewed_until()))
+        }
     }
 
     /// Whether the lease is valid now. No I/O.
@@ -146,8 +143,7 @@ impl Lease {
 
     /// Why the lease is lost; `None` while it is valid. No I/O.
     pub fn loss(&self) -> Option<Loss> {
-        let own = *self.state.loss.borrow();
-        let lost = own.or_else(|| self.upon.as_ref()?.loss().map(of_other));
+        let lost = *self.state.loss.borrow();
         lost.or_else(|| self.is_late().then_some(Loss::Unproven))
     }
 
@@ -161,17 +157,6 @@ impl Lease {
     ///
     /// Dropping the future changes nothing; a later call waits again.
     pub async fn lost(&self) -> Loss {
-        match &self.upon {
-            None => self.own_loss().await,
-            Some(upon) => tokio::select! {
-                biased;
-                loss = self.own_loss() => loss,
-                loss = upon.own_loss() => of_other(loss),
-            },
-        }
-    }
-
-    async fn own_loss(&self) -> Loss {
         let mut loss = self.state.loss.subscribe();
         match loss.wait_for(Option::is_some).await {
             Ok(loss) => loss.unwrap_or(Loss::SessionEnded),
@@ -185,12 +170,6 @@ impl Lease {
         self.state.lose(Loss::Released);
     }
 
-    /// Makes this lease valid only while `other` is valid, too.
-    pub(crate) fn depending_on(mut self, other: Lease) -> Self {
-        self.upon = Some(Box::new(other));
-        self
-    }
-
     /// The lease as one cell sees it that shares the session with others. See
     /// [`Session::for_cell`].
     pub(crate) fn for_cell(mut self, cell: Arc<str>, over: watch::Receiver<bool>) -> Self {
@@ -201,35 +180,6 @@ impl Lease {
     pub(crate) fn at(mut self, path: ZkPath) -> Self {
         self.path = path;
         self
-    }
-
-    /// A reference that does not keep the lease renewed.
-    pub(crate) fn downgrade(&self) -> WeakLease {
-        let lease = Lease { handle: Arc::default(), upon: None, ..self.clone() };
-        WeakLease { lease, handle: Arc::downgrade(&self.handle) }
-    }
-}
-
-/// A reference to a lease that does not keep it renewed.
-#[derive(Debug)]
-pub(crate) struct WeakLease {
-    /// The lease with a handle of its own, which renews nothing.
-    lease: Lease,
-    handle: Weak<()>,
-}
-
-impl WeakLease {
-    /// The lease, if a clone of it still exists.
-    pub(crate) fn upgrade(&self) -> Option<Lease> {
-        Some(Lease { handle: self.handle.upgrade()?, ..self.lease.clone() })
-    }
-}
-
-/// The reason to report when a lease is lost because of another one. Its own node may still exist.
-fn of_other(loss: Loss) -> Loss {
-    match loss {
-        Loss::SessionEnded => loss,
-        Loss::Deleted | Loss::Unproven | Loss::Released => Loss::Unproven,
     }
 }
 

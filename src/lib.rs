@@ -54,9 +54,9 @@
 //! | layer | modules |
 //! |---|---|
 //! | nouns | [`Error`], [`ZkPath`], [`Hosts`], [`Auth`], [`Tls`], [`Deadline`], [`Stat`], [`Watch`], [`Session`], [`Request`](conn::plumbing::Request), [`fault`], [`decode`] |
-//! | contract | [`Conn`] and [`ConnExt`]; [`cells`] |
+//! | contract | [`Conn`] and [`ConnExt`]; [`cells`]; [`tree`] |
 //! | connections | [`ZkConn`], [`MemoryConn`], [`GlobalConn`], [`ConnCache`], [`MetaConn`], [`WithTimeout`], [`CachedConn`] |
-//! | helpers | [`tree`], [`change`], [`wildcard`], [`view`], [`archive`], [`repair`] |
+//! | helpers | [`change`], [`wildcard`], [`view`], [`archive`] |
 //! | recipes | [`recipes`]: locks, read-write locks, queue locks, elections, barriers, shard locks, pid nodes, fenced registers |
 //! | names | [`naming`]: hosts, addresses and ports of services, and answers for DNS |
 //! | programs | the server `serve`, and the command `zk` |
@@ -78,12 +78,12 @@
 //! | `zkcells::conn::zk` | warn | `cell lost`, when no server has answered for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `holds lost` |
 //! | | info | `cell back`; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `asked again`, `write settled` (`applied`, `not applied`, `unknown`) |
-//! | `zkcells::conn::global` | warn, info | `replica behind`, when a replica lacks a write, and `replica caught up` |
+//! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |
 //!
 //! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:
-//! `generation`, `timeout_ms`, `away_ms`, `reason`, `outcome`, `paths`, `quorum` (its index in a
+//! `generation`, `timeout_ms`, `away_ms`, `reason`, `outcome`, `paths`, `quorum` (its number in a
 //! replicated cell).
 //!
 //! A subscriber may block: events of connections reach it on a separate thread. A recorder must not
@@ -101,7 +101,7 @@
 //! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and those whose reply was lost or late |
 //! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
 //! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
-//! | `zkcells_writes_forgotten_total` | `cell` | writes that a replica lacks and that did not fit into memory: `repair` finds them |
+//! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s: see [`replication::QuorumStatus`] |
 //!
 //! Install the recorder before the first connection is made, because handles are created once. A
 //! `read_many` counts as the requests that it needs.
@@ -119,7 +119,7 @@
 //! | `testing` | `testing`: the contract suite for implementations of [`Conn`], local cells, faults, and history checkers |
 //!
 //! Without features this is a lean library. [`promises`] says what each operation guarantees under
-//! each fault, and [`sets`] how one tree is kept on several quorums.
+//! each fault, and [`replication`] how one tree is kept on several quorums.
 
 #[cfg(not(target_os = "linux"))]
 compile_error!("zkcells runs on Linux only: leases need its clock, which counts suspended time");
@@ -147,7 +147,6 @@ pub mod naming;
 mod node;
 pub mod null;
 mod path;
-pub mod repair;
 mod reports;
 mod request;
 #[cfg(feature = "serve")]
@@ -159,11 +158,9 @@ mod tls;
 #[doc = include_str!("../etc/promises.md")]
 pub mod promises {}
 pub mod recipes;
-#[doc = include_str!("../etc/sets.md")]
-pub mod sets {
-    pub use crate::conn::global::{
-        EmptyFirst, Identity, InitOptions, Promotion, QuorumStatus, Rejoin, Role, TakeOver,
-    };
+#[doc = include_str!("../etc/replication.md")]
+pub mod replication {
+    pub use crate::conn::global::{Existing, Lag, Promotion, QuorumStatus, Replicate, Role};
 }
 pub mod tree;
 pub mod view;

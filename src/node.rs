@@ -1,6 +1,5 @@
 //! Nodes: data, [`Stat`], ACLs, and options for creating them.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -255,13 +254,6 @@ impl Acl {
     pub fn digest(perms: Perms, user: &str, password: &str) -> Self {
         let hash = STANDARD.encode(Sha1::digest(format!("{user}:{password}")));
         Acl::new(perms, "digest", format!("{user}:{hash}"))
-    }
-
-    /// The set of entries, without order and duplicates.
-    ///
-    /// Servers remove duplicates from a request, but may store some when they resolve `auth`.
-    pub(crate) fn granted(acl: &[Acl]) -> BTreeSet<String> {
-        acl.iter().map(ToString::to_string).collect()
     }
 
     /// Whether the server has hidden the password hash, as it does from clients without `ADMIN`.

@@ -43,11 +43,6 @@ pub struct Request {
     pub(crate) retryable_prefix: usize,
     /// Which quorums of a replicated cell must have the write; `None` for the setting of the cell.
     pub(crate) ack: Option<Ack>,
-    /// The node that marks a replica, as a path on the servers.
-    ///
-    /// If it exists, the request is refused: its configuration does not know that the cell is
-    /// replicated.
-    pub(crate) marker: Option<ZkPath>,
 }
 
 /// Which quorums of a replicated cell must have a write before it is answered.
@@ -135,6 +130,10 @@ pub enum Op {
     Sync,
     /// Returns the session that serves the path.
     Session,
+    /// Ends the session [`Request::session`] as if it had expired, without waiting for a server.
+    ///
+    /// The reply is [`Reply::Done`]. A replicated cell sends it to a primary that was replaced.
+    EndSession,
     /// Takes a lease on the node.
     Lease {
         /// What the lease is based on.
@@ -163,6 +162,7 @@ impl Op {
             Op::Multi(_) => "multi",
             Op::Sync => "sync",
             Op::Session => "session",
+            Op::EndSession => "end_session",
             Op::Lease { .. } => "lease",
         }
     }
@@ -350,14 +350,13 @@ impl Request {
             delete_if_abandoned: false,
             retryable_prefix: 0,
             ack: None,
-            marker: None,
         }
     }
 
     /// A request that is part of this one: same deadline, session and required confirmations.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
         let Request { deadline, session, ack, .. } = *self;
-        Request { deadline, session, ack, marker: self.marker.clone(), ..Request::new(op, path) }
+        Request { deadline, session, ack, ..Request::new(op, path) }
     }
 
     /// Sets `acl` for created nodes without an ACL of their own.

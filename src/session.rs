@@ -3,7 +3,6 @@
 mod commits;
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -50,7 +49,7 @@ struct Shared {
     id: i64,
     timeout: Duration,
     generation: u64,
-    epoch: Arc<AtomicU64>,
+    epoch: u64,
     cell: Arc<str>,
     state: watch::Receiver<SessionState>,
     commits: Arc<Mutex<Commits>>,
@@ -77,7 +76,7 @@ impl Session {
             id,
             timeout,
             generation,
-            epoch: Arc::default(),
+            epoch: 0,
             cell: cell.into(),
             state,
             commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
@@ -116,12 +115,12 @@ impl Session {
     /// A token of a later epoch is newer, whatever its number. 0 for a quorum that is not the
     /// primary of a replicated cell ([`GlobalConn`](crate::GlobalConn)).
     pub fn epoch(&self) -> u64 {
-        self.0.epoch.load(Ordering::SeqCst)
+        self.0.epoch
     }
 
-    /// The same session, with the epoch of a replicated cell.
-    pub(crate) fn in_epoch(&self, epoch: Arc<AtomicU64>) -> Session {
-        Session(Arc::new(Shared { epoch, ..Shared::clone(&self.0) }))
+    /// The same session, with the name and the epoch of a replicated cell.
+    pub(crate) fn in_epoch(&self, cell: &str, epoch: u64) -> Session {
+        Session(Arc::new(Shared { cell: cell.into(), epoch, ..Shared::clone(&self.0) }))
     }
 
     /// The session for `cell`, one of several cells that share it. It counts as closed when `over`

@@ -31,9 +31,11 @@ mod walk;
 pub use copy::{Copied, copy};
 pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
+#[cfg(feature = "cli")]
 pub(crate) use diff::pairs;
 pub use diff::{Aspects, Pair, Scope, Source, Subtree, diff};
 pub use remove::remove_all;
+pub(crate) use scan::get_all;
 #[cfg(feature = "cli")]
 pub(crate) use scan::scan_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
@@ -41,6 +43,7 @@ pub(crate) use sync::hidden_acl;
 pub use sync::{Step, SyncOptions, sync};
 #[cfg(feature = "archive")]
 pub(crate) use sync::{check_origin, origin};
+#[cfg(feature = "archive")]
 pub(crate) use walk::depth_first;
 pub use walk::{Walked, walk, walk_partial};
 

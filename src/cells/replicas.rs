@@ -23,7 +23,7 @@ pub enum Require {
 pub enum Reads {
     /// The primary.
     #[default]
-    First,
+    Primary,
     /// All quorums. If they still differ after a second read, the read fails with
     /// [`Diverged`](crate::ErrorKind::Diverged). It also fails if a quorum does not answer.
     Compare,
@@ -61,7 +61,7 @@ impl Replicas {
         if quorums.is_empty() {
             return Err(format!("the list is empty; {EXPECTED}"));
         }
-        Ok(Replicas { quorums, require: Require::All, reads: Reads::First })
+        Ok(Replicas { quorums, require: Require::All, reads: Reads::Primary })
     }
 
     /// Whether all quorums are in memory.
@@ -88,9 +88,9 @@ pub(super) fn require(value: Json) -> Result<Require, String> {
 
 pub(super) fn reads(value: Json) -> Result<Reads, String> {
     match &value {
-        Json::Text(text) if text == "first" => Ok(Reads::First),
+        Json::Text(text) if text == "primary" || text == "first" => Ok(Reads::Primary),
         Json::Text(text) if text == "compare" => Ok(Reads::Compare),
-        _ => Err(format!("reads: found {}; expected \"first\" or \"compare\"", value.shown())),
+        _ => Err(format!("reads: found {}; expected \"primary\" or \"compare\"", value.shown())),
     }
 }
 

@@ -157,12 +157,12 @@ fn replicas_are_several_quorums() {
     };
     let nyc = set("nyc");
     assert_eq!(nyc.to_string(), "a1:2181,a2:2182 | b1:2181/x | memory:");
-    assert_eq!((nyc.quorums.len(), nyc.require, nyc.reads), (3, Require::All, Reads::First));
+    assert_eq!((nyc.quorums.len(), nyc.require, nyc.reads), (3, Require::All, Reads::Primary));
     assert!(!nyc.is_memory());
     let sjc = set("sjc");
     assert_eq!((sjc.require, sjc.reads), (Require::AtLeast(1), Reads::Compare));
     assert_eq!(cells.cell(&cell("sjc")).unwrap().root, Some(path("/app")));
-    assert_eq!((set("lax").require, set("lax").reads), (Require::All, Reads::First));
+    assert_eq!((set("lax").require, set("lax").reads), (Require::All, Reads::Primary));
 }
 
 #[test]

@@ -248,7 +248,7 @@ pub(super) enum Verb {
     Shards(super::shards::Shards),
     /// Set up, check and repair a cell replicated on several quorums
     #[command(subcommand)]
-    Global(Global),
+    Global(super::global::Global),
 }
 
 /// How long a command that a user types waits for a cell without any running server: enough for one
@@ -588,105 +588,3 @@ pub(super) struct Who {
     #[command(flatten)]
     pub(super) nodes: Nodes,
 }
-
-/// The verbs of `zk global`.
-#[derive(Debug, Subcommand)]
-#[command(after_help = "\
-A replicated cell has `replicas` in the configuration: several quorums with the
-same tree. The first one is the primary, the others are its replicas. Run `init`
-once; `status`, `diff` and `repair` check and fix the replicas; `promote`
-replaces a lost primary.")]
-pub(super) enum Global {
-    /// Set up a new replicated cell, or add quorums to an existing one
-    #[command(after_help = "\
-`init` stores an identity on each quorum that has none. Clients write only to
-quorums with an identity. Run `repair --apply` afterwards: it copies the tree to
-new replicas.")]
-    Init {
-        /// The cell, such as global or /zk/global
-        #[arg(default_value = "global")]
-        cell: String,
-        /// Add quorums that missed a promotion, or that an interrupted one has blocked. `repair`
-        /// then deletes what only they have
-        #[arg(long)]
-        rejoin: bool,
-        /// For a new replicated cell: accept an empty primary although replicas have nodes.
-        /// `repair` then deletes these nodes
-        #[arg(long)]
-        empty_first: bool,
-        /// Add quorums that already have nodes. `repair` then overwrites and deletes these nodes
-        #[arg(long)]
-        take_over: bool,
-    },
-    /// Make a replica the primary, after the old primary was lost for good
-    #[command(after_help = "\
-`promote` blocks writes and compares the chosen replica with all others, about
-5,000 nodes a second. If the chosen replica may lack writes, nothing changes, and
-the message says which replica to choose. If `promote` is interrupted, run it
-again.")]
-    Promote {
-        /// The cell, such as global or /zk/global
-        cell: String,
-        /// The number of the replica, as `zk global status` prints it
-        quorum: usize,
-        /// Confirm that the old primary is lost, with all writes that only it has. Always required
-        #[arg(long)]
-        old_first_is_gone: bool,
-        /// Continue without this replica, which does not answer. Make sure that it was not promoted
-        /// itself
-        #[arg(long, value_name = "QUORUM")]
-        without: Vec<usize>,
-        /// Accept a replica that was never repaired completely; what it lacks is lost
-        #[arg(long)]
-        though_incomplete: bool,
-        /// Accept the loss of writes that only other replicas have, and skip the comparison
-        #[arg(long)]
-        though_behind: bool,
-        /// If two quorums were promoted independently: keep this one. Writes that only the other
-        /// one has are lost
-        #[arg(long)]
-        over_rivals: bool,
-    },
-    /// Show the role and the state of each quorum
-    Status {
-        /// The cell, such as global or /zk/global
-        #[arg(default_value = "global")]
-        cell: String,
-    },
-    /// List the nodes at which replicas differ from the primary
-    #[command(after_help = "\
-Columns: difference (missing, extra, data or acl), quorum, path.
-
-Exit codes: 0 no differences; 3 differences; 1 not everything could be compared,
-and stderr says why.")]
-    Diff(GlobalPaths),
-    /// Make replicas equal to the primary; without --apply, only show what would change
-    #[command(after_help = "\
-Clients may write meanwhile. Nodes that only replicas have are deleted last. If
-`repair` is interrupted, it prints the command that continues. After a repair of
-the whole cell, its replicas are complete and can be promoted.
-
-Exit codes: 0 no differences are left; 3 there are differences, and --apply was
-not given; 1 not everything could be compared or repaired, and stderr says why.")]
-    Repair {
-        /// Write to the replicas
-        #[arg(long)]
-        apply: bool,
-        #[command(flatten)]
-        paths: GlobalPaths,
-    },
-}
-
-/// The arguments of `zk global diff` and `zk global repair`.
-#[derive(Debug, clap::Args)]
-pub(super) struct GlobalPaths {
-    /// Continue an interrupted run at this path, which lies in the first tree
-    #[arg(long, value_name = "PATH")]
-    pub(super) from: Option<String>,
-    /// Trees, without wildcards
-    #[arg(required = true, value_name = "PATH")]
-    pub(super) paths: Vec<String>,
-}
-
-#[cfg(test)]
-mod tests;

@@ -121,8 +121,13 @@ impl Context {
         }
         let conn =
             WithTimeout::new(super::end::connect(cells, true, self.give_up_after)?, self.timeout);
+        Ok(self.close_at_end(servers, Arc::new(conn)))
+    }
+
+    /// Closes `conn` at the end of the command. Returns the first connection with this `name`.
+    pub(super) fn close_at_end(&self, name: &str, conn: Arc<dyn Conn>) -> Arc<dyn Conn> {
         let mut quorums = self.quorums.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(quorums.entry(servers.into()).or_insert(Arc::new(conn)).clone())
+        quorums.entry(name.into()).or_insert(conn).clone()
     }
 
     /// Sets the name of the verb in errors.

@@ -76,7 +76,7 @@ pub(super) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
 }
 
 /// Returns what differs.
-fn kinds(pair: &Pair, aspects: Aspects) -> Vec<&'static str> {
+pub(super) fn kinds(pair: &Pair, aspects: Aspects) -> Vec<&'static str> {
     let kinds = [
         ("missing", pair.target.is_none()),
         ("extra", pair.source.is_none()),
@@ -91,7 +91,7 @@ pub(super) fn item(pair: &Pair, aspects: Aspects) -> Item {
     Item::new(&pair.path).with("differences", kinds(pair, aspects))
 }
 
-pub(super) fn print_line(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
+fn print_line(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
     let path = shown(&pair.path);
     out.line(match (&pair.source, &pair.target) {
         (Some(source), None) => out.paint(Colour::Red, format!("- {}", shown(&source.path))),

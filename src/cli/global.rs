@@ -1,381 +1,238 @@
-//! `zk global`: sets up, checks and repairs a replicated cell.
+//! `zk global`: sets up, checks and changes a replicated cell.
 
-use std::collections::BTreeMap;
-use std::io::IsTerminal as _;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use futures::FutureExt as _;
-
-use crate::cells::{CellConfig, Cells};
-use crate::conn::Conn as _;
-use crate::conn::dialer;
-use crate::conn::global::remedy::Remedy;
-use crate::conn::global::{
-    EmptyFirst, GlobalConn, Identity, InitOptions, Promotion, QuorumStatus, Rejoin, TakeOver,
-};
-use crate::error::{Error, ErrorKind};
-use crate::path::{CellName, Rebase, ZkPath};
-use crate::repair::{self, Difference, Kind, Progress, Repair};
-
-use super::args::{Global, GlobalPaths};
-use super::context::{Context, FAILED};
-use super::describe::counted;
-use super::names::{shell_quoted, shown};
-use super::output::{Stop, print_message};
-use super::target;
+use crate::cells::{Address, CellConfig, Cells};
+use crate::conn::global::{Existing, GlobalConn, Promotion, Replicate, Role};
+use crate::conn::{ConnExt as _, dialer};
+use crate::error::Error;
 use crate::item::Item;
+use crate::path::{CellName, Rebase};
+use crate::tree::{Aspects, Pair};
+
+use super::context::Context;
+use super::names::shown;
+use super::output::{Stop, print_message, table};
+use super::{diff, target};
+
+/// The verbs of `zk global`.
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "\
+A replicated cell has `replicas` in the configuration: several quorums with the
+same tree. One is the primary, and the others follow it. Run `init` once.")]
+pub(super) enum Global {
+    /// Set up a replicated cell, or apply a changed list of quorums or "require"
+    #[command(
+        after_help = "In a new cell, the first quorum is the primary. Its tree is copied to the others."
+    )]
+    Init {
+        #[command(flatten)]
+        cell: Cell,
+        /// Overwrite replicas that have other nodes, were restored, or were the primary
+        #[arg(long)]
+        take_over: bool,
+    },
+    /// Show the role, the lag and the problems of each quorum
+    Status(Cell),
+    /// Copy changes to the replicas until this process gets a signal
+    #[command(after_help = "\
+Without it, one of the running clients does this work. Use it if only other
+tools write, or with --auth if clients may not read and write all nodes.")]
+    Follow(Cell),
+    /// Make a replica the primary
+    #[command(after_help = "\
+Clients follow by themselves, in new sessions: locks and elections start again.
+A working primary becomes a replica. After an interruption, run it again.")]
+    Promote {
+        /// The cell, such as global or /zk/global
+        cell: String,
+        /// The number in `zk global status` [default: the replica with the newest writes]
+        quorum: Option<usize>,
+        /// Confirm that no client reaches the old primary, if it does not answer
+        #[arg(long, alias = "old-first-is-gone")]
+        old_primary_is_off: bool,
+        /// Go on although confirmed writes may be lost
+        #[arg(long)]
+        accept_loss: bool,
+    },
+    /// List the nodes at which replicas differ from the primary; exit code 3 if there are any
+    Diff(Trees),
+    /// Correct replicas now; replicators also do that from time to time
+    Repair {
+        /// Write to the replicas, instead of listing the differences
+        #[arg(long, visible_alias = "yes")]
+        apply: bool,
+        #[command(flatten)]
+        trees: Trees,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Cell {
+    /// The cell, such as global or /zk/global
+    #[arg(default_value = "global")]
+    cell: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Trees {
+    /// Subtrees, without wildcards
+    #[arg(default_value = "/zk/global", value_name = "PATH")]
+    paths: Vec<String>,
+}
 
 pub(super) async fn run(context: &mut Context, verb: Global) -> Result<(), Stop> {
     match verb {
-        Global::Init { cell, rejoin, empty_first, take_over } => {
-            let set = Set::open(context.named("global init"), &cell)?;
-            let mut options = InitOptions::default();
-            if rejoin {
-                options = options.with_rejoin(Rejoin::AsMirrors);
-            }
-            if empty_first {
-                options = options.with_empty_first(EmptyFirst::Allow);
-            }
-            if take_over {
-                options = options.with_take_over(TakeOver::Allow);
-            }
-            let identity = set.conn.init_with(options).await;
-            print_identity(context, &set.close(identity).await?)
+        Global::Init { cell: Cell { cell }, take_over } => {
+            let (conn, config) = connect(context.named("global init"), &cell, Replicate::IfNeeded)?;
+            conn.init_with(if take_over { Existing::Overwrite } else { Existing::Refuse }).await?;
+            status(context, &conn, &config).await
         }
-        Global::Promote {
-            cell,
-            quorum,
-            old_first_is_gone,
-            without,
-            though_incomplete,
-            over_rivals,
-            though_behind,
-        } => {
-            context.named("global promote");
-            if !old_first_is_gone {
-                let err = Error::new("", cell, ErrorKind::BadArguments);
-                return Err(Stop::Failed(err.with_detail(
-                    "writes that only the old primary has would be lost; if it is lost for good, \
-                     add --old-first-is-gone",
-                )));
-            }
-            let set = Set::open(context, &cell)?;
-            let mut options = without.into_iter().fold(Promotion::default(), Promotion::without);
-            if though_incomplete {
-                options = options.though_incomplete();
-            }
-            if over_rivals {
-                options = options.over_rivals();
-            }
-            if though_behind {
-                options = options.though_behind();
-            }
-            let next = format!(
-                "put it first in \"replicas\" of \"{}\" in every configuration, then run {}",
-                set.cell.name,
-                set.repair_command()
-            );
-            let identity = promote(&set.conn, quorum, &options).await;
-            let identity = set.close(identity).await?;
-            print_message(format_args!("quorum {quorum} is the primary now: {next}"));
-            print_identity(context, &identity)
+        Global::Status(Cell { cell }) => {
+            let (conn, config) = connect(context.named("global status"), &cell, Replicate::Never)?;
+            status(context, &conn, &config).await
         }
-        Global::Status { cell } => {
-            let set = Set::open(context.named("global status"), &cell)?;
-            let (all, repair) = (set.conn.status().await, set.repair_command());
-            set.close(Ok(())).await?;
-            all.iter().try_for_each(|one| status(context, one, &repair))
+        Global::Follow(Cell { cell }) => {
+            let (conn, _) = connect(context.named("global follow"), &cell, Replicate::Preferred)?;
+            // The first call starts the work, which also waits for quorums that are away.
+            drop(conn.session("/"));
+            let mut before = None;
+            loop {
+                let problems: Vec<_> = conn
+                    .status()
+                    .await
+                    .iter()
+                    .filter_map(|it| it.problem.as_ref().map(reason))
+                    .collect();
+                if before.replace(problems.clone()).as_ref() != Some(&problems) {
+                    print_message(if problems.is_empty() {
+                        "all quorums are ok".into()
+                    } else {
+                        problems.join("; ")
+                    });
+                }
+                tokio::time::sleep(context.timeout).await;
+            }
         }
-        Global::Diff(paths) => each(context.named("global diff"), paths, Action::Compare).await,
-        Global::Repair { apply, paths } => {
-            let action = if apply { Action::Repair } else { Action::Preview };
-            each(context.named("global repair"), paths, action).await
+        Global::Promote { cell, quorum, old_primary_is_off, accept_loss } => {
+            let (conn, _) = connect(context.named("global promote"), &cell, Replicate::IfNeeded)?;
+            let number =
+                conn.promote(Promotion { quorum, old_primary_is_off, accept_loss }).await?;
+            context.out.item(|| Item::default().with("primary", number))?;
+            context.out.line(format!("quorum {number} is the primary"))
+        }
+        Global::Diff(trees) => compare(context.named("global diff"), trees, Replicate::Never).await,
+        Global::Repair { apply, trees } => {
+            let replicate = if apply { Replicate::IfNeeded } else { Replicate::Never };
+            compare(context.named("global repair"), trees, replicate).await
         }
     }
 }
 
-/// Makes a quorum the primary, and prints the progress of the comparison on a terminal.
-async fn promote(conn: &GlobalConn, quorum: usize, options: &Promotion) -> Result<Identity, Error> {
-    let mut promotion = std::pin::pin!(conn.promote_with(quorum, options));
-    loop {
-        tokio::select! {
-            result = &mut promotion => return result,
-            () = progress_due() => {
-                let compared = conn.compared().load(Ordering::Relaxed);
-                print_message(format_args!("{compared} paths compared with the other replicas"));
-            }
-        }
-    }
-}
-
-/// Waits until progress should be printed: each second if stderr is a terminal.
-async fn progress_due() {
-    match std::io::stderr().is_terminal() {
-        true => tokio::time::sleep(Duration::from_secs(1)).await,
-        false => std::future::pending().await,
-    }
-}
-
-/// A replicated cell, with its own connections.
-struct Set {
-    cell: CellConfig,
-    conn: Arc<GlobalConn>,
-    /// Maps paths as typed, such as `/zk/local/a`, to paths of the quorums.
-    mount: Rebase,
-}
-
-impl Set {
-    /// Opens the cell that `text` names, such as `global` or `/zk/global`.
-    fn open(context: &Context, text: &str) -> Result<Set, Error> {
-        let name = match text.starts_with('/') {
-            true => Cells::cell_of(&target::literal(text)?)?,
-            false => CellName::new(text)?,
-        };
-        let cell = context.cells.cell(&name)?;
-        let (conn, _) = dialer::replicated(&cell, context.give_up_after)?;
-        let conn = Arc::new(conn.taking(context.timeout));
-        let mount = Rebase::new(Cells::path_of(&name), cell.mount().to().clone());
-        Ok(Set { cell, conn, mount })
-    }
-
-    /// Returns the command that repairs this cell, for messages.
-    fn repair_command(&self) -> String {
-        Remedy::of(self.conn.options()).repair()
-    }
-
-    /// Closes the connections and returns `result`, with the cell in its error.
-    async fn close<T>(self, result: Result<T, Error>) -> Result<T, Error> {
-        // A session that cannot be closed expires; the result is the same.
-        let _ = self.conn.close().await;
-        result.map_err(|err| err.at(self.cell.name.as_str()))
-    }
-}
-
-fn print_identity(context: &mut Context, identity: &Identity) -> Result<(), Stop> {
-    let Identity { set, epoch, .. } = identity;
-    context.out.item(|| Item::default().with("set", set).with("epoch", epoch))?;
-    context.out.line(format_args!("set {set} epoch {epoch}"))
-}
-
-/// Prints the status of a quorum. `repair` is the command that completes it.
-fn status(context: &mut Context, one: &QuorumStatus, repair: &str) -> Result<(), Stop> {
-    let identity = one.identity.as_ref().ok();
-    let is_complete = identity.is_none_or(|identity| identity.complete);
-    match one.wrong {
-        None if is_complete => context.done(),
-        _ => context.differs(),
-    }
-    let wrong = one.wrong.as_ref().map(|err| match err.detail() {
-        // The line already names the quorum.
-        Some(detail) => match detail.split_once(&format!(", {}", one.name)) {
-            Some((_, why)) => why.trim_start_matches([':', ' ']).to_string(),
-            None => detail.to_string(),
-        },
-        None => err.kind().to_string(),
-    });
-    context.out.item(|| {
-        let item = Item::default().with("quorum", one.number).with("name", &one.name);
-        item.with("identity", identity).with("wrong", &wrong)
+/// Connects to the cell that `text` names, by its name or a path in it.
+fn connect(
+    context: &mut Context,
+    text: &str,
+    replicate: Replicate,
+) -> Result<(Arc<GlobalConn>, CellConfig), Error> {
+    let name = if text.starts_with('/') {
+        Cells::cell_of(&target::literal(text)?)?
+    } else {
+        CellName::new(text)?
+    };
+    let config = context.cells.cell(&name)?;
+    let (conn, _) = dialer::replicated(&config, context.give_up_after, |it| {
+        (it.replicate, it.wait) = (replicate, context.timeout)
     })?;
-    let (role, epoch) = match identity {
-        Some(identity) => (identity.role.to_string(), identity.epoch.to_string()),
-        None => ("-".into(), "-".into()),
-    };
-    let state = match wrong {
-        Some(wrong) => wrong,
-        None if is_complete => "ok".into(),
-        None => format!("not complete: run {repair} before it can become the primary"),
-    };
-    context.out.line(format_args!("{}  {role:6}  epoch {epoch}  {}  {state}", one.number, one.name))
+    let conn = Arc::new(conn);
+    context.close_at_end(text, conn.clone());
+    Ok((conn, config))
 }
 
-/// What to do about differences.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
-    Compare,
-    /// Compare, and report what would prevent a repair.
-    Preview,
-    Repair,
+fn reason(err: &Error) -> String {
+    err.detail().unwrap_or_default().into()
 }
 
-/// Compares or repairs the trees, one after the other.
-async fn each(context: &mut Context, args: GlobalPaths, action: Action) -> Result<(), Stop> {
-    let mut trees = Vec::new();
-    for text in &args.paths {
-        let path = target::literal(text).map_err(Stop::Usage)?;
-        trees.push((Set::open(context, text)?, path));
+async fn status(context: &mut Context, conn: &GlobalConn, config: &CellConfig) -> Result<(), Stop> {
+    let Address::Replicated(replicas) = &config.address else { return Ok(()) };
+    let mut rows = vec![
+        ["QUORUM", "ADDRESS", "ROLE", "EPOCH", "LAG", "CHANGES", "REPLICATOR", "STATE"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    for ((number, status), address) in (1_usize..).zip(conn.status().await).zip(&replicas.quorums) {
+        let (role, epoch) = status.role.unzip();
+        let role = role.map(|role| if role == Role::Primary { "primary" } else { "replica" });
+        let (seconds, changes) =
+            status.lag.map(|lag| (lag.time.as_secs_f64(), lag.changes)).unzip();
+        let problem = status
+            .problem
+            .as_ref()
+            .map(reason)
+            .or((!status.is_complete).then(|| "its copy is not complete yet".into()))
+            .inspect(|_| context.differs());
+        let item = Item::default().with("quorum", number).with("address", address.to_string());
+        let item = item
+            .with("role", role)
+            .with("epoch", epoch)
+            .with("lag_seconds", seconds)
+            .with("lag_changes", changes);
+        context
+            .out
+            .item(|| item.with("replicator", &status.replicator).with("problem", &problem))?;
+        let known = [
+            role.map(String::from),
+            epoch.map(|it| it.to_string()),
+            seconds.map(|it| format!("{it:.1}s")),
+            changes.map(|it| it.to_string()),
+            status.replicator,
+        ];
+        let known = known.map(|text| text.unwrap_or("-".into()));
+        rows.push(
+            [
+                &[number.to_string(), address.to_string()][..],
+                &known,
+                &[problem.unwrap_or("ok".into())],
+            ]
+            .concat(),
+        );
     }
-    let from = args.from.as_deref().map(target::literal).transpose().map_err(Stop::Usage)?;
-    let mut from = match (from, trees.first()) {
-        (Some(from), Some((set, path))) => match set.mount.apply(&from) {
-            Some(start) if from.is_in(path) => Some(start),
-            _ => {
-                let err = Error::new("", from, ErrorKind::BadArguments);
-                let why = format!("--from must be in the first tree, {}", shown(path));
-                return Err(Stop::Usage(err.with_detail(why)));
+    table(&mut context.out, &rows)
+}
+
+/// Lists differences, and repairs them if this process may replicate.
+async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> Result<(), Stop> {
+    for text in trees.paths {
+        let path = target::literal(&text)?;
+        let (conn, config) = connect(context, &text, replicate)?;
+        let mount =
+            Rebase::new(Cells::path_of(&Cells::cell_of(&path)?), config.mount().to().clone());
+        let (path, back) = (mount.apply(&path).unwrap_or(path), mount.inverse());
+        for (number, status) in (1..).zip(conn.status().await) {
+            if matches!(status.role, Some((Role::Primary, _))) && status.problem.is_none() {
+                continue;
             }
-        },
-        _ => None,
-    };
-    let mut trees = trees.into_iter();
-    while let Some((set, path)) = trees.next() {
-        let top = set.mount.apply(&path).unwrap_or_else(|| path.clone());
-        let repair = match action {
-            Action::Repair => repair::repair(&set.conn, top),
-            Action::Compare | Action::Preview => repair::diff(&set.conn, top),
-        };
-        let repair = match from.take() {
-            Some(from) => repair?.from(from),
-            None => repair?,
-        };
-        let work = Work {
-            repair,
-            action,
-            path,
-            later: trees.as_slice().iter().map(|(_, path)| path.clone()).collect(),
-            back: set.mount.inverse(),
-            found: BTreeMap::new(),
-            is_reported: false,
-        };
-        let result = work.run(context, &set).await;
-        set.close(Ok(())).await?;
-        result?;
+            let mut printed = Ok(());
+            let print = |mut pair: Pair| {
+                pair.path = back.apply(&pair.path).unwrap_or(pair.path);
+                if replicate == Replicate::Never {
+                    context.differs();
+                }
+                let kinds = diff::kinds(&pair, Aspects::default()).join(",");
+                let line = context.out.line(format!("{kinds:8} {number}  {}", shown(&pair.path)));
+                printed = line.and(
+                    context
+                        .out
+                        .item(|| diff::item(&pair, Aspects::default()).with("quorum", number)),
+                );
+            };
+            let compared = match replicate {
+                Replicate::Never => conn.diff(number, &path, print).await,
+                _ => conn.repair(number, &path, print).await,
+            };
+            printed?;
+            compared.unwrap_or_else(|err| context.report_as_typed(err));
+        }
     }
     Ok(())
-}
-
-/// The comparison or repair of a tree.
-///
-/// If it is dropped before its end, it prints the command that continues it.
-struct Work {
-    repair: Repair,
-    action: Action,
-    path: ZkPath,
-    /// The trees after this one.
-    later: Vec<ZkPath>,
-    /// Maps paths of the quorums to paths as typed.
-    back: Rebase,
-    found: BTreeMap<Kind, usize>,
-    is_reported: bool,
-}
-
-impl Work {
-    async fn run(mut self, context: &mut Context, set: &Set) -> Result<(), Stop> {
-        let mut is_incomplete = false;
-        if self.action == Action::Preview {
-            for wrong in set.conn.status().await.into_iter().filter_map(|status| status.wrong) {
-                is_incomplete = true;
-                context.report(wrong.at(set.cell.name.as_str()));
-            }
-        }
-        while let Some(one) = self.next(context).await? {
-            match one {
-                Ok(Difference { kind, quorum, path }) => {
-                    if self.action != Action::Repair {
-                        context.differs();
-                    }
-                    *self.found.entry(kind).or_default() += 1;
-                    let (kind, path) = (kind.to_string(), self.as_typed(&path));
-                    context.out.item(|| {
-                        let item = Item::default().with("kind", &kind).with("quorum", quorum);
-                        item.with("path", path.as_str())
-                    })?;
-                    context.out.line(format_args!("{kind:7}  {quorum}  {}", shown(&path)))?;
-                }
-                Err(err) => {
-                    is_incomplete = true;
-                    let path = ZkPath::new(err.path()).map(|path| self.as_typed(&path).to_string());
-                    context.report(err.at(path.unwrap_or_default()));
-                }
-            }
-        }
-        context.out.flush()?;
-        self.report(set.conn.quorums().count());
-        if is_incomplete {
-            context.exit_with(FAILED);
-        }
-        context.done();
-        Ok(())
-    }
-
-    /// Returns the next difference. Prints the earlier ones before it waits.
-    async fn next(
-        &mut self,
-        context: &mut Context,
-    ) -> Result<Option<Result<Difference, Error>>, Stop> {
-        if let Some(one) = self.repair.next().now_or_never() {
-            return Ok(one);
-        }
-        context.out.flush()?;
-        loop {
-            tokio::select! {
-                one = self.repair.next() => return Ok(one),
-                () = progress_due() => print_message(self.so_far()),
-            }
-        }
-    }
-
-    fn as_typed(&self, path: &ZkPath) -> ZkPath {
-        self.back.apply(path).unwrap_or_else(|| path.clone())
-    }
-
-    fn so_far(&self) -> String {
-        let Progress { compared, waiting, next, .. } = self.repair.progress();
-        let at = next.map(|next| format!(", at {}", self.as_typed(&next))).unwrap_or_default();
-        format!("{compared} paths compared, {waiting} known{at}; {}", self.differences())
-    }
-
-    fn differences(&self) -> String {
-        if self.found.is_empty() {
-            return "no differences".into();
-        }
-        let kinds: Vec<_> = self.found.iter().map(|(kind, n)| format!("{n} {kind}")).collect();
-        let total = counted(self.found.values().sum(), "difference");
-        let repaired = if self.action == Action::Repair { " repaired" } else { "" };
-        format!("{total}{repaired} ({})", kinds.join(", "))
-    }
-
-    /// Prints the result for the whole tree.
-    fn report(&mut self, quorums: usize) {
-        self.is_reported = true;
-        let Progress { compared, failed, next, .. } = self.repair.progress();
-        let errors = match failed {
-            0 => String::new(),
-            _ => format!("; {}: not everything was compared", counted(failed, "error")),
-        };
-        let (path, paths) = (shown(&self.path), counted(compared, "path"));
-        print_message(format_args!(
-            "{path}: {paths} on {quorums} quorums, {}{errors}",
-            self.differences()
-        ));
-        if let Some(next) = next {
-            self.print_continuation(&next);
-        }
-    }
-
-    fn print_continuation(&self, next: &ZkPath) {
-        let command = match self.action {
-            Action::Compare => "diff",
-            Action::Preview => "repair",
-            Action::Repair => "repair --apply",
-        };
-        let trees: Vec<_> =
-            std::iter::once(&self.path).chain(&self.later).map(shell_quoted).collect();
-        print_message(format_args!(
-            "not finished; continue with: zk global {command} --from {} {}",
-            shell_quoted(self.as_typed(next)),
-            trees.join(" ")
-        ));
-    }
-}
-
-impl Drop for Work {
-    fn drop(&mut self) {
-        if let (false, Some(next)) = (self.is_reported, self.repair.progress().next) {
-            print_message(self.so_far());
-            self.print_continuation(&next);
-        }
-    }
 }

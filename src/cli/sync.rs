@@ -111,11 +111,8 @@ async fn start(
     how: How,
 ) -> Result<(), Stop> {
     let (from, to) = (source.scope().top(), target.scope().top());
-    if is_top(&to)
-        && !(is_top(&from) && from.components().count() == to.components().count())
-        && !how.keep
-        && !how.force_top
-    {
+    let is_same_level = is_top(&from) && from.components().count() == to.components().count();
+    if is_top(&to) && !is_same_level && !how.keep && !how.force_top {
         let why = format!(
             "{} would replace all of it; name a node below it, or use --keep or --force-top",
             shown(from)

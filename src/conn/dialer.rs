@@ -84,9 +84,9 @@ impl Dialer for CellDialer {
             Address::Zk(hosts) => self
                 .sessions
                 .conn(hosts, cell.mount().to(), options(cell, self.give_up_after))
-                .map(|conn| movable(conn.unless_marked(home(cell)))),
+                .map(movable),
             Address::Memory(file) => in_memory(cell, file.as_deref()),
-            Address::Replicated(set) => replicated(cell, self.give_up_after)
+            Address::Replicated(set) => replicated(cell, self.give_up_after, |_| {})
                 .map(|(conn, quorums)| movable_set(conn, quorums, set.clone())),
         })
     }
@@ -181,6 +181,7 @@ fn moves_in_place(before: &Replicas, after: &Replicas) -> bool {
 pub(crate) fn replicated(
     cell: &CellConfig,
     give_up_after: Option<Duration>,
+    adjust: impl FnOnce(&mut GlobalOptions),
 ) -> Result<(GlobalConn, Vec<CellConnection>), Error> {
     let Address::Replicated(set) = &cell.address else {
         let err = Error::new("cell", cell.name.as_str(), ErrorKind::BadArguments);
@@ -190,17 +191,24 @@ pub(crate) fn replicated(
         )));
     };
     let quorums = set.quorums.iter().enumerate().map(|(replica, address)| {
-        quorum(&CellConfig { address: address.clone(), replica, ..cell.clone() }, give_up_after)
+        quorum(
+            &CellConfig { address: address.clone(), replica, null_data: true, ..cell.clone() },
+            give_up_after,
+        )
     });
     let quorums: Vec<CellConnection> = quorums.collect::<Result<_, Error>>()?;
-    let options = GlobalOptions::default()
-        .with_require(set.require)
-        .with_reads(set.reads)
-        .with_home(home(cell))
-        .with_top(cell.mount().to().clone());
-    let options = GlobalOptions { max_request: cell.max_request, ..options };
+    let mut options = GlobalOptions {
+        require: set.require,
+        reads: set.reads,
+        home: home(cell),
+        top: cell.mount().to().clone(),
+        max_request: cell.max_request,
+        acl: cell.acl.clone().unwrap_or_default(),
+        inits_itself: set.is_memory(),
+        ..GlobalOptions::default()
+    };
+    adjust(&mut options);
     let conn = GlobalConn::new(quorums.iter().map(|quorum| quorum.conn.clone()), options);
-    let conn = if set.is_memory() { conn.begun() } else { conn };
     Ok((conn, quorums))
 }
 

@@ -47,7 +47,6 @@ use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::error::{Error, ErrorKind};
 use crate::hosts::Hosts;
 use crate::node::Acl;
-use crate::path::ZkPath;
 use crate::request::{Op, Reply, Request, largest_request};
 use chroot::Chroot;
 use driver::Driver;
@@ -76,8 +75,6 @@ pub struct ZkConn {
     /// The current servers, without the chroot.
     hosts: Arc<Mutex<Arc<Hosts>>>,
     chroot: Option<Arc<Chroot>>,
-    /// The node that marks a replica on its servers. If it exists, every request is refused.
-    marker: Option<ZkPath>,
     /// The largest request in bytes.
     largest: usize,
     /// The ACL of created nodes without one of their own.
@@ -125,7 +122,7 @@ impl ZkConn {
             .spawn(driver.run())
             .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?;
         let hosts = Arc::new(Mutex::new(hosts));
-        Ok(ZkConn { hosts, chroot, marker: None, largest, acl, queue, member: None })
+        Ok(ZkConn { hosts, chroot, largest, acl, queue, member: None })
     }
 
     /// A connection for one of the cells that share this session.
@@ -133,21 +130,11 @@ impl ZkConn {
         ZkConn {
             hosts: self.hosts.clone(),
             chroot: Chroot::of(hosts),
-            marker: None,
             largest: largest_request(options.max_request),
             acl: options.acl.clone().into(),
             queue: self.queue.counted_by(Arc::new(Meters::new(member.cell()))),
             member: Some(Arc::new(member)),
         }
-    }
-
-    /// The same connection, refusing every request if the node `marker` exists.
-    pub(crate) fn unless_marked(mut self, marker: ZkPath) -> Self {
-        self.marker = match &self.chroot {
-            None => Some(marker),
-            Some(chroot) => chroot.rebase().apply(&marker),
-        };
-        self
     }
 
     /// Connects and opens a session.
@@ -225,7 +212,6 @@ impl Conn for ZkConn {
 
 impl ZkConn {
     fn queued(&self, mut request: Request) -> Pending<Reply> {
-        request.marker = self.marker.clone();
         request.fill_acl(&self.acl);
         if let Err(err) = request.check(self.largest) {
             return Pending::ready(Err(err));

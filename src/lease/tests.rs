@@ -33,12 +33,3 @@ async fn a_release_ends_the_lease_for_all_clones() {
     assert!(sender.is_released());
     assert_eq!(other.lost().await, Loss::Released);
 }
-
-#[test]
-fn a_weak_reference_does_not_keep_a_lease_renewed() {
-    let (sender, lease) = lease(Duration::from_secs(40), Deadline::after(Duration::from_secs(20)));
-    let weak = lease.downgrade();
-    assert!(weak.upgrade().is_some() && !sender.is_released());
-    drop(lease);
-    assert!(weak.upgrade().is_none() && sender.is_released());
-}

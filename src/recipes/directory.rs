@@ -4,14 +4,7 @@ use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 use crate::node::{Acl, CreateOptions, Mode, Perms};
 use crate::path::ZkPath;
-use crate::session::Session;
 use crate::tree;
-
-/// The mode of a directory that is of no use when it is empty: a container, which servers delete then. On a
-/// replicated cell it is persistent, because replicas cannot end a container by themselves.
-pub(super) fn mode(session: &Session) -> Mode {
-    if session.epoch() > 0 { Mode::Persistent } else { Mode::Container }
-}
 
 /// Creates `dir` with `data`, and its missing ancestors. The identities in `acl` get the rights for
 /// directories.

@@ -191,9 +191,7 @@ impl WaitQueue {
             let listing = conn.children(dir);
             match Waiter::new(&conn, &session, limit, created).await {
                 Ok(waiter) => return Ok((waiter, listing.await)),
-                Err(err) if err.kind() == ErrorKind::NoNode => {
-                    self.make(&conn, &session, dir).await?
-                }
+                Err(err) if err.kind() == ErrorKind::NoNode => self.make(&conn, dir).await?,
                 // The known session is over; the next round opens another one.
                 Err(err) if err.kind() == ErrorKind::SessionExpired && round == 0 => {}
                 // The connection deletes the node, if there is one. The next node has another id.
@@ -225,12 +223,12 @@ impl WaitQueue {
     }
 
     /// Creates the directory. It is persistent where clients of another system rely on that.
-    async fn make(&self, conn: &dyn Conn, session: &Session, dir: &ZkPath) -> Result<(), Error> {
+    async fn make(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<(), Error> {
         let mode = match self.names {
             LockNames::Kazoo => Mode::Persistent,
             // Its data records the last grant.
             _ if self.delay.is_some() => Mode::Persistent,
-            _ => directory::mode(session),
+            _ => Mode::Container,
         };
         directory::make(conn, dir, "", &self.acl, mode).await
     }

@@ -221,6 +221,37 @@ impl Ensemble {
         self.restart(n);
     }
 
+    /// Saves the data of server `n` for [`restore`](Self::restore).
+    ///
+    /// # Panics
+    ///
+    /// If that fails.
+    pub fn back_up(&self, n: usize) {
+        self.stop(n);
+        self.replace_directory(n, "data", "backup");
+        self.cont(n);
+    }
+
+    /// Kills server `n`, and starts it with the data of the last [`back_up`](Self::back_up).
+    ///
+    /// # Panics
+    ///
+    /// If that fails.
+    pub fn restore(&self, n: usize) {
+        self.kill(n);
+        self.replace_directory(n, "backup", "data");
+        self.restart(n);
+    }
+
+    fn replace_directory(&self, n: usize, from: &str, to: &str) {
+        let mut copy = std::process::Command::new("sh");
+        copy.current_dir(self.dir(n)).arg("-c").arg(format!("rm -rf {to} && cp -a {from} {to}"));
+        assert!(
+            copy.status().is_ok_and(|it| it.success()),
+            "{self}: cannot copy {from} of server {n}"
+        );
+    }
+
     /// Partitions server `n` from all other servers, while clients still reach it.
     ///
     /// No bytes pass between them, but connections stay open, as after the failure of a switch.

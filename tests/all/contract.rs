@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use zkcells::conn::plumbing::{CellConnection, Dialer};
+use zkcells::replication::Replicate;
 use zkcells::serve::{Gateway, Server};
-use zkcells::sets::{EmptyFirst, InitOptions, TakeOver};
 use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::testing::contract::Subject;
 use zkcells::{
@@ -204,98 +204,93 @@ impl Subject for Meta {
     }
 }
 
-/// A replicated cell on three quorums.
-enum Global {
-    Memory([MemoryQuorum; 3]),
-    Zk([String; 3]),
+/// A new replicated cell on three quorums, with a replicator that has all rights.
+#[derive(Clone)]
+struct Global {
+    memory: [MemoryQuorum; 3],
+    /// Real quorums instead, each with a chroot.
+    servers: Option<[String; 3]>,
+    /// Whether it is the cell `nyc` of the tree over all cells.
+    is_listed: bool,
+    replicator: Arc<tokio::sync::OnceCell<GlobalConn>>,
 }
 
 impl Global {
     fn memory() -> Self {
-        Global::Memory([MemoryQuorum::new(), MemoryQuorum::new(), MemoryQuorum::new()])
+        let memory = [(); 3].map(|()| MemoryQuorum::new());
+        Global { memory, servers: None, is_listed: false, replicator: Arc::default() }
     }
 
     fn zk() -> Self {
-        Global::Zk([servers("nyc"), servers("sjc"), servers("global")])
+        let servers =
+            ["nyc", "sjc", "global"].map(|cell| format!("{}/{}", servers(cell), fresh_root()));
+        Global { servers: Some(servers), ..Global::memory() }
+    }
+
+    fn listed(self) -> Self {
+        Global { is_listed: true, ..self }
+    }
+
+    fn client(&self, auth: &[Auth], replicate: Replicate) -> GlobalConn {
+        let quorums = (0..3).map(|index| match &self.servers {
+            Some(servers) => {
+                Arc::new(ZkConn::new(&servers[index], options(auth).with_null_data()).unwrap())
+                    as Arc<dyn Conn>
+            }
+            None if replicate == Replicate::Preferred => {
+                Arc::new(self.memory[index].connect_as_superuser())
+            }
+            None => Arc::new(self.memory[index].connect_with(options(auth))),
+        });
+        let options = GlobalOptions::default().with_home(ZkPath::new("/zkcells/nyc").unwrap());
+        GlobalConn::new(quorums, options.with_top(self.top()).with_replicate(replicate))
+    }
+
+    async fn set_up(&self) -> Result<GlobalConn, Error> {
+        for quorum in self.servers.iter().flatten() {
+            let (servers, chroot) = quorum.split_at(quorum.find('/').unwrap());
+            share(&ZkConn::new(servers, SessionOptions::default())?, chroot).await?;
+        }
+        let replicator = self.client(&[Auth::digest("replicator", "local")], Replicate::Preferred);
+        replicator.init().await.map(|()| replicator)
     }
 }
 
 impl Subject for Global {
     fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
-        let options = options(&auth);
-        let conns: Result<Vec<Arc<dyn Conn>>, Error> = match self {
-            Global::Memory(quorums) => Ok(quorums
-                .iter()
-                .map(|quorum| Arc::new(quorum.connect_with(options.clone())) as Arc<dyn Conn>)
-                .collect()),
-            Global::Zk(servers) => servers
-                .iter()
-                .map(
-                    |servers| Ok(Arc::new(ZkConn::new(servers, options.clone())?) as Arc<dyn Conn>),
-                )
-                .collect(),
-        };
+        let cell = self.clone();
         Pending::new(async move {
-            let home = ZkPath::new("/zkcells/contract")?;
-            let conn = GlobalConn::new(conns?, GlobalOptions::default().with_home(home));
-            // The quorums may contain different nodes of other tests.
-            let any = InitOptions::default().with_empty_first(EmptyFirst::Allow);
-            // Another test may be initializing the quorums.
-            conn.init_with(any.with_take_over(TakeOver::Allow)).await?;
-            Ok(Arc::new(conn) as Arc<dyn Conn>)
+            cell.replicator.get_or_try_init(|| cell.set_up()).await?;
+            let conn = Arc::new(cell.client(&auth, Replicate::Never));
+            Ok(match &cell.servers {
+                _ if !cell.is_listed => conn as Arc<dyn Conn>,
+                Some(servers) => Arc::new(MetaConn::new(listed(servers, &auth).await?)),
+                None => {
+                    let cells =
+                        Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
+                    Arc::new(MetaConn::with_dialers(cells, vec![Arc::new(Given(conn))]))
+                }
+            })
         })
     }
 
     fn top(&self) -> ZkPath {
-        ZkPath::root()
+        ZkPath::new(if self.is_listed { "/zk/nyc" } else { "/" }).unwrap()
     }
 
     fn advance(&self, by: Duration) {
-        if let Global::Memory(quorums) = self {
-            quorums.iter().for_each(|quorum| quorum.advance(by));
-        }
+        self.memory.iter().for_each(|quorum| quorum.advance(by));
     }
 }
 
-/// A replicated cell as one cell of the tree over all cells, from a configuration.
-enum Listed {
-    Memory([MemoryQuorum; 3]),
-    /// Each quorum has a new node as its root.
-    Zk([String; 3]),
-}
-
-impl Listed {
-    fn memory() -> Self {
-        Listed::Memory([MemoryQuorum::new(), MemoryQuorum::new(), MemoryQuorum::new()])
-    }
-
-    fn zk() -> Self {
-        Listed::Zk(["nyc", "sjc", "global"].map(|cell| format!("{}{LISTED}", servers(cell))))
-    }
-}
-
-/// The quorums of [`Listed::Zk`].
-const LISTED: &str = "/contract-listed";
-
-/// Quorums in memory that all connections share, whatever their addresses are.
+/// The same connection for each cell.
 #[derive(Debug)]
-struct Shared([MemoryQuorum; 3], Vec<Auth>);
+pub(crate) struct Given(pub(crate) Arc<GlobalConn>);
 
-impl Dialer for Shared {
-    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
-        let Address::Replicated(_) = &cell.address else { return None };
-        let conns = self
-            .0
-            .iter()
-            .map(|quorum| Arc::new(quorum.connect_with(options(&self.1))) as Arc<dyn Conn>);
-        Some(Ok(CellConnection::new(GlobalConn::new(conns, in_cell()))))
+impl Dialer for Given {
+    fn dial(&self, _: &CellConfig) -> Option<Result<CellConnection, Error>> {
+        Some(Ok(CellConnection::new(self.0.clone())))
     }
-}
-
-/// The options of a replicated cell with the name `nyc`.
-fn in_cell() -> GlobalOptions {
-    let path = |text| ZkPath::new(text).expect("a path");
-    GlobalOptions::default().with_home(path("/zkcells/nyc")).with_top(path("/zk/nyc"))
 }
 
 /// Returns a configuration whose credentials are in files.
@@ -316,54 +311,6 @@ async fn listed(quorums: &[String; 3], auth: &[Auth]) -> Result<Cells, Error> {
     let cells = Cells::builder().config_json(text).local_cell("nyc").build();
     std::fs::remove_dir_all(&dir).expect("its end");
     cells
-}
-
-impl Subject for Listed {
-    fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
-        match self {
-            Listed::Memory(quorums) => {
-                let quorums = quorums.clone();
-                Pending::new(async move {
-                    let text = r#"{"nyc": {"replicas": ["memory:", "memory:", "memory:"]}}"#;
-                    let cells = Cells::builder().config_json(text).local_cell("nyc").build()?;
-                    let set = quorums.each_ref().map(|quorum| Arc::new(quorum.connect()));
-                    let set = GlobalConn::new(set.map(|conn| conn as Arc<dyn Conn>), in_cell());
-                    set.init().await?;
-                    let dialer = Arc::new(Shared(quorums, auth));
-                    Ok(Arc::new(MetaConn::with_dialers(cells, vec![dialer])) as Arc<dyn Conn>)
-                })
-            }
-            Listed::Zk(quorums) => {
-                let quorums = quorums.clone();
-                Pending::new(async move {
-                    let mut conns = Vec::new();
-                    for quorum in &quorums {
-                        let plain = quorum.strip_suffix(LISTED).unwrap_or(quorum);
-                        let plain = ZkConn::new(plain, SessionOptions::default())?;
-                        share(&plain, LISTED).await?;
-                        plain.close().await?;
-                        let conn = ZkConn::new(quorum, SessionOptions::default())?;
-                        conns.push(Arc::new(conn) as Arc<dyn Conn>);
-                    }
-                    let set = GlobalConn::new(conns, in_cell());
-                    set.init().await?;
-                    set.close().await?;
-                    let conn = MetaConn::new(listed(&quorums, &auth).await?);
-                    Ok(Arc::new(conn) as Arc<dyn Conn>)
-                })
-            }
-        }
-    }
-
-    fn top(&self) -> ZkPath {
-        ZkPath::new("/zk/nyc").expect("a path")
-    }
-
-    fn advance(&self, by: Duration) {
-        if let Listed::Memory(quorums) = self {
-            quorums.iter().for_each(|quorum| quorum.advance(by));
-        }
-    }
 }
 
 /// A cache in front of another connection.
@@ -392,7 +339,7 @@ impl<S: Subject> Subject for Cached<S> {
 contract_suite!(cached_memory, Cached(Memory::new()));
 contract_suite!(cached_zk, Cached(Zk::of("nyc")));
 contract_suite!(cached_meta, Cached(Meta::new("\"memory:\"", "/zk/local")));
-contract_suite!(listed_memory, Listed::memory());
+contract_suite!(listed_memory, Global::memory().listed());
 contract_suite!(memory, Memory::new());
 contract_suite!(memory_3_9, Memory(MemoryQuorum::new().with_version([3, 9, 5])));
 contract_suite!(global_memory, Global::memory());
@@ -417,7 +364,7 @@ contract_suite!(
 mod listed_zk {
     use super::*;
     contract_suite! {
-        @tests Listed::zk();
+        @tests Global::zk().listed();
         acls::a_digest_entry_admits_only_its_user,
         acls::an_auth_entry_becomes_the_creators_digest,
         multi::multi_applies_all_operations_and_replies_in_order,

@@ -25,7 +25,7 @@ const LAYERS: &[&[&str]] = &[
         "wire",
         "decode",
     ],
-    &["conn", "cells"],
+    &["conn", "cells", "tree"],
     &[
         "conn::options",
         "conn::outcome",
@@ -43,7 +43,7 @@ const LAYERS: &[&[&str]] = &[
         "conn::meta",
         "conn::cached",
     ],
-    &["tree", "change", "wildcard", "view", "archive", "repair"],
+    &["change", "wildcard", "view", "archive"],
     &["recipes", "naming", "item", "who"],
     &["serve"],
     &["cli"],
@@ -156,17 +156,6 @@ fn only_conn_zk_names_the_client_crate() {
             .lines()
             .any(|line| line.contains("zookeeper_client") && !line.trim_start().starts_with("//"));
         assert!(allowed || !names, "{} names zookeeper_client", file.display());
-    });
-}
-
-#[test]
-fn global_commands_in_messages_come_from_one_module() {
-    each_source(|file, text| {
-        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-        let mut lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-        let names = lines.any(|line| line.contains("`zk global") || line.ends_with("`zk \\"));
-        let is_place = file.ends_with("conn/global/remedy.rs");
-        assert_eq!(names, is_place, "{}: use a function of conn/global/remedy.rs", file.display());
     });
 }
 

@@ -12,8 +12,8 @@ use zkcells::testing::proxy::FaultProxy;
 use zkcells::testing::servers::Ensemble;
 use zkcells::{
     Acl, CellConfig, CellName, Cells, Conn, ConnCache, ConnExt as _, Error, ErrorKind, EventKind,
-    MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, ReadReply, SessionOptions, TreeEvent,
-    Version, WithTimeout, ZkConn, ZkPath, tree,
+    MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, ReadReply, TreeEvent, Version, WithTimeout,
+    ZkPath, tree,
 };
 
 use crate::support::soon;
@@ -442,36 +442,6 @@ async fn the_size_limit_of_each_cell_applies() {
     assert_eq!(err.kind(), ErrorKind::TooLarge);
     assert!(err.to_string().contains("raise their jute.maxbuffer and \"max_request\""), "{err}");
     conn.close().await.unwrap();
-}
-
-#[tokio::test]
-async fn a_replica_is_refused_as_a_plain_cell() {
-    let sjc = LocalCells::up().unwrap().addrs("sjc").unwrap();
-    let plain = ZkConn::connect(&sjc, SessionOptions::default()).await.unwrap();
-    let top = fresh_root();
-    for path in ["", "/zkcells", "/zkcells/nyc", "/zk", "/zk/nyc", "/zk/other"] {
-        plain.create(format!("/{top}{path}"), "", Mode::Persistent).await.unwrap();
-    }
-    let text = format!(r#"{{"nyc": "{sjc}/{top}", "other": "{sjc}/{top}"}}"#);
-    let tree = || MetaConn::new(Cells::builder().config_json(&text).build().unwrap());
-
-    // The first call is a write or a read. Neither writes anything.
-    for first_reads in [false, true] {
-        let tree = tree();
-        let read = first_reads.then(|| tree.children("/zk/nyc"));
-        let write = tree.create("/zk/nyc/x", "", Mode::Persistent);
-        let after = tree.exists("/zk/nyc/x");
-        for err in [write.await.unwrap_err(), after.await.unwrap_err()] {
-            assert_eq!(err.kind(), ErrorKind::WrongQuorum);
-            assert!(err.to_string().contains("list all its quorums as \"replicas\""), "{err}");
-        }
-        if let Some(read) = read {
-            assert_eq!(read.await.unwrap_err().kind(), ErrorKind::WrongQuorum);
-        }
-        assert_eq!(plain.exists(format!("/{top}/zk/nyc/x")).await.unwrap(), None);
-        // Other cells on these servers are not affected.
-        tree.set("/zk/other", "x", Version::Any).await.unwrap();
-    }
 }
 
 #[tokio::test]

@@ -14,8 +14,8 @@ use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::testing::servers::Ensemble;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions,
-    Loss, MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, SessionOptions, Version, WithTimeout,
-    ZkConn, ZkPath,
+    Loss, MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, SessionOptions, Version, ZkConn,
+    ZkPath,
 };
 
 use crate::support::own_process::in_own_process;
@@ -426,40 +426,30 @@ fn metrics_have_labels_for_cell_and_operation_only() {
 }
 
 #[test]
-fn missing_writes_of_a_replica_are_logged_once_at_the_end() {
-    in_own_process(missing_writes_of_a_replica_are_logged_once_at_the_end, async {
-        listen();
-        let quorums = [MemoryQuorum::new(), MemoryQuorum::new()];
-        let lines = quorums.each_ref().map(|quorum| Arc::new(quorum.connect()));
-        let conns = lines.clone().map(|line| line as Arc<dyn Conn>);
-        let set = Arc::new(GlobalConn::new(conns, GlobalOptions::default()));
-        set.init().await.unwrap();
-        set.create("/a", "", Mode::Persistent).await.unwrap();
+fn metrics_show_the_lag_of_a_replica_that_is_away() {
+    in_own_process(metrics_show_the_lag_of_a_replica_that_is_away, async {
+        let recorder = DebuggingRecorder::new();
+        let snapshots = recorder.snapshotter();
+        recorder.install().unwrap();
+        let lines = [(); 2].map(|()| Arc::new(MemoryQuorum::new().connect()));
+        let options = GlobalOptions::default().with_require(zkcells::Require::AtLeast(0));
+        let conn = GlobalConn::new(lines.clone().map(|line| line as Arc<dyn Conn>), options);
+        conn.init().await.unwrap();
+        conn.settled().await.unwrap();
         lines[1].lose_connection();
-        // A number that no other test uses, and one more write that is not finished.
-        let briefly = WithTimeout::new(set.clone(), Duration::from_millis(100));
-        let writes = (0..37).map(|n| briefly.create(format!("/{n}"), "", Mode::Persistent));
-        for write in futures::future::join_all(writes).await {
-            assert_eq!(write.unwrap_err().kind(), ErrorKind::NotReplicated);
-        }
-        let late =
-            WithTimeout::new(set.clone(), Duration::from_millis(500)).delete("/a", Version::Any);
-        soon("the first", async {
-            while quorums[0].connect().exists("/a").await.unwrap().is_some() {
-                tokio::task::yield_now().await;
+        conn.create("/a", "", Mode::Persistent).await.unwrap();
+        let mut lagging = std::collections::BTreeSet::new();
+        crate::support::until("both gauges", || {
+            for (key, _, _, value) in snapshots.snapshot().into_vec() {
+                let is_replica =
+                    key.key().labels().any(|it| (it.key(), it.value()) == ("quorum", "2"));
+                let is_lag = key.key().name().starts_with("zkcells_replica_lag");
+                if is_replica && is_lag && matches!(value, DebugValue::Gauge(it) if it.0 > 0.0) {
+                    lagging.insert(key.key().name().to_string());
+                }
             }
+            std::future::ready(lagging.len() == 2)
         })
         .await;
-        let closed = set.close();
-        drop((briefly, set));
-        soon("the end", closed).await.unwrap();
-        drop(late);
-        let all = ALL.lock().unwrap().clone();
-        let debts = all.iter().filter(|event| {
-            let message = event.get("message");
-            message.contains("closed before all replicas had every write")
-                && event.get("owed").parse::<usize>().unwrap() >= 37
-        });
-        assert_eq!(debts.count(), 1);
     });
 }

@@ -120,7 +120,7 @@ fn bad_values_are_errors() {
         ),
         (
             "{\"replicas\": [\"a:1\"], \"reads\": true}".into(),
-            "reads: found true; expected \"first\" or \"compare\"".into(),
+            "reads: found true; expected \"primary\" or \"compare\"".into(),
         ),
         ("\"\"".into(), format!("the address is empty; {address}")),
         (

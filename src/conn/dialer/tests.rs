@@ -3,7 +3,7 @@ use crate::cells::{Reads, Require};
 
 fn set(quorums: &[&str]) -> Replicas {
     let quorums = quorums.iter().map(|hosts| Address::Zk(hosts.parse().unwrap())).collect();
-    Replicas { quorums, require: Require::All, reads: Reads::First }
+    Replicas { quorums, require: Require::All, reads: Reads::Primary }
 }
 
 #[test]

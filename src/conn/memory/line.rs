@@ -121,6 +121,11 @@ impl Line {
         if let Err(err) = self.check(&inner, &request) {
             return Pending::ready(Err(err));
         }
+        if matches!(request.op, Op::EndSession) {
+            let ended =
+                request.check_session(inner.session.id()).map(|()| self.end_session(&mut inner));
+            return Pending::ready(ended.map(|()| Reply::Done));
+        }
         if inner.is_immediate() {
             let answer = self.execute(&mut inner, &request);
             return Pending::ready(unclaimed(answer, &request, self.abandon(&request).as_ref()));

@@ -135,6 +135,13 @@ impl MemoryQuorum {
         MemoryConn { line: Line::open(self.clone(), options.into()), acl }
     }
 
+    /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
+    pub fn connect_as_superuser(&self) -> MemoryConn {
+        let mut opening = Opening::from(SessionOptions::default());
+        opening.identities.push(super::access::Identity::superuser());
+        MemoryConn { acl: opening.options.acl.clone(), line: Line::open(self.clone(), opening) }
+    }
+
     /// Advances the clock of the quorum, and deletes the containers and TTL nodes that expire by
     /// then.
     ///

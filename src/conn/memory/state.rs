@@ -156,6 +156,8 @@ impl State {
             Op::Multi(ops) => self.multi(session, ops)?,
             // All clients share one state, so no read is ever old.
             Op::Sync => Reply::Done,
+            // The connection does this itself.
+            Op::EndSession => return Err(ErrorKind::Unsupported.into()),
             Op::Lease { from, czxid } => self.lease(session, path, *from, *czxid)?,
             Op::Session => Reply::Session(client_of(&self.clients, session)?.session.clone()),
         })

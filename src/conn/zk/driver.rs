@@ -9,7 +9,6 @@ mod answers;
 mod end;
 mod leases;
 mod life;
-mod markers;
 mod unresolved;
 mod watching;
 
@@ -29,7 +28,6 @@ use zookeeper_client as zk;
 use self::end::Closing;
 use self::leases::Leases;
 use self::life::{Alive, Link};
-use self::markers::Markers;
 use super::dial::DialError;
 use super::exec::{self, Answer};
 use super::names::{Lookup, Names};
@@ -89,7 +87,6 @@ pub(super) struct Driver {
     alive: Option<Alive>,
     watches: Watches,
     leases: Leases,
-    markers: Markers,
     generation: u64,
     /// Whether a reply reported a broken connection that the client crate still considers
     /// connected.
@@ -134,7 +131,6 @@ impl Driver {
             alive: None,
             watches: Watches::new(meters.watches.clone()),
             leases: Leases::default(),
-            markers: Markers::default(),
             generation: 0,
             suspect: false,
             last_sent: Deadline::now(),
@@ -196,6 +192,10 @@ impl Driver {
         match command {
             Command::Call(mut job) if self.closing.is_some() => job.refuse(),
             Command::Call(mut job) => match self.check_session(&job.request) {
+                Ok(()) if matches!(job.request.op, Op::EndSession) => {
+                    self.end_session();
+                    job.answer(Ok(Reply::Done));
+                }
                 Ok(()) => match self.lease_at_once(&job.request) {
                     Some(lease) => job.answer(Ok(lease)),
                     None => {
@@ -241,9 +241,6 @@ impl Driver {
                 }
                 return;
             };
-            if self.waits_for_marker() {
-                return;
-            }
             if let Some((seq, job)) = self.queue.pop() {
                 self.start(&client, seq, job);
             }
@@ -286,7 +283,7 @@ impl Driver {
 
     /// The reply to a request that needs no server.
     fn answer_of_ours(&mut self, request: &Request) -> Option<Result<Reply, Error>> {
-        if let Err(err) = self.check_session(request).and_then(|()| self.markers.check(request)) {
+        if let Err(err) = self.check_session(request) {
             return Some(Err(err));
         }
         let session = self.alive.as_ref().map(|alive| alive.session.clone())?;

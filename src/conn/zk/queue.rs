@@ -188,11 +188,6 @@ impl Waiting {
         });
     }
 
-    /// The request of the first call.
-    pub(super) fn first(&self) -> Option<&Arc<Request>> {
-        self.calls.first_key_value().map(|(_, job)| &job.request)
-    }
-
     /// Removes the first call.
     pub(super) fn pop(&mut self) -> Option<(u64, Job)> {
         let (seq, job) = self.calls.pop_first()?;

@@ -107,8 +107,7 @@ impl<'a> Entrant<'a> {
             };
             match err.kind() {
                 ErrorKind::NoNode => {
-                    let mode = directory::mode(&session);
-                    directory::make(&conn, dir, "", &barrier.acl, mode).await?;
+                    directory::make(&conn, dir, "", &barrier.acl, Mode::Container).await?;
                 }
                 // The connection deletes the node, if there is one.
                 ErrorKind::OutcomeUnknown => {}

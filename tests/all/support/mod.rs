@@ -26,7 +26,6 @@ pub mod rig;
 pub mod secured;
 pub mod servers;
 pub mod shared;
-pub mod tapped;
 
 use std::future::Future;
 use std::time::Duration;

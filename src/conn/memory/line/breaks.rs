@@ -12,6 +12,16 @@ use crate::request::Request;
 use crate::session::SessionState;
 
 impl Line {
+    /// Ends the session, also while the line is broken.
+    pub(super) fn end_session(&self, inner: &mut Inner) {
+        self.quorum.state().end(inner.session.id(), SessionState::Expired);
+        if let Link::Lost(client) = &mut inner.link
+            && let Some(client) = client.take()
+        {
+            client.end(SessionState::Expired);
+        }
+    }
+
     /// Breaks the line, and restores it at once unless that is refused.
     pub(in crate::conn::memory) fn break_off(&self, inner: &mut Inner) -> bool {
         if !matches!(inner.link, Link::Up) {

@@ -61,8 +61,7 @@ impl Driver {
                 if let Reply::Many(found) = &mut reply {
                     self.explain_denials(found);
                 }
-                let answer = self.markers.check(&job.request).map(|()| reply);
-                job.answer(answer);
+                job.answer(Ok(reply));
             }
             Err(err) => {
                 self.suspect |= err.kind() == ErrorKind::ConnectionLoss;

@@ -9,7 +9,6 @@ use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
 use zookeeper_client as zk;
 
-use super::markers::Markers;
 use super::{Driver, Signal, then};
 use crate::conn::zk::dial::{DialError, Dialled, Wanted, dial, version};
 use crate::conn::zk::transport::Transport;
@@ -70,6 +69,17 @@ impl Link {
 }
 
 impl Driver {
+    /// Gives up the session, and closes it on the server if one is connected.
+    pub(super) fn end_session(&mut self) {
+        self.drain();
+        let link = std::mem::take(&mut self.link);
+        self.disconnected();
+        self.session_over();
+        if let Link::Up(transport, _) = link {
+            tokio::spawn(tokio::time::timeout(Deadline::DEFAULT, transport.close()));
+        }
+    }
+
     /// Handles a broken connection, or the end of the session by a server.
     fn broke(&mut self, state: zk::SessionState) {
         self.disconnected();
@@ -219,7 +229,6 @@ impl Driver {
         self.suspect = false;
         self.watches.disconnected();
         self.leases.disconnected();
-        self.markers.disconnected();
         if let Some(alive) = &self.alive {
             alive.sender.set(SessionState::Disconnected);
             self.report.disconnected(&alive.session);
@@ -236,7 +245,6 @@ impl Driver {
         self.link = Link::Idle;
         self.watches.clear();
         let leases = std::mem::take(&mut self.leases);
-        self.markers = Markers::default();
         if let Some(alive) = self.alive.take() {
             self.report.expired(&alive.session, leases.into_paths());
             alive.sender.set(SessionState::Expired);

@@ -1,0 +1,400 @@
+//! Sets up a replicated cell, and reports its state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::stream::{StreamExt as _, TryStreamExt as _};
+
+use super::nodes::{Applied, Identity, Term, json, random};
+use super::route::Route;
+use super::survey::{GRACE, Member, Survey};
+use super::{GlobalConn, Shared};
+use crate::conn::ConnExt as _;
+use crate::deadline::wall_clock;
+use crate::error::{Error, ErrorKind, if_exists};
+use crate::node::{Mode, Version};
+use crate::path::ZkPath;
+use crate::request::{Multi, Op, Request};
+use crate::tree::{self, ScanOptions};
+
+/// What `init` does with a quorum that has other nodes or an invalid identity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Existing {
+    /// It fails.
+    Refuse,
+    /// It replaces the tree there by that of the primary.
+    Overwrite,
+}
+
+/// The role of a quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It takes the writes of clients.
+    Primary,
+    /// It follows the primary.
+    Replica,
+}
+
+/// How far a replica is behind the primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lag {
+    /// The time since it was last known to be up to date. Clocks of hosts must agree.
+    pub time: Duration,
+    /// The number of writes that it lacks. Those of other tools are counted by batches.
+    pub changes: u32,
+}
+
+/// The state of one quorum.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct QuorumStatus {
+    /// The role and the epoch in its identity, if that could be read.
+    pub role: Option<(Role, u64)>,
+    /// The lag of a replica that has completed a copy from the present primary.
+    pub lag: Option<Lag>,
+    /// Whether it has a whole copy of the tree, with all sequence counters.
+    pub is_complete: bool,
+    /// Host and process id of its replicator.
+    pub replicator: Option<String>,
+    /// What is wrong, and what to do.
+    pub problem: Option<Error>,
+}
+
+impl GlobalConn {
+    /// Makes the quorums the members of the cell, stores `require`, and waits until all have the tree.
+    ///
+    /// Run it once for a new cell, and again after a quorum was added, removed or emptied.
+    ///
+    /// # Errors
+    ///
+    /// `WrongQuorum` if a new replica has nodes or the primary is lost; errors of quorums that do not answer.
+    ///
+    /// # Cancel safety
+    ///
+    /// Another call does the rest.
+    pub async fn init(&self) -> Result<(), Error> {
+        self.init_with(Existing::Refuse).await
+    }
+
+    /// As [`init`](Self::init), with a choice for quorums that are not empty.
+    pub async fn init_with(&self, existing: Existing) -> Result<(), Error> {
+        let shared = &self.0;
+        shared.enroll(existing).await?;
+        self.settled().await?;
+        // All members have all earlier writes now, so only the new settings count.
+        let survey = Survey::take(shared, |_| false).await;
+        let Identity { members, require, .. } = &survey.primary()?.identity;
+        shared.configure(&survey, |it| it.needed = needed(members.len(), *require)).await?;
+        shared.current_route().await.map(drop)
+    }
+
+    /// Waits until all replicas have all earlier changes, for an hour at most.
+    ///
+    /// # Errors
+    ///
+    /// `NotReplicated` if a replica is not valid or has no replicator.
+    pub async fn settled(&self) -> Result<(), Error> {
+        let (shared, end) = (&self.0, crate::deadline::Deadline::after(Duration::from_secs(3600)));
+        loop {
+            let route = shared.current_route().await?;
+            let flushed =
+                shared.flush(&route, &[], |have| have.len() + 1 >= shared.quorums.len()).await;
+            let status = self.status().await;
+            let err = match flushed {
+                Ok(()) if status.iter().all(|it| it.is_complete || it.problem.is_some()) => {
+                    return Ok(());
+                }
+                Ok(()) => shared
+                    .error(ErrorKind::NotReplicated, "sequence counters are still being raised"),
+                Err(err) => err,
+            };
+            let working =
+                status.iter().filter(|it| it.problem.is_none() && it.replicator.is_some()).count();
+            if end.is_past()
+                || (working + 1 < shared.quorums.len() && err.kind() != ErrorKind::WrongQuorum)
+            {
+                return Err(err);
+            }
+        }
+    }
+
+    /// Returns the state of each quorum, in the order of [`new`](Self::new).
+    pub async fn status(&self) -> Vec<QuorumStatus> {
+        self.0.status(&Survey::take(&self.0, |_| false).await).await
+    }
+}
+
+/// Returns how many of the `members` include one with each write that `require` replicas have confirmed.
+fn needed(members: usize, require: usize) -> usize {
+    members.saturating_sub(require.max(1)).max(1)
+}
+
+impl Shared {
+    /// Returns the index of the quorum `number`.
+    pub(super) fn index(&self, number: usize) -> Result<usize, Error> {
+        let why = format!(
+            "there is no quorum {number}; they are numbered from 1 to {}",
+            self.quorums.len()
+        );
+        number
+            .checked_sub(1)
+            .filter(|index| *index < self.quorums.len())
+            .ok_or(self.error(ErrorKind::BadArguments, why))
+    }
+
+    fn request(&self) -> Request {
+        Request::new(Op::Session, self.options.home.clone()).with_timeout(self.options.wait)
+    }
+
+    /// Returns the primary, whose identity has not changed before this call.
+    pub(super) async fn current_route(self: &Arc<Self>) -> Result<Arc<Route>, Error> {
+        let request = self.request();
+        while !request.deadline.is_past() {
+            self.call(request.clone(), None).await?;
+            let Some(route) = self.route.borrow().clone() else {
+                Survey::take(self, |it| it.is_new() || it.primary().is_ok()).await.primary()?;
+                continue;
+            };
+            match self.read_fresh(route.index).await? {
+                Some(now) if now.version == route.version => return Ok(route),
+                _ => self.forget(&route),
+            }
+        }
+        Err(self.error(ErrorKind::NotSent, "the primary does not answer"))
+    }
+
+    /// Waits until `enough` replicas have all earlier changes, and have copied `paths` again.
+    pub(super) async fn flush(
+        &self,
+        route: &Route,
+        paths: &[ZkPath],
+        enough: impl Fn(&[usize]) -> bool,
+    ) -> Result<(), Error> {
+        let request = self.request();
+        let position = (route.identity.term, self.announce(route, &request, paths).await?);
+        self.wait_for(position, paths, enough, request.deadline).await
+    }
+
+    /// Gives all quorums identities with the same members. Returns whether anything has changed.
+    pub(super) async fn enroll(&self, existing: Existing) -> Result<bool, Error> {
+        for step in 0..20 {
+            match self.enroll_step(existing).await {
+                Ok(false) => return Ok(step > 0),
+                Err(err)
+                    if !matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::BadVersion) =>
+                {
+                    return Err(err);
+                }
+                _ => {}
+            }
+        }
+        Err(self.error(ErrorKind::Contended, "another client changes the members; try again"))
+    }
+
+    async fn enroll_step(&self, existing: Existing) -> Result<bool, Error> {
+        let (survey, count) = (Survey::take(self, |_| false).await, self.quorums.len());
+        survey.silent().map_or(Ok(()), Err)?;
+        let primary = if survey.is_new() { None } else { Some(survey.primary()?) };
+        let mut joining = Vec::new();
+        for index in (0..count).filter(|index| *index != primary.map_or(0, |it| it.index)) {
+            let is_joining = |it: &&Member| it.index == index && it.state().position.is_none();
+            match survey.replica(index) {
+                Ok(_) => continue,
+                Err(err) if err.kind() != ErrorKind::WrongQuorum => return Err(err),
+                Err(_) if survey.members().iter().any(is_joining) => continue,
+                Err(_) if existing == Existing::Overwrite => {}
+                Err(err) if matches!(survey.answers[index], Ok(Some(_))) => return Err(err),
+                Err(_) => self.check_empty(index).await?,
+            }
+            joining.push(index);
+        }
+        let (id, require) =
+            (|| format!("{:08x}{:08x}", random(), random()), self.options.required(count));
+        let Some(Member { identity: old, .. }) = primary else {
+            let (cell, member, term) = (id(), id(), Term { epoch: 1, id: random() });
+            let (members, primary, needed) =
+                (vec![member.clone()], member.clone(), needed(count, require));
+            let identity = Identity {
+                cell,
+                member,
+                members,
+                primary,
+                term,
+                require,
+                needed,
+                sealed: None,
+                blocked: None,
+            };
+            return self.create_identity(&survey, 0, identity).await.map(|()| true);
+        };
+        for index in &joining {
+            self.create_identity(
+                &survey,
+                *index,
+                Identity { member: id(), sealed: None, ..old.clone() },
+            )
+            .await?;
+        }
+        let members: Vec<_> =
+            survey.members().iter().map(|it| it.identity.member.clone()).collect();
+        // Earlier writes were confirmed by the old settings.
+        let needed = old.needed.max(needed(count, require.min(old.require)));
+        let settings = |it: &mut Identity| {
+            (it.members, it.require, it.needed) = (members.clone(), require, needed)
+        };
+        Ok(!joining.is_empty() || self.configure(&survey, settings).await?)
+    }
+
+    async fn check_empty(&self, index: usize) -> Result<(), Error> {
+        let (top, excluded) = (&self.options.top, self.options.scope(&self.options.top).excluded);
+        let nodes =
+            tree::scan(self.quorum(index), top, ScanOptions { excluded, ..ScanOptions::default() });
+        let nodes: Vec<_> = if_exists(nodes.take(2).try_collect().await)?.unwrap_or_default();
+        let Some(node) = nodes.iter().find(|it| it.path != *top || !it.data.is_empty()) else {
+            return Ok(());
+        };
+        let advice = "check the order of the quorums, or overwrite it with `zk global init CELL --take-over`";
+        Err(self.wrong(index, &format!("has nodes, such as {}; {advice}", node.path)))
+    }
+
+    async fn create_identity(
+        &self,
+        survey: &Survey<'_>,
+        index: usize,
+        identity: Identity,
+    ) -> Result<(), Error> {
+        let (conn, options) = (self.quorum(index), &self.options);
+        for parent in [&options.home, &options.top].into_iter().filter_map(ZkPath::parent) {
+            tree::ensure_path(conn, parent).await?;
+        }
+        let term =
+            if identity.member == identity.primary { Term::default() } else { identity.term };
+        let applied = json(&Applied { term, ..Applied::default() });
+        if let Ok(Some(old)) = &survey.answers[index] {
+            return self
+                .change(old, Multi::new().set(options.applied(), applied, Version::Any), |it| {
+                    *it = identity
+                })
+                .await;
+        }
+        let nodes = [
+            (options.home.clone(), json(&identity)),
+            (options.applied(), applied),
+            (options.writes(), Vec::new()),
+        ];
+        let nodes = nodes
+            .into_iter()
+            .fold(Multi::new(), |all, (path, data)| all.create(path, data, Mode::Persistent));
+        conn.multi(nodes).await.map(drop)
+    }
+
+    /// Changes the identities of all members, the primary last. Returns whether one has changed.
+    async fn configure(
+        &self,
+        survey: &Survey<'_>,
+        change: impl Fn(&mut Identity),
+    ) -> Result<bool, Error> {
+        let mut members = survey.members();
+        members.sort_by_key(|it| it.is_primary());
+        members.retain(|it| {
+            let mut changed = it.identity.clone();
+            change(&mut changed);
+            changed != it.identity
+        });
+        for member in &members {
+            self.change(member, Multi::new(), &change).await?;
+        }
+        Ok(!members.is_empty())
+    }
+
+    pub(super) async fn has_replicator(&self, index: usize) -> bool {
+        self.status_of(&Survey::take(self, |it| it.primary().is_ok()).await, index)
+            .await
+            .replicator
+            .is_some()
+    }
+
+    async fn status(&self, survey: &Survey<'_>) -> Vec<QuorumStatus> {
+        join_all((0..self.quorums.len()).map(|index| self.status_of(survey, index))).await
+    }
+
+    async fn status_of(&self, survey: &Survey<'_>, index: usize) -> QuorumStatus {
+        let (own, members) =
+            (survey.answers[index].as_ref().ok().and_then(Option::as_ref), survey.members());
+        let role = own.map(|it| {
+            (if it.is_primary() { Role::Primary } else { Role::Replica }, it.identity.term.epoch)
+        });
+        // A quorum without an identity is recognized by its place in the list.
+        let listed = survey.newest().ok().and_then(|it| it.members.get(index));
+        let listed = listed.filter(|id| !members.iter().any(|it| it.identity.member == **id));
+        let id = own.map(|it| &it.identity.member).or(listed);
+        let mut status = QuorumStatus {
+            role,
+            is_complete: own.is_some_and(|it| it.state().is_complete()),
+            problem: survey.replica(index).err(),
+            ..QuorumStatus::default()
+        };
+        match (survey.primary(), id) {
+            (Ok(primary), _) if primary.index == index => {
+                status.problem = primary.identity.sealed.map(|_| self.sealed(index))
+            }
+            (Err(err), Some(id)) if survey.newest().is_ok_and(|it| it.primary == *id) => {
+                status.problem = Some(err)
+            }
+            (Ok(primary), Some(id)) => {
+                let replicator = self.quorum(primary.index).get(self.options.replicator(id));
+                let (replicator, heartbeat) = tokio::join!(replicator, self.heartbeat(primary, id));
+                status.replicator =
+                    replicator.ok().map(|node| node.data.escape_ascii().to_string());
+                let beat = match &survey.answers[index] {
+                    Ok(_) => own
+                        .filter(|it| it.applied.term == primary.identity.term)
+                        .map(|it| it.applied.beat),
+                    Err(_) => heartbeat.ok().flatten().map(|(heartbeat, _)| heartbeat.finished),
+                };
+                status.lag = beat.filter(|beat| beat.id.is_some()).map(|beat| {
+                    let changes =
+                        primary.writes.version.wrapping_sub(beat.writes).try_into().unwrap_or(0);
+                    let is_current =
+                        changes == 0 && status.replicator.is_some() && status.problem.is_none();
+                    let age = wall_clock()
+                        .saturating_sub(Duration::from_millis(beat.time.unsigned_abs()));
+                    Lag { time: if is_current { Duration::ZERO } else { age }, changes }
+                });
+                let skipped = own.and_then(|it| it.applied.skipped.first());
+                let skipped = skipped
+                    .map(|path| self.error(ErrorKind::NotReplicated, self.skipped(index, path)));
+                status.problem = status.problem.or(skipped);
+            }
+            _ => {}
+        }
+        status
+    }
+
+    /// Updates the metrics of all replicas.
+    pub(super) async fn report_lag(&self) {
+        tokio::time::sleep(2 * GRACE).await;
+        loop {
+            let read = |index| async move {
+                tokio::time::timeout(2 * GRACE, self.read(index))
+                    .await
+                    .unwrap_or(Err(ErrorKind::Timeout.into()))
+            };
+            let mut survey = Survey::new(self);
+            survey.answers = join_all((0..self.quorums.len()).map(read)).await;
+            for (number, status) in (1_usize..).zip(self.status(&survey).await) {
+                let labels = [
+                    ("cell", self.options.home.name().to_string()),
+                    ("quorum", number.to_string()),
+                ];
+                let lag = status.lag.unwrap_or_default();
+                metrics::gauge!("zkcells_quorum_ok", &labels)
+                    .set(u8::from(status.problem.is_none() && status.is_complete));
+                metrics::gauge!("zkcells_replica_lag_seconds", &labels).set(lag.time);
+                metrics::gauge!("zkcells_replica_lag_changes", &labels).set(lag.changes);
+            }
+            tokio::time::sleep(Duration::from_secs(15)).await;
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! Copies the present state of nodes from the primary to one replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::stream::StreamExt as _;
+
+use super::Shared;
+use super::compare::{Pairs, unshared_children};
+use super::nodes::{Applied, Beat, Position, json};
+use super::survey::Member;
+use crate::conn::bound::BoundConn;
+use crate::conn::{Conn, ConnExt as _};
+use crate::error::{Error, ErrorKind};
+use crate::node::{Acl, CreateOptions, Version};
+use crate::path::ZkPath;
+use crate::request::{Multi, MultiOp};
+use crate::tree::batch::{Batch, counter_step};
+use crate::tree::{self, Entry, Pair, ScanOptions, hidden_acl};
+
+/// How many nodes are read at once.
+pub(super) const CHUNK: usize = 256;
+/// How far a round raises a sequence counter. A very high counter must not delay other writes.
+const RAISE: u32 = 500;
+/// How many skipped subtrees are listed. If there are more, the whole tree counts as skipped.
+const SKIPPED: usize = 16;
+
+pub(super) struct Copier<'a> {
+    shared: &'a Shared,
+    pub(super) primary: &'a dyn Conn,
+    conn: BoundConn<Arc<dyn Conn>>,
+    pub(super) replica: Member,
+    /// The next value of [`Applied::skipped`].
+    pub(super) skipped: Vec<ZkPath>,
+    /// Nodes whose sequence counters are too low on the replica.
+    lagging: BTreeSet<ZkPath>,
+}
+
+/// The writes that make some nodes equal.
+#[derive(Default)]
+struct Plan {
+    batches: Vec<Batch>,
+    acls: Vec<(ZkPath, Vec<Acl>, Version)>,
+}
+
+impl Plan {
+    fn push<const N: usize>(&mut self, ops: [MultiOp; N]) {
+        let mut batch = self.batches.pop_if(|last| last.takes(&ops)).unwrap_or_default();
+        batch.extend(ops);
+        self.batches.push(batch);
+    }
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(shared: &'a Shared, primary: &'a dyn Conn, replica: Member) -> Self {
+        let conn = BoundConn::new(shared.quorum(replica.index).clone(), &replica.session);
+        let skipped = replica.applied.skipped.clone();
+        Copier { shared, primary, conn, replica, skipped, lagging: BTreeSet::new() }
+    }
+
+    /// Makes the batches of earlier replicators fail.
+    pub(super) async fn claim(&mut self) -> Result<(), Error> {
+        self.send(Vec::new(), None).await
+    }
+
+    /// Reads `paths` and their ancestors on both quorums.
+    pub(super) async fn read(&self, paths: &[ZkPath]) -> Result<Pairs, Error> {
+        let paths =
+            paths.iter().flat_map(|path| std::iter::successors(Some(path.clone()), ZkPath::parent));
+        self.shared.read_pairs(self.primary, &self.conn, paths.collect()).await
+    }
+
+    /// Copies `paths`, and what has changed in each subtree of `scans` since its zxid.
+    pub(super) async fn copy_many(
+        &mut self,
+        scans: Vec<(ZkPath, i64)>,
+        mut paths: Vec<ZkPath>,
+    ) -> Result<(), Error> {
+        for (root, since) in scans {
+            let excluded = self.shared.options.scope(&root).excluded;
+            let mut entries =
+                tree::scan(self.primary, root, ScanOptions { excluded, ..ScanOptions::default() });
+            while let Some(entry) = entries.next().await {
+                match entry {
+                    // Access lists have no zxid.
+                    Ok(Entry { stat, .. })
+                        if stat.mzxid.max(stat.pzxid) <= since
+                            && stat.aversion == 0
+                            && since > 0 => {}
+                    Ok(entry) => paths.push(entry.path),
+                    Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {
+                        paths.push(ZkPath::new(err.path())?)
+                    }
+                    Err(err) => return Err(err),
+                }
+                if paths.len() >= CHUNK {
+                    self.copy_with_lists(std::mem::take(&mut paths)).await?;
+                }
+            }
+        }
+        self.copy_with_lists(paths).await?;
+        // Counters come last, because each copied child raises them.
+        for chunk in Vec::from_iter(std::mem::take(&mut self.lagging)).chunks(CHUNK) {
+            self.copy(self.read(chunk).await?, RAISE, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies `paths`, and deletes their children that only the replica has.
+    async fn copy_with_lists(&mut self, paths: Vec<ZkPath>) -> Result<(), Error> {
+        for chunk in paths.chunks(CHUNK) {
+            let pairs = self.read(chunk).await?;
+            let is_parent = |path: &&ZkPath| matches!(pairs.get(*path), Some(Some(Pair { source: Some(_), target: Some(it), .. })) if it.stat.num_children > 0);
+            let lists = chunk
+                .iter()
+                .filter(is_parent)
+                .map(|path| unshared_children(&self.conn, self.primary, path));
+            let extra = futures::future::try_join_all(lists.collect::<Vec<_>>()).await?.concat();
+            self.copy(pairs, 0, None).await?;
+            for chunk in extra.chunks(CHUNK) {
+                self.copy(self.read(chunk).await?, 0, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies `pairs`, and moves the replica to `position`. Returns the nodes that need another round.
+    pub(super) async fn commit(
+        &mut self,
+        pairs: Pairs,
+        position: Position,
+        beat: Beat,
+    ) -> Result<BTreeSet<ZkPath>, Error> {
+        self.copy(pairs, RAISE, Some((position, beat))).await?;
+        Ok(std::mem::take(&mut self.lagging))
+    }
+
+    /// Writes `pairs`. A node that the replica refuses is skipped, and the others are tried again.
+    async fn copy(
+        &mut self,
+        mut pairs: Pairs,
+        raise: u32,
+        end: Option<(Position, Beat)>,
+    ) -> Result<(), Error> {
+        use ErrorKind::{InvalidAcl, NoAuth, QuotaExceeded, TooLarge};
+        loop {
+            let err = match self.write(&pairs, raise, end).await {
+                Err(err)
+                    if matches!(err.kind(), NoAuth | InvalidAcl | QuotaExceeded | TooLarge) =>
+                {
+                    err
+                }
+                done => return done,
+            };
+            let failed =
+                ZkPath::new(err.path()).ok().filter(|path| self.shared.options.is_replicated(path));
+            let refused = std::iter::successors(failed, ZkPath::parent)
+                .find(|path| matches!(pairs.get(path), Some(Some(_))));
+            let refused = refused.ok_or(err)?;
+            if !self.set_acls_first(&pairs, &refused).await {
+                pairs.insert(refused, None);
+            }
+            let again = self.read(&Vec::from_iter(pairs.keys().cloned())).await?;
+            pairs
+                .values_mut()
+                .zip(again.into_values())
+                .for_each(|(old, new)| *old = old.take().and(new));
+        }
+    }
+
+    /// Sets the changed access list of `refused` or its parent, which may allow the write. Returns whether it did.
+    async fn set_acls_first(&self, pairs: &Pairs, refused: &ZkPath) -> bool {
+        let changed =
+            pairs.values().flatten().rfind(|pair| refused.is_in(&pair.path) && pair.acl_differs());
+        let Some(Pair { path, source: Some(source), target: Some(target) }) = changed else {
+            return false;
+        };
+        let version = Version::Exact(target.stat.aversion);
+        hidden_acl(source).is_none()
+            && self.conn.set_acl(path, source.acl.clone(), version).await.is_ok()
+    }
+
+    async fn write(
+        &mut self,
+        pairs: &Pairs,
+        raise: u32,
+        end: Option<(Position, Beat)>,
+    ) -> Result<(), Error> {
+        let Plan { mut batches, acls } = self.plan(pairs, raise).await?;
+        // The position moves with the last batch, unless access lists follow it.
+        let last = batches.pop_if(|_| acls.is_empty()).unwrap_or_default().ops;
+        for batch in batches {
+            self.send(batch.ops, None).await?;
+        }
+        if !acls.is_empty() {
+            // They cannot be part of a batch, so a replaced replicator must fail right before them.
+            self.claim().await?;
+        }
+        let acls: Vec<_> = acls
+            .into_iter()
+            .map(|(path, acl, version)| self.conn.set_acl(path, acl, version))
+            .collect();
+        futures::future::try_join_all(acls).await?;
+        if last.is_empty() && end.is_none() { Ok(()) } else { self.send(last, end).await }
+    }
+
+    /// Nodes were read at different moments. Below a node that was absent, all nodes were absent then.
+    async fn plan(&mut self, pairs: &Pairs, raise: u32) -> Result<Plan, Error> {
+        // For each node that the replica has after the plan: how far its counter is behind.
+        let (mut plan, mut lags) = (Plan::default(), BTreeMap::<ZkPath, u32>::new());
+        for (path, pair) in pairs {
+            let parent = path.parent().filter(|_| *path != self.shared.options.top);
+            if parent.as_ref().is_some_and(|parent| !lags.contains_key(parent)) {
+                continue;
+            }
+            let needs_hashes = |pair: &&Pair| {
+                pair.source.as_ref().and_then(hidden_acl).is_some()
+                    && (pair.target.is_none() || pair.acl_differs())
+            };
+            let Some(pair) = pair.as_ref().filter(|pair| !needs_hashes(pair)) else {
+                self.skip(path);
+                continue;
+            };
+            let delete = |path| [MultiOp::Delete { path, version: Version::Any }];
+            let Some(Entry { path, data, stat, acl }) = pair.source.clone() else {
+                if let Some(target) = &pair.target {
+                    let below = if target.stat.num_children > 0 {
+                        tree::walk(&self.conn, path).await?
+                    } else {
+                        Vec::new()
+                    };
+                    below
+                        .into_iter()
+                        .rev()
+                        .chain([path.clone()])
+                        .for_each(|path| plan.push(delete(path)));
+                }
+                continue;
+            };
+            self.replica.applied.newest =
+                self.replica.applied.newest.max(stat.mzxid).max(stat.pzxid);
+            lags.insert(path.clone(), pair.counter_lag());
+            match &pair.target {
+                Some(target) if !target.stat.is_ephemeral() => {
+                    plan.acls.extend(
+                        pair.acl_differs()
+                            .then(|| (path.clone(), acl, Version::Exact(target.stat.aversion))),
+                    );
+                    if pair.data_differs() {
+                        plan.push([MultiOp::Set { path, data, version: Version::Any }]);
+                    }
+                }
+                ephemeral => {
+                    if ephemeral.is_some() {
+                        plan.push(delete(path.clone()));
+                    }
+                    plan.push([MultiOp::Create {
+                        path,
+                        data,
+                        options: CreateOptions::default().with_acl(acl),
+                    }]);
+                    if let Some(lag) = parent.and_then(|parent| lags.get_mut(&parent)) {
+                        *lag = lag.saturating_sub(1);
+                    }
+                }
+            }
+        }
+        for (path, lag) in lags {
+            (0..lag.min(raise)).for_each(|_| plan.push(counter_step(&path)));
+            self.lagging.extend((lag > raise).then_some(path));
+        }
+        Ok(plan)
+    }
+
+    fn skip(&mut self, path: &ZkPath) {
+        if !self.skipped.iter().any(|skipped| path.is_in(skipped)) {
+            self.skipped.push(path.clone());
+        }
+        if self.skipped.len() > SKIPPED {
+            self.skipped = vec![self.shared.options.top.clone()];
+        }
+    }
+
+    /// Sends one batch. It fails if the replica was sealed, or another replicator has written.
+    async fn send(
+        &mut self,
+        ops: Vec<MultiOp>,
+        end: Option<(Position, Beat)>,
+    ) -> Result<(), Error> {
+        let (options, mut applied) = (&self.shared.options, self.replica.applied.clone());
+        if let Some((position, beat)) = end {
+            applied = Applied {
+                position: Some(position),
+                beat,
+                skipped: self.skipped.clone(),
+                counters_lag: !self.lagging.is_empty(),
+                ..applied
+            };
+        }
+        let version = self.replica.applied_stat.version;
+        let first = ops.first().map_or(&options.home, MultiOp::path).clone();
+        let mut batch = Multi::new().check(&options.home, self.replica.version).set(
+            options.applied(),
+            json(&applied),
+            Version::Exact(version),
+        );
+        batch.extend(ops);
+        // A batch that is too large has only one node.
+        self.conn
+            .multi(batch)
+            .await
+            .map_err(|err| if err.index().is_none() { err.at(first) } else { err })?;
+        (self.replica.applied, self.replica.applied_stat.version) =
+            (applied, version.wrapping_add(1));
+        Ok(())
+    }
+}

@@ -1,0 +1,231 @@
+//! Compares replicas with the primary. A difference counts only if it outlasts a round of the replicator.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::stream::StreamExt as _;
+
+use super::apply::CHUNK;
+use super::route::Route;
+use super::{GlobalConn, Shared};
+use crate::background::sleep;
+use crate::conn::{Conn, ConnExt as _};
+use crate::error::{Error, ErrorKind, if_exists};
+use crate::path::{IntoPath, ZkPath};
+use crate::request::{Op, Request};
+use crate::tree::{self, Aspects, Entry, Pair, Subtree, get_all};
+
+/// Nodes of the primary and a replica, parents first. `None` is a node that may not be read.
+pub(super) type Pairs = BTreeMap<ZkPath, Option<Pair>>;
+
+impl GlobalConn {
+    /// Passes each node of the subtree `path` in which the replica `quorum` differs to `found`.
+    ///
+    /// Nodes that clients change meanwhile are left out.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if `path` is not replicated or `quorum` is no replica, and the first error of a read.
+    pub async fn diff(
+        &self,
+        quorum: usize,
+        path: impl IntoPath,
+        found: impl FnMut(Pair) + Send,
+    ) -> Result<(), Error> {
+        self.differences(quorum, path.into_path()?, false, found).await
+    }
+
+    /// As [`diff`](Self::diff), and waits until the replicator has copied each node.
+    ///
+    /// Replicators do this by themselves from time to time.
+    ///
+    /// # Errors
+    ///
+    /// Those of `diff`, and `NotReplicated` if the replica does not follow.
+    pub async fn repair(
+        &self,
+        quorum: usize,
+        path: impl IntoPath,
+        found: impl FnMut(Pair) + Send,
+    ) -> Result<(), Error> {
+        self.differences(quorum, path.into_path()?, true, found).await
+    }
+
+    async fn differences(
+        &self,
+        quorum: usize,
+        path: ZkPath,
+        repairs: bool,
+        mut found: impl FnMut(Pair) + Send,
+    ) -> Result<(), Error> {
+        let (shared, index) = (&self.0, self.0.index(quorum)?);
+        let route = shared.current_route().await?;
+        if index == route.index || !shared.options.is_replicated(&path) {
+            return Err(shared.error(
+                ErrorKind::BadArguments,
+                format!("{path} is not replicated to quorum {quorum}"),
+            ));
+        }
+        // A replica that does not follow can still be compared.
+        let is_valid = shared.replicas.borrow().get(index).is_some_and(Result::is_ok);
+        let has_replicator = shared.options.replicate != super::Replicate::Never
+            || shared.has_replicator(index).await;
+        let follows = repairs || (is_valid && has_replicator);
+        let (source, target) = shared.trees(&route, index, &path);
+        let mut chunks = tree::diff(&source, &target, Aspects::default()).chunks(CHUNK);
+        while let Some(chunk) = chunks.next().await {
+            let mut pairs = match if_exists(chunk.into_iter().collect())? {
+                Some(pairs) => pairs,
+                None => shared.differing(&route, index, [path.clone()].into()).await?,
+            };
+            if follows {
+                pairs = shared.lasting(&route, index, pairs).await?;
+            }
+            if repairs {
+                let paths: Vec<_> = pairs.iter().map(|pair| pair.path.clone()).collect();
+                shared.flush(&route, &paths, |have| have.contains(&index)).await?;
+            }
+            pairs.into_iter().for_each(&mut found);
+        }
+        Ok(())
+    }
+}
+
+impl Shared {
+    /// Returns the subtree `root` of the primary and of the quorum `index`.
+    pub(super) fn trees(
+        &self,
+        route: &Route,
+        index: usize,
+        root: &ZkPath,
+    ) -> (Subtree<'_>, Subtree<'_>) {
+        [route.index, index]
+            .map(|index| Subtree { conn: &**self.quorum(index), scope: self.options.scope(root) })
+            .into()
+    }
+
+    /// Fails if a replica differs in what `request` reads.
+    pub(super) async fn compare(&self, route: &Route, request: &Request) -> Result<(), Error> {
+        let reads = match &request.op {
+            Op::ReadMany(reads) => reads.iter().map(|read| (read.op(), read.path())).collect(),
+            Op::Get(_) | Op::Exists(_) | Op::Acl | Op::Children(_) => {
+                vec![(request.op.clone(), &request.path)]
+            }
+            _ => return Ok(()),
+        };
+        let reads = &reads;
+        let compare = |index| async move {
+            let (primary, replica, mut paths) =
+                (self.quorum(route.index), self.quorum(index), BTreeSet::new());
+            for (op, path) in reads {
+                paths.insert((*path).clone());
+                if let Op::Children(_) = op {
+                    let (missing, extra) = tokio::try_join!(
+                        unshared_children(primary, replica, path),
+                        unshared_children(replica, primary, path)
+                    )?;
+                    paths.extend([missing, extra].concat());
+                }
+            }
+            let mut pairs = self.differing(route, index, paths).await?;
+            pairs.retain(|pair| {
+                pair.clone().into_difference(Aspects { acl: true, counters: false }).is_some()
+            });
+            let Some(pair) = self.lasting(route, index, pairs).await?.pop() else { return Ok(()) };
+            let why = format!(
+                "quorum {} differs at {}; see `zk global diff /zk/CELL`",
+                index + 1,
+                pair.path
+            );
+            Err(self.error(ErrorKind::Diverged, why))
+        };
+        let all: Vec<_> =
+            (0..self.quorums.len()).filter(|index| *index != route.index).map(compare).collect();
+        tokio::select! {
+            compared = futures::future::try_join_all(all) => compared.map(drop).map_err(|err| match err.kind() {
+                ErrorKind::Diverged => err.with_op(request.op.name()).at(&request.path),
+                _ => request.error(ErrorKind::ConnectionLoss).with_detail(super::reason(&err)),
+            }),
+            () = sleep(request.deadline.remaining()) => {
+                Err(request.error(ErrorKind::Timeout).with_detail("not all replicas could be compared"))
+            }
+        }
+    }
+
+    async fn differing(
+        &self,
+        route: &Route,
+        index: usize,
+        paths: BTreeSet<ZkPath>,
+    ) -> Result<Vec<Pair>, Error> {
+        let pairs = self.read_pairs(self.quorum(route.index), self.quorum(index), paths).await?;
+        Ok(pairs
+            .into_values()
+            .filter_map(|pair| pair?.into_difference(Aspects::default()))
+            .collect())
+    }
+
+    /// Returns those of `pairs` that are unchanged after the replica has caught up.
+    async fn lasting(
+        &self,
+        route: &Route,
+        index: usize,
+        pairs: Vec<Pair>,
+    ) -> Result<Vec<Pair>, Error> {
+        if !pairs.is_empty() {
+            self.flush(route, &[], |have| have.contains(&index)).await?;
+        }
+        let again = self
+            .differing(route, index, pairs.iter().map(|pair| pair.path.clone()).collect())
+            .await?;
+        Ok(again.into_iter().filter(|pair| pairs.contains(pair)).collect())
+    }
+
+    /// Reads the replicated ones of `paths` on both quorums. Ephemeral nodes of the primary count as absent.
+    pub(super) async fn read_pairs(
+        &self,
+        primary: &dyn Conn,
+        replica: &dyn Conn,
+        paths: BTreeSet<ZkPath>,
+    ) -> Result<Pairs, Error> {
+        let paths: Vec<_> =
+            paths.into_iter().filter(|path| self.options.is_replicated(path)).collect();
+        let (sources, targets) = tokio::join!(read(primary, &paths), read(replica, &paths));
+        let pairs =
+            paths.into_iter().zip(sources.into_iter().zip(targets)).map(
+                |(path, both)| match both {
+                    (Ok(source), Ok(target)) => {
+                        let source = source.filter(|entry| !entry.stat.is_ephemeral());
+                        Ok((path.clone(), Some(Pair { path, source, target })))
+                    }
+                    (Err(err), _) | (_, Err(err)) if err.kind() != ErrorKind::NoAuth => Err(err),
+                    _ => Ok((path, None)),
+                },
+            );
+        pairs.collect()
+    }
+}
+
+async fn read(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Option<Entry>, Error>> {
+    let acls: Vec<_> = paths.iter().map(|path| conn.acl(path)).collect();
+    let (entries, acls) = tokio::join!(get_all(conn, paths), futures::future::join_all(acls));
+    let entries =
+        entries.into_iter().zip(acls).map(|(entry, acl)| Ok(Entry { acl: acl?.0, ..entry? }));
+    entries.map(if_exists).collect()
+}
+
+/// Returns the children of `path` that `one` has and `other` lacks.
+pub(super) async fn unshared_children(
+    one: &dyn Conn,
+    other: &dyn Conn,
+    path: &ZkPath,
+) -> Result<Vec<ZkPath>, Error> {
+    let (own, others) = tokio::join!(one.children(path), other.children(path));
+    let (own, others) =
+        (if_exists(own)?.unwrap_or_default(), if_exists(others)?.unwrap_or_default());
+    Ok(own
+        .names
+        .iter()
+        .filter(|name| others.names.binary_search(name).is_err())
+        .map(|name| path.child(name))
+        .collect())
+}

@@ -1,0 +1,175 @@
+//! Waits until replicas have a write. All writes of a connection share one observer for each replica.
+//!
+//! A replica has a write if its position and its heartbeat on the primary are both at least that write.
+//! The position alone is not enough: a restored primary gives out old zxids again. But it gets no more
+//! heartbeats, so both are read after the write.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::nodes::{Applied, Position, parse};
+use super::route::Route;
+use super::{Shared, reason, until};
+use crate::background::sleep;
+use crate::conn::ConnExt as _;
+use crate::deadline::Deadline;
+use crate::error::{Error, ErrorKind};
+use crate::path::ZkPath;
+
+/// How long `close` waits for replicas to get the last write.
+const LAST_WRITE: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Confirmations {
+    /// The newest write of this connection.
+    pub(super) written: watch::Sender<Option<Position>>,
+    /// Has a receiver for each confirmed write that has not returned.
+    pub(super) in_progress: watch::Sender<()>,
+    /// The number of waits so far.
+    waits: watch::Sender<u64>,
+    seen: watch::Sender<BTreeMap<usize, Seen>>,
+}
+
+struct Seen {
+    /// The number of waits before the replica was read.
+    waits: u64,
+    position: Option<Position>,
+    skipped: Vec<ZkPath>,
+}
+
+impl Shared {
+    /// Waits until the replicas that have the write at `position` to `paths` are `enough`.
+    pub(super) async fn wait_for(
+        &self,
+        position: Position,
+        paths: &[ZkPath],
+        enough: impl Fn(&[usize]) -> bool,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        let Confirmations { written, waits, seen, .. } = &self.confirmations;
+        written.send_modify(|newest| *newest = Some(position).max(*newest));
+        if enough(&[]) {
+            return Ok(());
+        }
+        let mut number = 0;
+        waits.send_modify(|waits| (*waits, number) = (*waits + 1, *waits + 1));
+        let reached = |it: &Seen| {
+            it.waits >= number && it.position.is_some_and(|at| at.0 == position.0 && at >= position)
+        };
+        let skipped = |it: &Seen| {
+            it.skipped.iter().find(|top| paths.iter().any(|path| path.is_in(top))).cloned()
+        };
+        let has = |it: &Seen| reached(it) && skipped(it).is_none();
+        let confirmed = until(seen, |seen| {
+            let have: Vec<_> =
+                seen.iter().filter(|(_, it)| has(it)).map(|(index, _)| *index).collect();
+            enough(&have).then_some(())
+        });
+        tokio::select! {
+            biased;
+            () = confirmed => return Ok(()),
+            () = until(&self.route, |now| now.as_ref().filter(|it| it.identity.term != position.0).map(drop)) => {
+                return Err(self.error(ErrorKind::OutcomeUnknown, "the primary was replaced before replicas confirmed it"));
+            }
+            () = sleep(deadline.remaining()) => {}
+            () = self.stopped() => {}
+        }
+        let Some(primary) = self.route.borrow().clone() else {
+            return Err(self.error(ErrorKind::NotReplicated, "the primary is no longer available"));
+        };
+        let (replicas, seen) = (self.replicas.borrow().clone(), seen.borrow());
+        let lacking = (0..)
+            .zip(replicas)
+            .filter(|(index, _)| *index != primary.index && !seen.get(index).is_some_and(has));
+        let reasons =
+            lacking.map(|(index, replica)| match (replica, seen.get(&index).and_then(skipped)) {
+                (Err(err), _) => reason(&err),
+                (_, Some(path)) => self.skipped(index, &path),
+                _ => format!("quorum {} has not caught up; see `zk global status CELL`", index + 1),
+            });
+        Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
+    }
+
+    pub(super) fn skipped(&self, index: usize, path: &ZkPath) -> String {
+        format!(
+            "the replicator cannot copy {path} to quorum {}; run `zk global follow CELL` with all rights",
+            index + 1
+        )
+    }
+
+    /// Waits until all writes have returned, and the replicas that answer have them.
+    pub(super) async fn finish_writes(&self) {
+        let deadline = Deadline::after(LAST_WRITE);
+        let is_away = |all: &Vec<Result<_, _>>| {
+            all.iter().flatten().count() + 1 < all.len() || self.route.borrow().is_none()
+        };
+        let hopeless = async {
+            sleep(LAST_WRITE).await;
+            until(&self.replicas, |all| is_away(all).then_some(())).await;
+        };
+        // Each of these writes has a deadline.
+        tokio::select! { () = self.confirmations.in_progress.closed() => {}, () = hopeless => {} }
+        let (written, replicas) =
+            (*self.confirmations.written.borrow(), self.replicas.borrow().iter().flatten().count());
+        if let Some(position) = written {
+            // The connection closes in any case.
+            let _ = self.wait_for(position, &[], |have| have.len() >= replicas, deadline).await;
+        }
+    }
+
+    /// Waits until the quorum `index` is a valid replica. Returns the primary and the member id.
+    pub(super) async fn next_replica(&self, index: usize) -> (std::sync::Arc<Route>, String) {
+        loop {
+            let route = self.next_route().await;
+            let member = until(&self.replicas, |all| {
+                all.get(index)?.clone().ok().filter(|_| route.index != index)
+            });
+            tokio::select! {
+                biased;
+                () = self.route_lost(&route) => {}
+                member = member => return (route, member),
+            }
+        }
+    }
+
+    /// Reads the position of the replica `index` whenever a write waits for it.
+    pub(super) async fn observe(&self, index: usize) {
+        until(&self.confirmations.waits, |waits| (*waits > 0).then_some(())).await;
+        loop {
+            let (route, member) = self.next_replica(index).await;
+            tokio::select! {
+                () = self.route_lost(&route) => {}
+                seen = self.observe_once(&route, index, &member) => if seen.is_err() {
+                    // The survey reports what is wrong with the replica.
+                    sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    }
+
+    async fn observe_once(&self, route: &Route, index: usize, member: &str) -> Result<(), Error> {
+        let Confirmations { written, waits, seen, .. } = &self.confirmations;
+        let before = *waits.borrow();
+        let wanted = *written.borrow();
+        let ((beat, next_beat), (applied, next_batch)) = tokio::try_join!(
+            self.quorum(route.index).exists_watch(self.options.heartbeat(member)),
+            self.quorum(index).get_watch(self.options.applied()),
+        )?;
+        let Applied { position: applied, skipped, .. } = parse(&self.options.home, &applied.data)?;
+        let beat = beat.map(|stat| (route.identity.term, stat.mzxid));
+        let position = applied.filter(|(term, _)| *term == route.identity.term).min(beat);
+        let lacks_writes = applied < wanted || !skipped.is_empty();
+        seen.send_modify(|seen| {
+            drop(seen.insert(index, Seen { waits: before, position, skipped }))
+        });
+        tokio::select! {
+            // The heartbeat comes first, so reading again for it would only delay the next read.
+            _ = next_batch, if lacks_writes => {}
+            _ = next_beat, if beat < applied => {}
+            () = until(waits, |now| (*now > before).then_some(())) => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,158 @@
+//! The nodes that a replicated cell keeps on its quorums. Their data is JSON.
+//!
+//! | node | on | content |
+//! |---|---|---|
+//! | `/zkcells/global` | all | [`Identity`]; each write of a client or replicator checks its version |
+//! | `…/applied` | replicas | [`Applied`]; each batch sets it, on condition of its version |
+//! | `…/writes` | primary | nothing; each write sets it, which shows its zxid and wakes replicators |
+//! | `…/heartbeat-<member>` | primary | [`Heartbeat`] |
+//! | `…/replicator-<member>` | primary | ephemeral: the process that copies to this replica |
+//! | `…/note-<path>` | primary | created and deleted at once: the event names a node to copy |
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::GlobalOptions;
+use crate::error::{Error, ErrorKind};
+use crate::path::ZkPath;
+use crate::tree::Scope;
+
+/// The time of one primary. The random `id` orders concurrent promotions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Term {
+    pub(super) epoch: u64,
+    pub(super) id: u32,
+}
+
+/// A write: the term of its primary, and its zxid there.
+pub(super) type Position = (Term, i64);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Identity {
+    /// The random id of the replicated cell.
+    pub(super) cell: String,
+    /// The random id of this quorum.
+    pub(super) member: String,
+    pub(super) members: Vec<String>,
+    pub(super) primary: String,
+    pub(super) term: Term,
+    /// How many replicas confirm a write.
+    pub(super) require: usize,
+    /// How many members a promotion must seal to find every confirmed write.
+    pub(super) needed: usize,
+    /// Set by a promotion: writes of older terms than this are refused.
+    pub(super) sealed: Option<Term>,
+    /// Set if an operator must decide about this quorum.
+    pub(super) blocked: Option<Blocked>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Blocked {
+    Restored,
+    /// It was the primary, and missed a promotion.
+    Replaced,
+}
+
+/// How far a replica has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Applied {
+    /// Every node is at least as new as at this write. `None` until the first copy is complete.
+    pub(super) position: Option<Position>,
+    /// The term of `beat` and `newest`.
+    pub(super) term: Term,
+    /// The start of the last complete round. A new replicator copies what has changed since then.
+    pub(super) beat: Beat,
+    /// The highest zxid of a copied node.
+    pub(super) newest: i64,
+    /// Subtrees that the replicator may not read or write.
+    pub(super) skipped: Vec<ZkPath>,
+    /// Whether sequence counters need more rounds.
+    pub(super) counters_lag: bool,
+}
+
+impl Applied {
+    /// Returns the position if the tree is exactly that of the primary at this write.
+    pub(super) fn exact(&self) -> Option<Position> {
+        self.position.filter(|at| (self.term, self.newest) <= *at && self.is_complete())
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.position.is_some() && self.skipped.is_empty() && !self.counters_lag
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Beat {
+    /// Random; `None` before the first round of a term.
+    pub(super) id: Option<u32>,
+    pub(super) zxid: i64,
+    /// Milliseconds since 1970 on the primary.
+    pub(super) time: i64,
+    /// The version of the node `writes`.
+    pub(super) writes: i32,
+}
+
+/// The last two rounds of a replica. If it names neither, one of the two quorums was restored.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Heartbeat {
+    pub(super) finished: Beat,
+    pub(super) started: u32,
+}
+
+pub(super) fn random() -> u32 {
+    uuid::Uuid::new_v4().as_fields().0
+}
+
+pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
+    // Cannot fail for the types of this file.
+    serde_json::to_vec(value).unwrap_or_default()
+}
+
+pub(super) fn parse<T: DeserializeOwned>(path: &ZkPath, data: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(data).map_err(|err| {
+        let why =
+            format!("{path} is damaged ({err}); delete that subtree, then run zk global init");
+        Error::new("get", path, ErrorKind::WrongQuorum).with_detail(why)
+    })
+}
+
+impl GlobalOptions {
+    pub(super) fn applied(&self) -> ZkPath {
+        self.home.child("applied")
+    }
+
+    pub(super) fn writes(&self) -> ZkPath {
+        self.home.child("writes")
+    }
+
+    pub(super) fn heartbeat(&self, member: &str) -> ZkPath {
+        self.home.child(&format!("heartbeat-{member}"))
+    }
+
+    pub(super) fn replicator(&self, member: &str) -> ZkPath {
+        self.home.child(&format!("replicator-{member}"))
+    }
+
+    pub(super) fn note(&self, path: &ZkPath) -> ZkPath {
+        self.home.child(&format!("note-{}", URL_SAFE_NO_PAD.encode(path.as_str())))
+    }
+
+    /// Returns the path that `note` names.
+    pub(super) fn noted(&self, note: &ZkPath) -> Option<ZkPath> {
+        let name = note.name().strip_prefix("note-").filter(|_| note.is_in(&self.home))?;
+        ZkPath::new(String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?).ok()
+    }
+
+    /// Returns the replicated nodes at and below `root`.
+    pub(super) fn scope(&self, root: &ZkPath) -> Scope {
+        let excluded = Scope::reserved(&ZkPath::root()).into_iter().chain([self.home.clone()]);
+        Scope { roots: vec![root.clone()], excluded: excluded.collect() }
+    }
+
+    pub(super) fn is_replicated(&self, path: &ZkPath) -> bool {
+        let is_reserved = matches!(path.components().next(), Some("zookeeper" | "zkcells"));
+        path.is_in(&self.top) && !path.is_in(&self.home) && !is_reserved
+    }
+}

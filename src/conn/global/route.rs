@@ -1,0 +1,336 @@
+//! Sends calls to the verified primary. While there is none, they wait at a gate, in order.
+//!
+//! Calls are bound to the session in which the primary was verified. So none reaches a quorum that has
+//! lost its data since then.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::sync::oneshot;
+
+use super::survey::{GRACE, Member, Survey};
+use super::{Existing, Shared, lock, until, write};
+use crate::background::{or_pending, sleep};
+use crate::cells::Reads;
+use crate::conn::{Conn as _, ConnExt as _, Pending};
+use crate::deadline::Deadline;
+use crate::error::{Error, ErrorKind};
+use crate::request::{Op, Reply, Request};
+use crate::session::SessionState;
+
+/// How many calls can wait.
+const WAITING: usize = 64 * 1024;
+/// The time after which a quorum that failed is read again.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The primary, as it was verified.
+pub(super) type Route = Member;
+
+#[derive(Default)]
+pub(super) struct Gate {
+    waiting: VecDeque<Call>,
+    /// The number of calls so far.
+    calls: u64,
+    /// The last verified primary.
+    pub(super) last: Option<Arc<Route>>,
+    /// Why calls wait.
+    problem: Option<Error>,
+    is_closed: bool,
+}
+
+struct Call {
+    request: Request,
+    number: u64,
+    /// The primary from which versions in the request were read.
+    origin: Option<Arc<Route>>,
+    sent: oneshot::Sender<Pending<Reply>>,
+}
+
+impl Shared {
+    /// Sends `request`, or lets it wait. A retry names the `origin` of its first try.
+    pub(super) fn call(
+        self: &Arc<Self>,
+        request: Request,
+        origin: Option<Arc<Route>>,
+    ) -> Pending<Reply> {
+        self.start();
+        let mut gate = lock(&self.gate);
+        if gate.is_closed {
+            return Pending::ready(Err(request.error(ErrorKind::Closed)));
+        }
+        gate.calls += 1;
+        while gate.waiting.front().is_some_and(|call| call.sent.is_closed()) {
+            gate.waiting.pop_front();
+        }
+        let route = self.route.borrow().clone().filter(|route| {
+            route.session.state() == SessionState::Connected
+                && (route.identity.sealed.is_none() || !request.op.is_write())
+        });
+        if let (Some(route), None, true) = (route, &origin, gate.waiting.is_empty()) {
+            return self.send(&route, request, gate.calls);
+        }
+        let (not_sent, deadline) = (request.error(ErrorKind::NotSent), request.deadline);
+        if gate.waiting.len() >= WAITING {
+            return Pending::ready(
+                Err(not_sent.with_detail("too many calls wait for the primary")),
+            );
+        }
+        let (shared, (sent, mut reply)) = (self.clone(), oneshot::channel());
+        let call = Call { request, number: gate.calls, origin: origin.or(gate.last.clone()), sent };
+        gate.waiting.push_back(call);
+        self.queued.notify_one();
+        Pending::new(async move {
+            let reply = tokio::select! {
+                Ok(reply) = &mut reply => reply,
+                () = sleep(deadline.remaining()) => {
+                    // Under the lock, the call is either sent already or never.
+                    let gate = lock(&shared.gate);
+                    reply.close();
+                    let why = gate.problem.as_ref().and_then(Error::detail);
+                    reply.try_recv().map_err(|_| not_sent.with_detail(why.unwrap_or("the primary does not answer")))?
+                }
+            };
+            reply.await
+        })
+    }
+
+    fn send(self: &Arc<Self>, route: &Arc<Route>, request: Request, number: u64) -> Pending<Reply> {
+        let bound =
+            Request { session: request.session.or(Some(route.session.id())), ..request.clone() };
+        let reply = match request.op.is_write() {
+            true => self.write(route, bound),
+            false => self.quorum(route.index).call(bound),
+        };
+        let (shared, route) = (self.clone(), route.clone());
+        Pending::new(async move {
+            let reply = reply.await;
+            let is_outdated = |err: &Error| match err.kind() {
+                ErrorKind::SessionExpired => request.session.is_none(),
+                kind => kind == ErrorKind::WrongQuorum,
+            };
+            let is_outdated = match &reply {
+                Ok(Reply::Many(all)) => all.iter().any(|one| one.as_ref().is_err_and(is_outdated)),
+                reply => reply.as_ref().is_err_and(is_outdated),
+            };
+            if is_outdated {
+                shared.forget(&route);
+                // A write must not be repeated after later calls.
+                return match request.op.is_write() && lock(&shared.gate).calls != number {
+                    true => Err(request
+                        .error(ErrorKind::NotSent)
+                        .with_detail("the session or the primary has changed; try again")),
+                    false => shared.call(request, Some(route)).await,
+                };
+            }
+            if shared.options.reads == Reads::Compare
+                && !reply.as_ref().is_err_and(|err| err.kind() != ErrorKind::NoNode)
+            {
+                shared.compare(&route, &request).await?;
+            }
+            match reply? {
+                Reply::Session(session) => Ok(Reply::Session(
+                    session.in_epoch(shared.options.home.name(), route.identity.term.epoch),
+                )),
+                reply => Ok(reply),
+            }
+        })
+    }
+
+    /// Makes calls wait until the primary is verified again.
+    pub(super) fn forget(&self, route: &Arc<Route>) {
+        self.route.send_if_modified(|now| now.take_if(|now| Arc::ptr_eq(now, route)).is_some());
+    }
+
+    /// Waits until there is a route, and returns it.
+    pub(super) async fn next_route(&self) -> Arc<Route> {
+        until(&self.route, Clone::clone).await
+    }
+
+    /// Waits until `route` is no longer valid.
+    pub(super) async fn route_lost(&self, route: &Arc<Route>) {
+        until(&self.route, |now| {
+            (!now.as_ref().is_some_and(|now| Arc::ptr_eq(now, route))).then_some(())
+        })
+        .await;
+    }
+
+    /// Refuses waiting and new calls. Returns `false` if the gate was closed already.
+    pub(super) fn close_gate(&self) -> bool {
+        let mut gate = lock(&self.gate);
+        gate.release(u64::MAX, |call| Err(call.request.error(ErrorKind::Closed)));
+        !std::mem::replace(&mut gate.is_closed, true)
+    }
+
+    /// Keeps the route up to date.
+    pub(super) async fn supervise(self: &Arc<Self>) {
+        loop {
+            let surveys = async {
+                loop {
+                    self.survey_until_change().await;
+                    tokio::task::yield_now().await;
+                }
+            };
+            let lost = async {
+                let route = self.next_route().await;
+                tokio::select! {
+                    () = route.session.disconnected() => self.forget(&route),
+                    () = self.route_lost(&route) => {}
+                }
+            };
+            tokio::select! { () = surveys => {}, () = lost => {} }
+        }
+    }
+
+    /// Reads all quorums, and acts on their answers until one of them may be out of date.
+    async fn survey_until_change(self: &Arc<Self>) {
+        let (mut survey, calls) = (Survey::new(self), lock(&self.gate).calls);
+        let read = |index| async move {
+            let conn = self.quorum(index);
+            let read = tokio::try_join!(
+                conn.exists_watch(&self.options.home),
+                self.read_fresh(index),
+                conn.session("/")
+            );
+            (index, read.map(|((_, watch), member, session)| (member, (watch, session))))
+        };
+        let mut reads: FuturesUnordered<_> = (0..self.quorums.len()).map(read).collect();
+        let (mut changes, mut grace) = (FuturesUnordered::new(), None::<Deadline>);
+        let (started, mut has_decided) = (Deadline::now(), false);
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = changes.next() => return,
+                Some((index, read)) = reads.next() => {
+                    let mut watched = None;
+                    survey.answers[index] = read.map(|(member, watch)| {
+                        watched = Some(watch);
+                        member
+                    });
+                    changes.push(async {
+                        let Some((watch, session)) = watched else { return sleep(RETRY).await };
+                        tokio::select! { _ = watch => {}, () = session.disconnected() => {} }
+                    });
+                }
+                () = or_pending(grace.map(|end| sleep(end.remaining()))), if !has_decided => {}
+                () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
+                // A call is refused only because of answers that are newer than the call.
+                () = self.queued.notified(), if has_decided => match lock(&self.gate).waiting.is_empty() {
+                    true => continue,
+                    false => return,
+                },
+            }
+            match survey.primary() {
+                Err(err) if err.kind() == ErrorKind::NotSent => {
+                    lock(&self.gate).problem = Some(err);
+                    grace = None;
+                    let last = lock(&self.gate).last.clone();
+                    if let Some(old) = last
+                        .filter(|old| survey.newest().is_ok_and(|it| it.term > old.identity.term))
+                    {
+                        self.end_session(&old);
+                    }
+                    // Calls keep their own deadlines, unless the connection has given up early.
+                    if reads.is_empty() && started.elapsed() >= Deadline::DEFAULT {
+                        return;
+                    }
+                }
+                _ => grace = grace.or(Some(Deadline::after(GRACE))),
+            }
+            if reads.is_empty() || grace.is_some_and(Deadline::is_past) {
+                if self.options.inits_itself
+                    && self.enroll(Existing::Refuse).await.is_ok_and(|changed| changed)
+                {
+                    return;
+                }
+                if survey.block_outdated().await.is_err() {
+                    return sleep(RETRY / 10).await;
+                }
+                self.decide(&survey, calls);
+                has_decided = true;
+            }
+        }
+    }
+
+    /// Publishes the result of `survey`. If it allows no writes, the calls up to `calls` are refused.
+    fn decide(self: &Arc<Self>, survey: &Survey, calls: u64) {
+        let replicas = (0..self.quorums.len())
+            .map(|index| survey.replica(index).map(|it| it.identity.member.clone()));
+        self.replicas.send_replace(replicas.collect());
+        let mut gate = lock(&self.gate);
+        let route = survey.primary().and_then(|primary| self.route_to(primary, &mut gate.last));
+        self.route.send_replace(route.clone().ok());
+        gate.problem = route.clone().err();
+        let is_open = route.as_ref().is_ok_and(|route| route.identity.sealed.is_none());
+        let is_unused = gate.last.is_none() && survey.is_new();
+        gate.release(
+            if is_open { u64::MAX } else { calls },
+            |Call { request, number, origin, .. }| {
+                let is_write = request.op.is_write();
+                if is_unused && !is_write {
+                    return Ok(self.quorum(0).call(request.clone()));
+                }
+                let route = route.clone()?;
+                if is_write && !is_open {
+                    return Err(self.sealed(route.index));
+                }
+                if origin.as_ref().is_some_and(|origin| origin.index != route.index)
+                    && write::is_conditional(request)
+                {
+                    return Err(self.error(
+                        ErrorKind::BadVersion,
+                        "the new primary has other versions; read again",
+                    ));
+                }
+                Ok(self.send(&route, request.clone(), *number))
+            },
+        );
+        if !gate.waiting.is_empty() {
+            self.queued.notify_one();
+        }
+    }
+
+    /// Ends the watches, leases and ephemeral nodes on a replaced primary, so that their owners start again.
+    fn end_session(&self, old: &Route) {
+        let end = Request::new(Op::EndSession, self.options.home.clone());
+        drop(self.quorum(old.index).call(Request { session: Some(old.session.id()), ..end }));
+    }
+
+    /// Returns the route to `primary`, and ends the session on the `last` one if it was replaced.
+    fn route_to(
+        &self,
+        primary: &Member,
+        last: &mut Option<Arc<Route>>,
+    ) -> Result<Arc<Route>, Error> {
+        let key = |it: &Member| (it.index, it.version, it.session.id());
+        if let Some(same) = self.route.borrow().clone().filter(|now| key(now) == key(primary)) {
+            return Ok(same);
+        }
+        if let Some(old) = last.as_ref() {
+            if old.identity.cell == primary.identity.cell
+                && old.identity.term > primary.identity.term
+            {
+                return Err(self.error(ErrorKind::NotSent, "only an old primary answers"));
+            }
+            if old.identity.term != primary.identity.term {
+                self.end_session(old);
+            }
+        }
+        Ok(last.insert(Arc::new(primary.clone())).clone())
+    }
+}
+
+impl Gate {
+    /// Sends or refuses the waiting calls up to the number `last`.
+    fn release(&mut self, last: u64, send: impl Fn(&Call) -> Result<Pending<Reply>, Error>) {
+        let count = self.waiting.partition_point(|call| call.number <= last);
+        for call in self.waiting.drain(..count).filter(|call| !call.sent.is_closed()) {
+            let Request { op, path, .. } = &call.request;
+            let reply = send(&call)
+                .unwrap_or_else(|err| Pending::ready(Err(err.with_op(op.name()).at(path))));
+            // The caller may have gone just now.
+            let _ = call.sent.send(reply);
+        }
+    }
+}

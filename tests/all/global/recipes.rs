@@ -1,0 +1,103 @@
+//! Recipes wait for the primary alone.
+
+use futures::FutureExt as _;
+use zkcells::recipes::{
+    Barrier, CyclicBarrier, DoubleBarrier, Election, FencedRegister, Lock, PidNode, PidState,
+    QueueLock, Released, RwLock, ShardLock,
+};
+
+use super::*;
+
+/// Uses each recipe once, below `top`.
+async fn all_recipes(conn: Arc<dyn Conn>, top: &str, primary: &MemoryQuorum) {
+    let at = |path: &str| format!("{top}{path}");
+    for lock in [
+        Lock::new(conn.clone(), at("/locks/one")),
+        Lock::new(conn.clone(), at("/locks/two")).with_delay(Duration::from_millis(1)),
+    ] {
+        let guard = soon("the lock", lock.acquire()).await.unwrap();
+        assert_eq!(guard.release().await, Released::Released);
+    }
+
+    let lock = RwLock::new(conn.clone(), at("/rw/lock"));
+    let guard = soon("to read", lock.read()).await.unwrap();
+    assert_eq!(guard.release().await, Released::Released);
+    let guard = soon("to write", lock.write()).await.unwrap();
+    let guard = guard.downgrade().await.unwrap();
+    assert_eq!(guard.release().await, Released::Released);
+
+    // Callers create this queue themselves.
+    tree::create_all(&primary.connect(), at("/queue"), "", Mode::Persistent).await.unwrap();
+    conn.create(at("/queue/me"), "", Mode::Ephemeral).await.unwrap();
+    let turn = QueueLock::new(conn.clone(), at("/queue/me"));
+    let guard = soon("the turn", turn.wait()).await.unwrap();
+    assert_eq!(guard.release().await, Released::Released);
+
+    let election = Election::new(conn.clone(), at("/elections/one")).with_info("me");
+    let guard = soon("the election", election.campaign()).await.unwrap();
+    assert_eq!(election.leader().await.unwrap().unwrap().info.as_deref(), Some("me"));
+    assert_eq!(guard.release().await, Released::Released);
+
+    let node = PidNode::new(conn.clone(), at("/pids/me")).with_contents("me");
+    let guard = soon("the pid node", node.hold()).await.unwrap();
+    assert_eq!(guard.state(), PidState::Held);
+    assert_eq!(guard.release().await, Released::Released);
+
+    let barrier = Barrier::new(conn.clone(), at("/barriers/one"));
+    soon("the closing", barrier.set()).await.unwrap();
+    let mut waiting = Box::pin(barrier.wait());
+    assert!(waiting.as_mut().now_or_never().is_none());
+    assert_eq!(barrier.set().await.unwrap_err().kind(), ErrorKind::NodeExists);
+    soon("the opening", barrier.unset()).await.unwrap();
+    soon("the way", waiting).await.unwrap();
+
+    let parties =
+        ["a", "b"].map(|id| DoubleBarrier::new(conn.clone(), at("/barriers/double"), id, 2));
+    let (a, b) = soon("both", async { tokio::join!(parties[0].enter(), parties[1].enter()) }).await;
+    let out = async { tokio::join!(a.unwrap().exit(), b.unwrap().exit()) };
+    let (a, b) = soon("both out", out).await;
+    a.and(b).unwrap();
+
+    let party = CyclicBarrier::new(conn.clone(), at("/barriers/cyclic"), 2);
+    for _ in 0..2 {
+        let (a, b) = soon("all", async { tokio::join!(party.wait(), party.wait()) }).await;
+        assert_eq!(a.unwrap() + b.unwrap(), 1);
+    }
+
+    let shards =
+        ShardLock::new(conn.clone(), at("/shards")).with_wait_time(Duration::from_millis(20));
+    for _ in 0..2 {
+        let range = soon("the range", shards.acquire()).await.unwrap();
+        assert_eq!(soon("the release", range.ack()).await, Released::Released);
+    }
+}
+
+#[tokio::test]
+async fn all_recipes_work_on_a_new_connection_while_all_replicas_are_away() {
+    let first = Client::new(requiring(2)).await;
+    first.conn.close().await.unwrap();
+    let client = first.another(requiring(2));
+    (1..3).for_each(|index| client.line(index).lose_connection());
+    let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build().unwrap();
+    let whole =
+        MetaConn::with_dialers(cells, vec![Arc::new(crate::contract::Given(client.conn.clone()))]);
+    all_recipes(Arc::new(whole), "/zk/nyc", client.line(0).quorum()).await;
+    (1..3).for_each(|index| client.line(index).join());
+    client.set("1").await.unwrap();
+    client.assert_equal(0).await;
+}
+
+#[tokio::test]
+async fn writes_through_guards_and_registers_wait_for_replicas() {
+    let client = Client::new(requiring(2)).await;
+    let guard = Lock::new(client.brief(), "/lock").acquire().await.unwrap();
+    let register = FencedRegister::new(client.brief(), "/values/of/mine");
+    client.line(2).lose_connection();
+    let (by_guard, by_register) = tokio::join!(
+        guard.multi(Multi::new().set("/a", "1", Version::Any)),
+        register.write(guard.token(), "1")
+    );
+    assert_fails(by_guard, ErrorKind::NotReplicated, "quorum 3");
+    assert_fails(by_register, ErrorKind::NotReplicated, "/values/of/mine");
+    assert_eq!(register.read().await.unwrap().unwrap().data, "1");
+}
