@@ -72,7 +72,7 @@ pub(super) fn cells(args: &Args) -> Result<Cells, Error> {
     if let Some(addrs) = args.only_server() {
         builder = only_quorum(builder, &addrs)?;
     } else if args.verb.needs_no_cells() {
-        builder = builder.cell(ONLY_CELL, "memory:");
+        builder = only_quorum(builder, "memory:")?;
     } else if let Some(file) = &args.config {
         builder = builder.config_file(file);
     }

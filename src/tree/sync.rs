@@ -13,7 +13,7 @@ use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Mode, Stat, Version};
+use crate::node::{Acl, CreateOptions, Mode, Version};
 use crate::path::ZkPath;
 use crate::request::MultiOp;
 

@@ -276,7 +276,13 @@ async fn an_interrupted_verb_says_so_and_is_finished_by_the_next() {
     let (conn, proxy) = (real(&servers), FaultProxy::to(&servers).await.unwrap());
     let zk = |servers: &str, args: &[&str]| dir.zk(&[&["--server", servers], args].concat());
     let source = &*format!("/{}", fresh_root());
-    fill(&conn, source, 2000).await;
+    tree::create_many(
+        &conn,
+        (0..300).map(|n| (format!("{source}/{n}"), [b'x'; 2000])),
+        Mode::Persistent,
+    )
+    .await
+    .unwrap();
     assert!(zk(&servers, &["backup", source, "-o", "saved"]).output().unwrap().status.success());
     assert!(zk(&servers, &["zip", source, "saved.zip"]).output().unwrap().status.success());
     for verb in [
@@ -341,4 +347,19 @@ async fn a_backup_can_have_an_ephemeral_root_but_not_one_that_is_lost_meanwhile(
         drop(conn.replace(Arc::new(memory())))
     });
     assert_eq!(saved.await.unwrap_err().kind(), ErrorKind::Contended);
+}
+
+#[tokio::test]
+async fn verbs_reach_quorums_by_address_without_a_configuration() {
+    let (dir, top, servers) =
+        (Workdir::new("not read"), format!("/{}", fresh_root()), ["nyc", "sjc"].map(addrs));
+    let [from, to] = servers.each_ref().map(|servers| format!("zk://{servers}{top}"));
+    let [source, target] = servers.map(|servers| real(&servers));
+    tree::create_all(&source, format!("{top}/null"), null::data(), Mode::Persistent).await.unwrap();
+    assert_eq!(dir.run(&["backup", &from, "-o", "saved"]).0, Some(0));
+    for verb in [["restore", "saved"], ["sync", &from]] {
+        assert_eq!(dir.run(&[verb[0], "--yes", verb[1], &to]).0, Some(0));
+        assert_eq!(dump(&target, &top).await, dump(&source, &top).await);
+        tree::remove_all(&target, &top).await.unwrap();
+    }
 }
