@@ -178,12 +178,11 @@ impl Shared {
 
     /// Gives all quorums identities with the same members. Returns whether anything has changed.
     pub(super) async fn enroll(&self, existing: Existing) -> Result<bool, Error> {
+        use ErrorKind::{BadVersion, NodeExists, SessionExpired};
         for step in 0..20 {
             match self.enroll_step(existing).await {
                 Ok(false) => return Ok(step > 0),
-                Err(err)
-                    if !matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::BadVersion) =>
-                {
+                Err(err) if !matches!(err.kind(), NodeExists | BadVersion | SessionExpired) => {
                     return Err(err);
                 }
                 _ => {}

@@ -79,10 +79,16 @@ impl Sites {
         })
         .await;
         for index in (0..3).filter(|index| *index != primary) {
-            assert_eq!(
-                differences(&self.direct(primary), &self.direct(index), &self.top).await,
-                [""; 0]
-            );
+            let conns = [primary, index].map(|index| self.direct(index));
+            let [source, target] =
+                conns.each_ref().map(|conn| Subtree::at(conn, &self.top).unwrap());
+            let found = tree::diff(&source, &target, tree::Aspects { acl: true, counters: false });
+            assert_eq!(found.try_collect::<Vec<_>>().await.unwrap(), []);
+            // A promoted replica may have higher counters than needed. The next comparison copies them.
+            until("the counters", || async {
+                differences(&conns[0], &conns[1], &self.top).await.is_empty()
+            })
+            .await;
         }
     }
 }
