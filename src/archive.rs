@@ -94,8 +94,11 @@ async fn write_lines(
     let (mut to, scope, mut end) = (BufWriter::new(to), source.scope(), 0);
     write_line(&mut to, &Header::new(scope, options)).map_err(write_error)?;
     for root in &scope.roots {
-        let scan =
-            ScanOptions { acl: !options.no_acl, excluded: scope.excluded.clone(), max_depth: None };
+        let scan = ScanOptions {
+            acl: !options.no_acl,
+            excluded: scope.excluded.clone(),
+            ..ScanOptions::default()
+        };
         let before = origin(source, root).await;
         let mut entries = source.entries(vec![root.clone()], scan);
         while let Some(entry) = entries.next().await {

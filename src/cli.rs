@@ -7,7 +7,7 @@
 //! | 0 | done; also if the reader of the output ended early, as in `zk ls … \| head -1` |
 //! | 1 | an error, which stderr names; everything else was done |
 //! | 2 | wrong usage; nothing was done |
-//! | 3 | a partial answer: some cells did not answer, and the rest is complete. stderr names these cells, `zk cells` marks them. For `zk global`: everything was compared and the quorums differ, or one has a wrong identity |
+//! | 3 | a partial answer: some cells did not answer, and the rest is complete. stderr names these cells, `zk cells` marks them. Also: a subtree could not be read, compared trees differ, or a quorum of a replicated cell has a problem |
 //! | 4 | a lock, a leadership or a node was lost |
 //! | 5 | it was not acquired in time |
 //! | 126, 127 | the command for `zk lock` or `zk elect` cannot be run, or was not found; all other codes of that command are passed on |

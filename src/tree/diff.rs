@@ -220,7 +220,7 @@ pub(crate) fn pairs<'a>(
     aspects: Aspects,
 ) -> BoxStream<'a, Result<Pair, Error>> {
     let (place, Scope { roots, excluded }) = common_scope(source.scope(), target.scope());
-    let options = |excluded| ScanOptions { acl: aspects.acl, excluded, max_depth: None };
+    let options = |excluded| ScanOptions { acl: aspects.acl, excluded, ..ScanOptions::default() };
     let source =
         source.entries(source.scope().roots.clone(), options(moved(&excluded, &place.inverse())));
     let target = target.entries(roots, options(excluded)).filter(|entry| {

@@ -51,6 +51,8 @@ pub struct ScanOptions {
     pub acl: bool,
     /// Subtrees that are left out.
     pub excluded: Vec<ZkPath>,
+    /// Whether few nodes are read at once, so that other calls of the session do not wait behind them.
+    pub(crate) is_background: bool,
 }
 
 impl ScanOptions {
@@ -224,7 +226,11 @@ impl Scan<'_> {
             };
         }
         if !paths.is_empty() {
-            let most = self.window.max(paths.len() * 4).min(NODES);
+            let most = self.window.max(paths.len() * 4).min(if self.options.is_background {
+                CHUNK
+            } else {
+                NODES
+            });
             self.window = (BYTES / bytes.div_ceil(paths.len())).clamp(1, most);
         }
     }

@@ -28,13 +28,14 @@ use crate::error::{Error, ErrorKind, if_exists};
 use crate::node::{Mode, Version};
 use crate::path::ZkPath;
 use crate::request::Multi;
+use crate::tree::{self, Entries, ScanOptions, Scope, Source, Subtree};
 use crate::watch::{TreeEvent, TreeWatch};
 
 /// How often a replicator shows that it works. After three times as long, it is replaced.
 const ALIVE: Duration = Duration::from_secs(1);
 /// The time between rounds without changes.
 const IDLE: Duration = Duration::from_secs(5);
-/// The shortest time between comparisons of the whole trees. They take at most 1 % of the time.
+/// The shortest time between comparisons of the whole trees. They take at most 5 % of the time.
 const AUDIT: Duration = Duration::from_secs(10);
 /// How many changed paths are remembered. If there are more, the tree is scanned for them.
 const CHANGES: usize = 100_000;
@@ -310,7 +311,8 @@ impl Shared {
         sleep(ALIVE).await;
         loop {
             let (start, trees) = (Deadline::now(), self.trees(route, index, &self.options.top));
-            let mut differences = crate::tree::diff(&trees.0, &trees.1, Default::default());
+            let (source, target) = (Background(trees.0), Background(trees.1));
+            let mut differences = tree::diff(&source, &target, Default::default());
             while let Some(found) = differences.next().await {
                 let path = found.map(|pair| pair.path).or_else(|err| ZkPath::new(err.path()));
                 inbox.add(|work| work.paths.extend(path));
@@ -318,8 +320,21 @@ impl Shared {
                     sleep(ALIVE).await;
                 }
             }
-            sleep(AUDIT.max(start.elapsed() * 100)).await;
+            sleep(AUDIT.max(start.elapsed() * 20)).await;
             inbox.add(|work| work.retries_skipped = true);
         }
+    }
+}
+
+/// A subtree that is read slowly, because the session also has the calls of a client.
+struct Background<'a>(Subtree<'a>);
+
+impl Source for Background<'_> {
+    fn scope(&self) -> &Scope {
+        &self.0.scope
+    }
+
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+        self.0.entries(roots, ScanOptions { is_background: true, ..options })
     }
 }
