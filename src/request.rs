@@ -297,7 +297,7 @@ pub struct Unclaimed {
 }
 
 impl Unclaimed {
-    /// Calls `abandon` if nobody claims `reply`.
+    /// Calls `abandon` if no caller claims `reply`.
     pub fn new(reply: Reply, abandon: impl FnOnce() + Send + Sync + 'static) -> Self {
         Unclaimed { reply: Box::new(reply), abandon: Some(Box::new(abandon)) }
     }

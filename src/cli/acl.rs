@@ -127,6 +127,11 @@ async fn nodes_below(context: &mut Context, args: &AclNodes) -> Vec<Target> {
     for target in target::resolve(context, &args.nodes).await {
         if args.recursive {
             let walked = tree::walk_partial(&conn, &target.path).await;
+            // The change may give the right to list it, so the node itself is not left out.
+            let walked = walked.or_else(|err| match err.kind() {
+                ErrorKind::NoAuth => Ok(tree::Walked { failed: vec![err], paths: Vec::new() }),
+                _ => Err(err),
+            });
             let Some(walked) = context.check(target.missing, walked) else { continue };
             walked.failed.into_iter().for_each(|err| context.report(err));
             nodes.push(target);

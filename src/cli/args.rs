@@ -513,7 +513,7 @@ pub(super) struct Set {
 Examples:
   zk cp /zk/nyc/motd motd.txt       node to file
   zk cp motd.txt /zk/nyc/motd       file to node; missing parents are created
-  zk cp '/zk/nyc/conf/*' /tmp       several nodes into a directory
+  zk cp '/zk/nyc/conf/*' conf/      several nodes into a directory
   echo hello | zk cp - /zk/nyc/motd
 
 Names that begin with /zk/ are nodes, - is standard input or output, and all

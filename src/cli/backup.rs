@@ -30,8 +30,9 @@ A backup has data, access lists and sequence counters. Versions and times are
 lost. ZooKeeper shows containers and nodes with a time to live as persistent
 nodes; see zk restore --container.
 
-An existing file is replaced only by a finished backup. If a subtree cannot be
-read, it is named, the backup is partial, and the exit code is 3.")]
+An existing file is replaced only by a complete backup. If a subtree cannot be
+read, it is named, and the exit code is 3. If FILE exists, such a backup goes to
+FILE.partial.")]
 pub(super) struct Backup {
     /// The file to write, or - for standard output
     #[arg(short, long, value_name = "FILE")]
@@ -45,7 +46,7 @@ pub(super) struct Backup {
     /// Leave out access lists
     #[arg(long)]
     no_acl: bool,
-    /// Leave out this subtree; the path is relative to each PATH
+    /// Leave out this subtree; a path relative to each PATH, without wildcards
     #[arg(long, value_name = "SUBPATH")]
     exclude: Vec<String>,
     /// Paths of nodes, with wildcards; or one zk://HOST:PORT/PATH
@@ -75,7 +76,7 @@ pub(super) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
         }
     };
     source.exclude(&args.exclude)?;
-    let output = NewFile::create(&args.output)?;
+    let mut output = NewFile::create(&args.output)?;
     let options =
         BackupOptions { format: args.format, ephemerals: args.ephemerals, no_acl: args.no_acl };
     let (progress, mut ephemerals) = (Progress::new("nodes saved"), 0_usize);
@@ -93,6 +94,14 @@ pub(super) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
         return Err(output
             .error(io::Error::other("no persistent node could be read, so it was not written"))
             .into());
+    }
+    if is_partial
+        && output.temporary.is_some()
+        && let Ok(old) = output.name.canonicalize()
+    {
+        output.name = old;
+        output.name.as_mut_os_string().push(".partial");
+        print_message(format!("the existing file stays; this backup is {}", output.name.display()));
     }
     output.finish()?;
     let state = if is_partial { "partial backup" } else { "backup" };
@@ -112,6 +121,7 @@ pub(super) struct NewFile {
 
 impl NewFile {
     pub(super) fn create(name: &Path) -> Result<Self, Error> {
+        let name = name.to_str().and_then(|it| it.strip_prefix("file:")).map_or(name, Path::new);
         let create = || {
             if name == Path::new("-") {
                 return Ok((io::stdout().as_fd().try_clone_to_owned()?.into(), None));

@@ -42,13 +42,23 @@ pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
     if to.path().is_none() && !args.sources.iter().any(|source| is_node(source)) {
         return Err(usage("", "source or destination must be a node, such as /zk/<cell>/…"));
     }
+    if let Some(address) =
+        args.sources.iter().chain([&args.destination]).find(|it| it.starts_with("zk://"))
+    {
+        return Err(usage(address, "use zk sync to copy between quorums"));
+    }
+    let is_pattern = |text: &String| {
+        is_node(text) && target::pattern(target::trimmed(text)).is_ok_and(|it| !it.is_literal())
+    };
+    let has_pattern = args.sources.iter().any(is_pattern);
     let several = args.sources.len() > 1;
     let sources = expand(context, args.sources).await?;
     let several = several || sources.len() > 1;
     let is_directory = match &to {
         Endpoint::Stream => false,
         _ if args.destination.ends_with('/') => true,
-        Endpoint::Node(_) => several,
+        // The number of matches must not decide whether the destination is overwritten.
+        Endpoint::Node(_) => several || has_pattern,
         Endpoint::File(file) if file.is_dir() => true,
         Endpoint::File(_) if several => {
             let why = "several sources need a directory as destination; create it first";

@@ -38,7 +38,7 @@ pub(super) struct Diff {
     brief: bool,
     #[command(flatten)]
     filter: Filter,
-    /// A node, zk://HOST:PORT/PATH, or a backup
+    /// A node, zk://HOST:PORT/PATH, or a backup; with --server, write file:/PATH for /PATH
     #[arg(value_name = "A")]
     pub(super) source: String,
     /// A node, zk://HOST:PORT/PATH, or a backup

@@ -10,7 +10,7 @@ use crate::item::Item;
 use crate::path::{CellName, Rebase};
 use crate::tree::{Aspects, Pair};
 
-use super::context::Context;
+use super::context::{Context, Missing};
 use super::names::shown;
 use super::output::{Stop, print_message, table};
 use super::{diff, target};
@@ -160,7 +160,16 @@ async fn status(context: &mut Context, conn: &GlobalConn, config: &CellConfig) -
             .map(String::from)
             .to_vec(),
     ];
-    for ((number, status), address) in (1_usize..).zip(conn.status().await).zip(&replicas.quorums) {
+    let all = conn.status().await;
+    if all.iter().filter_map(|it| it.role).map(|(role, _)| role == Role::Primary).max()
+        == Some(false)
+    {
+        print_message(format!(
+            "no primary answers; if it is lost, run zk global promote {}",
+            config.name
+        ));
+    }
+    for ((number, status), address) in (1_usize..).zip(all).zip(&replicas.quorums) {
         let (role, epoch) = status.role.unzip();
         let role = role.map(|role| if role == Role::Primary { "primary" } else { "replica" });
         let (seconds, changes) =
@@ -212,8 +221,13 @@ async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> R
             if matches!(status.role, Some((Role::Primary, _))) && status.problem.is_none() {
                 continue;
             }
-            let mut printed = Ok(());
+            if let (None, Some(err)) = (status.role, status.problem) {
+                context.report(err);
+                continue;
+            }
+            let (mut printed, mut count) = (Ok(()), 0);
             let print = |mut pair: Pair| {
+                count += 1;
                 pair.path = back.apply(&pair.path).unwrap_or(pair.path);
                 if replicate == Replicate::Never {
                     context.differs();
@@ -231,7 +245,14 @@ async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> R
                 _ => conn.repair(number, &path, print).await,
             };
             printed?;
-            compared.unwrap_or_else(|err| context.report_as_typed(err));
+            if context.check(Missing::Report, compared).is_some() && count > 0 {
+                print_message(match replicate {
+                    Replicate::Never => format!(
+                        "quorum {number}: {count} different; zk global repair --apply corrects them"
+                    ),
+                    _ => format!("quorum {number}: {count} corrected"),
+                });
+            }
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use super::{names, target};
 /// What a comparison leaves out.
 #[derive(Debug, clap::Args)]
 pub(super) struct Filter {
-    /// Leave out this subtree on both sides; the path is relative to the trees
+    /// Leave out this subtree on both sides; a relative path, without wildcards
     #[arg(long, value_name = "SUBPATH")]
     exclude: Vec<String>,
     /// Ignore access lists, which is faster; new nodes get the default of their cell
@@ -87,11 +87,13 @@ impl Place {
     /// Leaves out the relative `paths` below each root.
     pub(super) fn exclude(&mut self, paths: &[String]) -> Result<(), Stop> {
         for path in paths {
-            if path.is_empty() || path.starts_with('/') {
+            let is_plain = target::pattern(target::trimmed(&format!("/{path}")))
+                .is_ok_and(|it| it.is_literal());
+            if path.is_empty() || path.starts_with('/') || !is_plain {
                 let err = Error::new("", &**path, ErrorKind::BadArguments);
-                return Err(Stop::Usage(
-                    err.with_detail("--exclude takes a relative path, such as locks/old"),
-                ));
+                return Err(Stop::Usage(err.with_detail(
+                    "--exclude takes a relative path without wildcards, such as locks/old",
+                )));
             }
             let path = target::literal(&format!("/{path}"))?;
             let below =

@@ -27,7 +27,7 @@ After an interruption, run the same command again.")]
 pub(super) struct SyncTrees {
     #[command(flatten)]
     how: How,
-    /// A node, zk://HOST:PORT/PATH, or a backup
+    /// A node, zk://HOST:PORT/PATH, or a backup; with --server, write file:/PATH for /PATH
     pub(super) source: String,
     /// The node or zk://HOST:PORT/PATH to change
     pub(super) target: String,

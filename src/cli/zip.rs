@@ -99,6 +99,9 @@ pub(super) async fn zip(context: &mut Context, args: Zip) -> Result<(), Stop> {
     let finished = archive.finish().map_err(io::Error::from).and_then(|mut file| file.flush());
     finished.map_err(|err| output.error(err))?;
     output.finish()?;
+    if progress.count() == 0 {
+        print_message("the archive is empty: only nodes below PATH are saved; see zk backup");
+    }
     context.out.item(|| Item::default().with("nodes", progress.count()))
 }
 

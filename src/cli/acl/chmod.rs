@@ -15,6 +15,7 @@ use super::{Change, Update, is_of, refused_top, update_all};
 MODE is an entry, one of + - =, and permissions. The entry is SCHEME:ID, or n for
 the first entry of each list. `zk acl` adds and removes entries.
 Permissions: c create and d delete children, r read, w write, a change this list.
+-R lists all nodes first. If it gives the right to read, run it until it succeeds.
 
 Examples:
   zk chmod n-w /zk/nyc/app/config

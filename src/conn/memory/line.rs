@@ -147,7 +147,7 @@ impl Line {
         pending
     }
 
-    /// Deletes the nodes of `request` if nobody claims them, as long as the connection has an owner.
+    /// Deletes the nodes of `request` if no caller claims them, as long as the connection has an owner.
     fn abandon(self: &Arc<Self>, request: &Request) -> Option<Call> {
         let line = Arc::downgrade(self);
         let call = move |request: Request| match line.upgrade() {
