@@ -134,13 +134,14 @@ async fn check_apart(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Er
     let Some(other) = source.conn() else { return Ok(()) };
     let is_same_conn = std::ptr::addr_eq(conn, other);
     let (from, to) = (source.scope().top(), target.scope.top());
-    let has_alias =
-        [&from, &to].iter().any(|path| Cells::cell_of(path).is_ok_and(|cell| cell.is_local()));
-    let is_same_cell = is_same_conn
-        && has_alias
-        && conn.session(&from).await?.cell() == conn.session(&to).await?.cell();
-    let may_be_alias =
-        !is_same_conn || (!is_same_cell && Cells::cell_of(&from).ok() != Cells::cell_of(&to).ok());
+    let (mut is_same_cell, mut may_be_alias) = (false, !is_same_conn);
+    if let (true, Ok(one), Ok(another)) = (is_same_conn, Cells::cell_of(&from), Cells::cell_of(&to))
+        && one != another
+    {
+        // Two cells can be mounted on the same nodes, and `local` is another name of a cell.
+        may_be_alias = conn.session(&from).await?.cell() != conn.session(&to).await?.cell();
+        is_same_cell = !may_be_alias && (one.is_local() || another.is_local());
+    }
     let mut names = from.components().zip(to.components()).skip(if is_same_cell { 2 } else { 0 });
     if (is_same_conn && names.all(|(one, other)| one == other))
         || (may_be_alias
@@ -155,10 +156,15 @@ async fn check_apart(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Er
 
 /// Whether an ancestor of `inner` is the node `outer`, also if they have different addresses.
 async fn is_below(inner: (&dyn Conn, &ZkPath), outer: (&dyn Conn, &ZkPath)) -> Result<bool, Error> {
-    let ancestors =
-        std::iter::successors(inner.1.parent(), ZkPath::parent).map(|path| inner.0.exists(path));
-    let (ancestors, outer) =
-        tokio::join!(futures::future::join_all(ancestors), outer.0.exists(outer.1));
+    // Nodes of one transaction can have equal metadata. Only the top of a mount has another name.
+    let is_top = |path: &ZkPath| path.parent().is_none_or(|parent| parent == "/zk");
+    let may_be_outer =
+        |path: &ZkPath| path.name() == outer.1.name() || is_top(path) || is_top(outer.1);
+    let ancestors = std::iter::successors(inner.1.parent(), ZkPath::parent)
+        .filter(may_be_outer)
+        .map(|path| inner.0.exists(path));
+    let ancestors = futures::future::join_all(ancestors);
+    let (ancestors, outer) = tokio::join!(ancestors, outer.0.exists(outer.1));
     let outer = match outer {
         Err(err) if err.is_unavailable() => return Err(err.with_op(VERB)),
         outer => outer.ok().flatten().filter(|stat| stat.pzxid != 0),

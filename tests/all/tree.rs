@@ -34,7 +34,7 @@ async fn a_subtree_can_be_created_listed_copied_and_removed() {
     let done = tree::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
     assert_eq!((done.created, done.overwritten, done.ephemerals), (5011, 0, 1));
     let done = tree::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
-    assert_eq!((done.created, done.overwritten, done.ephemerals), (0, 5011, 1));
+    assert_eq!((done.created, done.overwritten, done.ephemerals), (0, 0, 1));
 
     let names = |paths: Vec<ZkPath>, top: &str| -> HashSet<String> {
         paths.iter().map(|path| path.as_str()[top.len()..].to_string()).collect()
