@@ -78,14 +78,20 @@ impl Sites {
             conn.settled().await.inspect_err(|err| println!("{err}")).is_ok()
         })
         .await;
+        let is_promoted = conn.session("/").await.unwrap().epoch() > 1;
         for index in (0..3).filter(|index| *index != primary) {
             let conns = [primary, index].map(|index| self.direct(index));
             let [source, target] =
                 conns.each_ref().map(|conn| Subtree::at(conn, &self.top).unwrap());
-            let found = tree::diff(&source, &target, tree::Aspects { acl: true, counters: false });
+            let found = tree::diff(
+                &source,
+                &target,
+                tree::Aspects { acl: !is_promoted, counters: !is_promoted },
+            );
             assert_eq!(found.try_collect::<Vec<_>>().await.unwrap(), []);
-            // A promoted replica may have higher counters than needed. The next comparison copies them.
-            until("the counters", || async {
+            // A promoted replica may have higher counters, and a sealed primary may have taken an access
+            // list. The next comparison of the replicator corrects both.
+            until("equal trees", || async {
                 differences(&conns[0], &conns[1], &self.top).await.is_empty()
             })
             .await;
