@@ -35,7 +35,7 @@ pub(crate) async fn sleep(wait: Duration) {
     }
 }
 
-/// Waits for `future`, or for ever if there is none.
+/// Waits for `future`, or forever if there is none.
 pub(crate) async fn or_pending<F: Future>(future: Option<F>) -> F::Output {
     match future {
         Some(future) => future.await,

@@ -120,7 +120,7 @@ pub struct FaultCounts {
     pub late: u64,
     /// Watch events that were delivered twice.
     pub doubled: u64,
-    /// Clients that were told that their session had expired while it had not.
+    /// Clients that received a false report of session expiry.
     pub false_expirations: u64,
     /// Clients that asked for their session and got another one.
     pub another_session: u64,

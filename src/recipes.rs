@@ -71,16 +71,16 @@
 //!
 //! # Common rules
 //!
-//! - A lost reply is not a failure: the connection finds the own node by its random id.
+//! - A lost reply is not a failure: the connection finds this client's node by its random id.
 //! - A watch is only a hint to read again. A lost watch delays a waiter by about a session timeout, and an
 //!   observer by half a minute. If the session has no room for another watch, waiters read once a second.
-//! - Every exit removes the own node: dropped futures and guards are cleaned up in the background, as long as
-//!   the session lives. If the process ends first, its nodes end with the session.
+//! - Every exit removes this client's node: dropped futures and guards are cleaned up in the background, as
+//!   long as the session lives. If the process ends first, its nodes end with the session.
 //! - The end of a session ends everything that depends on it. Nothing is resumed in the next session.
 //! - Each guard watches its node, so one session has room for about 1,900 guards
 //!   ([`TooManyWatches`](crate::ErrorKind::TooManyWatches)).
-//! - Foreign children of a directory are ignored. If another client deletes an own node, the guard reports
-//!   it.
+//! - Foreign children of a directory are ignored. If another client deletes this client's node, the guard
+//!   reports it.
 //! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. Unreachable replicas do
 //!   not delay a recipe: they get its own writes later. Writes of users through a guard are confirmed as
 //!   configured.

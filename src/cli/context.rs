@@ -1,4 +1,4 @@
-//! What every verb gets: the connection, the cells, the output, and counters for the exit code.
+//! The context of a verb (subcommand): connection, cells, output, and counters for the exit code.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -31,7 +31,7 @@ pub(super) enum Missing {
     Ignore,
 }
 
-/// What every verb gets.
+/// The state that is passed to every verb.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) conn: Arc<dyn Conn>,
@@ -48,10 +48,10 @@ pub(super) struct Context {
     is_only: bool,
     /// The verb, for errors.
     verb: &'static str,
-    /// Whether the verb waits for something.
+    /// Whether the verb waits, as for a lock. A timeout then gives the exit code `NOT_ACQUIRED`.
     waits: bool,
     tally: Tally,
-    /// Connections to quorums that arguments name, by their servers.
+    /// Connections to quorums given on the command line, keyed by their server list.
     pub(super) quorums: Arc<Mutex<HashMap<String, Arc<dyn Conn>>>>,
     /// Overrides the exit code that follows from `tally`.
     code: Option<u8>,
@@ -65,7 +65,7 @@ const USAGE: u8 = 2;
 const PARTIAL: u8 = 3;
 /// The exit code after a lock, a leadership or a node was lost.
 pub(super) const LOST: u8 = 4;
-/// The exit code if it was not acquired in time.
+/// The exit code if a lock, a leadership or a node was not acquired in time.
 const NOT_ACQUIRED: u8 = 5;
 
 /// Counts results for the exit code.
@@ -267,7 +267,7 @@ impl Context {
         cells.map(|cell| largest_request(cell.max_request)).max().unwrap_or(MAX_REQUEST)
     }
 
-    /// Performs many small reads in a few round trips. `open` returns the expected reply.
+    /// Performs many small reads in a few round trips. `open` extracts the value from each reply.
     ///
     /// For the data of nodes use [`ReadAhead`](super::read_ahead::ReadAhead).
     pub(super) async fn read_all<T>(

@@ -57,7 +57,7 @@ pub(super) enum Scope {
     AllDescendants,
 }
 
-/// Returns the exit code of a process, as shells do: 128 and the number of the signal that has ended it.
+/// Returns the exit code of a process, as shells do: 128 plus the number of the signal that has ended it.
 pub(super) fn exit_code(status: WaitStatus) -> Option<u8> {
     let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
     u8::try_from(code?).ok()
@@ -199,7 +199,7 @@ impl Drop for Group {
     }
 }
 
-/// The own process group, if it may give the terminal to the command.
+/// The process group of `zk`, if it may give the terminal to the command.
 ///
 /// That is so if this process is in the foreground, and standard output is not another program, such
 /// as `less`.

@@ -1,4 +1,4 @@
-//! The trees that `backup`, `restore`, `sync` and `diff` name: in a cell, in any quorum, or in a file.
+//! Opens the sources and destinations of `backup`, `restore`, `sync` and `diff`.
 
 use std::sync::Arc;
 
@@ -35,11 +35,13 @@ impl Filter {
     }
 }
 
+/// A source or destination: subtrees in a cell, in a quorum given by address, or in a backup file.
 pub(super) struct Place {
     scope: Scope,
     store: Store,
 }
 
+/// The storage of a `Place`: live servers or a backup file.
 enum Store {
     Nodes(Arc<dyn Conn>),
     File(Archive),
@@ -59,9 +61,10 @@ impl Place {
         }
     }
 
+    /// Selects the live subtrees at `roots`, on the connection of `context`.
     pub(super) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Place {
         let mut scope = Scope::new(roots);
-        // A cell with the root `/` shows the nodes that belong to its quorum.
+        // A cell with the root `/` exposes the quorum's reserved nodes, which must be left out.
         for name in context.cells.known().into_iter().chain([crate::path::CellName::local()]) {
             let top = Cells::path_of(&name);
             let is_whole = context.cells.cell(&name).is_ok_and(|cell| cell.mount().to().is_root());
@@ -108,7 +111,7 @@ impl Place {
         if let Store::File(archive) = &self.store { archive.nodes() } else { 0 }
     }
 
-    /// Returns the nodes, unless this is a file.
+    /// Returns the live subtree, or `None` for a backup file.
     pub(super) fn subtree(&self) -> Option<Subtree<'_>> {
         Some(Subtree { conn: self.conn()?, scope: self.scope.clone() })
     }

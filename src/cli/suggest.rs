@@ -13,7 +13,7 @@ use super::output::print_message;
 const LIMIT: Duration = Duration::from_secs(1);
 /// Parents with more children are not listed: that is too much work for a hint.
 const CHILDREN: i32 = 10_000;
-/// More similar names than this, such as numbered nodes, are no hint.
+/// The maximum number of suggestions. More matches, as with numbered nodes, would not help the user.
 const SHOWN: usize = 3;
 
 /// Prints the nodes that the user may have meant by `path`.

@@ -1,4 +1,4 @@
-//! Parses the command line, with help in groups and with the spellings of other tools.
+//! Parses the command line, groups the verbs in `--help`, and recognizes flags and verbs of other tools.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! What a node says about a service.
+//! The service entries that are stored in a node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -53,7 +53,7 @@ pub struct Contender {
 /// # Errors
 ///
 /// As `children`, except `NoNode`: then there are none. A contender whose data may not be read has no owner.
-/// One whose stat may not be read either is left out, and those behind it do not count as holders.
+/// If its stat is unreadable too, the contender is left out, and later contenders do not count as holders.
 pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>, Error> {
     const VERB: &str = "contenders";
     let dir = path.into_path().map_err(|err| err.with_op(VERB))?;

@@ -112,7 +112,7 @@ impl CyclicBarrier {
     }
 
     /// Waits until all parties have arrived. [`Wait`] sets a limit. Returns how many parties were missing at
-    /// the own arrival: 0 for the last.
+    /// this party's arrival: 0 for the last.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

@@ -4,8 +4,8 @@
 //! <path>    data: who was granted last, and whether it was given back (JSON)
 //! ```
 //!
-//! A grant and a release write the record, each in one `multi` with a check or the deletion of the own node.
-//! The next holder waits if the record shows a grant without a release: meanwhile, requests of the dead
+//! A grant and a release write the record, each in one `multi` with a check or the deletion of this client's
+//! node. The next holder waits if the record shows a grant without a release: meanwhile, requests of the dead
 //! holder end. Only contenders with a delay write the record, so others are not waited for.
 //!
 //! After Chubby's lock-delay (Burrows, 2006).
@@ -26,7 +26,7 @@ use crate::request::Multi;
 ///
 /// # Errors
 ///
-/// The own node is deleted, or the session is over; `NoAuth` without `WRITE` on the directory.
+/// This client's node is deleted, or the session is over; `NoAuth` without `WRITE` on the directory.
 pub(super) async fn take_over(
     waiter: &mut Waiter,
     dir: &ZkPath,

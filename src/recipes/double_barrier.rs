@@ -16,8 +16,8 @@
 //! them, so a surplus member gets an error. A newcomer asks all earlier members for their n, and leaves with
 //! an error if one of them has another.
 //!
-//! **Between two rounds.** A `ready` that is older than the own node belongs to an earlier round. While one
-//! of its members exists, a newcomer deletes its own node and waits, so that it does not delay those that
+//! **Between two rounds.** A `ready` that is older than this party's node belongs to an earlier round. While
+//! one of its members exists, a newcomer deletes its own node and waits, so that it does not delay those that
 //! leave. If none exists, a crash left this `ready`, and the newcomer deletes it. Each client that creates
 //! `ready`, or deletes it without the directory, also writes the directory, with its data as before. A
 //! newcomer deletes its node only at the directory version at which it saw the old `ready`: later it may be
@@ -103,8 +103,8 @@ impl DoubleBarrier {
         DoubleBarrier { conn, dir, id: id.into(), parties, acl: Vec::new() }
     }
 
-    /// Uses `acl` for the own nodes, and for the directory if it has to be created. All parties must be able
-    /// to read and delete its children.
+    /// Uses `acl` for this party's nodes, and for the directory if it has to be created. All parties must be
+    /// able to read and delete its children.
     #[must_use]
     pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
         self.acl = acl;
@@ -130,13 +130,13 @@ impl DoubleBarrier {
     /// `NodeExists` if another party has this id. (A node of the same session that is being deleted is waited
     /// for, for a second.) `Disagreement` if others expect another number of parties, or too many came.
     /// `BadArguments` for no parties, or an id that is empty, `ready` or not a node name. `Revoked` if
-    /// another client deletes the own node, `SessionExpired`, and errors of creating the node. Once it
+    /// another client deletes this party's node, `SessionExpired`, and errors of creating the node. Once it
     /// exists, unreachable servers do not end the wait.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future deletes the own node in the background. It may be counted by then: for the others
-    /// it has left at once.
+    /// Dropping the future deletes this party's node in the background. It may be counted by then: for the
+    /// others it has left at once.
     pub fn enter(&self) -> Wait<'_, Inside> {
         Wait::new(VERB, &self.dir, async move |limit| {
             let own = self.own(&limit)?;
@@ -150,7 +150,7 @@ impl DoubleBarrier {
         })
     }
 
-    /// The path of the own node, if the arguments are valid.
+    /// The path of this party's node, if the arguments are valid.
     fn own(&self, limit: &WaitLimit) -> Result<ZkPath, Error> {
         let refused = |why: String| Err(limit.error(ErrorKind::BadArguments).with_detail(why));
         if self.parties == 0 {

@@ -115,8 +115,8 @@ impl Election {
     /// Uses the node names of another system, for elections with its clients: [`LockNames::CuratorLatch`] for
     /// a `LeaderLatch`, as in Spark and Flink.
     ///
-    /// Then `path` is the directory of the candidates, and the [info](Self::with_info) is the data of the own
-    /// node: for Curator's clients the id of this participant.
+    /// Then `path` is the directory of the candidates, and the [info](Self::with_info) is the data of this
+    /// client's node: for Curator's clients the id of this participant.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -180,8 +180,8 @@ impl Election {
         })
     }
 
-    /// Leads if there is no other candidate. Returns `None` otherwise; then the own candidate is deleted
-    /// already.
+    /// Leads if there is no other candidate. Returns `None` otherwise; then this client's candidate is
+    /// deleted already.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

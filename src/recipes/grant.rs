@@ -1,4 +1,4 @@
-//! What every guard has: a lease on its node, and a fencing token.
+//! The common part of every guard: a lease on its node, and a fencing token.
 
 use std::ops::Deref;
 
@@ -26,7 +26,7 @@ pub enum GuardState {
     Lost,
 }
 
-/// What a recipe granted: a [`Lease`] on the own node, and a fencing token.
+/// What a recipe granted: a [`Lease`] on this client's node, and a fencing token.
 ///
 /// All guards dereference to it, and it to the lease:
 ///
@@ -66,12 +66,12 @@ impl Grant {
         GuardState::Held
     }
 
-    /// Writes `ops` only if the own node exists when the servers apply them: a `multi` in the own session
-    /// that begins with a check of the node.
+    /// Writes `ops` only if this client's node exists when the servers apply them: a `multi` in this client's
+    /// session that begins with a check of the node.
     ///
     /// Servers know the node by its name. Names without an id, as Vitess's and those of shard locks, repeat
     /// if another client deletes the directory of a lock in use: then the check can pass for the node of
-    /// another holder, until the own lease reports the deletion.
+    /// another holder, until this client's lease reports the deletion.
     ///
     /// # Errors
     ///

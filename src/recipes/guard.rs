@@ -18,13 +18,13 @@ use crate::lease::Loss;
 ///     └──────────────────────────────────────────────────────────┘
 /// ```
 ///
-/// It holds while its [`Lease`](crate::Lease) is valid: the connection watches the own node and renews the
-/// lease by committed writes. Until [`valid_until`](crate::Lease::valid_until) no other client is granted the
-/// same thing, whatever the network does. Once lost it stays lost.
+/// It holds while its [`Lease`](crate::Lease) is valid: the connection watches this client's node and renews
+/// the lease by committed writes. Until [`valid_until`](crate::Lease::valid_until) no other client is granted
+/// the same thing, whatever the network does. Once lost it stays lost.
 ///
 /// A guard cannot detect a pause between a check of the guard and the next step, such as a stopped process or
 /// a paused machine. If something must not happen twice, pass the [`token`](Grant::token) to the resource, or
-/// write by [`multi`](Grant::multi), which the servers refuse once the own node is deleted.
+/// write by [`multi`](Grant::multi), which the servers refuse once this client's node is deleted.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -45,7 +45,7 @@ use crate::lease::Loss;
 pub struct Guard {
     held: Arc<Grant>,
     own_node: OwnedNode,
-    /// Whether the own node has another owner now.
+    /// Whether this client's node has another owner now.
     parted: bool,
 }
 
@@ -55,8 +55,8 @@ pub struct Guard {
 pub enum Released {
     /// It was held until now, and is free.
     Released,
-    /// It was lost before, or during the release. The own node is deleted in the background, as long as the
-    /// session lives.
+    /// It was lost before, or during the release. This client's node is deleted in the background, as long as
+    /// the session lives.
     WasLost,
 }
 
@@ -66,7 +66,7 @@ impl Guard {
         Guard { held: Arc::new(held), own_node, parted: false }
     }
 
-    /// The grant and the own node, which now belong to the caller.
+    /// The grant and this client's node, which now belong to the caller.
     pub(crate) fn into_parts(mut self) -> (Arc<Grant>, OwnedNode) {
         self.parted = true;
         (self.held.clone(), self.own_node.take())
@@ -77,7 +77,7 @@ impl Guard {
         &self.held
     }
 
-    /// The own node.
+    /// This client's node.
     pub(crate) fn own_node_mut(&mut self) -> &mut OwnedNode {
         &mut self.own_node
     }

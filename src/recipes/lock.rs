@@ -66,8 +66,8 @@ impl Lock {
         self
     }
 
-    /// Uses `acl` for the own nodes, and for the directory if it has to be created. Holders must be able to
-    /// read their own node.
+    /// Uses `acl` for this client's nodes, and for the directory if it has to be created. Holders must be
+    /// able to read their own node.
     #[must_use]
     pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
         self.queue.acl = acl;
@@ -90,19 +90,20 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// `Revoked` if another client deletes the own node. Errors of creating the node, such as `NoAuth`, or
-    /// `NotSent` if no server answers. Once the node exists, unreachable servers do not end the wait.
+    /// `Revoked` if another client deletes this client's node. Errors of creating the node, such as `NoAuth`,
+    /// or `NotSent` if no server answers. Once the node exists, unreachable servers do not end the wait.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves the queue; the own node is deleted in the background.
+    /// Dropping the future leaves the queue; this client's node is deleted in the background.
     #[doc(alias = "Lock")]
     #[doc(alias = "LockWithTimeout")]
     pub fn acquire(&self) -> Wait<'_, Guard> {
         self.queue.wait()
     }
 
-    /// Acquires the lock if it is free. Returns `None` if it is not; then the own node is deleted already.
+    /// Acquires the lock if it is free. Returns `None` if it is not; then this client's node is deleted
+    /// already.
     ///
     /// # Errors
     ///

@@ -82,7 +82,7 @@ impl Role {
 }
 
 /// The forms of all names: the text before the id, if there is an id, and the text before the number.
-/// Without an own form, a writer has the name of a lock.
+/// Without a name format of its own, a writer has the name of a lock.
 const FORMS: &[(LockNames, Role, Option<&str>, &str)] = &[
     (LockNames::Vitess, Role::Lock, None, "lock-"),
     (LockNames::Curator, Role::Lock, Some("_c_"), "-lock-"),
@@ -158,7 +158,7 @@ pub(crate) fn distance(a: i32, b: i32) -> i32 {
 /// The position of a contender among the children of its directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// The own node is not listed.
+    /// This client's node is not listed.
     Missing,
     /// There is no contender to wait for.
     First,

@@ -13,9 +13,9 @@
 //! ```
 //!
 //! After the end of a session, its former node is recognized by that session or by its contents. It is waited
-//! for: servers delete it once the session has ended. The node of another process is never taken for the own
-//! one. Only
-//! [`PidPolicy::Replace`] deletes it: one transaction replaces it by the own node, so the other process sees the deletion.
+//! for: servers delete it once the session has ended. The node of another process is never taken for this
+//! process's node. Only [`PidPolicy::Replace`] deletes it: one transaction replaces it with this
+//! process's node, so the other process sees the deletion.
 //!
 //! After Vitess's `CreatePidNode`.
 
@@ -289,7 +289,7 @@ impl PidGuard {
     ///
     /// # Cancel safety
     ///
-    /// It goes on in the background when the future is dropped.
+    /// The operation continues in the background when the future is dropped.
     pub async fn release(mut self) -> Released {
         // The background task may have given up before.
         let _ = self.stop.take().map(|stop| stop.send(()));

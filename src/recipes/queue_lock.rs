@@ -6,9 +6,9 @@
 //! ```
 //!
 //! The next holder is the child whose name sorts first, byte by byte. So names decide, and a later node can
-//! overtake an earlier one. A grant is a `multi`: it checks the own node and writes its name to the queue's
-//! data, at the version at which the data named no existing node. So a name that sorts before the holder's
-//! still waits for the holder. The number of that transaction is the token.
+//! overtake an earlier one. A grant is a `multi`: it checks this client's node and writes its name to the
+//! queue's data, at the version at which the data named no existing node. So a name that sorts before the
+//! holder's still waits for the holder. The number of that transaction is the token.
 //!
 //! Clients of Vitess neither write nor read that record: for them the first name holds. They and this lock
 //! exclude each other as long as no new name sorts before the existing ones. Vitess used sequential nodes,
@@ -81,7 +81,7 @@ impl QueueLock {
         QueueLock { conn: PrimaryAckConn::new(conn), path: path.into_path() }
     }
 
-    /// Waits for the turn of the own node. [`Wait`] sets a limit.
+    /// Waits for the turn of this client's node. [`Wait`] sets a limit.
     ///
     /// # Errors
     ///
@@ -164,7 +164,7 @@ impl QueueLock {
         Ok(waiter.into_guard(lease, token))
     }
 
-    /// The own node, and the queue.
+    /// This client's node, and the queue.
     async fn look_up(&self, limit: &WaitLimit) -> Result<(Waiter, ZkPath), Error> {
         let Some(dir) = limit.path.parent() else {
             return Err(limit
@@ -253,8 +253,8 @@ async fn granted(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
     }
 }
 
-/// The position of the own node. The record is read before the list, so its holder is listed unless the node
-/// is deleted.
+/// The position of this client's node. The record is read before the list, so its holder is listed unless the
+/// node is deleted.
 async fn view(waiter: &Waiter, dir: &ZkPath) -> Result<View, Error> {
     let (read, listed) = (waiter.conn.get(dir), waiter.conn.children(dir));
     let (node, names) = (read.await?, listed.await?.names);
@@ -271,7 +271,8 @@ async fn view(waiter: &Waiter, dir: &ZkPath) -> Result<View, Error> {
     if let Some(before) = names.iter().take_while(|name| *name != own).last() {
         return Ok(View::Behind(dir.child(before)));
     }
-    // Only the first waits for a holder whose name sorts behind its own. Otherwise a release would wake all.
+    // Only the first waiter watches a holder whose name sorts after its own. Otherwise a release would wake
+    // all waiters.
     if let Some(record) = record
         && record.holder != own
         && names.contains(&record.holder)

@@ -7,13 +7,13 @@
 //!
 //!          every writer before us gone            downgrade
 //!   reader ───────────────────────────▶ reads ◀────────────── writes
-//!          everybody before us gone                             ▲
+//!          every contender before us gone                       ▲
 //!   writer ─────────────────────────────────────────────────────┘
 //! ```
 //!
 //! A reader waits for the nearest writer before it, a writer for the nearest contender of either kind. Each
-//! has one watch, and a release wakes only those whose turn it may be. A contender behind a waiting writer
-//! waits for that writer, so neither writers nor readers starve.
+//! has one watch, and a release wakes only those whose turn it may be. A contender queued after a waiting
+//! writer waits for that writer, so neither writers nor readers starve.
 //!
 //! A downgrade is one transaction that deletes the writer's node and creates a reader's node with the same
 //! number. No later writer gets in between. A server never gives a number twice, so the explicit name is
@@ -89,8 +89,8 @@ impl RwLock {
         self
     }
 
-    /// Uses `acl` for the own nodes, and for the directory if it has to be created. Holders must be able to
-    /// read their own node.
+    /// Uses `acl` for this client's nodes, and for the directory if it has to be created. Holders must be
+    /// able to read their own node.
     #[must_use]
     pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
         self.queue.acl = acl;
@@ -116,15 +116,15 @@ impl RwLock {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves the queue; the own node is deleted in the background.
+    /// Dropping the future leaves the queue; this client's node is deleted in the background.
     pub fn read(&self) -> Wait<'_, Guard> {
         Wait::new("read", &self.queue.dir, async move |limit| {
             WaitQueue { role: Role::Reader, ..self.queue.clone() }.acquire(&limit).await
         })
     }
 
-    /// Acquires a shared lock if no writer is ahead. Returns `None` otherwise; then the own node is deleted
-    /// already.
+    /// Acquires a shared lock if no writer is ahead. Returns `None` otherwise; then this client's node is
+    /// deleted already.
     ///
     /// # Errors
     ///
@@ -165,8 +165,8 @@ impl RwLock {
         })
     }
 
-    /// Acquires the exclusive lock if no contender is ahead. Returns `None` otherwise; then the own node is
-    /// deleted already.
+    /// Acquires the exclusive lock if no contender is ahead. Returns `None` otherwise; then this client's
+    /// node is deleted already.
     ///
     /// # Errors
     ///

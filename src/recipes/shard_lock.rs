@@ -14,7 +14,7 @@
 //! ```text
 //!   join ──▶ waiting ──▶ published with it ──▶ held ──▶ released, acknowledged, or lost
 //!    ▲          │ too late for the list          │ a worker joins the next group,
-//!    └──────────┘                                ▼ or leaves this one without a word
+//!    └──────────┘                                ▼ or leaves this one without an ack
 //!                                         requested: finish, give back, acquire again
 //! ```
 //!
@@ -172,16 +172,16 @@ impl ShardLock {
     ///
     /// # Errors
     ///
-    /// `NoNode` if the parent of the path does not exist. `Revoked` if another client deletes the own node.
-    /// `Unexpected`, with the node, if a group's data is not a list, or a member has no session. `Contended`
-    /// after a hundred conflicts, which happens if hundreds of workers come at once under a leader of the
-    /// original. Errors of creating the own node, such as `NoAuth`, or `NotSent` if no server answers. Once
-    /// the node exists, unreachable servers do not end the wait.
+    /// `NoNode` if the parent of the path does not exist. `Revoked` if another client deletes this worker's
+    /// node. `Unexpected`, with the node, if a group's data is not a list, or a member has no session.
+    /// `Contended` after a hundred conflicts, which happens if hundreds of workers come at once under a
+    /// leader of the original. Errors of creating this worker's node, such as `NoAuth`, or `NotSent` if no
+    /// server answers. Once the node exists, unreachable servers do not end the wait.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves the group. The own node is deleted in the background, and the group if it
-    /// is empty then. The same happens after an error.
+    /// Dropping the future leaves the group. This worker's node is deleted in the background, and the group
+    /// if it is empty then. The same happens after an error.
     pub fn acquire(&self) -> Wait<'_, ShardGuard> {
         Wait::new(VERB, &self.path, async move |limit| {
             let acquired = || async {

@@ -74,7 +74,7 @@ where
     }
 }
 
-/// Pauses after a transient error, for waiters without an own node.
+/// Pauses after a transient error, for waiters without a node of their own.
 ///
 /// # Errors
 ///

@@ -7,8 +7,8 @@
 //!         └──────────── woken, or a while later ────────────┘
 //! ```
 //!
-//! A wake-up is only a hint to list again. The own node carries a random id, so a lost reply does not lead to
-//! a second node. The node ends with its session, and every exit deletes it ([`OwnedNode`]).
+//! A wake-up is only a hint to list again. This client's node carries a random id, so a lost reply does not
+//! lead to a second node. The node ends with its session, and every exit deletes it ([`OwnedNode`]).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub(crate) struct WaitQueue {
     pub(crate) names: LockNames,
     pub(crate) role: Role,
     pub(crate) acl: Vec<Acl>,
-    /// The data of the own node instead of its owner, if the name has an id.
+    /// The data of this client's node instead of its owner, if the name has an id.
     pub(crate) info: Option<String>,
     /// How long to wait after a holder that did not release.
     pub(crate) delay: Option<Duration>,
@@ -78,7 +78,7 @@ impl WaitQueue {
         }
     }
 
-    /// Waits until the own node is first, and returns its guard.
+    /// Waits until this client's node is first, and returns its guard.
     pub(crate) fn wait(&self) -> Wait<'_, Guard> {
         Wait::new(self.verb, &self.dir, async move |limit| self.acquire(&limit).await)
     }
@@ -98,7 +98,7 @@ impl WaitQueue {
         Ok(others.any(|other| self.role.waits_for(&other)))
     }
 
-    /// Enters the queue, and waits until the own node is first.
+    /// Enters the queue, and waits until this client's node is first.
     async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard, Error> {
         let dir = &limit.path;
         let (mut waiter, mut listing) = self.enter(limit).await?;
@@ -106,7 +106,7 @@ impl WaitQueue {
         loop {
             let position = match listing {
                 Ok(children) => standing(&children.names, waiter.path.name(), self.role),
-                // The directory was deleted, and the own node with it.
+                // The directory was deleted, and this client's node with it.
                 Err(err) if err.kind() == ErrorKind::NoNode => Standing::Missing,
                 Err(err) => {
                     waiter.pause_after(err).await?;
@@ -164,7 +164,7 @@ impl WaitQueue {
         limit.fails_with(limit.error(ErrorKind::Timeout))
     }
 
-    /// Creates the own node, and lists the directory in the same round trip.
+    /// Creates this client's node, and lists the directory in the same round trip.
     async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children, Error>), Error> {
         let dir = &limit.path;
         let long = Deadline::after(Deadline::DEFAULT);

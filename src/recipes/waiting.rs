@@ -1,4 +1,4 @@
-//! Waiting with an own node: until another node is deleted, or until waiting is pointless.
+//! Lets a contender wait for the deletion of another node, as long as its own node and session exist.
 
 use std::time::Duration;
 
@@ -34,8 +34,8 @@ const SHORTEST_SESSION: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 ///
-/// The error of an attempt after which another one is pointless. If the own node ended with the session, that
-/// is the end of the session.
+/// The error of an attempt after which another one is pointless. If this client's node ended with the
+/// session, that is the end of the session.
 pub(crate) async fn wait_again<T, F>(limit: &WaitLimit, attempt: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
@@ -83,7 +83,7 @@ pub(crate) enum Woken {
     ByChance,
 }
 
-/// A contender with an own node, before its grant. Dropping it deletes the node.
+/// A contender that has created its node, before its grant. Dropping it deletes the node.
 pub(crate) struct Waiter {
     pub(crate) conn: BoundConn<PrimaryAckConn>,
     pub(crate) session: Session,
@@ -91,7 +91,7 @@ pub(crate) struct Waiter {
     pub(crate) path: ZkPath,
     pub(crate) stat: Stat,
     pub(crate) own_node: OwnedNode,
-    /// Reports the end of the own node, once it is watched.
+    /// Reports the end of this client's node, once it is watched.
     lease: Option<Lease>,
 }
 
@@ -133,7 +133,7 @@ impl Waiter {
         Guard::new(Grant { conn: self.conn, lease, token }, self.own_node)
     }
 
-    /// Watches the own node from now on.
+    /// Watches this client's node from now on.
     pub(crate) async fn watch(&mut self) {
         self.lease = self.own_node.watch().await;
     }
@@ -144,7 +144,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// The own node is deleted, or the session is over.
+    /// This client's node is deleted, or the session is over.
     pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken, Error> {
         let watched = self.conn.exists_watch(next);
         let deleted = async {
@@ -166,7 +166,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// The own node is deleted, or the session is over.
+    /// This client's node is deleted, or the session is over.
     pub(crate) async fn until(
         &self,
         event: impl Future<Output = Result<(), Error>>,
@@ -185,7 +185,7 @@ impl Waiter {
         Ok(Woken::ByChance)
     }
 
-    /// Waits for the end of the own node or of the session.
+    /// Waits for the end of this client's node or of the session.
     pub(crate) async fn end(&self) -> Error {
         tokio::select! {
             biased;
@@ -200,7 +200,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// The own node is deleted, or the session is over.
+    /// This client's node is deleted, or the session is over.
     pub(crate) async fn pause(&self, wait: Duration) -> Result<(), Error> {
         tokio::select! {
             biased;
@@ -218,18 +218,18 @@ impl Waiter {
         let pause = match err.kind() {
             // The list must be readable; the node ahead need not be.
             ErrorKind::NoAuth if err.op() == "exists" => LONG_PAUSE,
-            // The directory is gone, and the own node with it.
+            // The directory is gone, and this client's node with it.
             ErrorKind::NoNode => return Err(self.why_missing().await),
             kind => retry_pause(kind).ok_or(err)?,
         };
         self.pause(pause).await
     }
 
-    /// A lease on the own node, which has just been seen.
+    /// A lease on this client's node, which has just been seen.
     ///
     /// # Errors
     ///
-    /// The own node is deleted, or the session is over.
+    /// This client's node is deleted, or the session is over.
     pub(crate) async fn lease(&mut self) -> Result<Lease, Error> {
         loop {
             match self.conn.lease_seen(&self.path, &self.stat).await {
@@ -246,14 +246,14 @@ impl Waiter {
         }
     }
 
-    /// Why the own node is not listed: the session is over, or another client deleted the node.
+    /// Why this client's node is not listed: the session is over, or another client deleted the node.
     pub(crate) async fn why_missing(&self) -> Error {
         let asked = self.conn.sync(&self.path).await;
         let over = self.session.state().is_over() || asked.is_err_and(|err| is_over(err.kind()));
         self.error(if over { ErrorKind::SessionExpired } else { ErrorKind::Revoked })
     }
 
-    /// An error of the own node.
+    /// An error of this client's node.
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
         Error::new(self.limit.verb, &self.path, kind)
     }

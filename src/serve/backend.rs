@@ -1,4 +1,4 @@
-//! What a server serves.
+//! The backend that answers the requests of a server's clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! Options of a view: which nodes, and how many.
+//! Options of a live view (an in-memory copy of a subtree): node filters and size limits.
 
 use std::time::Duration;
 
 use crate::wildcard::Pattern;
 
-/// Which nodes a view has, and how many at most.
+/// Selects the nodes of a view and limits its size.
 ///
 /// ```
 /// use zkcells::view::ViewOptions;

@@ -1,4 +1,4 @@
-//! What a server has to send to a client.
+//! The queue of outgoing messages from a server to one client.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,4 +1,4 @@
-//! Successful replies.
+//! The bodies of successful replies in ZooKeeper's wire protocol, one variant per operation.
 
 use bytes::{Bytes, BytesMut};
 
@@ -124,7 +124,7 @@ records! {
             /// The token of the mechanism.
             token: Hidden,
         },
-        /// Lists the ephemeral nodes of this session.
+        /// The ephemeral nodes of this session.
         GetEphemerals {
             /// The paths.
             paths: Vec<String>,
@@ -138,10 +138,10 @@ records! {
         SetWatches2 {},
         /// The watch was set.
         AddWatch {
-            /// 0.
+            /// The error code, which is 0 in a successful reply.
             error: i32,
         },
-        /// Lists the identities of this session.
+        /// The identities of this session.
         WhoAmI {
             /// The address comes first, as scheme `ip`.
             identities: Vec<ClientInfo>,

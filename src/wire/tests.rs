@@ -1,4 +1,6 @@
-//! Round trips of all messages, and invalid input.
+//! Tests of the wire format: encode/decode round trips and invalid input.
+//!
+//! The proptest strategies come first, then the property tests, then tests with fixed bytes.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use proptest::prelude::*;
@@ -137,6 +139,7 @@ fn other() -> impl Strategy<Value = (Request, Response)> {
     })
 }
 
+/// A multi or multi-read request with its reply.
 fn many() -> impl Strategy<Value = (Request, Response)> {
     let parts = proptest::collection::vec((part(), any::<Option<i32>>()), 0..5);
     (parts, any::<bool>()).prop_map(|(parts, write)| {
@@ -155,6 +158,7 @@ fn many() -> impl Strategy<Value = (Request, Response)> {
     })
 }
 
+/// Any request with its reply.
 fn exchange() -> impl Strategy<Value = (Request, Response)> {
     prop_oneof![part(), other(), many()]
 }

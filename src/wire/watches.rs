@@ -1,4 +1,4 @@
-//! What the clients of a server watch.
+//! The server-side table of client watches.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -123,7 +123,7 @@ impl Kind {
             (Kind::Create(mode, Id::InData), Different) if mode.is_sequential() && !is_dropped => {
                 None
             }
-            // A node with an own id or number is always found, or created again.
+            // A node with its own id or number is always found, or created again.
             (Kind::Create(mode, id), _) if mode.is_sequential() && id != Id::None => Some(Ok(())),
             (Kind::Create(_, id), Nothing) if id != Id::None => Some(Ok(())),
             (Kind::Create(_, id), Delete) if id != Id::None => Some(Ok(())),

@@ -1,3 +1,5 @@
+//! Tests that control characters are escaped in terminal output.
+
 use super::*;
 
 #[test]

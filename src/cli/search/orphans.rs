@@ -10,11 +10,13 @@ use crate::path::ZkPath;
 use crate::recipes::ContenderName;
 use crate::request::{Read, ReadReply};
 
-/// After how many nodes of the search the suspects are checked.
+/// The number of nodes to visit between two checks of the collected suspects.
 const BATCH: usize = 1000;
 
-/// The rules: a system, the end of an orphan's path, a node that proves the system, and the missing
-/// node. All three start at the same ancestor. A name with `$` is a variable.
+/// The rules for orphans, each as `[system, pattern, proof, needed]`.
+///
+/// A node whose path ends in `pattern` is an orphan if `proof` exists and `needed` does not.
+/// All three paths are relative to the same ancestor. A name with `$` is a variable.
 const RULES: &[[&str; 4]] = &[
     ["kafka", "config/topics/$t", "brokers/topics", "brokers/topics/$t"],
     ["kafka", "admin/delete_topics/$t", "brokers/topics", "brokers/topics/$t"],

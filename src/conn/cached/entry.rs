@@ -1,4 +1,4 @@
-//! What is cached for a path.
+//! The cache entry of one path.
 
 use std::mem::size_of;
 

@@ -1,8 +1,8 @@
-//! Clients of other processes on a quorum in memory: their sessions, requests and watches.
+//! The server side of an in-memory quorum: sessions, requests and watches of network clients.
 //!
-//! They speak ZooKeeper's protocol. All happens under the lock of the quorum, and replies and events
-//! enter the [`Outbox`] of a connection there. So they have the order of ZooKeeper: an event comes before
-//! any reply that shows the change, and after the reply that has set the watch.
+//! The clients speak ZooKeeper's protocol. Requests run under the lock of the quorum, and replies and events
+//! enter the [`Outbox`] of a connection under that lock. This preserves ZooKeeper's order: an event comes
+//! before any reply that shows the change, and after the reply that has set the watch.
 
 mod answer;
 mod sasl;
@@ -29,7 +29,7 @@ use crate::wire::outbox::{End, Outbox};
 use crate::wire::watches::Watches;
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, WatchEvent};
 
-/// All clients of other processes.
+/// All network clients.
 pub(super) struct Served {
     clients: HashMap<i64, Client>,
     watches: Watches,
@@ -39,18 +39,18 @@ pub(super) struct Served {
     received: u64,
 }
 
-/// What a server can be configured to do.
+/// The configuration of the in-memory server.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// Session timeouts are between 2 and 20 times as long. Sessions end at a multiple of it.
+    /// ZooKeeper's `tickTime`. Session timeouts are 2 to 20 ticks, and sessions expire on a tick.
     pub(crate) tick: Duration,
     /// The digest identity that may do everything, as in an ACL.
     pub(crate) super_digest: Option<String>,
     /// The users of SASL, as `user:password`. Without any, servers have no SASL.
     pub(crate) sasl_users: Vec<Secret>,
-    /// The watched paths of one client, at most.
+    /// The maximum number of watched paths per client.
     pub(crate) max_watches: usize,
-    /// The bytes of all paths and data, at most.
+    /// The maximum total size of all paths and data, in bytes.
     pub(crate) max_bytes: usize,
 }
 
@@ -66,16 +66,18 @@ impl Default for Settings {
     }
 }
 
+/// The session of a network client, which can outlive its connection.
 struct Client {
     password: Bytes,
-    /// Milliseconds.
+    /// The session timeout in milliseconds.
     timeout: i64,
-    /// When its last request came.
+    /// The time of the client's last request.
     heard: i64,
-    /// `None` while it has no connection.
+    /// `None` while the client is disconnected.
     link: Option<Link>,
 }
 
+/// The current connection of a `Client`.
 struct Link {
     connection: u64,
     address: SocketAddr,
@@ -93,7 +95,7 @@ pub(crate) struct Attached {
     pub(crate) connection: u64,
 }
 
-/// What monitoring tools ask for.
+/// Server statistics for monitoring tools.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Status {
     pub(crate) version: String,
@@ -171,7 +173,7 @@ pub(crate) fn watch_event(kind: EventKind, path: &str) -> WatchEvent {
 }
 
 impl MemoryQuorum {
-    /// Sets how clients of other processes are served.
+    /// Sets how network clients are served.
     pub(crate) fn set_served(&self, settings: Settings) {
         self.state().served.settings = settings;
     }
@@ -261,7 +263,7 @@ impl MemoryQuorum {
         }
     }
 
-    /// Ends the session of a client of another process. Returns whether there was one.
+    /// Ends the session of a network client. Returns whether there was one.
     pub(crate) fn end_served(&self, session: i64) -> bool {
         self.state().end_served(session, End::Now)
     }
@@ -276,7 +278,7 @@ impl MemoryQuorum {
         links.map(|link| link.out.end(End::Now)).count()
     }
 
-    /// The sessions of clients of other processes.
+    /// The sessions of network clients.
     pub(crate) fn served_sessions(&self) -> Vec<i64> {
         self.state().served.clients.keys().copied().collect()
     }

@@ -1,6 +1,6 @@
 //! Passes null data through the client crate, which would turn it into empty data.
 //!
-//! The crate gets a placeholder instead of null. A tunnel exchanges the two in both directions, so
+//! The client crate gets a placeholder instead of null. A tunnel exchanges the two in both directions, so
 //! the placeholder never leaves this process.
 
 use std::io;

@@ -1,7 +1,7 @@
 //! One session for several cells on the same servers.
 //!
-//! Servers limit the connections per address, so cells share a session if their own sessions would
-//! be equal. Each cell has a *region*: its root node on the servers. Regions of one session never
+//! Servers limit the connections per address, so cells share a session if their servers and options
+//! are equal. Each cell has a *region*: its root node on the servers. Regions of one session never
 //! overlap. So closing a cell ends everything in its region, as the end of its own session would:
 //! watches, leases and ephemeral nodes. The session itself ends with the last cell.
 

@@ -3,7 +3,7 @@
 //! Without the option, the second of two small requests waits until the server has acknowledged the
 //! first, which happens with its reply. So two concurrent requests took two round trips.
 //!
-//! The crate creates the socket in the first poll of a connect. A new file gets the lowest free
+//! The client crate creates the socket in the first poll of a connect. A new file gets the lowest free
 //! descriptor number, so the socket has one of the first numbers that were free before that poll.
 
 use std::net::SocketAddr;

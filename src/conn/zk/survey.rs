@@ -89,7 +89,7 @@ impl Refusals {
         self.0.iter().all(|(_, said)| matches!(said, Answer::Refused(_) | Answer::Unresolved(_)))
     }
 
-    /// Whether every host has an invalid certificate, rejects the own one, or speaks another
+    /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
     /// protocol. Another attempt would end in the same way.
     pub(super) fn are_final(&self) -> bool {
         let is_final = |said: &Answer| matches!(said, Answer::Insecure(_) | Answer::Foreign(_));

@@ -1,7 +1,7 @@
 //! Encrypts the connections of the client crate.
 //!
-//! The crate can do that itself, but it cannot verify a name other than the host that it connects
-//! to, and does not report why a handshake failed. So the handshake happens here, and the crate
+//! The client crate can do that itself, but it cannot verify a name other than the host that it connects
+//! to, and does not report why a handshake failed. So the handshake happens here, and the client crate
 //! connects to a local port that leads through the encrypted connection.
 
 use std::fs;

@@ -9,7 +9,7 @@ use crate::watch::EventKind;
 /// Converts an error of the client crate. Operation and path are missing.
 ///
 /// The kind `ConnectionLoss` means that the connection broke or the session ended, so the request
-/// may have been applied or not. The crate reports that in several ways: `ConnectionLoss` at the end
+/// may have been applied or not. The client crate reports that in several ways: `ConnectionLoss` at the end
 /// of the stream, `Custom` for a reset or a silent server, and the state of the session if that
 /// ended.
 pub(super) fn error(err: zk::Error) -> Error {
@@ -128,7 +128,7 @@ pub(super) fn event(event: &zk::WatchedEvent) -> Option<EventKind> {
     }
 }
 
-/// Whether the session ended with this event. Polling the watcher again would make the crate panic.
+/// Whether the session ended with this event. Polling the watcher again would make the client crate panic.
 pub(super) fn is_end(event: &zk::WatchedEvent) -> bool {
     event.event_type == zk::EventType::Session && event.session_state.is_terminated()
 }

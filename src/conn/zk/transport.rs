@@ -1,9 +1,9 @@
 //! One connection to one server through the client crate, which can be ended at any time.
 //!
-//! The crate would reconnect by itself: with delays that double without a limit, executing old
+//! The client crate would reconnect by itself: with delays that double without a limit, executing old
 //! requests late, and without tree watches. So each of its clients serves one connection only. When
-//! that breaks, the crate's task is aborted, with everything it had queued, and the session is
-//! resumed with a new client. To abort the task, this module catches it when the crate spawns it.
+//! that breaks, the client crate's task is aborted, with everything it had queued, and the session is
+//! resumed with a new client. To abort the task, this module catches it when the client crate spawns it.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -77,13 +77,13 @@ impl Transport {
     /// Ends the session. Returns whether a server has confirmed that.
     ///
     /// The server closes the connection with the session, possibly before all requests are
-    /// answered. Then the crate connects again, and either learns that the session has ended, or
-    /// ends it. If that connection hangs, the crate gives it up after two fifths of the session
+    /// answered. Then the client crate connects again, and either learns that the session has ended, or
+    /// ends it. If that connection hangs, the client crate gives it up after two fifths of the session
     /// timeout and tries once more. So the time limit allows for two attempts.
     pub(super) async fn close(self) -> bool {
         let Transport { client, _task, _tunnel } = self;
         let mut states = client.state_watcher();
-        // After a whole session timeout, the crate would report the end of the session without
+        // After a whole session timeout, the client crate would report the end of the session without
         // asking a server.
         let wait = client.session_timeout() * 3 / 4;
         drop(client);

@@ -36,7 +36,7 @@ pub(super) struct Party {
     session: Session,
     limit: WaitLimit,
     own: Arrival,
-    /// The own arrival, until its generation is over.
+    /// This party's arrival, until its generation is over.
     arrived: Option<Arrived>,
 }
 
@@ -80,7 +80,7 @@ impl Party {
     }
 
     async fn pass(&mut self) -> Result<usize, Error> {
-        // The state after an own write need not be read.
+        // The state after a write by this party need not be read.
         let (mut written, mut conflicts) = (None, 0);
         loop {
             backoff::after_conflicts(conflicts, Duration::MAX).await;
@@ -129,7 +129,7 @@ impl Party {
         }
     }
 
-    /// The index of the own arrival if its generation has opened. `None` if the party waits or has not
+    /// The index of this party's arrival if its generation has opened. `None` if the party waits or has not
     /// arrived.
     ///
     /// # Errors
@@ -161,7 +161,7 @@ impl Party {
         Err(self.limit.error(kind))
     }
 
-    /// Writes the own arrival. Returns the state afterwards, or `None` if it has changed before.
+    /// Writes this party's arrival. Returns the state afterwards, or `None` if it has changed before.
     async fn arrive(&mut self, node: Node, state: &State) -> Result<Option<(Node, State)>, Error> {
         if let Some(why) = &state.broken {
             return Err(self.broken(why));
@@ -299,7 +299,7 @@ impl Party {
         }
     }
 
-    /// Breaks the generation if the own party waits in it. Returns the state afterwards, and its node.
+    /// Breaks the generation if this party waits in it. Returns the state afterwards, and its node.
     async fn break_off(&self, why: &str) -> Result<(Node, State), Error> {
         let broken = self.barrier.change(&self.limit.path, |_, state| {
             let waits = state.place(&self.own.id).is_some() && state.broken.is_none();
@@ -329,15 +329,15 @@ impl Party {
         index.ok_or(err)
     }
 
-    /// Breaks the generation of an abandoned wait, and deletes the own node. Retries until that is done.
+    /// Breaks the generation of an abandoned wait, and deletes this party's node. Retries until that is done.
     async fn abandon(self) {
         let why = format!("{} gave up", self.own.who);
         let mut pauses = PAUSES;
         loop {
             let ended = async {
                 match self.break_off(&why).await {
-                    // The state cannot be written. Without the own node, other parties see that this one is
-                    // gone.
+                    // The state cannot be written. Without this party's node, other parties see that this one
+                    // is gone.
                     Err(err)
                         if !matches!(err.kind(), ErrorKind::Unexpected | ErrorKind::NoAuth) =>
                     {

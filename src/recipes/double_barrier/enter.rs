@@ -1,4 +1,4 @@
-//! Enters a double barrier: creates the own node, and waits for a `ready` that counts it.
+//! Enters a double barrier: creates this party's node, and waits for a `ready` that counts it.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::watch::EventKind;
 
 /// How often a directory that other clients delete is created again.
 const ROUNDS: u32 = 10;
-/// How long to wait for the deletion of a node of the own session.
+/// How long to wait for the deletion of a node of this party's session.
 const REMOVAL: Duration = Duration::from_secs(1);
 
 /// A party that enters, with its node.
@@ -44,13 +44,13 @@ pub(super) struct Entrant<'a> {
     first: Option<Children>,
     /// Whether all earlier members expect the same number of parties. That does not change.
     agreed: bool,
-    /// Whether `ready` was created after the own node.
+    /// Whether `ready` was created after this party's node.
     was_ready: bool,
     /// Whether the session may write the directory, as far as known.
     may_write: bool,
     /// Whether no event came for long: the member that should create `ready` may be dead.
     is_overdue: bool,
-    /// Whether a deletion of the own node for an earlier round has an unknown outcome.
+    /// Whether a deletion of this party's node for an earlier round has an unknown outcome.
     steps_back: bool,
 }
 
@@ -65,7 +65,7 @@ struct View {
 /// The result of a look at the barrier.
 enum Next {
     Inside(Round),
-    /// The own node was deleted for an earlier round.
+    /// This party's node was deleted for an earlier round.
     SteppedBack,
     LookAgain,
     Wait,
@@ -129,8 +129,8 @@ impl<'a> Entrant<'a> {
         Err(limit.error(ErrorKind::Contended).with_detail("it keeps being deleted"))
     }
 
-    /// Waits until `ready` counts the own node. `None` if an earlier round is in progress; then the own node
-    /// is deleted.
+    /// Waits until `ready` counts this party's node. `None` if an earlier round is in progress; then this
+    /// party's node is deleted.
     pub(super) async fn enter(mut self) -> Result<Option<Inside>, Error> {
         match self.wait_for_round().await {
             Ok(Some((round, lease))) => {
@@ -152,7 +152,7 @@ impl<'a> Entrant<'a> {
         }
     }
 
-    /// Reads until the own node belongs to a round, then acquires a lease on it.
+    /// Reads until this party's node belongs to a round, then acquires a lease on it.
     async fn wait_for_round(&mut self) -> Result<Option<(Round, Lease)>, Error> {
         loop {
             match self.look().await {
@@ -189,8 +189,8 @@ impl<'a> Entrant<'a> {
         Ok(next)
     }
 
-    /// Deletes the own node if the earlier round is still in progress at this `version` of the directory.
-    /// Afterwards the node may be counted for the next round.
+    /// Deletes this party's node if the earlier round is still in progress at this `version` of the
+    /// directory. Afterwards the node may be counted for the next round.
     async fn step_back(&mut self, version: i32) -> Result<Next, Error> {
         let removal = Multi::new()
             .check(self.dir, Version::Exact(version))
@@ -211,7 +211,7 @@ impl<'a> Entrant<'a> {
     /// Reads the directory and `ready`.
     async fn view(&self) -> Result<View, Error> {
         let conn = &self.waiter.conn;
-        // After this, a deletion of the own node with a lost reply is applied, or never will be.
+        // After this, a deletion of this party's node with a lost reply is applied, or never will be.
         let synced = self.steps_back.then(|| conn.sync(self.dir));
         let stat = look::exists(conn, self.dir.child(READY));
         let listed = conn.children(self.dir);
@@ -232,7 +232,7 @@ impl<'a> Entrant<'a> {
         Ok(View { ready, changed, children })
     }
 
-    /// The error for a deleted directory: the own node was deleted with it.
+    /// The error for a deleted directory: this party's node was deleted with it.
     fn deleted(&self, err: Error) -> Error {
         match err.kind() {
             ErrorKind::NoNode => self.waiter.error(ErrorKind::Revoked),
@@ -257,7 +257,7 @@ impl<'a> Entrant<'a> {
         let (created, overdue) = tokio::select! {
             biased;
             err = self.waiter.end() => return Err(err),
-            // It was created after the own node, even if it is deleted again.
+            // It was created after this party's node, even if it is deleted again.
             event = changed.due() => (event == Some(EventKind::Created), false),
             () = listed_anew => (false, false),
             () = sleep(recheck(session)) => (false, true),
@@ -442,7 +442,7 @@ impl<'a> Entrant<'a> {
     }
 }
 
-/// Waits for the end of a node of the own session. Returns whether it is deleted.
+/// Waits for the end of a node of this party's session. Returns whether it is deleted.
 async fn is_deleted_soon(conn: &dyn Conn, session: &Session, own: &ZkPath) -> Result<bool, Error> {
     match look::exists(conn, own.clone()).await? {
         (None, _) => Ok(true),

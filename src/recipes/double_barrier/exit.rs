@@ -31,7 +31,7 @@ const TIDYING: Duration = Duration::from_millis(500);
 ///
 /// All members of a round have the same [token](crate::recipes::Grant::token), and later rounds greater ones.
 /// There is one exception: if a client of another library began the round and ended it at once, the token is
-/// that of the own node.
+/// that of this party's node.
 ///
 /// Dropping it leaves in the background, without a wait for others. If all members do so, or die, `ready`
 /// stays until the next party enters.
@@ -64,9 +64,9 @@ impl Inside {
     ///
     /// # Errors
     ///
-    /// `Revoked` or `SessionExpired` if the own node was lost inside: then the others may have left before.
-    /// Permanent errors, such as `Closed`. `NoAuth` if the directory may not be read, or the own node not
-    /// deleted; its deletion is retried in the background.
+    /// `Revoked` or `SessionExpired` if this party's node was lost inside: then the others may have left
+    /// before. Permanent errors, such as `Closed`. `NoAuth` if the directory may not be read, or this party's
+    /// node not deleted; its deletion is retried in the background.
     ///
     /// # Cancel safety
     ///
@@ -87,7 +87,7 @@ impl Inside {
 
 impl Leaver {
     async fn leave(&mut self) -> Result<(), Error> {
-        // While the own node exists, so do the members of the round that have not left.
+        // While this party's node exists, so do the members of the round that have not left.
         let mut members = self.round.members.clone().unwrap_or_default();
         members.sort();
         let (mut others, mut listed) = (self.others(&members), None);
@@ -126,13 +126,13 @@ impl Leaver {
         children.names.iter().any(|name| name == self.held.path().name())
     }
 
-    /// One step out: deletes the own node, unless its name sorts first, and waits for the next member to
+    /// One step out: deletes this party's node, unless its name sorts first, and waits for the next member to
     /// leave.
     async fn step(&mut self, first: &str, last: &str) -> Result<(), Error> {
         let held = self.held.clone();
         let is_first = self.own_node.is_some() && held.path().name() < first;
         if !is_first && let Some(mut own) = self.own_node.take() {
-            // The wait ends when the own lease does.
+            // The wait ends when this party's lease does.
             let (until, denied) = (held.valid_until(), own.delete_denied());
             tokio::select! {
                 biased;
@@ -182,9 +182,9 @@ impl Leaver {
         }
     }
 
-    /// The last one out: deletes the own node, `ready` and the directory in one transaction, as far as that
-    /// is possible. If the directory stays, the transaction writes it: then newcomers know that the round is
-    /// over.
+    /// The last one out: deletes this party's node, `ready` and the directory in one transaction, as far as
+    /// that is possible. If the directory stays, the transaction writes it: then newcomers know that the
+    /// round is over.
     async fn tear_down(&mut self, children: &Children) -> Result<(), Error> {
         let (held, path) = (self.held.clone(), self.limit.path.clone());
         let (mut ready, mut dir, mut writes, mut in_doubt) = (true, true, true, false);
@@ -222,7 +222,7 @@ impl Leaver {
                     if !in_doubt {
                         return Err(lost);
                     }
-                    // The own node is deleted in either case, and it was the last.
+                    // This party's node is deleted in either case, and it was the last.
                     if let Ok(children) = self.conn.children(&path).await {
                         self.clean_up(&children).await;
                     }
@@ -261,12 +261,12 @@ impl Leaver {
         match self.own_node {
             Some(_) if self.held.session().state().is_over() => Err(self.lost()),
             Some(_) => pause_after(err).await,
-            // Without an own node, any session will do.
+            // If this party has no node, any session will do.
             None => pause_or_reopen(&self.conn, err).await,
         }
     }
 
-    /// Why the own node does not exist. A node of its name belongs to another client now.
+    /// Why this party's node does not exist. A node of its name belongs to another client now.
     fn lost(&mut self) -> Error {
         if let Some(mut own_node) = self.own_node.take() {
             own_node.disown();

@@ -52,7 +52,7 @@ pub(super) async fn read_ready(
     }
 }
 
-/// A round that the own node belongs to.
+/// A round that this party's node belongs to.
 #[derive(Clone, Debug)]
 pub(super) struct Round {
     /// The transaction that began it, if known.
@@ -110,9 +110,10 @@ pub(super) fn most_members(first: &Children, now: &Children) -> usize {
     (seen + usize::try_from(came).unwrap_or(0)).saturating_sub(1)
 }
 
-/// Whether a `ready` that came and went since transaction `czxid` created the own node may have counted it,
-/// and a client of another library deleted it. The directory as it was at the `first` look and as it is `now`
-/// shows that: this crate writes it when it creates a `ready`, and again when all its members have left.
+/// Whether a `ready` that came and went since transaction `czxid` created this party's node may have counted
+/// it, and a client of another library deleted it. The directory as it was at the `first` look and as it is
+/// `now` shows that: this crate writes it when it creates a `ready`, and again when all its members have
+/// left.
 pub(super) fn was_taken_by_others(czxid: i64, first: &Children, now: &Children) -> bool {
     first.stat.mzxid < czxid && now.stat.version.wrapping_sub(first.stat.version) <= 1
 }

@@ -127,7 +127,7 @@ impl Observer {
                 changes.push(came);
                 return Ok(None);
             };
-            // Later candidates come behind it, so only its end matters.
+            // Later candidates queue after `first`, so only the deletion of `first` matters.
             let (stat, gone) = look::exists(&self.conn, first.path.clone()).await?;
             if stat.is_some_and(|stat| stat.czxid == first.stat.czxid) {
                 changes.push(gone);

@@ -132,7 +132,7 @@ impl Keeper {
         let session = self.node.conn.session(&self.path).await?;
         let conn = BoundConn::new(self.node.conn.clone(), &session);
         let node = if_exists(conn.get(&self.path).await)?;
-        // The own node is either found here or deleted.
+        // This client's node is either found here or deleted.
         if let Some(mut guard) = self.guard.take() {
             guard.own_node_mut().disown();
         }

@@ -48,7 +48,7 @@ impl WriteGuard {
     }
 
     /// Turns the writer into a reader at the same position. No other writer gets in between, and readers that
-    /// wait behind it get in.
+    /// are next in the queue acquire the lock.
     ///
     /// The [token](crate::recipes::Grant::token) keeps its transaction and becomes a shared one. So a
     /// resource that has seen it refuses it only after a later writer.

@@ -1,4 +1,4 @@
-//! The guard of a range, and the ways to release it.
+//! The guard of one range of a shard lock: `ack` reports finished work, `release` gives the range up early.
 
 use std::ops::Deref;
 
@@ -50,7 +50,7 @@ impl ShardGuard {
         ShardGuard { guard, shard, acl }
     }
 
-    /// The own node.
+    /// This worker's node.
     pub fn node(&self) -> &ZkPath {
         self.guard.path()
     }
@@ -63,12 +63,12 @@ impl ShardGuard {
     /// Releases the range before its work is done, and returns whether it was held until then. The other
     /// members get a request to reshard.
     ///
-    /// It takes no longer than the guard is valid. The last member deletes the group in the background, as
-    /// long as the session lives; otherwise the next worker does.
+    /// The call returns at the latest when the lease ends. The last member deletes the group in the
+    /// background, as long as the session lives; otherwise the next worker does.
     ///
     /// # Cancel safety
     ///
-    /// It goes on in the background when the future is dropped.
+    /// The operation continues in the background when the future is dropped.
     pub async fn release(self) -> Released {
         self.guard.release().await
     }
@@ -76,13 +76,14 @@ impl ShardGuard {
     /// Releases the range because its work is done, and returns whether it was held until then. The other
     /// members need not reshard.
     ///
-    /// One transaction creates the ack and deletes the own node, so lost replies cause no second ack. There
-    /// is no ack after a loss: it is not sent after [`valid_until`](crate::Lease::valid_until). If servers
-    /// refuse the ack, as by the group's access list, the range is released without it.
+    /// One transaction creates the ack and deletes this worker's node, so lost replies cause no second ack.
+    /// There is no ack after a loss: it is not sent after [`valid_until`](crate::Lease::valid_until). If
+    /// servers refuse the ack, for example because of the group's access list, the range is released without
+    /// it.
     ///
     /// # Cancel safety
     ///
-    /// It goes on in the background when the future is dropped.
+    /// The operation continues in the background when the future is dropped.
     pub async fn ack(mut self) -> Released {
         if self.guard.is_valid() {
             let id = names::random_id();

@@ -1,6 +1,6 @@
 //! Joins the group that awaits members.
 //!
-//! One transaction creates the own node and checks the group's data version, so no worker gets into a
+//! One transaction creates this worker's node and checks the group's data version, so no worker gets into a
 //! published group. If there is no group, the same transaction creates it, by name: of many workers one
 //! creates it, and the others join. Its number follows the server's count, which numbers the groups of
 //! originals ([`View::next`]).
@@ -41,7 +41,7 @@ const ROUNDS: u32 = 100;
 /// How long the connection may take to delete the node of a failed request.
 const DELETION: Duration = Duration::from_secs(1);
 
-/// The group to join, and the steps before the creation of the own node.
+/// The group to join, and the steps before the creation of this worker's node.
 struct Entry {
     group: ZkPath,
     steps: Multi,
@@ -49,8 +49,8 @@ struct Entry {
     is_behind: bool,
 }
 
-/// A request for the own node. Dropped before the answer, it deletes the node, and then the group if that is
-/// empty.
+/// A request for this worker's node. Dropped before the answer, it deletes the node, and then the group if
+/// that is empty.
 struct Joining {
     conn: BoundConn<PrimaryAckConn>,
     session: Session,
@@ -59,7 +59,7 @@ struct Joining {
 }
 
 impl Joining {
-    /// Waits until the own node exists. To be called once.
+    /// Waits until this worker's node exists. To be called once.
     async fn created(&mut self) -> Result<Created, Error> {
         let created = or_pending(self.requested.as_mut()).await;
         self.requested = None;
@@ -89,7 +89,7 @@ impl Drop for Joining {
 }
 
 impl ShardLock {
-    /// Creates the own node in a group that awaits members.
+    /// Creates this worker's node in a group that awaits members.
     pub(super) async fn join(&self, limit: &WaitLimit) -> Result<Member<'_>, Error> {
         let base = &limit.path;
         let long = Deadline::after(Deadline::DEFAULT);
@@ -167,7 +167,7 @@ impl ShardLock {
         Ok(Entry { group: group.path.clone(), steps, is_behind })
     }
 
-    /// Requests the own node.
+    /// Requests this worker's node.
     fn enter(&self, conn: &BoundConn<PrimaryAckConn>, session: &Session, entry: &Entry) -> Joining {
         let id = names::random_id();
         let options = CreateOptions::from(Mode::EphemeralSequential)

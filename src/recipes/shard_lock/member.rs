@@ -27,7 +27,7 @@ use crate::recipes::names::LockMode;
 use crate::recipes::token::Token;
 use crate::recipes::waiting::Waiter;
 
-/// The own node, and where it is.
+/// This worker's node, and where it is.
 pub(super) struct Member<'a> {
     lock: &'a ShardLock,
     waiter: Waiter,
@@ -41,7 +41,7 @@ pub(super) struct Member<'a> {
     refused: u32,
 }
 
-/// The result of a look at the own group.
+/// The result of a look at this worker's group.
 enum Next {
     LookAgain,
     /// Members wait in an earlier group: this one joins them.
@@ -50,7 +50,7 @@ enum Next {
     Published(Vec<i32>, i64, bool),
 }
 
-/// How long to wait for the deletion of the own node before the next join.
+/// How long to wait for the deletion of this worker's node before the next join.
 const LEAVE: Duration = Duration::from_secs(1);
 
 impl<'a> Member<'a> {
@@ -74,8 +74,8 @@ impl<'a> Member<'a> {
         &self.waiter.limit.path
     }
 
-    /// Waits for the own range. `None` if this member has to join another group: the list does not contain
-    /// it, another generation was published at the same time, or members wait in an earlier group.
+    /// Waits for this worker's range. `None` if this member has to join another group: the list does not
+    /// contain it, another generation was published at the same time, or members wait in an earlier group.
     pub(super) async fn wait(mut self) -> Result<Option<ShardGuard>, Error> {
         // The member with the first number leads without a look.
         let mut is_first = self.number == 0;
@@ -135,7 +135,7 @@ impl<'a> Member<'a> {
         })
     }
 
-    /// Waits for the list, or for the end of the member before the own one. So the end of a member wakes one,
+    /// Waits for the list, or for the end of the member before this one. So the end of a member wakes one,
     /// and the list all.
     async fn follow(&self, before: &ZkPath, ahead: usize) -> Result<Next, Error> {
         let group = self.waiter.conn.get_watch(&self.group);
@@ -166,13 +166,13 @@ impl<'a> Member<'a> {
         self.published().await
     }
 
-    /// Acquires a lease on the own node, then reads the other groups. `None` if a range of another group is
-    /// held: an original has published at the same time, and a worker without a guard gives way.
+    /// Acquires a lease on this worker's node, then reads the other groups. `None` if a range of another
+    /// group is held: an original has published at the same time, and a worker without a guard gives way.
     async fn hold(&mut self, ours: bool) -> Result<Option<Lease>, Error> {
         loop {
             let held = async {
                 let lease = match ours {
-                    // The publication has just checked the own node.
+                    // The publication has just checked this worker's node.
                     true => self.waiter.lease().await?,
                     false => self.waiter.conn.lease(&self.waiter.path).await?,
                 };

@@ -103,14 +103,14 @@ impl Shard {
         (self.from()..self.to()).contains(&position)
     }
 
-    /// The path of the system. That of the own node is [`ShardGuard::node`](super::ShardGuard::node).
+    /// The path of the system. That of this worker's node is [`ShardGuard::node`](super::ShardGuard::node).
     pub fn path(&self) -> &ZkPath {
         &self.facts.base
     }
 
     /// The number of the range in its generation, from 0.
     ///
-    /// Together with the [`token`](Grant::token) it identifies the range for ever. All ranges of a generation
+    /// Together with the [`token`](Grant::token) it identifies the range forever. All ranges of a generation
     /// have the same token, and later generations greater ones. So the token alone fences a position.
     pub fn index(&self) -> usize {
         self.facts.range.index

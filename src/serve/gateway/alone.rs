@@ -253,7 +253,8 @@ impl Entrance {
 type Unknown = fn(bool) -> Option<EventKind>;
 
 impl Core {
-    /// Adds a credential. From now on, the client uses the sessions of those who have the same ones.
+    /// Adds a credential. From now on, the client shares sessions with clients that have the same
+    /// credentials.
     fn add_credential(&self, client: &Client, credential: String) -> Result<Response, ErrorCode> {
         let mut credentials = client.line().credentials.clone();
         if !credentials.insert(credential) {

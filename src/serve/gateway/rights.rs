@@ -1,6 +1,6 @@
-//! Finds access lists that give rights to the address of this machine.
+//! Finds ACLs that grant rights to the gateway's IP address or TLS certificate.
 //!
-//! Servers see the address of the gateway, and not those of its clients. So all clients would have such rights.
+//! Upstream servers see the gateway's identity, so every client of the gateway would inherit those rights.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -15,10 +15,10 @@ use crate::node::Acl;
 use crate::path::{CellName, ZkPath};
 use crate::tree;
 
-/// The access lists that are read at the same time.
+/// The maximum number of concurrent ACL reads per cell.
 const READS: usize = 1000;
 
-/// Reads all access lists. Returns an error for each cell with such a node, or whose nodes could not be read.
+/// Reads all ACLs. Returns an error for each cell that grants rights to the gateway or cannot be read.
 pub(super) async fn check(cells: &Cells) -> Vec<Error> {
     let dialers = dialer::all(Some(std::time::Duration::ZERO));
     let conn = MetaConn::with_dialers(cells.clone(), dialers);
@@ -48,7 +48,7 @@ async fn check_cell(conn: &MetaConn, cells: &Cells, cell: &CellName) -> Result<(
     while let Some((acl, path)) = lists.next().await {
         match acl {
             Ok((acl, _)) => refuse(&acl, &path, &config, &addresses)?,
-            // It was deleted meanwhile, or only others may see its list.
+            // The node was deleted meanwhile, or the gateway may not read its ACL.
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {}
             Err(err) => return Err(err),
         }
@@ -56,6 +56,7 @@ async fn check_cell(conn: &MetaConn, cells: &Cells, cell: &CellName) -> Result<(
     Ok(())
 }
 
+/// Fails if an `ip` entry matches `addresses`. With a client certificate, any `x509` entry fails too.
 fn refuse(
     acl: &[Acl],
     path: &ZkPath,
@@ -77,7 +78,7 @@ fn refuse(
     }
 }
 
-/// The addresses that the servers of a cell see.
+/// Returns the local IP addresses from which this machine reaches the servers of a cell.
 async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
     let servers: Vec<String> = match &config.address {
         Address::Zk(hosts) => hosts.hosts().to_vec(),
@@ -94,7 +95,7 @@ async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
     for server in servers {
         for server in tokio::net::lookup_host(&server).await.into_iter().flatten() {
             let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-            // Chooses the address, and sends nothing.
+            // Connecting a UDP socket selects the local address without sending a packet.
             let address = UdpSocket::bind(any).and_then(|socket| {
                 socket.connect(server)?;
                 socket.local_addr()

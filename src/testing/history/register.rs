@@ -1,9 +1,11 @@
-//! The model of a node for the search of an order.
+//! The sequential model of one node, for the linearizability check of a recorded history.
+//!
+//! The checker tries orders of the recorded calls. `step` decides whether a call can come next.
 
 use crate::error::ErrorKind;
 use crate::node::Version;
 
-/// The state of a node: its version, and a number for its data.
+/// The state of a node: its version and a number that identifies its data. `None` if the node is absent.
 pub(super) type Held = Option<(i32, usize)>;
 
 /// A call on a node with its reply.
@@ -23,7 +25,7 @@ pub(super) enum End {
     Done(Option<i32>),
     /// Refused because of the node's state.
     Refused(ErrorKind),
-    /// Success or refusal. If ordered last, it has no effect.
+    /// Outcome unknown. A write that was never applied can be ordered last, where no call observes it.
     Maybe,
 }
 
@@ -40,7 +42,7 @@ impl End {
     }
 }
 
-/// Whether `step` explains its reply if the node is in `state`, and the state of the node then.
+/// Applies `step` to `state`. Returns whether the recorded reply is possible, and the next state.
 pub(super) fn step(state: &Held, step: &Step) -> (bool, Held) {
     let (end, next) = match step {
         Step::Read { seen } => return (seen == state, *state),

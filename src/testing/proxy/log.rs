@@ -53,7 +53,7 @@ impl LogEntry {
 pub enum Fate {
     /// Delivered, unless its connection broke or a black hole stopped it.
     Passed,
-    /// Not delivered: a dropped request, a swallowed reply, or a request of a client that was told
+    /// Not delivered: a dropped request, a swallowed reply, or a request of a client that was notified
     /// that its session had expired.
     Withheld,
     /// Delivered after later frames.

@@ -171,7 +171,7 @@ impl FlawedLock {
         Ok(Own { conn, path, stat })
     }
 
-    /// Waits until no node before the own one matters, or until the broken rule says so.
+    /// Waits until no node before this client's node matters, or until the broken rule says so.
     async fn wait(flaw: Flaw, own: &Own, dir: &ZkPath) -> Result<(), Error> {
         let (reads, number) = parse(own.path.name()).unwrap();
         loop {

@@ -169,7 +169,7 @@ impl Original {
         Ok(OriginalShard { conn, base: self.base.clone(), group, node, index, of, zxid })
     }
 
-    /// Waits until no worker is left in the first published group, unless that is the own group.
+    /// Waits until no worker is left in the first published group, unless that is this worker's group.
     async fn drain(&self, own: &str) {
         loop {
             let groups = scan(&self.conn, &self.base).await;
@@ -189,7 +189,7 @@ impl Original {
         }
     }
 
-    /// Leads or follows until the own group is the first published one.
+    /// Leads or follows until this worker's group is the first published one.
     async fn group_phase(&mut self, group: &str, node: &str) {
         let conn = self.conn.clone();
         loop {

@@ -252,7 +252,7 @@ impl Recipe for TheQueue {
         .boxed()
     }
 
-    /// The own node twice, the queue, the list, and the predecessor.
+    /// This client's node twice, the queue, the list, and the predecessor.
     fn reads_to_wait(&self) -> usize {
         5
     }

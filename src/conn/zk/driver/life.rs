@@ -42,7 +42,7 @@ pub(super) struct Alive {
 }
 
 impl Link {
-    /// The next change. Pending for ever while idle. Cancel-safe.
+    /// Waits until a dial finishes or the connection breaks. Never returns while idle. Cancel-safe.
     pub(super) async fn next(&mut self) -> Signal {
         match self {
             Link::Idle => std::future::pending().await,
@@ -56,7 +56,7 @@ impl Link {
         }
     }
 
-    /// The client of the crate, while it is connected.
+    /// The `zookeeper-client` handle, while it is connected.
     pub(super) fn client(&self) -> Option<&Arc<zk::Client>> {
         match self {
             // The client knows of a break before it reports one.
@@ -147,7 +147,7 @@ impl Driver {
         self.renew();
     }
 
-    /// Sets other servers for this connection.
+    /// Replaces the server list. An open connection switches later, in `may_move`.
     pub(super) fn move_to(&mut self, hosts: Arc<Hosts>) {
         self.names = self.names.replaced(&hosts);
         self.hosts = hosts;
@@ -160,7 +160,7 @@ impl Driver {
         }
     }
 
-    /// Moves to the other servers if no request is pending. Returns whether it did.
+    /// Reconnects to the servers set by `move_to` if no request is pending. Returns whether it did.
     pub(super) fn may_move(&mut self) -> bool {
         if !self.sent.is_empty() || !self.unresolved.is_empty() {
             return false;
@@ -222,7 +222,7 @@ impl Driver {
     /// Handles a broken connection. The session may survive.
     fn disconnected(&mut self) {
         self.drain();
-        // Polling the crate's watchers after its task has ended would panic.
+        // Polling the client crate's watchers after its task has ended would panic.
         self.running = FuturesUnordered::new();
         self.link = Link::Idle;
         self.moving = false;

@@ -136,7 +136,7 @@ impl Driver {
                 self.follow_once(id, watcher);
             }
             answer => {
-                // Dropping the crate's watcher removes it from the server.
+                // Dropping the client crate's watcher removes it from the server.
                 drop(answer);
                 self.watches.release(&id.path, id.list);
                 match missed {

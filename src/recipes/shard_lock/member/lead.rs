@@ -1,7 +1,7 @@
 //! The leader of a group: it waits for older ranges to end and for other members, then publishes the list.
 //!
-//! The publication is one transaction. It checks four things: the own node exists; the path is as it was
-//! before the read that found no older range, since publications raise its version; no member has joined
+//! The publication is one transaction. It checks four things: this worker's node exists; the path is as it
+//! was before the read that found no older range, since publications raise its version; no member has joined
 //! since the members were read; the group is not published. So publications of this crate come one after the
 //! other, each after the end of the one before, even if servers lag.
 //!
@@ -23,7 +23,7 @@ use crate::recipes::shard_lock::groups::{self, Group, Nodes, View};
 use crate::recipes::shard_lock::list;
 use crate::request::{Multi, MultiReply, Read, ReadReply};
 
-/// The members of the own group.
+/// The members of this worker's group.
 struct MemberList {
     /// The stat of the group.
     stat: Stat,
@@ -71,7 +71,7 @@ impl Member<'_> {
         }
     }
 
-    /// The members of the own group that have a session. `None` if the group is published.
+    /// The members of this worker's group that have a session. `None` if the group is published.
     async fn member_list(&self) -> Result<Option<MemberList>, Error> {
         let Children { names, stat } = self.waiter.conn.children(&self.group).await?;
         // Another leader has published it: that list counts.
@@ -131,7 +131,7 @@ impl Member<'_> {
             kept,
             Version::Exact(view.base.version),
         );
-        // The stat shows 31 bits only. The count is greater than the own number.
+        // The stat shows 31 bits only. The count is greater than this worker's number.
         let count = match groups::creations(&stat) {
             count if count > self.number => count,
             count => count | i32::MIN,

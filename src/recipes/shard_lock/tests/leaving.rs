@@ -226,7 +226,7 @@ fn silent(quorum: &MemoryQuorum) -> Arc<Intercept<MemoryConn>> {
     })
 }
 
-/// A request finds out why the own node is deleted. The limit of the wait holds for that, too.
+/// A request finds out why this worker's node is deleted. The limit of the wait holds for that, too.
 #[tokio::test]
 async fn a_member_without_a_range_times_out() {
     let quorum = MemoryQuorum::new();

@@ -120,7 +120,7 @@ async fn a_member_that_joins_after_a_departure_is_listed() {
 
 #[tokio::test]
 async fn only_one_group_is_published_at_a_time() {
-    // Another group is published between the read of the groups and the own publication.
+    // Another group is published between the read of the groups and this worker's publication.
     let met = Arc::new(AtomicUsize::new(0));
     let counted = met.clone();
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
@@ -277,7 +277,8 @@ fn stays_away(conn: &Arc<MemoryConn>) -> Arc<Intercept<MemoryConn>> {
     })
 }
 
-/// The set in the join can no longer be distinguished from that of another client, but the own node can.
+/// The set in the join can no longer be distinguished from that of another client, but this worker's node
+/// can.
 #[tokio::test]
 async fn a_member_listed_before_its_join_returns_gets_its_range() {
     let quorum = MemoryQuorum::new();

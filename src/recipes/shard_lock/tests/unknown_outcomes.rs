@@ -4,7 +4,7 @@ use super::*;
 use crate::conn::Pending;
 use crate::request::{MultiOp, Op};
 
-/// A connection that applies the first transaction with an own node, and answers it with an error.
+/// A connection that applies the first transaction with a worker's node, and answers it with an error.
 /// Also returns how many such transactions are left.
 fn refused_but_applied(
     quorum: &MemoryQuorum,

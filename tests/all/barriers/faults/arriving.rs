@@ -96,7 +96,7 @@ pub async fn withdraw_late(rig: BarrierRig) {
     rig.pass_next().await;
 }
 
-/// The proof that the own node exists fails, when earlier writes of the session prove nothing any more.
+/// The proof that this party's node exists fails, when earlier writes of the session prove nothing any more.
 pub async fn prove(rig: BarrierRig, fault: RequestFault) {
     let (faulty, mut parties) = rig.wait_after(1).await;
     sleep(rig.session().await.valid_until().remaining()).await;

@@ -144,7 +144,7 @@ pub async fn false_expiry(rig: BarrierRig) {
     assert_reusable(&rig).await;
 }
 
-/// The own node is deleted inside, or while the party waits for the others to leave.
+/// This party's node is deleted inside, or while the party waits for the others to leave.
 pub async fn deleted(rig: BarrierRig, is_exiting: bool) {
     let (ours, others) = enter(&rig, "a").await;
     let node = format!("{}/a", rig.path);
