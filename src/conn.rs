@@ -1,4 +1,8 @@
 //! Connections: the trait [`Conn`], its contract, and its implementations.
+//!
+//! `ZkConn` talks to one ZooKeeper quorum, and `MemoryConn` to an in-memory one. `MetaConn` routes paths to
+//! cells, and `GlobalConn` keeps one tree on several quorums. `CachedConn`, `BoundConn` and `WithTimeout`
+//! wrap another connection. Callers use the methods of `ConnExt`.
 
 pub(crate) mod bound;
 pub(crate) mod cache;

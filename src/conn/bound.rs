@@ -1,4 +1,4 @@
-//! A connection that uses one session only.
+//! `BoundConn`: a wrapper that pins requests to one session, so that they fail once the session has ended.
 
 use std::fmt;
 

@@ -1,4 +1,6 @@
-//! One connection per cell, created on first use.
+//! `ConnCache`: the connection pool of `MetaConn`, with one connection per cell, created on first use.
+//!
+//! For a cache of node data, see `CachedConn`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -40,6 +42,7 @@ struct Inner {
     state: Mutex<State>,
 }
 
+/// The configuration and the existing connections of a `ConnCache`.
 struct State {
     cells: Cells,
     /// `None` after `close`.

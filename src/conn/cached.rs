@@ -1,4 +1,4 @@
-//! A connection that answers reads from memory, as long as that is right.
+//! `CachedConn`: a wrapper that caches reads in memory and invalidates them by watch events.
 //!
 //! One recursive watch per cell reports every change. The connection delivers its events before any
 //! later reply, so an entry is invalid before its caller can have seen anything newer. That keeps the
@@ -70,6 +70,7 @@ use crate::request::{LeaveWatch, Op, Read, ReadReply, Reply, Request};
 #[doc(alias = "zkocc")]
 pub struct CachedConn(Arc<Cache>);
 
+/// The state of a `CachedConn`: the wrapped connection, the entries, and the watches that invalidate them.
 struct Cache {
     conn: Arc<dyn Conn>,
     options: CacheOptions,
@@ -291,7 +292,7 @@ impl Cache {
         })
     }
 
-    /// Answers `reads` from memory, and the others with one request.
+    /// Answers the cached `reads` from memory, and fetches the others with one request.
     fn read_many(
         self: &Arc<Self>,
         request: &Request,
@@ -328,7 +329,7 @@ impl Cache {
         })
     }
 
-    /// Stores what was read with `ticket`, if it is still current.
+    /// Caches `value` for `path`, unless a change has invalidated `ticket`.
     fn store(&self, path: &ZkPath, value: Value, ticket: Ticket, read: Deadline) {
         if self.subtrees.is_current(&ticket) {
             let key = Key { path: path.clone(), kind: value.kind() };

@@ -1,4 +1,6 @@
-//! Creates connections from the addresses of cells, one dialer for each kind of address.
+//! `Dialer`: the factory with which `ConnCache` turns the configuration of a cell into a connection.
+//!
+//! `CellDialer` is the default. It supports ZooKeeper servers, in-memory quorums and replicated cells.
 
 use std::fmt::{self, Debug};
 use std::path::Path;

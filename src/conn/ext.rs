@@ -1,4 +1,4 @@
-//! One method per operation, for every connection.
+//! `ConnExt`: the ZooKeeper operations (`get`, `create`, `multi`, …) as typed methods on every `Conn`.
 
 use std::time::Duration;
 

@@ -64,6 +64,7 @@ static THREAD: Background = Background::new("zkcells-global", || {});
 /// ```
 pub struct GlobalConn(Arc<Shared>);
 
+/// The state that a `GlobalConn` shares with its background tasks. The submodules add its methods.
 struct Shared {
     quorums: Vec<Arc<dyn Conn>>,
     options: GlobalOptions,

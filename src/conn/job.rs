@@ -1,4 +1,6 @@
-//! A call with its state, for connections that find out what became of a lost reply.
+//! `Job`: a request in progress inside `ZkConn` or `MemoryConn`, with the channel for its reply.
+//!
+//! A job outlives a broken connection, so that its request can be resolved or sent again.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,11 +12,11 @@ use super::{Pending, Responder};
 use crate::error::{Error, ErrorKind};
 use crate::request::{Reply, Request};
 
-/// A call. `S` is what only one kind of connection needs to know of it.
+/// A request in progress. `S` is extra state that is specific to the kind of connection.
 pub(super) struct Job<S = ()> {
     pub(super) request: Arc<Request>,
     pub(super) state: S,
-    /// The latest transaction seen when it was sent.
+    /// The highest zxid that the connection had seen when the request was sent.
     pub(super) before: i64,
     /// Counts the reply, with the time since the call.
     pub(super) meter: Option<(Arc<Meters>, Instant)>,
@@ -80,7 +82,7 @@ impl<S> Job<S> {
         self.fail(kind, detail);
     }
 
-    /// Answers a write whose reply was lost. Returns it if it must be sent again.
+    /// Answers a write whose reply was lost. Returns the job instead if the write must be sent again.
     pub(super) fn resolved(mut self, outcome: Result<Outcome, Error>) -> Option<Self> {
         let broke = "the connection broke";
         match outcome {

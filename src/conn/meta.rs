@@ -1,4 +1,4 @@
-//! All cells as one tree: requests for `/zk/<cell>/…` go to the quorum of that cell.
+//! `MetaConn`: shows all cells as one tree, and routes requests for `/zk/<cell>/…` to that cell.
 
 mod cell_list;
 mod cell_root;

@@ -1,5 +1,8 @@
 //! Finds out whether a write was applied after its reply was lost.
 //!
+//! `ZkConn` and `MemoryConn` call `resolve` after a reconnect. It reads the affected nodes and returns an
+//! `Outcome`.
+//!
 //! The check runs after the quorum has committed something newer. So nothing that an earlier
 //! connection of the session sent can still be applied. Transactions are numbered in order. A node
 //! last set before the write was sent was not set by it, and a directory last changed before got no
@@ -68,6 +71,7 @@ pub(crate) async fn resolve(
     })
 }
 
+/// The context for resolving one write: the connection to read from, and the last zxid before the write.
 struct Facts<'a> {
     conn: &'a dyn Conn,
     before: i64,

@@ -1,4 +1,4 @@
-//! A node that one owner in this process needs: when the owner is gone, the node is deleted.
+//! `OwnedNode`: a handle that deletes its node when dropped. Recipes use it to clean up their nodes.
 //!
 //! The deletion goes on in the background until the node is gone or its session is over.
 
@@ -36,6 +36,7 @@ pub(crate) struct OwnedNode(Option<Owned>);
 /// An owned node, its path, and its stat when it was created.
 pub(crate) type Created = (OwnedNode, ZkPath, Stat);
 
+/// The state of an `OwnedNode` that still has a node to delete.
 #[derive(Debug)]
 struct Owned {
     conn: Arc<dyn Conn>,
@@ -156,7 +157,7 @@ impl OwnedNode {
         }))
     }
 
-    /// The same node, now that its `stat` is known.
+    /// Records the `stat` of the node once it is known.
     pub(crate) fn seen_with(mut self, stat: &Stat) -> Self {
         if let Some(node) = &mut self.0 {
             node.stat = *stat;
@@ -354,11 +355,12 @@ impl Owned {
     }
 }
 
-/// How a connection calls itself.
+/// A callback that sends a request, for a connection's own requests such as cleanup.
 pub(crate) type Call = Arc<dyn Fn(Request) -> Pending<Reply> + Send + Sync>;
 
-/// The answer to a request that [deletes abandoned nodes](Request::delete_if_abandoned): until the caller
-/// claims the reply, dropping it deletes them. `call` is `None` for other requests.
+/// Wraps `answer` so that dropping it unclaimed deletes the nodes that `request` created.
+///
+/// `call` is `None` unless the request [deletes abandoned nodes](Request::delete_if_abandoned).
 pub(crate) fn unclaimed(
     answer: Result<Reply, Error>,
     request: &Request,
@@ -391,7 +393,7 @@ pub(crate) fn unclaimed(
     answer.map(|reply| Reply::Unclaimed(Unclaimed::new(reply, abandon)))
 }
 
-/// A connection that only calls this function.
+/// An adapter that implements `Conn` with a `Call`.
 pub(crate) struct Caller(pub(crate) Call);
 
 impl Conn for Caller {

@@ -1,4 +1,4 @@
-//! The future reply to a request.
+//! `Pending`, the future that every connection call returns, and `Responder`, which completes it.
 
 use std::fmt;
 use std::future::Future;

@@ -1,4 +1,6 @@
-//! Maps the paths of requests and replies between two spellings.
+//! Replaces the path prefix of a request, and restores the caller's prefix in the reply or error.
+//!
+//! `ZkConn` uses this for its chroot, and `MetaConn` to map `/zk/<cell>` to the path on the servers.
 
 use super::Pending;
 use crate::error::{Error, ErrorKind};

@@ -1,5 +1,7 @@
-//! A connection to one quorum through the crate `zookeeper-client`, which is only used as
-//! transport.
+//! `ZkConn`: the connection to a real ZooKeeper quorum.
+//!
+//! A `ZkConn` puts calls into a `Queue`, and a background task, the `Driver`, sends them. The transport is
+//! `zookeeper-client`, called "the client crate" in this folder.
 //!
 //! Nothing outside this folder uses that crate. This folder makes up for its limits:
 //!

@@ -1,4 +1,4 @@
-//! A barrier that one client closes and any client opens.
+//! `Barrier`: blocks waiters while a node exists. `set` closes the barrier, and `unset` opens it.
 //!
 //! ```text
 //! <path>      closed while it is there; who closed it as JSON, with the random id of one `set`

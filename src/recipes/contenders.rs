@@ -1,4 +1,4 @@
-//! The holders and waiters of a lock, of all supported systems.
+//! Lists the holders and waiters of a lock, including clients of Vitess, Curator, Kazoo and zksync.
 
 use bytes::Bytes;
 

@@ -1,5 +1,8 @@
 //! A cyclic barrier: a number of parties wait for each other, again and again.
 //!
+//! A party is one call of `wait`. A generation is one round: it opens when all parties have arrived, or
+//! breaks, which fails all its waits.
+//!
 //! ```text
 //! <path>               persistent: the state, as JSON; every move is a write of it at its version
 //! <path>/party-<id>    one per party that waits: ephemeral, or persistent where failures are tolerated
@@ -53,7 +56,7 @@ use crate::node::{Acl, Mode, Node, Version};
 use crate::path::{IntoPath, ZkPath};
 use crate::request::Multi;
 
-/// The operation in errors.
+/// The operation name in error messages.
 const VERB: &str = "wait";
 
 /// A barrier at a path at which parties wait until all have arrived, again and again.

@@ -1,4 +1,6 @@
-//! A delay after a holder that died, for resources that cannot check tokens.
+//! Implements `Lock::with_delay`: the next holder pauses if the previous one ended without a release.
+//!
+//! This protects resources that cannot check fencing tokens.
 //!
 //! ```text
 //! <path>    data: who was granted last, and whether it was given back (JSON)

@@ -1,4 +1,4 @@
-//! The directory of a recipe, created with the first contender.
+//! Creates the parent node (directory) under which a recipe puts its nodes.
 
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};

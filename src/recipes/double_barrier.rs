@@ -56,7 +56,7 @@ use crate::path::{IntoPath, ZkPath};
 
 /// The child that exists during a round.
 const READY: &str = "ready";
-/// The operation in errors.
+/// The operation name in error messages.
 const VERB: &str = "enter";
 
 /// A barrier at a path that a number of parties enter and leave together.

@@ -1,4 +1,4 @@
-//! A node that refuses writes with an old token: the resource's side of fencing.
+//! `FencedRegister`: a value in a node that refuses writes with an outdated fencing token.
 //!
 //! ```text
 //! <path>    {"fence":{"newest":"nyc/0/w/0x1a","exclusive":"nyc/0/w/0x1a","write":"3f…"}}\n
@@ -250,7 +250,7 @@ fn is_past(token: &Token, seen: &Token) -> bool {
     (token.epoch(), token.zxid()) >= (seen.epoch(), seen.zxid())
 }
 
-/// Tokens and value of a node.
+/// Splits the data of `node` into the stored tokens and the value.
 fn open(verb: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence, Bytes), Error> {
     let Some(node) = node else { return Ok((Fence::default(), Bytes::new())) };
     let end = node.data.iter().position(|byte| *byte == b'\n');

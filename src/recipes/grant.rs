@@ -26,7 +26,7 @@ pub enum GuardState {
     Lost,
 }
 
-/// What a recipe granted: a [`Lease`] on this client's node, and a fencing token.
+/// The proof of holding a lock or other recipe: a [`Lease`] on this client's node, and a fencing token.
 ///
 /// All guards dereference to it, and it to the lease:
 ///

@@ -1,4 +1,4 @@
-//! The guard of a lock: it holds the lock only as long as that is proved.
+//! `Guard`: holds a lock or a leadership while its lease is valid, and releases it on drop.
 
 use std::fmt;
 use std::ops::Deref;
@@ -10,7 +10,7 @@ use crate::conn::owned_node::{OwnedNode, Removed};
 use crate::error::Error;
 use crate::lease::Loss;
 
-/// What a lock or an election returns. It holds until it is released, dropped or lost.
+/// A held lock or leadership. It lasts until the guard is released, dropped or lost.
 ///
 /// ```text
 ///            no proof for a while           no proof in time, session over, node deleted

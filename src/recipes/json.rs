@@ -1,4 +1,4 @@
-//! Data of nodes that is JSON.
+//! `Json`: a helper trait with which recipes encode and parse the JSON data of their nodes.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,4 +1,4 @@
-//! Reads with a watch, or without one if the session has no room for another.
+//! Watched reads for recipes, with polling as a fallback. Each read returns a `Hint` for when to read again.
 //!
 //! A session with too many watches refuses the next watch and the read with it
 //! ([`ErrorKind::TooManyWatches`]). Then the node is read without a watch, and again a while later: a change
@@ -16,7 +16,7 @@ use crate::path::ZkPath;
 use crate::session::Session;
 use crate::watch::{EventKind, Watch};
 
-/// When to read again.
+/// A trigger for the next read: a watch, or a timer.
 #[derive(Debug)]
 #[must_use = "dropping it withdraws the watch"]
 pub(crate) enum Hint {

@@ -1,4 +1,6 @@
-//! The names of contenders' nodes in all supported systems, and their order.
+//! Builds, parses and orders the names of lock nodes, in the formats of Vitess, Curator, Kazoo and zksync.
+//!
+//! `LockNames` selects a format. `standing` finds the node that a contender must wait for.
 
 use std::fmt;
 
@@ -61,7 +63,7 @@ impl LockNames {
     }
 }
 
-/// What a contender wants. It decides the name of its node, and which other contenders it waits for.
+/// The kind of access that a contender requests. It decides the node name and which contenders to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// A lock without readers.

@@ -1,4 +1,4 @@
-//! The owner of a node: host, process, and the random id of one attempt.
+//! `Owner`: the JSON that recipes write into their nodes to identify the host, the process and the attempt.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,4 @@
-//! A node that shows that a process runs.
+//! `PidNode`: an ephemeral node that shows that a process runs, and is created again after session expiry.
 //!
 //! ```text
 //! <path>     ephemeral, with the contents of its process
@@ -45,7 +45,7 @@ use crate::path::{IntoPath, ZkPath};
 
 const VERB: &str = "pid_node";
 
-/// What to do if the node of another process exists.
+/// The policy for a path that already has the node of another process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum PidPolicy {

@@ -1,4 +1,4 @@
-//! The connection of a recipe: the primary alone confirms its writes.
+//! `PrimaryAckConn`: the connection wrapper of recipes, whose writes do not wait for replicas.
 
 use std::fmt;
 use std::sync::Arc;

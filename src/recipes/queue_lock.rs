@@ -1,4 +1,4 @@
-//! A lock in the order of names, for nodes that their owners create.
+//! `QueueLock`: a lock whose callers create their own queue nodes. Nodes get the lock in the order of names.
 //!
 //! ```text
 //! <queue>            data: who was granted last (JSON; clients of Vitess ignore it)
@@ -35,13 +35,13 @@ use crate::node::{Node, Stat};
 use crate::path::{IntoPath, ZkPath};
 use crate::request::MultiReply;
 
-/// The operation in errors.
+/// The operation name in error messages.
 const VERB: &str = "queue_lock";
 /// How often an abandoned wait looks for its node to delete it, and the pause between.
 const TRIES: usize = 100;
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A turn in a queue of nodes, for the node at a path.
+/// A lock for which an existing node queues among its siblings. The node's "turn" is its time as the holder.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

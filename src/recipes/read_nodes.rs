@@ -8,7 +8,7 @@ use crate::node::Stat;
 use crate::path::ZkPath;
 use crate::request::{Read, ReadReply};
 
-/// A party at a barrier, for observers.
+/// A party at a double or cyclic barrier, as shown in a snapshot of the barrier.
 #[cfg(any(feature = "cli", feature = "serve"))]
 #[derive(Clone, Debug)]
 pub(crate) struct Attendee {
@@ -24,7 +24,7 @@ pub(crate) struct Attendee {
     pub(crate) inside: bool,
 }
 
-/// What can be read of a listed node.
+/// The result of reading one listed node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
     /// Its data and stat. The data is empty if it may not be read.

@@ -1,4 +1,4 @@
-//! A record of the last grant, in the data of a directory.
+//! `Record`: the last holder of a lock, stored in the lock's directory by `QueueLock` and `Lock::with_delay`.
 //!
 //! Where the order of grants is not that of arrival, a list of names does not show the holder. So a grant is
 //! a write of this record, at the version at which it was read.

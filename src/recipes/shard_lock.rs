@@ -1,5 +1,9 @@
 //! A shard lock: the workers of a job divide [0, 1) among themselves.
 //!
+//! The workers that divide the interval at one time form a group, or generation. A reshard replaces that
+//! group with a new one. A "system" is the lock's path with all its groups. "The original" is the Node
+//! package `shard-lock`, whose workers ("originals") can share the path.
+//!
 //! ```text
 //! <path>                                persistent; made if its parent is there, and never deleted
 //! <path>/group-0000000007               persistent; one per generation of ranges
@@ -83,12 +87,12 @@ use crate::error::Error;
 use crate::node::Acl;
 use crate::path::{IntoPath, ZkPath};
 
-/// The operation in errors.
+/// The operation name in error messages.
 const VERB: &str = "acquire";
 /// How long a leader waits for other members by default.
 const WAIT_TIME: Duration = Duration::from_millis(500);
 
-/// A system at a path that workers divide: each holds a range of [0, 1).
+/// A lock that divides [0, 1) into equal ranges, one for each worker that uses its path.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -127,7 +131,7 @@ pub struct ShardLock {
 }
 
 impl ShardLock {
-    /// The system at `path`. It sends no request; the first use reports a bad path.
+    /// A shard lock at `path`. It sends no request; the first use reports a bad path.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
         ShardLock { conn, path, wait_time: WAIT_TIME, acl: Vec::new() }

@@ -1,4 +1,4 @@
-//! Which errors are transient, and how long to wait before a retry.
+//! The retry policy of recipes: which errors are transient, and how long to pause before a retry.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! A wait for a recipe, and the one way to limit it.
+//! `Wait`: the awaitable that blocking recipe calls such as `Lock::acquire` return.
+//!
+//! Callers add a timeout with `within`, or cancellation with `until`. The recipe gets a `WaitLimit`.
 
 use std::fmt;
 use std::pin::Pin;
@@ -79,7 +81,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         }
     }
 
-    /// A wait for what there is at `path`; its errors name `verb`. At the limit `work` is dropped.
+    /// Creates a wait that runs `work` and drops it at the limit. Errors name `verb` and `path`.
     pub(super) fn new<F>(
         verb: &'static str,
         path: &Result<ZkPath, Error>,
@@ -139,7 +141,7 @@ impl<T> fmt::Debug for Wait<'_, T> {
     }
 }
 
-/// The limit of a wait as the recipe sees it.
+/// The recipe's side of a `Wait`: the deadline, and the error to report when the deadline passes.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitLimit {
     pub(super) verb: &'static str,

@@ -1,4 +1,4 @@
-//! A wait for a state of one node.
+//! `wait_for`: watches one node until it meets the caller's condition.
 
 use super::look;
 use super::transient::pause_or_reopen;

@@ -1,4 +1,6 @@
-//! A queue of contenders: each has a numbered node, and the lowest number is first.
+//! `WaitQueue`: the queue of sequential nodes on which `Lock`, `RwLock` and `Election` are built.
+//!
+//! Each contender has a numbered node, and the lowest number is first.
 //!
 //! ```text
 //!   create own node, list ──▶ own node missing ──▶ revoked
@@ -38,7 +40,7 @@ use crate::session::Session;
 /// How often a directory that other clients delete is created again.
 const ROUNDS: u32 = 10;
 
-/// A queue, and how to enter it.
+/// The directory of a lock, and the settings with which this client queues in it.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitQueue {
     pub(crate) conn: PrimaryAckConn,
@@ -50,7 +52,7 @@ pub(crate) struct WaitQueue {
     pub(crate) info: Option<String>,
     /// How long to wait after a holder that did not release.
     pub(crate) delay: Option<Duration>,
-    /// The operation in errors.
+    /// The operation name in error messages.
     pub(crate) verb: &'static str,
     /// The session of the last contender.
     pub(crate) session: Arc<Mutex<Option<Session>>>,
@@ -154,7 +156,7 @@ impl WaitQueue {
         }
     }
 
-    /// Leaves the line. What a server does not confirm in time is done in the background.
+    /// Leaves the queue. A deletion that is not confirmed in time continues in the background.
     async fn leave(&self, mut waiter: Waiter) -> Error {
         tokio::select! {
             _ = waiter.own_node.delete() => {}

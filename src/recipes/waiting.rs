@@ -1,4 +1,7 @@
-//! Lets a contender wait for the deletion of another node, as long as its own node and session exist.
+//! `Waiter`: a contender between the creation of its node and its grant, shared by several recipes.
+//!
+//! A waiter waits for other nodes, and fails when its own node or session ends. `wait_again` restarts an
+//! attempt after session expiry.
 
 use std::time::Duration;
 
@@ -29,8 +32,9 @@ const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
 /// Servers end no session sooner than this after its start.
 const SHORTEST_SESSION: Duration = Duration::from_millis(100);
 
-/// The result of `attempt`. After the end of a session there is another attempt, and from then on, or with a
-/// deadline, also when no server answers.
+/// Runs `attempt`, and repeats it after session expiry.
+///
+/// Unreachable servers cause a retry only after an expiry, or if `limit` has a deadline.
 ///
 /// # Errors
 ///
@@ -196,7 +200,7 @@ impl Waiter {
         }
     }
 
-    /// Waits for so long.
+    /// Sleeps for `wait`.
     ///
     /// # Errors
     ///
@@ -259,8 +263,7 @@ impl Waiter {
     }
 }
 
-/// The same connection with deadlines after the end of `session`: until then it finds out what became of a
-/// write.
+/// Wraps `conn` with a timeout of two session timeouts, so that it has time to resolve a lost write reply.
 pub(crate) fn patient(
     conn: &BoundConn<PrimaryAckConn>,
     session: &Session,
@@ -268,7 +271,7 @@ pub(crate) fn patient(
     WithTimeout::new(conn.clone(), session.timeout() * 2)
 }
 
-/// The session that serves the path of `limit`, in time.
+/// Returns the session that serves `limit.path`, by the deadline of `limit`.
 pub(crate) async fn session(conn: &PrimaryAckConn, limit: &WaitLimit) -> Result<Session, Error> {
     let mut request = Request::new(Op::Session, limit.path.clone());
     request.deadline = limit.deadline.map_or(request.deadline, |by| by.min(request.deadline));

@@ -1,4 +1,4 @@
-//! Lets callers that wait for a sync at the same time share one.
+//! Merges concurrent `sync` calls on a `CachedConn`, so that many callers share one request.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,6 +19,7 @@ type SharedSync = Shared<BoxFuture<'static, Result<(), Error>>>;
 #[derive(Default)]
 pub(super) struct Barriers(Mutex<HashMap<Box<str>, Barrier>>);
 
+/// The sync in flight for one subtree, and the next sync, which new callers join.
 #[derive(Default)]
 struct Barrier {
     running: Option<SharedSync>,

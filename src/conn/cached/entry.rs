@@ -1,4 +1,4 @@
-//! The cache entry of one path.
+//! The keys and values that `CachedConn` stores, and their conversion from and to replies.
 
 use std::mem::size_of;
 
@@ -9,7 +9,7 @@ use crate::node::{Children, Node, Stat};
 use crate::path::ZkPath;
 use crate::request::{Read, ReadReply, Reply, Request};
 
-/// What a read asks for.
+/// The kind of a cached read: `get`, `exists` or `children`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Kind {
     Node,
@@ -26,7 +26,7 @@ impl Kind {
         }
     }
 
-    /// The entries that can answer such a read.
+    /// Returns the kinds of entries that may answer a read of this kind.
     pub(super) fn sources(self) -> &'static [Kind] {
         match self {
             Kind::Node => &[Kind::Node],
@@ -36,12 +36,14 @@ impl Kind {
     }
 }
 
+/// The key of a cache entry. A path has at most one entry of each `Kind`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) path: ZkPath,
     pub(super) kind: Kind,
 }
 
+/// The cached result of a read.
 #[derive(Clone, Debug)]
 pub(super) enum Value {
     /// The node does not exist. Stored as a [`Kind::Node`].
@@ -52,7 +54,7 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// The value in the reply to a read of `path`. The error is another one than `NoNode`.
+    /// Converts the reply to a read of `path`. `NoNode` becomes `Absent`; other errors are returned.
     pub(super) fn of(reply: Result<Reply, Error>, path: &ZkPath) -> Result<Value, Error> {
         match reply {
             Ok(Reply::Node(node, _)) => Ok(Value::Node(node)),
@@ -64,7 +66,7 @@ impl Value {
         }
     }
 
-    /// As [`of`](Self::of), for one of many reads. They return no stat with the names of children.
+    /// Converts one result of `read_many`. Lists of children lack a stat there, so they give `None`.
     pub(super) fn of_read(reply: &Result<ReadReply, Error>) -> Option<Value> {
         match reply {
             Ok(ReadReply::Node(node)) => Some(Value::Node(node.clone())),
@@ -111,6 +113,7 @@ impl Value {
     }
 }
 
+/// A cached value, with the `Ticket` that shows whether the value is still valid.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) value: Value,
@@ -120,7 +123,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Its bytes with those of its key, about.
+    /// Estimates the size of this entry and its `key`, in bytes.
     pub(super) fn size(&self, key: &Key) -> u32 {
         let size = key.path.as_str().len() + self.value.size() + 200;
         size.try_into().unwrap_or(u32::MAX)

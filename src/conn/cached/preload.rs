@@ -1,4 +1,4 @@
-//! Reads subtrees in advance.
+//! Background tasks that load the subtrees of `CacheOptions::preload` into a `CachedConn` and refresh them.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,4 +1,7 @@
-//! Counters that say whether what was read of a path is still current.
+//! Per-path change counters, with which `CachedConn` detects outdated entries.
+//!
+//! A read records the counter of its path as a `Stamp`. A change increments the counter, which invalidates
+//! all earlier stamps.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher as _;
@@ -7,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The number of counters. Paths with the same counter only cause needless reads.
 const COUNTERS: usize = 1 << 16;
 
-/// One counter for each path, shared by few. A change of the path increments it.
+/// A fixed table of change counters, indexed by a hash of the path.
 pub(super) struct Stamps {
     counters: Box<[AtomicU32]>,
     hasher: RandomState,

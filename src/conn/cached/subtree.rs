@@ -1,4 +1,7 @@
-//! Watches the cells whose nodes are cached.
+//! Invalidates the entries of a `CachedConn`, with one recursive watch per cell.
+//!
+//! `Subtrees` owns the watches. The cache takes a `Ticket` before each read and stores it with the reply. The
+//! ticket becomes invalid when the path changes or the watch may have missed events.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +31,7 @@ pub(super) struct Subtrees {
     open: watch::Sender<()>,
 }
 
-/// What a cache learns about the nodes that it watches.
+/// A change notification for the `Listener` of a cache.
 pub(crate) enum News<'a> {
     /// A node has changed.
     Changed(&'a Event),
@@ -36,9 +39,10 @@ pub(crate) enum News<'a> {
     Missed(&'a ZkPath),
 }
 
-/// Gets the news of a cache.
+/// A callback that receives the change notifications of a cache.
 pub(crate) type Listener = Box<dyn Fn(News<'_>) + Send + Sync>;
 
+/// The state that `Subtrees` shares with its watch tasks.
 struct Shared {
     conn: Arc<dyn Conn>,
     listener: Listener,
@@ -47,12 +51,14 @@ struct Shared {
     known: RwLock<HashMap<Box<str>, Arc<Subtree>>>,
 }
 
+/// The nodes under one recursive watch: a cell, or a whole quorum.
 struct Subtree {
     /// Empty for the root of a quorum, so that the rest of a path starts with a slash.
     prefix: Box<str>,
     status: watch::Sender<Status>,
 }
 
+/// The state of the watch on a `Subtree`.
 #[derive(Clone)]
 enum Status {
     /// Not watched, so nothing is cached.
@@ -73,7 +79,7 @@ pub(super) struct Period {
     broken: OnceLock<Deadline>,
 }
 
-/// What must stay as it is, so that a read of a path remains current.
+/// The watch period and the path's stamp from before a read. The reply is valid while both are current.
 #[derive(Clone, Debug)]
 pub(super) struct Ticket {
     period: Arc<Period>,
@@ -81,9 +87,9 @@ pub(super) struct Ticket {
 }
 
 impl Ticket {
-    /// Whether a server answers, and for how long none has.
+    /// Returns `Some(None)` while connected, and the length of the outage while disconnected.
     ///
-    /// `None` if the session has ended: then other reads may have seen a newer state.
+    /// Returns `None` if the session has ended: then other reads may have seen a newer state.
     pub(super) fn outage(&self) -> Option<Option<Duration>> {
         match self.period.session.state() {
             SessionState::Connected => Some(None),
@@ -149,7 +155,7 @@ impl Subtrees {
         }
     }
 
-    /// Makes what was read of the nodes that `request` writes outdated.
+    /// Invalidates the entries of the nodes that `request` writes.
     ///
     /// A node may have two paths, as in `/zk/local` and `/zk/nyc`. So the same path in other cells counts
     /// as written, too.
@@ -280,7 +286,7 @@ impl Shared {
         }
     }
 
-    /// Makes what was read of `path` outdated, and also of its parent if it was created or deleted.
+    /// Invalidates the entries of `path`. A creation or deletion also invalidates those of the parent.
     fn changed(&self, subtree: &str, path: &str, is_created_or_deleted: bool) {
         self.stamps.changed(subtree, path);
         if is_created_or_deleted && let Some((parent, _)) = path.rsplit_once('/') {

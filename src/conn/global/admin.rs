@@ -1,4 +1,4 @@
-//! Sets up a replicated cell, and reports its state.
+//! Operator methods of `GlobalConn`: `init` sets up a replicated cell, and `status` reports on each quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::path::ZkPath;
 use crate::request::{Multi, Op, Request};
 use crate::tree::{self, ScanOptions};
 
-/// What `init` does with a quorum that has other nodes or an invalid identity.
+/// The policy of `init` for a quorum that already has nodes or an invalid identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
-    /// It fails.
+    /// Fail with an error.
     Refuse,
-    /// It replaces the tree there by that of the primary.
+    /// Replace the tree of the quorum with that of the primary.
     Overwrite,
 }
 
@@ -57,7 +57,7 @@ pub struct QuorumStatus {
     pub is_complete: bool,
     /// Host and process id of its replicator.
     pub replicator: Option<String>,
-    /// What is wrong, and what to do.
+    /// The problem of this quorum, if any, with advice for the operator.
     pub problem: Option<Error>,
 }
 
@@ -125,7 +125,7 @@ impl GlobalConn {
     }
 }
 
-/// Returns how many of the `members` include one with each write that `require` replicas have confirmed.
+/// Returns how many members a promotion must seal to find every write that `require` replicas confirmed.
 fn needed(members: usize, require: usize) -> usize {
     members.saturating_sub(require.max(1)).max(1)
 }

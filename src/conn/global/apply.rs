@@ -1,4 +1,7 @@
 //! Copies the present state of nodes from the primary to one replica.
+//!
+//! The replicator passes changed paths to a `Copier`. The copier reads them on both quorums, plans the writes
+//! that remove the differences, and sends those to the replica in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +28,7 @@ const RAISE: u32 = 500;
 /// How many skipped subtrees are listed. If there are more, the whole tree counts as skipped.
 const SKIPPED: usize = 16;
 
+/// The writer that brings nodes of one replica up to date with the primary.
 pub(super) struct Copier<'a> {
     shared: &'a Shared,
     pub(super) primary: &'a dyn Conn,
@@ -36,7 +40,7 @@ pub(super) struct Copier<'a> {
     lagging: BTreeSet<ZkPath>,
 }
 
-/// The writes that make some nodes equal.
+/// The writes that make a set of nodes on the replica equal to those on the primary.
 #[derive(Default)]
 struct Plan {
     batches: Vec<Batch>,
@@ -204,7 +208,9 @@ impl<'a> Copier<'a> {
         if last.is_empty() && end.is_none() { Ok(()) } else { self.send(last, end).await }
     }
 
-    /// Nodes were read at different moments. Below a node that was absent, all nodes were absent then.
+    /// Plans the writes for `pairs`.
+    ///
+    /// The nodes were read at different moments, so all nodes below an absent node count as absent.
     async fn plan(&mut self, pairs: &Pairs, raise: u32) -> Result<Plan, Error> {
         // For each node that the replica has after the plan: how far its counter is behind.
         let (mut plan, mut lags) = (Plan::default(), BTreeMap::<ZkPath, u32>::new());

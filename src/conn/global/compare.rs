@@ -1,4 +1,6 @@
-//! Compares replicas with the primary. A difference counts only if it outlasts a round of the replicator.
+//! Compares replicas with the primary, for `GlobalConn::diff`, `repair` and compared reads.
+//!
+//! A difference counts only if it remains after the replica has caught up, so lag is not reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 

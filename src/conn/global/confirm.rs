@@ -1,4 +1,6 @@
-//! Waits until replicas have a write. All writes of a connection share one observer for each replica.
+//! Delays the reply to a `GlobalConn` write until enough replicas have applied the write.
+//!
+//! One observer per replica reads its position (the last applied write) for all waiting writes.
 //!
 //! A replica has a write if its position and its heartbeat on the primary are both at least that write.
 //! The position alone is not enough: a restored primary gives out old zxids again. But it gets no more
@@ -21,6 +23,7 @@ use crate::path::ZkPath;
 /// How long `close` waits for replicas to get the last write.
 const LAST_WRITE: Duration = Duration::from_secs(1);
 
+/// The channels between the waiting writes and the observers of the replicas.
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// The newest write of this connection.
@@ -32,6 +35,7 @@ pub(super) struct Confirmations {
     seen: watch::Sender<BTreeMap<usize, Seen>>,
 }
 
+/// The progress of one replica, as its observer last read it.
 struct Seen {
     /// The number of waits before the replica was read.
     waits: u64,
@@ -40,7 +44,7 @@ struct Seen {
 }
 
 impl Shared {
-    /// Waits until the replicas that have the write at `position` to `paths` are `enough`.
+    /// Waits until `enough` accepts the list of replicas that have the write to `paths` at `position`.
     pub(super) async fn wait_for(
         &self,
         position: Position,

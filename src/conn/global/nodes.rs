@@ -1,4 +1,4 @@
-//! The nodes that a replicated cell keeps on its quorums. Their data is JSON.
+//! The metadata nodes that a replicated cell keeps on its quorums, and the types of their JSON data.
 //!
 //! | node | on | content |
 //! |---|---|---|
@@ -19,16 +19,17 @@ use crate::error::{Error, ErrorKind};
 use crate::path::ZkPath;
 use crate::tree::Scope;
 
-/// The time of one primary. The random `id` orders concurrent promotions.
+/// The period in which one quorum is the primary. The random `id` orders concurrent promotions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Term {
     pub(super) epoch: u64,
     pub(super) id: u32,
 }
 
-/// A write: the term of its primary, and its zxid there.
+/// The place of a write in the cell's history: the term of its primary, and its zxid there.
 pub(super) type Position = (Term, i64);
 
+/// The membership record of a quorum: its cell, all members, and the primary that it knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     /// The random id of the replicated cell.
@@ -48,6 +49,7 @@ pub(super) struct Identity {
     pub(super) blocked: Option<Blocked>,
 }
 
+/// The reason why a quorum is out of use until an operator acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Blocked {
     Restored,
@@ -55,7 +57,7 @@ pub(super) enum Blocked {
     Replaced,
 }
 
-/// How far a replica has come.
+/// The replication progress of a replica, stored in its node `applied`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Applied {
     /// Every node is at least as new as at this write. `None` until the first copy is complete.
@@ -83,6 +85,7 @@ impl Applied {
     }
 }
 
+/// The state of the primary at the start of one replication round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Beat {
     /// Random; `None` before the first round of a term.
@@ -94,7 +97,9 @@ pub(super) struct Beat {
     pub(super) writes: i32,
 }
 
-/// The last two rounds of a replica. If it names neither, one of the two quorums was restored.
+/// The last two replication rounds of a replica, stored on the primary.
+///
+/// If the replica's `Applied` names neither round, one of the two quorums was restored.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Heartbeat {
     pub(super) finished: Beat,

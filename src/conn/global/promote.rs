@@ -1,4 +1,6 @@
-//! Makes another quorum the primary.
+//! Failover of a replicated cell: `GlobalConn::promote` makes another quorum the primary.
+//!
+//! A member is a quorum of the cell. Sealing a member makes it refuse writes of older terms.
 //!
 //! A promotion first seals so many members that the old primary can get no write confirmed. Each
 //! confirmed write is then on the sealed member with the highest position. An interrupted promotion

@@ -1,4 +1,6 @@
-//! Elects one process for each replica, which copies the changes of the primary in rounds.
+//! The replicator: a background task of `GlobalConn` that copies the primary's changes to a replica.
+//!
+//! For each replica, the clients elect one process to do this.
 //!
 //! A round writes a heartbeat on the primary. Its reply follows the events of all earlier changes. The
 //! round copies the present state of these nodes, and then moves the position of the replica.
@@ -42,7 +44,7 @@ const CHANGES: usize = 100_000;
 /// Marks the node of a replicator with [`Replicate::Preferred`].
 const PREFERRED: &str = " (follow)";
 
-/// What the next round must copy.
+/// The changes that the next round must copy.
 #[derive(Default)]
 struct Work {
     paths: BTreeSet<ZkPath>,
@@ -51,6 +53,7 @@ struct Work {
     retries_skipped: bool,
 }
 
+/// Collects `Work` for the next round, and wakes the replicator.
 #[derive(Default)]
 struct Inbox {
     work: Mutex<Work>,

@@ -1,4 +1,4 @@
-//! Sends calls to the verified primary. While there is none, they wait at a gate, in order.
+//! Routes the calls of a `GlobalConn` to the primary. Until a primary is verified, they queue in the `Gate`.
 //!
 //! Calls are bound to the session in which the primary was verified. So none reaches a quorum that has
 //! lost its data since then.
@@ -28,6 +28,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The primary, as it was verified.
 pub(super) type Route = Member;
 
+/// The queue of calls that wait for a verified primary.
 #[derive(Default)]
 pub(super) struct Gate {
     waiting: VecDeque<Call>,
@@ -40,6 +41,7 @@ pub(super) struct Gate {
     is_closed: bool,
 }
 
+/// A request that waits in the `Gate`.
 struct Call {
     request: Request,
     number: u64,

@@ -1,4 +1,7 @@
-//! Reads the identities of all quorums, and decides which is the primary and which are valid replicas.
+//! Finds the primary and the valid replicas of a replicated cell.
+//!
+//! A `Survey` reads the metadata of each quorum into a `Member`. Routing, `init`, `status` and `promote` base
+//! their decisions on a survey.
 
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ use crate::session::Session;
 /// How long further quorums may take after enough have answered.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
-/// What one quorum stores about itself.
+/// The metadata of one quorum, and the session in which it was read.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) index: usize,

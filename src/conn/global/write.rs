@@ -1,4 +1,7 @@
-//! Writes to the primary: each becomes a multi that also checks the identity and sets the node `writes`.
+//! The write path of `GlobalConn`: writes to the primary, then waits for the required replicas.
+//!
+//! Each write becomes a "guarded" multi with two more operations. A version check of the identity node makes
+//! the write fail on a sealed primary. A set of the node `writes` yields the zxid that replicas must reach.
 
 use std::sync::Arc;
 
@@ -162,7 +165,7 @@ impl Shared {
     }
 }
 
-/// What a write has changed on the primary.
+/// The changes that a write has made on the primary.
 #[derive(Default)]
 struct Written {
     /// Unknown if the reply was lost.

@@ -1,4 +1,4 @@
-//! Access control: identities and ACLs, with the checks and corrections that servers make.
+//! Access control of `MemoryQuorum`: session identities, permission checks and ACL validation.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// The identity by address of every session in this process.
+    /// Returns the `ip` identity that all in-process sessions have.
     pub(super) fn here() -> Self {
         Identity { scheme: "ip", id: "127.0.0.1".into() }
     }

@@ -1,4 +1,4 @@
-//! A connection to a quorum in memory.
+//! `MemoryConn`: a connection to an in-memory quorum, for tests and examples that run without a server.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! The client's state of a session while its connection is lost, and the watches that fire
-//! afterwards.
+//! Disconnects and reconnects the session of a `MemoryConn`, and keeps its watches in between.
 //!
 //! As with servers, the quorum forgets the watches of a lost connection. After a reconnect the
 //! client sets them again, and compares the nodes to find what they missed.
@@ -12,7 +11,7 @@ use super::watches::{Detached, Watcher};
 use crate::deadline::Deadline;
 use crate::session::{SessionSender, SessionState};
 
-/// What the client keeps of a session while it is disconnected.
+/// The client-side state of a disconnected session, including its watches and leases.
 pub(super) struct Disconnected {
     sender: SessionSender,
     watches: Vec<Detached>,

@@ -1,4 +1,4 @@
-//! Delivers watch events to callers, with injected delays and duplicates.
+//! Delivers the watch events of a `MemoryConn`, with the delays and duplicates that a test has injected.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,10 +17,11 @@ use crate::watch::Event;
 #[derive(Default)]
 pub(super) struct Events {
     delivery: Mutex<Delivery>,
-    /// Wakes the keeper when something is due earlier than before.
+    /// Wakes the timer task (`line/keeper.rs`) when something is due earlier than before.
     pub(super) wake: Notify,
 }
 
+/// The injected event faults, and the events that they currently delay.
 #[derive(Default)]
 struct Delivery {
     late: VecDeque<Duration>,

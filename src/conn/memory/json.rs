@@ -1,4 +1,4 @@
-//! Loads the nodes of a quorum from a JSON object of paths and values.
+//! Parses a JSON object of paths and values into nodes, for `MemoryQuorum::from_json` and `load`.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The line from a connection to its quorum: calls pass in order, and it can break.
+//! `Line`: the simulated network link between a `MemoryConn` and its quorum, which tests can break.
 //!
 //! ```text
 //!          break_off                      close
@@ -38,6 +38,7 @@ const LOST: &str = "the connection was lost until the deadline";
 /// Waiting calls, at most, as with [`ZkConn`](crate::ZkConn).
 const WAITING: usize = 64 * 1024;
 
+/// The simulated link of one `MemoryConn`. It passes calls to the quorum in order, and applies faults.
 pub(super) struct Line {
     pub(super) quorum: MemoryQuorum,
     opening: Opening,
@@ -45,7 +46,7 @@ pub(super) struct Line {
     inner: Mutex<Inner>,
 }
 
-/// Lock order: before the lock of the quorum.
+/// The mutable state of a `Line`. Lock order: before the lock of the quorum.
 pub(super) struct Inner {
     pub(super) session: Session,
     link: Link,
@@ -66,6 +67,7 @@ pub(super) struct Inner {
     ended: i64,
 }
 
+/// Whether a `Line` is connected, broken or closed.
 enum Link {
     Up,
     /// With the client's state, unless the session had ended before.
@@ -147,7 +149,7 @@ impl Line {
         pending
     }
 
-    /// Deletes the nodes of `request` if no caller claims them, as long as the connection has an owner.
+    /// Returns the callback through which the nodes of `request` are deleted if its reply is not claimed.
     fn abandon(self: &Arc<Self>, request: &Request) -> Option<Call> {
         let line = Arc::downgrade(self);
         let call = move |request: Request| match line.upgrade() {

@@ -1,4 +1,6 @@
-//! Lifetimes of nodes and sessions, and what happens at their ends.
+//! Expiry in a `MemoryQuorum`: ends sessions, and deletes ephemeral, container and TTL nodes.
+//!
+//! `Life` is the lifetime of one node. `Lives` indexes the nodes that are not persistent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The parameters of a new session on a quorum in memory.
+//! `Opening`: the options and checked credentials with which a `MemoryConn` opens each of its sessions.
 
 use super::access::Identity;
 use crate::cells::LONGEST_TIMEOUT;

@@ -1,4 +1,7 @@
-//! A quorum in memory: sessions, requests and events, behind one lock.
+//! `MemoryQuorum`: an in-process stand-in for a ZooKeeper ensemble.
+//!
+//! This file has the public handle, which opens connections, advances the clock and expires sessions. The
+//! nodes, sessions and watches are in `State`, under one lock.
 
 use std::fmt;
 use std::path::Path;
@@ -37,6 +40,7 @@ use crate::session::{Session, SessionState};
 #[derive(Clone)]
 pub struct MemoryQuorum(Arc<Shared>);
 
+/// The data that all clones of a `MemoryQuorum` share.
 struct Shared {
     /// Identifies it in messages: a number, or the file from which it was loaded.
     name: String,
@@ -219,7 +223,7 @@ impl MemoryQuorum {
         self.0.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Everything behind the lock of the quorum.
+    /// Locks the state of the quorum.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

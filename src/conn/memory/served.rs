@@ -88,7 +88,7 @@ struct Link {
     received: u64,
 }
 
-/// A connection with a session.
+/// The ids of a network connection and of the session that it has opened or resumed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attached {
     pub(crate) session: i64,

@@ -1,4 +1,6 @@
-//! The state of a quorum, and the execution of each operation.
+//! `State`: the nodes, sessions and watches of a `MemoryQuorum`.
+//!
+//! `State::execute` runs each operation that a `MemoryConn` sends.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -34,7 +36,7 @@ pub(super) struct Client {
     pub(super) silent: Option<(i64, i64)>,
 }
 
-/// Everything behind the lock of a quorum.
+/// The mutable state of a quorum, protected by one lock.
 pub(super) struct State {
     pub(super) tree: Tree,
     pub(super) clients: HashMap<i64, Client>,

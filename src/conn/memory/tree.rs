@@ -1,4 +1,6 @@
-//! The nodes of a quorum, with versions, times and sequence numbers.
+//! `Tree`: the node store of a `MemoryQuorum`, with one `Record` per path.
+//!
+//! Inserting, removing or setting a node returns an `Undo`, with which a failed transaction rolls back.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,7 +20,7 @@ pub(super) struct Stamp {
     pub(super) time: i64,
 }
 
-/// A node.
+/// A stored node: its data, ACL, children and stat fields.
 #[derive(Debug)]
 pub(super) struct Record {
     /// `None` is null, which is not the same as empty data.

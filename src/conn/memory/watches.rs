@@ -1,4 +1,4 @@
-//! The watches and leases of all sessions on a quorum.
+//! `Watches`: the table of all watches and leases on a `MemoryQuorum`, which committed changes notify.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl Waiting {
     }
 }
 
-/// What is watched.
+/// The scope of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Watched {
     /// One node, once.

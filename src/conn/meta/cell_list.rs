@@ -1,4 +1,4 @@
-//! The virtual node `/zk`, whose children are the cells.
+//! Answers the requests of a `MetaConn` for the virtual node `/zk`, whose children are the cells.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

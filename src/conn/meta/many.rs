@@ -1,4 +1,4 @@
-//! Requests with many paths: reads in any cells, transactions in one.
+//! Routes `MetaConn` requests with several paths: `read_many` is split by cell, `multi` must stay in one.
 
 use std::sync::Arc;
 

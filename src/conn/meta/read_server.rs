@@ -1,4 +1,7 @@
-//! Reads a cell through its read server: a `zk serve` for many readers.
+//! `ReadServer`: sends the plain reads of a cell to a shared `zk serve` instead of the cell's quorum.
+//!
+//! Any other request, such as a write or a watch, switches the connection to the quorum. Reads also fall back
+//! to the quorum while the read server is unavailable.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -38,7 +41,7 @@ struct Inner {
 #[derive(Clone, Copy)]
 enum Way {
     Server,
-    /// To the cell, until then or for good.
+    /// To the quorum of the cell: until the deadline, or without a limit if `None`.
     Cell(Option<Deadline>),
 }
 
@@ -63,7 +66,7 @@ impl Inner {
         rebase::call(&self.spelling, request, |request| self.server.call(request))
     }
 
-    /// Decides where a request goes, and whether a sync has to come first.
+    /// Returns whether a request goes to the read server, and whether a sync has to come first.
     fn decide(&self, is_read: bool) -> (bool, bool) {
         let mut way = self.way.lock().unwrap_or_else(PoisonError::into_inner);
         match *way {

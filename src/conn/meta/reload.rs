@@ -1,4 +1,4 @@
-//! Reloads the configuration while the program runs.
+//! Reloads the cell configuration of a running `MetaConn`, on request or when its file changes.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

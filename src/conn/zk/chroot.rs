@@ -1,4 +1,4 @@
-//! Requests below a chroot, which may be missing on the servers.
+//! Applies the chroot of a `ZkConn` to its requests, and explains errors that a missing chroot causes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

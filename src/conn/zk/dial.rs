@@ -1,4 +1,4 @@
-//! Opens or resumes a session with one of the addresses that answer.
+//! Connects a `ZkConn` to one of its servers, and opens or resumes the session there.
 //!
 //! The client crate gets one address at a time. It would use only the first address of a name, and
 //! wait for a silent one for 2/5 of a session timeout.
@@ -55,7 +55,7 @@ pub(super) struct DialError {
     pub(super) kind: ErrorKind,
     /// The errors of all hosts, in one line.
     pub(super) why: String,
-    /// What the user can do.
+    /// Advice for the user, shown in the error message.
     pub(super) advice: &'static str,
     /// Whether every host refuses connections or has no address.
     pub(super) is_refusal: bool,

@@ -1,5 +1,6 @@
-//! The task behind a connection: sends requests in order, enforces deadlines, delivers replies and
-//! events.
+//! `Driver`: the background task of a `ZkConn`, which owns the session.
+//!
+//! The driver sends requests in order, enforces deadlines, and delivers replies and events.
 //!
 //! Replies and watch events of the client crate are polled in one set, which yields them in the
 //! order of their wake-ups. That is the order on the wire, so an event is delivered before any
@@ -49,7 +50,7 @@ const WINDOW: usize = 256;
 /// Tokio's timers are bounded; deadlines are not.
 const LONGEST_SLEEP: Duration = Duration::from_secs(3600);
 
-/// What a driver waits for, except calls: replies, and events of watches.
+/// A completion that the driver must handle, such as a reply or a watch event.
 enum Signal {
     /// A call was answered.
     Answered { seq: u64, sent: Deadline, answer: Result<Answer, Error> },
@@ -61,6 +62,7 @@ fn then(handler: impl FnOnce(&mut Driver) + Send + 'static) -> Signal {
     Signal::Then(Box::new(handler))
 }
 
+/// The state of the event loop of one `ZkConn`. The submodules add its handlers.
 pub(super) struct Driver {
     hosts: Arc<Hosts>,
     names: Arc<Names>,

@@ -1,4 +1,4 @@
-//! Translates one request for the client crate, and its reply back.
+//! Executes one `Request` with `zookeeper-client` for the `ZkConn` driver, and converts the result.
 
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ pub(super) struct Answer {
     pub(super) watcher: Option<Watcher>,
 }
 
+/// A one-shot or recursive watcher of `zookeeper-client`.
 pub(super) enum Watcher {
     Once(zk::OneshotWatcher),
     Tree(zk::PersistentWatcher),

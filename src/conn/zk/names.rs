@@ -1,4 +1,4 @@
-//! Resolves the hosts of a quorum at each dial. Keeps the old addresses while the resolver fails.
+//! DNS lookups for `ZkConn`: resolves the hosts at each dial, and keeps old addresses if the resolver fails.
 
 use std::io;
 use std::net::SocketAddr;
@@ -66,6 +66,7 @@ impl Names {
     }
 }
 
+/// One host, with the state of its lookup.
 struct Name {
     host: String,
     is_asking: AtomicBool,

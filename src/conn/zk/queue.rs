@@ -1,4 +1,6 @@
-//! The queue of calls to a session: in order, bounded, each with a deadline.
+//! The bounded request queue between `ZkConn` handles and their driver task.
+//!
+//! Handles send each `Command` through a `Queue`. The driver keeps unsent calls in `Waiting`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,6 +40,7 @@ pub(super) struct Queue {
     meters: Arc<Meters>,
 }
 
+/// A message from a `ZkConn` handle to its driver.
 pub(super) enum Command {
     Call(Job),
     Move(Arc<Hosts>),
@@ -110,7 +113,7 @@ impl Queue {
         pending
     }
 
-    /// Queues requests as long as the connection has an owner.
+    /// Returns a callback that queues requests without keeping the connection alive.
     fn weak(&self) -> Call {
         let Queue { commands, waiting, meters } = self.clone();
         let commands = commands.downgrade();

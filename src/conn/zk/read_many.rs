@@ -1,4 +1,4 @@
-//! Many reads in few requests: multi-reads whose size adapts to the replies.
+//! Implements `read_many` for `ZkConn`: batches reads into multi-reads whose size adapts to the replies.
 
 use std::collections::VecDeque;
 
@@ -106,6 +106,7 @@ fn is_exists(read: &Read) -> bool {
     matches!(read, Read::Exists(_))
 }
 
+/// The unsent reads of one `read_many` call, and the current batch size.
 struct Batches {
     queue: Queue,
     /// The template for requests: their deadline and session.

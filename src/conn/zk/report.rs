@@ -40,6 +40,7 @@ macro_rules! report {
     }};
 }
 
+/// The logger of one `ZkConn`. It tracks the current outage and updates the session metrics.
 pub(super) struct Report {
     cell: Arc<str>,
     meters: Arc<Meters>,
@@ -50,6 +51,7 @@ pub(super) struct Report {
     lost: Arc<Mutex<Vec<Lost>>>,
 }
 
+/// Leases that were lost for the same reason, collected for one log event.
 struct Lost {
     reason: Loss,
     holds: usize,

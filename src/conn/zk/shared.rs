@@ -40,6 +40,7 @@ struct Shared {
     regions: Mutex<Regions>,
 }
 
+/// The root nodes of the cells that use one session.
 #[derive(Debug, Default)]
 struct Regions {
     /// Regions of open cells, and of closed ones that are not cleared yet.

@@ -1,4 +1,4 @@
-//! Probes all addresses of a quorum at once to find those that serve.
+//! Probes all addresses of a quorum at once, so that `dial` can pick a working server or explain a failure.
 //!
 //! A host may have several addresses, and any of them may be silent, for example after a machine
 //! has died. The probe is `srvr`, the only four-letter word that servers answer by default.
@@ -96,7 +96,7 @@ impl Refusals {
         !self.0.is_empty() && self.0.iter().all(|(_, said)| is_final(said))
     }
 
-    /// What the user can do.
+    /// Returns advice for the user that fits these failures.
     pub(super) fn advice(&self) -> &'static str {
         let any = |answer| self.0.iter().any(|(_, said)| *said == answer);
         if any(Answer::HungUp) {

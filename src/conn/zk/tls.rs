@@ -1,4 +1,4 @@
-//! Encrypts the connections of the client crate.
+//! TLS for `ZkConn`: loads certificates and encrypts the traffic of `zookeeper-client` (the client crate).
 //!
 //! The client crate can do that itself, but it cannot verify a name other than the host that it connects
 //! to, and does not report why a handshake failed. So the handshake happens here, and the client crate

@@ -1,4 +1,4 @@
-//! Converts between the types of the client crate and those of this crate.
+//! Converts errors, stats, ACLs and events between the types of `zookeeper-client` and those of this crate.
 
 use zookeeper_client as zk;
 

@@ -1,4 +1,4 @@
-//! One connection to one server through the client crate, which can be ended at any time.
+//! `Transport`: one abortable connection to one server through `zookeeper-client` (the client crate).
 //!
 //! The client crate would reconnect by itself: with delays that double without a limit, executing old
 //! requests late, and without tree watches. So each of its clients serves one connection only. When

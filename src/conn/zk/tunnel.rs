@@ -1,4 +1,6 @@
-//! A local port between the client crate and a server, for what the crate lacks: our TLS, and null data.
+//! `Tunnel`: a TCP proxy on localhost between `zookeeper-client` (the client crate) and a server.
+//!
+//! `ZkConn` uses a tunnel only to add TLS or to preserve null data.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::{fs, io};
@@ -20,7 +22,7 @@ trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
-/// The server at the end of a tunnel, and what happens on the way.
+/// The server that a tunnel connects to, with the settings for TLS and null data.
 pub(super) struct Destination {
     pub(super) host: String,
     pub(super) address: SocketAddr,

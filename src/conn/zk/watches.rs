@@ -42,6 +42,7 @@ pub(super) struct OnceId {
     number: u64,
 }
 
+/// A one-shot watch of a caller that has not fired yet.
 struct Once {
     id: OnceId,
     sender: WatchSender,
@@ -50,6 +51,7 @@ struct Once {
     _active: ActiveWatch,
 }
 
+/// The driver's table of all one-shot and tree watches of a session, by path.
 #[derive(Default)]
 pub(super) struct Watches {
     once: HashMap<ZkPath, Vec<Once>>,

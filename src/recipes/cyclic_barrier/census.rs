@@ -1,4 +1,4 @@
-//! The waiting parties of a cyclic barrier, for observers.
+//! Reads a snapshot of a `CyclicBarrier` and its waiting parties without joining, for the `who` module.
 
 use super::state::State;
 use crate::conn::Conn;
@@ -7,7 +7,7 @@ use crate::path::ZkPath;
 use crate::recipes::owner::Owner;
 use crate::recipes::read_nodes::{Attendee, read_nodes};
 
-/// The state of a generation.
+/// A snapshot of the current generation of a cyclic barrier.
 #[derive(Clone, Debug)]
 pub(crate) struct Census {
     pub(crate) generation: u64,

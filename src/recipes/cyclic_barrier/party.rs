@@ -1,4 +1,7 @@
-//! A party: it arrives, waits, and breaks the generation if it gives up.
+//! Implements `CyclicBarrier::wait`. Each call is a `Party`, which records its arrival and waits for the
+//! rest.
+//!
+//! A party that times out or is dropped breaks the current generation, so that the other parties fail too.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The state of a cyclic barrier, and its transitions.
+//! `State`: the JSON data in the node of a `CyclicBarrier`, and its transitions (arrive, break, reset).
 
 use std::collections::BTreeMap;
 
@@ -164,7 +164,7 @@ impl Arrival {
         format!("party-{}", self.id)
     }
 
-    /// Why its generation is broken if its node is deleted.
+    /// Returns the reason to record when the deletion of this party's node breaks the generation.
     pub(super) fn gone(&self) -> String {
         format!("{} is gone: its session ended, or its node was deleted", self.who)
     }

@@ -1,4 +1,7 @@
-//! Enters a double barrier: creates this party's node, and waits for a `ready` that counts it.
+//! Implements `DoubleBarrier::enter`. The parent module describes the protocol.
+//!
+//! An `Entrant` creates its member node and waits for the node `ready`, which starts the round. The entrant
+//! that finds all parties present creates `ready`.
 
 use std::time::Duration;
 
@@ -62,7 +65,7 @@ struct View {
     children: Children,
 }
 
-/// The result of a look at the barrier.
+/// The next step of an `Entrant` after it has read the barrier.
 enum Next {
     Inside(Round),
     /// This party's node was deleted for an earlier round.
@@ -371,7 +374,7 @@ impl<'a> Entrant<'a> {
         Ok(Next::Inside(Round { by: Some(stat.czxid), members: Some(ready.members.clone()) }))
     }
 
-    /// A `ready` of another library does not list its members.
+    /// Handles a `ready` that another library created, which does not list its members.
     async fn enter_by_foreign_ready(
         &self,
         view: &View,

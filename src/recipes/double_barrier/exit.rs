@@ -1,4 +1,6 @@
-//! Leaves a double barrier: each member deletes its node, and the last one the directory.
+//! `Inside`, the guard that `DoubleBarrier::enter` returns, and its `exit`.
+//!
+//! Each member deletes its node and waits for the others. The last member deletes `ready` and the directory.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -22,7 +24,7 @@ use crate::recipes::transient::{is_over, pause_after, pause_or_reopen};
 use crate::recipes::wait::{Wait, WaitLimit};
 use crate::request::Multi;
 
-/// The operation in errors.
+/// The operation name in error messages.
 const VERB: &str = "exit";
 /// How long clients of other libraries may take to delete `ready` after their own node.
 const TIDYING: Duration = Duration::from_millis(500);

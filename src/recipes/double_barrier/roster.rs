@@ -1,4 +1,4 @@
-//! The members of a double barrier, for observers.
+//! Reads a snapshot of a `DoubleBarrier` and its members without joining, for the `who` module.
 
 use super::READY;
 use super::round::{MemberData, Ready};

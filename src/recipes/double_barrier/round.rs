@@ -1,4 +1,6 @@
-//! The data of a double barrier's nodes, and its members.
+//! The JSON data of a `DoubleBarrier`'s nodes, and helpers that find the members of a round.
+//!
+//! A round is one passage of all parties, from the creation of the node `ready` to its deletion.
 
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +63,7 @@ pub(super) struct Round {
     pub(super) members: Option<Vec<String>>,
 }
 
-/// A member.
+/// A party of the barrier, as read from its ephemeral node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Member {
     /// The transaction that created its node.
@@ -135,7 +137,7 @@ pub(super) async fn wait_for_round_end(conn: &PrimaryAckConn, dir: &ZkPath) -> R
     }
 }
 
-/// What reports the end of `ready` and of a member. `None` if the `round` is over.
+/// Sets watches on `ready` and on one member. Returns `None` if the `round` is over.
 async fn watch_round(
     conn: &PrimaryAckConn,
     dir: &ZkPath,

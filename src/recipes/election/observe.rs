@@ -1,4 +1,4 @@
-//! The leader of an election, as observers see it.
+//! `Observer`: reads and watches the current leader, for `Election::leader` and `Election::observe`.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ impl Observer {
         }
     }
 
-    /// Reads the leader. Adds what reports a change to `changes`.
+    /// Reads the leader, and adds the watches of these reads to `changes`.
     pub(super) async fn look(&self, changes: &mut Vec<Hint>) -> Result<Option<Leader>, Error> {
         let found = match &self.leader {
             Some(leader) => self.announced(leader, changes).await,

@@ -1,4 +1,4 @@
-//! A task that runs while this process leads.
+//! `Election::run`: campaigns in a loop, and runs the caller's task whenever this process leads.
 
 use std::future::Future;
 use std::ops::{ControlFlow, Deref};
@@ -13,7 +13,7 @@ use crate::recipes::grant::Grant;
 use crate::recipes::guard::Guard;
 use crate::recipes::transient::acquire_with_retries;
 
-/// The leadership as the task of [`Election::run`] sees it. Clones share it; none of them keeps it.
+/// The handle to the leadership that the task of [`Election::run`] gets. Clones do not delay resigning.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     held: Arc<Grant>,

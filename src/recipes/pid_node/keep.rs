@@ -1,4 +1,4 @@
-//! Creates a pid node, watches it, and creates it again.
+//! `Keeper`: the background task of a `PidNode`. It creates the node, and creates it again after each loss.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,7 +16,7 @@ use crate::recipes::wait::WaitLimit;
 use crate::recipes::waiting::{Waiter, patient};
 use crate::request::Multi;
 
-/// The operation in errors.
+/// The operation name in error messages.
 const VERB: &str = "downgrade";
 
 /// The guard of a writer of an [`RwLock`](super::RwLock), which can become a reader's.

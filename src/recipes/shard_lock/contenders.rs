@@ -1,4 +1,4 @@
-//! The holders of ranges, and the workers that wait for them.
+//! Lists the workers of a `ShardLock` without joining: the holders with their ranges, and the waiters.
 
 use super::groups::{Group, View};
 use super::shard::Range;
@@ -24,7 +24,7 @@ pub struct ShardContender {
     pub index: Option<usize>,
     /// The number of ranges in its group; `None` before they are published.
     pub of: Option<usize>,
-    /// The owner in its data. Workers of the original write none.
+    /// The owner in the node's data. Workers of the Node package `shard-lock` write none.
     pub owner: Option<Owner>,
     /// The stat of its node, with its time of creation and its session.
     pub stat: Stat,
@@ -53,8 +53,7 @@ impl ShardContender {
     }
 }
 
-/// The workers of the system at `path`: holders in the order of their ranges, then waiters in the order of
-/// their turns.
+/// Lists the workers of the shard lock at `path`: holders by range, then waiters in queue order.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

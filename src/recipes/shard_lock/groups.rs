@@ -1,4 +1,7 @@
-//! The groups of a system, with their members.
+//! Reads, creates and deletes the `group-N` nodes of a `ShardLock`. `View` is a snapshot of all groups.
+//!
+//! A `Group` is one generation of workers. It accepts members until its leader publishes the member list,
+//! which assigns the ranges. "The original" is the Node package `shard-lock`.
 
 use std::time::Duration;
 
@@ -16,13 +19,13 @@ use crate::request::{Multi, Read, ReadReply};
 use super::list::decode;
 use super::names::{ACK, GROUP, NODE, number_in, number_of_group, wrapped};
 
-/// The name without its number of the node that checks the count of creations. It is no group, member or ack.
+/// The name prefix of the temporary node of `expect_creations`. It is no group, member or ack.
 const PROBE: &str = "probe-";
 
 /// The pauses after failed attempts to delete a group.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
-/// A system at one moment.
+/// A snapshot of the groups of a shard lock.
 #[derive(Debug)]
 pub(super) struct View {
     /// The stat of the path.
@@ -31,7 +34,7 @@ pub(super) struct View {
     pub(super) groups: Vec<Group>,
 }
 
-/// A group at one moment.
+/// A snapshot of one `group-N` node and its children.
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) path: ZkPath,

@@ -1,4 +1,6 @@
-//! Joins the group that awaits members.
+//! The first step of `ShardLock::acquire`: creates this worker's node in the group that accepts members.
+//!
+//! An "original" is a worker of the Node package `shard-lock`.
 //!
 //! One transaction creates this worker's node and checks the group's data version, so no worker gets into a
 //! published group. If there is no group, the same transaction creates it, by name: of many workers one

@@ -1,4 +1,6 @@
-//! The list that publishes a group: a little-endian int32 for each member.
+//! Encodes and decodes the member list in a `ShardLock` group's data: one little-endian int32 per member.
+//!
+//! The position of a member in the list decides its range.
 
 use super::VERB;
 use super::names::wrapped;

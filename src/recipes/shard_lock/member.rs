@@ -1,4 +1,6 @@
-//! A member of a group, until it has its range.
+//! The second step of `ShardLock::acquire`: a worker that has joined a group waits for its range.
+//!
+//! The first `Member` by name leads and publishes the member list (`member/lead.rs`). The others wait for it.
 //!
 //! ```text
 //!              first by name, no older range is held: wait_time, then publish
@@ -27,7 +29,7 @@ use crate::recipes::names::LockMode;
 use crate::recipes::token::Token;
 use crate::recipes::waiting::Waiter;
 
-/// This worker's node, and where it is.
+/// A worker that has its node in a group, but no range yet.
 pub(super) struct Member<'a> {
     lock: &'a ShardLock,
     waiter: Waiter,
@@ -41,7 +43,7 @@ pub(super) struct Member<'a> {
     refused: u32,
 }
 
-/// The result of a look at this worker's group.
+/// The next step of a `Member` after it has read its group.
 enum Next {
     LookAgain,
     /// Members wait in an earlier group: this one joins them.
@@ -69,7 +71,7 @@ impl<'a> Member<'a> {
         Ok(Member { lock, waiter, group, number, is_next, has_waited, refused })
     }
 
-    /// The path of the system.
+    /// The path of the shard lock.
     fn base(&self) -> &ZkPath {
         &self.waiter.limit.path
     }

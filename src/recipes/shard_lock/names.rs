@@ -1,4 +1,4 @@
-//! The names of groups and members.
+//! Parses the sequence numbers in the node names of a `ShardLock`, such as `group-N` and `node-N`.
 
 use super::VERB;
 use crate::error::{Error, ErrorKind};
@@ -16,7 +16,7 @@ pub(super) fn member_number(name: &str) -> Option<i32> {
     number_in(name, NODE).flatten()
 }
 
-/// The number in the name of a group. `None` for other names, `Some(None)` after the last number.
+/// Parses the number in a group's name. `None` for other names, `Some(None)` if the counter has overflowed.
 pub(super) fn number_of_group(name: &str) -> Option<Option<i32>> {
     number_of(name.strip_prefix(GROUP)?)
 }
@@ -39,7 +39,7 @@ fn number_of(text: &str) -> Option<Option<i32>> {
     Some(text.parse().ok().filter(|number| *number >= 0))
 }
 
-/// The error for a number after the last one.
+/// Returns the error for a sequence counter that has overflowed.
 pub(super) fn wrapped(path: &ZkPath) -> Error {
     Error::new(VERB, path, ErrorKind::Unexpected)
         .with_detail("numbers are used up; delete the path of the system while it is not in use")

@@ -1,4 +1,4 @@
-//! The loop of a worker: acquire a range, do the work, check for a reshard, acquire again.
+//! `ShardLock::run`, the loop of a worker: acquire a range, do the work, check for a reshard, acquire again.
 
 use std::future::Future;
 use std::ops::ControlFlow;

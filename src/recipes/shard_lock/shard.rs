@@ -1,4 +1,4 @@
-//! A range for the work on it, and the requests to release it.
+//! `Shard`: the range of [0, 1) that a `ShardLock` worker holds, and the checks for a requested reshard.
 
 use std::fmt;
 use std::ops::Deref;
@@ -40,7 +40,7 @@ fn edge(index: usize, of: usize) -> f64 {
     index as f64 / of as f64
 }
 
-/// A range for the work on it. Clones share it; none of them keeps it.
+/// A handle to a held range, for the code that works on the range. Clones do not delay its release.
 #[derive(Clone)]
 pub struct Shard {
     held: Arc<Grant>,
@@ -103,7 +103,8 @@ impl Shard {
         (self.from()..self.to()).contains(&position)
     }
 
-    /// The path of the system. That of this worker's node is [`ShardGuard::node`](super::ShardGuard::node).
+    /// The path of the shard lock. That of this worker's node is
+    /// [`ShardGuard::node`](super::ShardGuard::node).
     pub fn path(&self) -> &ZkPath {
         &self.facts.base
     }

@@ -1,4 +1,6 @@
-//! Breaks and restores the line. Afterwards, lost writes are resolved and waiting calls executed.
+//! Simulates the disconnect, reconnect, session expiry and close of a `MemoryConn`.
+//!
+//! After a reconnect, writes with lost replies are resolved, and then the waiting calls run.
 
 use std::sync::Arc;
 

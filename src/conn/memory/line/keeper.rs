@@ -1,5 +1,6 @@
-//! Enforces deadlines and delays of waiting calls in real time. The task runs only while there are
-//! any.
+//! The timer task of a `MemoryConn`: times out calls and leases, and delivers delayed replies and events.
+//!
+//! The task runs only while there is something to wait for.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

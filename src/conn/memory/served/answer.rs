@@ -1,4 +1,6 @@
-//! Answers requests as ZooKeeper does.
+//! Executes the wire requests of network clients on a `MemoryQuorum`, with ZooKeeper's replies and errors.
+//!
+//! `MemoryQuorum::answer` is the entry point. Requests of a `MemoryConn` use `State::execute` instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +27,7 @@ use crate::wire::{
 /// The longest time to live: servers store it in five bytes.
 const LONGEST_TTL: i64 = (1 << 40) - 1;
 
-/// Who asks.
+/// The session and the identities of the client that sent a request.
 struct Caller {
     session: i64,
     identities: Arc<[Identity]>,
@@ -428,10 +430,10 @@ impl State {
     }
 }
 
-/// What a watch has missed since a transaction. The node has this stat now.
+/// A function that returns the event that a watch has missed, given the current stat and the last seen zxid.
 type Missed = fn(Option<Stat>, i64) -> Option<EventKind>;
 
-/// One write.
+/// Applies one write request within the transaction `writes`.
 fn step(writes: &mut Transaction<'_>, request: Request) -> Result<Response, ErrorCode> {
     Ok(match request {
         Request::Create { path, data, acl, flags } => {
@@ -523,7 +525,7 @@ fn or_root(path: &str) -> &str {
     if path.is_empty() { "/" } else { path }
 }
 
-/// The number of an error of a write.
+/// Converts the error of a write to its wire code.
 fn code(err: Error) -> ErrorCode {
     match err.kind() {
         ErrorKind::NoNode => ErrorCode::NO_NODE,

@@ -1,4 +1,4 @@
-//! Handles replies from the server.
+//! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
 
 use super::{Driver, Signal};
 use crate::conn::outcome;
@@ -116,7 +116,7 @@ impl Driver {
         }
     }
 
-    /// Adds the same details to the results of a multi-read.
+    /// Adds an explanation to the `NoAuth` errors in the results of a multi-read.
     fn explain_denials(&self, found: &mut [Result<ReadReply, Error>]) {
         for reply in found {
             if let Err(err) = reply

@@ -1,5 +1,4 @@
-//! Closing a connection: earlier calls are answered, and the server confirms the end of the
-//! session.
+//! Shuts down the `ZkConn` driver: answers earlier calls, then closes the session on the server.
 //!
 //! Closing never waits for a dial.
 

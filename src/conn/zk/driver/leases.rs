@@ -1,4 +1,5 @@
-//! The leases of a connection: renewed by committed writes, ended by events and deadlines.
+//! Renews and ends the leases of a `ZkConn`. A lease proves until a deadline that a node and its session
+//! live.
 //!
 //! In every twelfth of the session timeout, one write checks all leased nodes. Each node is also
 //! watched, so a deletion ends its lease at once. Short leases cost neither.
@@ -33,6 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Nodes checked by one write, at most.
 const BATCH: usize = 1000;
 
+/// All leases of a session, and the schedule of their renewal.
 #[derive(Default)]
 pub(super) struct Leases {
     entries: Vec<Entry>,
@@ -44,6 +46,7 @@ pub(super) struct Leases {
     watching: FuturesUnordered<BoxFuture<'static, (u64, Watched)>>,
 }
 
+/// One lease on a node.
 struct Entry {
     id: u64,
     path: ZkPath,
@@ -55,6 +58,7 @@ struct Entry {
     watch: NodeWatch,
 }
 
+/// The state of the watch that detects the deletion of a leased node.
 enum NodeWatch {
     /// No watch yet; set one at this time.
     At(Deadline),

@@ -1,4 +1,6 @@
-//! The life cycle of a session: dialled, disconnected, attached again, expired.
+//! The session life cycle in the `ZkConn` driver: connect, disconnect, reconnect with backoff, and expiry.
+//!
+//! `Link` is the state of the network connection. `Alive` is the session, which can outlive a connection.
 
 use std::sync::Arc;
 use std::time::Duration;

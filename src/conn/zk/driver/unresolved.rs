@@ -1,4 +1,6 @@
-//! Writes with lost replies: their outcomes are resolved after a reconnect.
+//! Holds the writes of a `ZkConn` whose replies were lost, until a reconnect.
+//!
+//! `outcome::resolve` then decides whether the driver answers each write or sends it again.
 
 use std::sync::Arc;
 
@@ -27,7 +29,7 @@ impl Driver {
         }
     }
 
-    /// Checks on the current server which of these writes were applied.
+    /// Checks on the current server which unresolved writes were applied.
     pub(super) fn resolve_outcomes(&mut self) {
         self.unresolved.retain(|_, job| job.is_needed());
         let Link::Up(Transport { client, .. }, _) = &self.link else { return };
@@ -74,7 +76,7 @@ impl Driver {
         }
     }
 
-    /// Answers all of them with `OutcomeUnknown`, when the connection ends.
+    /// Fails all unresolved writes with `OutcomeUnknown`, when the connection ends.
     pub(super) fn give_up_unresolved(&mut self) {
         for (_, mut job) in std::mem::take(&mut self.unresolved) {
             self.report.resolved(&job.request, UNKNOWN);

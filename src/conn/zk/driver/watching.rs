@@ -1,4 +1,7 @@
-//! Follows the watches that a server has for callers, and sets them again after a reconnect.
+//! Forwards watch events from the `ZkConn` driver to callers, and sets the watches again after a reconnect.
+//!
+//! A tree watch (recursive watch) "feeds" the one-shot watches on its path: they fire from its events.
+//! `zk/watches.rs` explains why, and has the table of watches.
 
 use futures::FutureExt as _;
 use tokio::sync::oneshot;
@@ -16,7 +19,7 @@ use crate::path::ZkPath;
 use crate::request::{LeaveWatch, Op, Reply};
 use crate::watch::{Event, EventKind, List, TreeSender, TreeWatch, Watch};
 
-/// Who needs the events of a tree watch.
+/// The consumer of the events of a tree watch.
 pub(super) enum Follower {
     Caller(TreeSender),
     /// One-shot watches on the same path, until this resolves. The caller has gone.
