@@ -46,7 +46,7 @@ pub enum Format {
     Jsonl,
 }
 
-/// What [`backup`] writes.
+/// The options of [`backup`].
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct BackupOptions {
@@ -58,7 +58,7 @@ pub struct BackupOptions {
     pub no_acl: bool,
 }
 
-/// Writes `source` to `to`, in the memory of one [`scan`](crate::tree::scan).
+/// Writes a backup of `source` to `to`. It needs as much memory as one [`scan`](crate::tree::scan).
 ///
 /// `report` gets each node that was read, and each error that makes the backup partial: missing
 /// rights, or a cell that does not answer from the start.

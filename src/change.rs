@@ -138,6 +138,7 @@ where
 
 const VERB: &str = "retry_change";
 
+/// The state of one `retry_change` call across its retries.
 struct Attempt<'a> {
     conn: &'a dyn Conn,
     path: ZkPath,

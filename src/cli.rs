@@ -1,4 +1,7 @@
-//! The command `zk`: reads and writes the tree of all cells, for people and scripts.
+//! The `zk` command-line tool: reads and writes the tree of all cells.
+//!
+//! Subcommands are called verbs. `args` defines the command line, `end` connects and cleans up, and
+//! `dispatch` calls the module of the verb with a `Context`.
 //!
 //! Exit codes are part of the interface:
 //!

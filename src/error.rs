@@ -264,7 +264,7 @@ impl From<ErrorKind> for Error {
     }
 }
 
-/// What was `found`; `None` instead of the error `NoNode`.
+/// Turns the error `NoNode` into `Ok(None)`.
 pub(crate) fn if_exists<T>(found: Result<T, Error>) -> Result<Option<T>, Error> {
     match found {
         Ok(found) => Ok(Some(found)),

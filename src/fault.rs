@@ -1,4 +1,4 @@
-//! Which requests an injected fault affects, and how often each fault did.
+//! Types for fault injection in tests: `OpKind` and `Target` select requests, `FaultCounts` counts hits.
 //!
 //! A [`MemoryConn`](crate::MemoryConn) and the proxy in `testing` share these types, so a test
 //! reads the same with a quorum in memory and with real servers.

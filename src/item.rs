@@ -1,4 +1,4 @@
-//! An object in the JSON output of the command, and of the server.
+//! `Item`: builds one JSON object for `zk --json` and for the gateway's HTTP API.
 
 use std::fmt;
 

@@ -1,4 +1,6 @@
 //! A lease: proof that a session and a node are alive, valid until a deadline.
+//!
+//! Callers hold a `Lease`. The connection renews it through a `LeaseSender`, or ends it with a `Loss`.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -60,7 +62,7 @@ struct State {
     loss: watch::Sender<Option<Loss>>,
 }
 
-/// What proves that a lease is valid.
+/// The evidence that a lease is valid.
 #[derive(Clone, Copy, Debug)]
 enum Validity {
     /// Committed renewals, until this deadline.
@@ -170,8 +172,7 @@ impl Lease {
         self.state.lose(Loss::Released);
     }
 
-    /// The lease as one cell sees it that shares the session with others. See
-    /// [`Session::for_cell`].
+    /// Returns the lease for `cell`, one of several cells that share the session. See [`Session::for_cell`].
     pub(crate) fn for_cell(mut self, cell: Arc<str>, over: watch::Receiver<bool>) -> Self {
         self.session = self.session.for_cell(cell, over);
         self

@@ -1,4 +1,4 @@
-//! Names of services: which hosts, addresses and ports a service has.
+//! Service discovery: maps service names to hosts, addresses and ports stored in ZooKeeper.
 //!
 //! A node contains the entries of one name, as JSON in the form of Vitess's `zkns`. The path is the name from right to
 //! left: `/zk/nyc/zkns/web/api` is `api.web` in the zone of `/zk/nyc/zkns`.

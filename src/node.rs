@@ -13,7 +13,7 @@ use sha1::{Digest as _, Sha1};
 
 use crate::error::{Error, ErrorKind};
 
-/// ZooKeeper's eleven facts about a node.
+/// The metadata of a node: ZooKeeper's `Stat`.
 ///
 /// Transaction ids (`…zxid`) and times compare within one cell only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
@@ -214,12 +214,12 @@ impl Serialize for Perms {
     }
 }
 
-/// One entry of a node's access list: who, and which rights.
+/// One entry of a node's ACL: an identity and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
 pub struct Acl {
     /// How the identity was proved: `world`, `auth`, `digest`, `ip`, `sasl`, `x509`.
     pub scheme: String,
-    /// Who, in the words of the scheme.
+    /// The identity, in the format of the scheme.
     pub id: String,
     /// The rights.
     pub perms: Perms,

@@ -1,4 +1,4 @@
-//! Paths and names of cells, validated once.
+//! Validated names: `ZkPath` for node paths and `CellName` for cells. `Rebase` maps paths between subtrees.
 
 mod convert;
 

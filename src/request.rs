@@ -1,4 +1,6 @@
-//! Requests and replies: every operation of a connection as one value.
+//! The messages of `Conn::call`: a `Request` holds an `Op`, a path and a deadline, and gets a `Reply`.
+//!
+//! Implementations of `Conn` handle these types. Applications use the methods of `ConnExt` instead.
 
 mod limits;
 mod multi;
@@ -64,7 +66,7 @@ pub enum LeaveWatch {
     Yes,
 }
 
-/// What a new lease is based on.
+/// The initial proof for a new lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LeaseFrom {
@@ -136,7 +138,7 @@ pub enum Op {
     EndSession,
     /// Takes a lease on the node.
     Lease {
-        /// What the lease is based on.
+        /// The initial proof for the lease.
         from: LeaseFrom,
         /// The transaction that created the node, if known. It excludes a later node of the same
         /// name.
@@ -167,7 +169,7 @@ impl Op {
         }
     }
 
-    /// What the watch that the operation leaves waits for; `None` if it leaves no one-shot watch.
+    /// Returns the kind of one-shot watch that the operation sets, if any.
     pub(crate) fn list(&self) -> Option<List> {
         match self {
             Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(List::Data),
@@ -325,7 +327,7 @@ impl fmt::Debug for Unclaimed {
 }
 
 impl Reply {
-    /// The reply, whose nodes are the caller's from now on.
+    /// Unwraps an `Unclaimed` reply, so that its nodes are no longer deleted on drop.
     #[must_use]
     pub fn claimed(self) -> Reply {
         match self {

@@ -49,7 +49,7 @@ pub struct Server {
     tasks: Vec<AbortHandle>,
 }
 
-/// What all connections share.
+/// The state shared by all connections of one listening port.
 struct Shared {
     backend: Box<dyn Backend>,
     limits: Limits,
@@ -58,7 +58,7 @@ struct Shared {
     delay: AtomicU64,
 }
 
-/// What a server accepts.
+/// A server's limits on request size, connections and buffered replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The longest request in bytes. A longer one closes its connection.
@@ -82,7 +82,7 @@ impl Default for Limits {
 #[must_use = "call `bind` to start the server"]
 pub struct ServerOptions {
     quorum: MemoryQuorum,
-    /// The first nodes, as JSON.
+    /// The initial tree, as JSON.
     tree: String,
     settings: Settings,
     limits: Limits,
@@ -110,7 +110,7 @@ impl Server {
         &self.quorum
     }
 
-    /// Deletes all nodes, and creates those of the start again. Sessions go on, and their watches fire.
+    /// Restores the initial tree. Sessions stay open, and their watches fire.
     pub fn reset(&self) {
         // Cannot fail: the same text was read before.
         let _ = self.quorum.reset(&self.tree);

@@ -1,4 +1,6 @@
 //! A ZooKeeper session and its state.
+//!
+//! `Session` is the handle for callers. The connection updates it through a `SessionSender`.
 
 mod commits;
 

@@ -1,4 +1,4 @@
-//! Live views: subtrees in memory that follow the servers, and patterns that follow all cells.
+//! Live views: in-memory copies of subtrees, kept current by recursive watches.
 //!
 //! A [`TreeView`] has all nodes of a subtree in memory. Reading them needs no request. [`watch`]
 //! follows the nodes that match a pattern, such as `/zk/*/vt/tablets/*`, while cells are added,

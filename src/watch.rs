@@ -1,4 +1,6 @@
 //! Watches: one-shot watches of a node, and streams of all changes in a subtree.
+//!
+//! Callers hold a `Watch` or a `TreeWatch`. Connections feed them through `WatchSender` and `TreeSender`.
 
 use std::fmt;
 use std::future::Future;
@@ -30,7 +32,7 @@ pub enum EventKind {
     SessionEnded,
 }
 
-/// What a one-shot watch waits for: servers have a list for each.
+/// The kind of a one-shot watch. Servers keep separate lists of data watches and child watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum List {
     /// Data and existence of a node.

@@ -1,5 +1,6 @@
-//! Finds out what is at a path: the holders and waiters of a lock or an election, the members of a barrier, or the
-//! workers of a shard lock.
+//! Detects which recipe uses a path (lock, election, barrier or shard lock) and lists its participants.
+//!
+//! `zk who` and the gateway's `/v1/who` both call `find` and format the resulting `Found`.
 
 mod barriers;
 mod foreign;
@@ -21,10 +22,10 @@ pub(crate) use self::barriers::state_of;
 pub(crate) use self::foreign::Foreign;
 pub(crate) use self::systems::Holder;
 
-/// Where an election has its candidates: of Vitess and this crate, Flink, Spark, Tooz.
+/// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
 const CANDIDATES: [&str; 5] = ["candidates", "latch", "leader/latch", "leader_election", "leader"];
 
-/// What there is at a path.
+/// The recipe found at a path, with its participants.
 #[derive(Debug)]
 pub(crate) enum Found {
     Queue(Queue),
@@ -93,7 +94,7 @@ pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
     Item::new(path).with("of", of).with_list("workers", workers.iter().map(item))
 }
 
-/// Finds out what is at `path`.
+/// Detects the recipe at `path` and reads its participants.
 ///
 /// # Errors
 ///

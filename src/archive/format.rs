@@ -1,4 +1,7 @@
-//! The lines of a backup, and a reader that checks them.
+//! The file format of backups: JSON lines, optionally compressed with zstd.
+//!
+//! A file has a `Header`, one `Line` per node in depth-first order, and an `End`. `Reader` parses and
+//! validates a file for `Archive`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -17,13 +20,14 @@ use crate::tree::{Entry, Scope, depth_first};
 
 const VERSION: u64 = 1;
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// More than the largest node that servers can send, in Base64.
+/// The size limit of a line in bytes. It exceeds the Base64 size of the largest possible node.
 const LONGEST_LINE: u64 = 400 << 20;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// The first line: the format version and the saved subtrees.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Header {
@@ -42,12 +46,14 @@ impl Header {
     }
 }
 
+/// The last line: the number of nodes. A file without this line is incomplete.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct End {
     pub(super) end: usize,
 }
 
+/// One saved node. `next` is its sequence counter; `owner` is the session of an ephemeral node.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Line {
@@ -117,7 +123,7 @@ pub(super) fn write_line(to: &mut impl Write, line: &impl Serialize) -> io::Resu
     to.write_all(b"\n")
 }
 
-/// A file with a position of its own.
+/// Reads a file at a private offset, so that several readers can share the file.
 struct Cursor<'a>(&'a File, u64);
 
 impl Read for Cursor<'_> {
@@ -129,6 +135,7 @@ impl Read for Cursor<'_> {
 /// A path with its node, or with the reason why the backup lacks it.
 type Saved = (ZkPath, Result<Entry, Error>);
 
+/// Reads the nodes of a backup one by one, and checks their order and count.
 pub(super) struct Reader<'a> {
     text: Box<dyn BufRead + Send + 'a>,
     header: Header,

@@ -1,4 +1,6 @@
-//! Quorums in this process. They live as long as their configuration.
+//! The registry of in-process quorums for cells with a `memory:` address.
+//!
+//! It makes all connections from one `Cells` configuration see the same nodes.
 
 use std::any::Any;
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! The environment of the process. Tests replace it.
+//! The process environment as `CellsBuilder` reads it, in a struct that tests can fake.
 
 use std::ffi::OsString;
 use std::fmt;

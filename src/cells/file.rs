@@ -1,4 +1,4 @@
-//! Parses the configuration file.
+//! Parses and validates the JSON configuration file. The module `cells` documents the format.
 
 use std::collections::BTreeMap;
 use std::fmt;

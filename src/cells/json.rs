@@ -1,4 +1,4 @@
-//! JSON values that keep the order of keys. Duplicate keys are errors.
+//! A JSON value type for the configuration file. It keeps the order of keys and rejects duplicate keys.
 
 use std::fmt;
 

@@ -33,7 +33,7 @@ const AT_ONCE: usize = 256;
 /// How often a change is tried again after another client has changed the same list.
 const ATTEMPTS: usize = 10;
 
-/// What to do with each list.
+/// The requested change to the ACL of each node.
 enum Change {
     Nothing,
     Set(Vec<Acl>),
@@ -174,7 +174,7 @@ impl Update {
 }
 
 impl Change {
-    /// Returns what becomes of `list`.
+    /// Returns `list` with the change applied.
     fn of(&self, path: &ZkPath, mut list: Vec<Acl>) -> Result<Vec<Acl>, Error> {
         match self {
             Change::Nothing => return Ok(list),
@@ -217,7 +217,7 @@ impl Change {
     }
 }
 
-/// Whether `entry` is of `user`, such as `world:anyone`, or `digest:alice` without the hash.
+/// Whether `entry` names `user`, such as `world:anyone`, or `digest:alice` without the hash.
 fn is_of(entry: &Acl, user: &str) -> bool {
     let id = match entry.scheme.as_str() {
         "digest" if user.matches(':').count() == 1 => {
@@ -290,11 +290,10 @@ fn ask(user: &str) -> io::Result<Secret> {
     }
 }
 
-/// The terminal that does not show what is typed, and its settings before.
+/// The terminal whose echo is off for a password prompt, and its previous settings.
 static SILENT: Mutex<Option<(File, Termios)>> = Mutex::new(None);
 
-/// Makes the terminal show again what is typed. A signal may have ended the command while it asked for
-/// a password.
+/// Turns terminal echo back on, in case a signal interrupted a password prompt.
 pub(super) fn restore_terminal() {
     let silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some((terminal, before)) = silent {

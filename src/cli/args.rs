@@ -1,4 +1,7 @@
-//! The command line: verbs, flags and their help texts.
+//! The clap definition of the `zk` command line: global options (`Args`) and subcommands (`Verb`).
+//!
+//! Doc comments on the derived types are the `--help` texts. Many verbs define their arguments in their own
+//! modules.
 
 mod locks;
 
@@ -152,7 +155,7 @@ impl Access {
         (self.tls || tls != Tls::default()).then_some(tls)
     }
 
-    /// Reads the credentials. The values are in no error: they may be passwords by mistake.
+    /// Reads the credentials. Errors never quote the option values, which may be passwords typed by mistake.
     pub(super) fn credentials(&self) -> Result<Vec<Auth>, Error> {
         let read = |text: &String| match text.split_once(':') {
             Some((scheme, file)) if Path::new(file).is_file() => {
@@ -251,8 +254,8 @@ pub(super) enum Verb {
     Global(super::global::Global),
 }
 
-/// How long a command that a user types waits for a cell without any running server: enough for one
-/// that is starting, and short for a wrong address.
+/// How long an interactive command waits for a cell that refuses connections. This is long enough for a
+/// starting server, yet a wrong address fails fast.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
 
 impl Args {
@@ -322,7 +325,7 @@ impl Verb {
         !trees.is_empty() && !trees.iter().any(|text| super::names::is_node(text) || *text == "/")
     }
 
-    /// What the verb prints with `--json`.
+    /// Returns the output format of the verb under `--json`.
     pub(super) fn json_form(&self) -> Form {
         match self {
             Verb::Watch(_) | Verb::Wait(_) => Form::Objects,

@@ -111,7 +111,8 @@ pub(super) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
     context.out.item(|| item.with("partial", is_partial))
 }
 
-/// A file that gets its name when it is complete. Only its owner can read it.
+/// An output file that is written under a temporary name and renamed when complete. Only its owner can read
+/// it.
 pub(super) struct NewFile {
     pub(super) file: File,
     name: PathBuf,

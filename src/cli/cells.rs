@@ -55,7 +55,7 @@ pub(super) async fn run(context: &mut Context, args: args::Cells) -> Result<(), 
     table(&mut context.out, &rows)
 }
 
-/// Opens a session and makes the quorum agree once, within `wait`.
+/// Probes a cell: opens a session and times one `sync`, within `wait`.
 async fn check(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Result<Up, Error> {
     let (path, start) = (Cells::path_of(&cell.name), Instant::now());
     let session = conn.session(&path).await?;

@@ -1,4 +1,7 @@
-//! Runs a command while a lock or a leadership is held, and ends it when that is lost.
+//! Runs the child command of `zk lock` and `zk elect` while the lock or leadership is held.
+//!
+//! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The module
+//! `group` starts and signals the processes.
 
 use std::io::IsTerminal as _;
 use std::pin::pin;
@@ -119,7 +122,7 @@ async fn showing_holder<T>(
     acquire.await
 }
 
-/// A running process group and its deadlines.
+/// Monitors the command's process group against the lease of `guard`. This is not a ZooKeeper watch.
 struct Watch<'a> {
     context: &'a Context,
     path: &'a ZkPath,

@@ -1,4 +1,4 @@
-//! Formats what is known about a node, as text.
+//! Text formatting shared by subcommands: `ls -l` lines, data previews, times and lock owners.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;

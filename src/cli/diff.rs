@@ -75,7 +75,7 @@ pub(super) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Returns what differs.
+/// Returns a label for each way in which the two nodes of `pair` differ.
 pub(super) fn kinds(pair: &Pair, aspects: Aspects) -> Vec<&'static str> {
     let kinds = [
         ("missing", pair.target.is_none()),

@@ -1,4 +1,4 @@
-//! `zk dns`: names of services.
+//! `zk dns`: lists, edits, resolves and registers the service names of the module `naming`.
 
 use std::ffi::OsString;
 
@@ -70,7 +70,7 @@ pub(super) struct Register {
     command: Vec<OsString>,
 }
 
-/// An entry from the command line. All values are checked when it is written.
+/// Parses an ENTRY argument. The values are validated later, when the entry is written.
 fn entry(text: &str) -> Result<Entry, String> {
     let mut parts = text.split(',');
     let host = parts.next().unwrap_or_default();

@@ -1,4 +1,7 @@
-//! Warns early about a cell that cannot be reached, while the verb keeps trying. Its address may be wrong.
+//! Prints "no server reached yet" on stderr while `zk` keeps trying to connect to a cell.
+//!
+//! The user thus notices a wrong address before the timeout. The warning comes from the connection as a
+//! `tracing` event, and `EarlyWarnings` is the minimal subscriber that prints it.
 
 use std::fmt;
 

@@ -1,4 +1,7 @@
-//! Runs a verb: reads the configuration, connects, handles signals, and closes all sessions.
+//! The life cycle of one `zk` run, from the parsed arguments to the exit code.
+//!
+//! `run` reads the configuration, connects, runs the verb (subcommand), handles signals and closes all
+//! sessions.
 
 use std::io::IsTerminal as _;
 use std::sync::{Arc, PoisonError};
@@ -107,7 +110,7 @@ fn start_error(err: std::io::Error) -> Error {
     Error::new("start", "", ErrorKind::Unexpected).with_cause(err)
 }
 
-/// The tree of all cells, or only the local one with `/` as its root.
+/// Returns a connection to all cells, or to the local cell alone with `/` as its root.
 pub(super) fn connect(
     cells: Cells,
     is_only: bool,

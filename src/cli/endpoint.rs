@@ -1,4 +1,6 @@
-//! The source or destination of a copy: a node, a file, or a standard stream.
+//! `Endpoint`: a node, a file or a standard stream, as a source or destination of data.
+//!
+//! `zk cp` copies between endpoints. `create`, `set`, `edit` and `multi` read their input through them.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,7 +28,7 @@ pub(super) enum Endpoint {
 }
 
 impl Endpoint {
-    /// Returns what `text` names, without wildcards.
+    /// Parses a command-line argument. Wildcards are not expanded.
     pub(super) fn new(text: &str) -> Result<Endpoint, Error> {
         Ok(match text {
             "-" => Endpoint::Stream,

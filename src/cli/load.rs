@@ -1,4 +1,4 @@
-//! `zk load`: measures how fast servers answer.
+//! `zk load`: a load generator that reports the request rate and latency of servers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -94,7 +94,7 @@ fn locked(replies: &Mutex<Replies>) -> std::sync::MutexGuard<'_, Replies> {
     replies.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One session: `window` requests at a time until `is_over`.
+/// Generates the load of one session: keeps `window` requests in flight until `is_over`.
 async fn client(
     conn: Arc<dyn Conn>,
     paths: Arc<[ZkPath]>,

@@ -1,4 +1,7 @@
-//! Escapes printed node names, so that they mean the same node when given back to `zk`.
+//! How `zk` prints and recognizes node paths, depending on `--literal` and `--server`.
+//!
+//! `shown` escapes wildcard characters, so that a printed path can be passed back to `zk`. `is_node`
+//! distinguishes node paths from file names.
 
 use std::sync::OnceLock;
 
@@ -73,7 +76,7 @@ pub(super) fn shell_quoted(path: impl AsRef<str>) -> String {
     }
 }
 
-/// Adds to the error of a create at `path` how to create a missing parent.
+/// Adds a `zk touch -p` hint to `err` if creating `path` failed because its parent is missing.
 pub(super) fn missing_parent(err: Error, path: &ZkPath) -> Error {
     // The error of a missing chroot has a better detail.
     let is_parent = err.detail().is_none_or(|why| why.starts_with("its parent "));

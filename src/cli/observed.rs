@@ -1,4 +1,6 @@
-//! A connection that shows its replies to a function, to count the progress of library calls.
+//! `ObservedConn`: a connection wrapper that updates the progress line from the replies passing through.
+//!
+//! `zk ls`, `rm` and `acl` use it for library calls without a progress callback, such as `tree::walk`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ pub(super) struct ObservedConn {
 }
 
 impl ObservedConn {
-    /// Shows how many nodes have been listed.
+    /// Wraps `inner` with a progress line that counts listed nodes.
     pub(super) fn listing(inner: Arc<dyn Conn>) -> Self {
         let progress = Progress::new("nodes found");
         ObservedConn { inner, progress, count: |progress, reply| progress.add(listed(reply)) }

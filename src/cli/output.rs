@@ -1,4 +1,6 @@
-//! The output of the command: results on stdout, errors on stderr, one line each.
+//! The output of `zk`: results on stdout, and one line per error on stderr.
+//!
+//! Subcommands print through `Output`, which selects text or JSON. They return `Stop` to end early.
 
 use std::error::Error as _;
 use std::fmt::Display;

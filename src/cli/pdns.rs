@@ -1,4 +1,6 @@
-//! `zk pdns`: answers the questions of PowerDNS, as its pipe backend.
+//! `zk pdns`: a PowerDNS pipe backend for service names.
+//!
+//! It reads DNS queries from stdin, one per line, and writes the answers of `naming::Zone` to stdout.
 
 use std::io::{self, BufRead, Read as _, Write as _};
 
@@ -68,7 +70,7 @@ fn converse(zones: &[Zone]) -> io::Result<()> {
     }
 }
 
-/// The reply to a line. `version` is that of the protocol, after the first line.
+/// Returns the reply to one input line. The first line sets the protocol `version`.
 fn reply(zones: &[Zone], version: &mut Option<u8>, line: &str) -> String {
     let fields: Vec<&str> = line.split('\t').collect();
     match (&fields[..], *version) {
@@ -128,7 +130,7 @@ fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
     reply + "END\n"
 }
 
-/// A text as in a zone file.
+/// Quotes `text` in the syntax of DNS zone files.
 fn quoted(text: &str) -> String {
     let bytes = text.bytes().map(|byte| match byte {
         b'"' | b'\\' => format!("\\{}", char::from(byte)),

@@ -1,4 +1,6 @@
-//! Opens the sources and destinations of `backup`, `restore`, `sync` and `diff`.
+//! `Place`: a tree named on the command line of `zk backup`, `restore`, `sync` or `diff`.
+//!
+//! The argument is a node path, `zk://SERVERS/PATH`, or a backup file.
 
 use std::sync::Arc;
 

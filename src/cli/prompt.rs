@@ -1,4 +1,4 @@
-//! Asks the user before many nodes are deleted.
+//! The confirmation prompt of `zk rm` and `zk multi` before they delete many nodes.
 
 use std::io::{self, IsTerminal as _, Write as _};
 

@@ -1,4 +1,6 @@
-//! Reads the data of many nodes ahead of the output, in order and with bounded memory.
+//! `ReadAhead`: prefetches the data of many nodes for `zk cat`, `cp` and `ls`.
+//!
+//! Reads are pipelined, results keep the order of the paths, and memory is bounded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -162,7 +162,7 @@ fn count(progress: &Progress, reply: &Reply) {
     }
 }
 
-/// Reports the deletes when it is dropped, which a signal does, too.
+/// Prints the number of deleted nodes on drop if `rm` stops early, for example on a signal.
 struct Unfinished(Option<Progress>);
 
 impl Drop for Unfinished {

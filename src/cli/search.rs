@@ -1,4 +1,6 @@
-//! The verbs that search subtrees, and the stream of nodes that they all read.
+//! Shared code of `zk tree`, `find`, `grep`, `du`, `sessions` and `orphans`.
+//!
+//! `Search` scans the subtrees named on the command line and yields one `Visit` per node.
 
 mod du;
 mod find;
@@ -143,13 +145,13 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Reports a node without which the answer is partial.
+/// Reports a node that could not be read, and marks the result as partial.
 fn report_partial(context: &mut Context, err: Error) {
     context.print(err);
     context.cell_unavailable();
 }
 
-/// A wrong value of the argument `text`.
+/// Returns the usage error for the invalid argument `text`.
 fn usage(text: &str, why: impl Into<String>) -> Stop {
     Stop::Usage(Error::new("", format!("'{text}'"), ErrorKind::BadPattern).with_detail(why.into()))
 }

@@ -29,10 +29,10 @@ use crate::path::CellName;
 use crate::serve::Dns;
 use crate::serve::{Gateway, GatewayOptions, Limits, Server, ServerOptions};
 
-/// The variable for a process that takes over from another one.
+/// The environment variable that passes the handover state to a new gateway process.
 const PREDECESSOR: &str = "ZK_PREDECESSOR";
 
-/// How often to look whether the parent is still there.
+/// How often `--exit-with-parent` checks that the parent process is alive.
 const PARENT: Duration = Duration::from_millis(100);
 
 /// The arguments of `zk serve`.
@@ -160,7 +160,7 @@ fn port(text: &str) -> Result<Port, String> {
 }
 
 impl Serve {
-    /// Whether it serves the configured cells.
+    /// Whether the arguments select the gateway instead of the in-memory server.
     pub(super) fn is_gateway(&self) -> bool {
         !self.memory && self.command.is_empty()
     }
@@ -176,7 +176,7 @@ fn version(text: &str) -> Result<[u32; 3], String> {
     numbers.ok_or_else(|| "expected three numbers, such as 3.8.0".into())
 }
 
-/// The users in a file, or why there are none.
+/// Reads the `user:password` lines of `--sasl-users`.
 fn sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
     let text = Secret::from_file(file)?;
     let lines = text.expose().lines().enumerate();
@@ -189,7 +189,7 @@ fn sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
     users.collect()
 }
 
-/// Starts a server that ends with this process, and becomes the command. Returns only if that fails.
+/// Starts the server as a child process, then calls `exec` on `program`. Returns only on failure.
 fn become_command(program: &OsString, args: &Serve) -> io::Result<u8> {
     let mut server = Command::new(std::env::current_exe()?);
     server.args(std::env::args_os().skip(1).take_while(|argument| argument != "--"));
@@ -353,7 +353,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
     }
 }
 
-/// Only systemd sets the variable with the address of its socket.
+/// Sends `state` to systemd. Does nothing if systemd did not start this process.
 fn tell_systemd(state: NotifyState<'_>) {
     if let Err(err) = sd_notify::notify(&[state]) {
         print_error(&Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err));

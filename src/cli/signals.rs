@@ -1,4 +1,7 @@
-//! Signals that end the process: HUP, INT and TERM.
+//! Receives HUP, INT and TERM for `zk`.
+//!
+//! By default these signals end the process. A verb (subcommand) such as `zk lock` can claim them through
+//! `SignalOwner` and handle them itself.
 
 use std::sync::{Arc, OnceLock};
 
@@ -63,7 +66,7 @@ fn is_ignored(kind: SignalKind) -> bool {
     mask >> (kind.as_raw_value() - 1) & 1 == 1
 }
 
-/// What handles signals: the verb, or the process by ending. The first claim wins.
+/// Records whether the verb handles signals or the process exits on them. The first claim wins.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SignalOwner(Arc<OnceLock<Owner>>);
 

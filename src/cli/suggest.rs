@@ -1,4 +1,4 @@
-//! Suggests cells and nodes whose names are similar to a missing one.
+//! Spelling hints of `zk`: after an error about a missing node or cell, suggests similar names.
 
 use std::time::Duration;
 

@@ -187,6 +187,7 @@ pub(super) async fn apply(
     printed.map(|()| summary.counts.changes())
 }
 
+/// The number of sync steps of each kind, for the summary line.
 #[derive(Default)]
 struct Counts {
     created: usize,
@@ -204,7 +205,7 @@ impl Counts {
     }
 }
 
-/// Prints what was done when it is dropped, so also after a signal.
+/// Prints the summary line on drop, so that an interrupted sync prints one too.
 struct Summary {
     is_plan: bool,
     is_finished: bool,

@@ -1,4 +1,4 @@
-//! Turns the paths and patterns of the command line into nodes.
+//! Expands the PATH arguments of `zk`, which may contain wildcards, into one `Target` per node.
 
 use std::collections::HashSet;
 

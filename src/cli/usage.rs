@@ -31,7 +31,7 @@ const GO_FLAGS: [(&str, &str); 8] = [
     ("-lock-wait-timeout", "--timeout"),
 ];
 
-/// What to suggest for the verbs of zkCli and of shells.
+/// Hints for users who type a command of zkCli or of a shell.
 const FOREIGN_VERBS: [(&str, &str); 11] = [
     ("addauth", "--auth"),
     ("delete", "rm"),

@@ -81,9 +81,10 @@ pub(super) async fn run(context: &mut Context, args: Watch) -> Result<(), Stop> 
     }
 }
 
-/// A line of output. An error ends a subtree.
+/// The stream of output lines. An error means that one subtree is no longer watched.
 type Lines = BoxStream<'static, Result<Line, Error>>;
 
+/// One change, as `zk watch` prints it or passes it to the command.
 struct Line {
     change: &'static str,
     path: ZkPath,

@@ -171,7 +171,7 @@ fn read(
     Ok(Some((path, data)))
 }
 
-/// Says how far `unzip` came if it is dropped early.
+/// Prints the number of written nodes on drop, unless `unzip` has finished.
 struct Written {
     progress: Progress,
     is_finished: bool,

@@ -1,4 +1,4 @@
-//! Unpacks and packs compressed data.
+//! Detects, decompresses and compresses node data in gzip, zlib and zstd.
 
 use std::io::{self, Read};
 

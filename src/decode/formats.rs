@@ -1,4 +1,6 @@
-//! The tables of all known formats. A new format is a row in [`FORMATS`].
+//! The table of binary formats that `decode` recognizes in the nodes of HBase, Vitess and other systems.
+//!
+//! To add a format, add a row to [`FORMATS`]: a name, the paths where it occurs, and a decoder.
 
 use bytes::Buf as _;
 
@@ -9,7 +11,7 @@ use crate::path::ZkPath;
 
 use Place::{Anywhere, Below, Named};
 
-/// The nodes that may have a format.
+/// The paths at which a format is tried.
 enum Place {
     Anywhere,
     /// The nodes with one of these names.
@@ -153,7 +155,7 @@ fn pulsar(data: &[u8]) -> Option<String> {
     protobuf::text(data, &[(1, "ledger", Message(LEDGER))]).or_else(|| protobuf::text(data, CURSOR))
 }
 
-/// Decodes version 3. The earlier versions are text.
+/// Decodes BookKeeper's ledger metadata of version 3. Earlier versions are plain text.
 fn bookkeeper(data: &[u8]) -> Option<String> {
     let mut rest = data.strip_prefix(b"BookieMetadataFormatVersion\t3\n")?;
     protobuf::text(protobuf::delimited(&mut rest)?, &[])

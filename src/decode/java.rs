@@ -1,4 +1,4 @@
-//! Reads what Java's `ObjectOutputStream` and `DataOutputStream` write.
+//! Extracts readable text from node data written by Java's `ObjectOutputStream` or `DataOutputStream`.
 
 use bytes::Buf as _;
 use uuid::Uuid;

@@ -1,4 +1,4 @@
-//! Lays out JSON and unknown bytes in lines.
+//! The last step of `decode`: pretty-prints JSON, and formats binary data as a hex dump.
 
 use serde::de::IgnoredAny;
 

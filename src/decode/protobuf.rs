@@ -1,4 +1,6 @@
-//! Prints protobuf messages with a table of their fields.
+//! Renders protobuf node data as text, without generated code.
+//!
+//! The caller passes the known `Fields`. Unknown fields are shown by number, with a guessed type.
 
 use super::MAX_UNPACKED;
 use super::layout::hex;

@@ -1,11 +1,14 @@
-//! The service entries that are stored in a node.
+//! `Service` and `Entry`: the hosts, addresses and ports of a service name, and their JSON encoding.
+//!
+//! The parser accepts Vitess's `zkns` format, Vitess tablets and Curator service instances. The writer
+//! produces `zkns`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::{Map, Value, json};
 
-/// The longest name, and the longest part of it between two dots.
+/// The length limits of a DNS name and of one label.
 const MAX_NAME: usize = 253;
 const MAX_LABEL: usize = 63;
 
@@ -83,7 +86,7 @@ impl Entry {
         self.ports.get(name).or_else(|| self.ports.get("")).copied()
     }
 
-    /// Whether it has no address of its own.
+    /// Whether the entry has a host name but no IP address.
     pub(super) fn is_only_host(&self) -> bool {
         !self.host.is_empty() && self.ipv4.is_none() && self.ipv6.is_none()
     }
@@ -131,7 +134,7 @@ impl Service {
         (service, bad)
     }
 
-    /// The data of a node, as programs for `zkns` of Vitess read it.
+    /// Encodes the entries as node data in Vitess's `zkns` format.
     pub fn to_json(&self) -> String {
         let entries = self.entries.iter().map(|entry| {
             let mut object = json!({
@@ -229,7 +232,7 @@ fn ports(value: Option<&Value>, prefix: &str) -> Result<BTreeMap<String, u16>, S
     map.iter().map(port).collect()
 }
 
-/// An entry of `zkns`.
+/// Parses one entry in the `zkns` format.
 fn zkns(value: &Value) -> Result<Entry, String> {
     let object = value.as_object().ok_or("expected an object")?;
     let mut entry = Entry {
@@ -279,7 +282,7 @@ pub(super) fn is_instance(object: &Map<String, Value>) -> bool {
     object.contains_key("serviceType") || object.contains_key("registrationTimeUTC")
 }
 
-/// An instance of Curator's service discovery; `None` if it is disabled.
+/// Parses an instance of Curator's service discovery. Returns `None` if the instance is disabled.
 fn instance(object: &Map<String, Value>) -> Result<Option<Entry>, String> {
     if field(object, "enabled") == Some(&Value::Bool(false)) {
         return Ok(None);
@@ -299,7 +302,7 @@ fn instance(object: &Map<String, Value>) -> Result<Option<Entry>, String> {
     Ok(Some(entry))
 }
 
-/// A tablet of Vitess.
+/// Parses a Vitess tablet record.
 fn tablet(object: &Map<String, Value>) -> Result<Entry, String> {
     let entry = Entry {
         host: host(object, "hostname")?,

@@ -1,4 +1,4 @@
-//! Reads, writes and registers the entries of names.
+//! The client operations of service discovery: `read`, `write`, `lookup` and `register`.
 
 use super::entry::{Entry, Service, is_label};
 use crate::conn::{Conn, ConnExt as _};
@@ -17,9 +17,9 @@ pub struct Target {
     pub host: String,
     /// The port; 0 if none was asked for.
     pub port: u16,
-    /// Lower ones come first.
+    /// The SRV priority. Targets with lower values come first.
     pub priority: u16,
-    /// Among equal priorities, how often it is the first.
+    /// The SRV weight: the relative chance to come first among targets of equal priority.
     pub weight: u16,
 }
 

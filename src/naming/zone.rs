@@ -1,4 +1,6 @@
-//! Answers questions for names from memory.
+//! `Zone`: answers DNS queries for one domain from an in-memory index of service names.
+//!
+//! One `TreeView` per cell keeps the index current. `serve::Dns` and `zk pdns` provide the transport.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -17,7 +19,7 @@ use crate::node::Node;
 use crate::path::ZkPath;
 use crate::view::{Change, State, TreeView, ViewOptions};
 
-/// The answers for a domain. Clones share its memory.
+/// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
 ///
 /// It follows its nodes in all cells, so a question needs no request to a server. Names are compared without case.
 ///
@@ -40,13 +42,14 @@ use crate::view::{Change, State, TreeView, ViewOptions};
 #[derive(Clone)]
 pub struct Zone(Arc<Following>);
 
-/// Ends its tasks with the last clone.
+/// Owns the views and update tasks of a zone. Dropping it aborts the tasks.
 struct Following {
     shared: Arc<Shared>,
     views: Vec<TreeView>,
     tasks: Vec<AbortHandle>,
 }
 
+/// The state shared by queries and update tasks.
 struct Shared {
     /// In lower case, without dots at its ends.
     domain: String,
@@ -103,7 +106,7 @@ impl ZoneOptions {
     }
 }
 
-/// The type of a question.
+/// The record type that a DNS query asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "the types of DNS")]
 pub enum Kind {
@@ -119,7 +122,7 @@ pub enum Kind {
     Other,
 }
 
-/// The answer to a question.
+/// The answer to a DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// These records, at least one.
@@ -157,6 +160,7 @@ pub enum RecordData {
     Txt(String),
 }
 
+/// The index of all service names of the zone, merged over its cells.
 #[derive(Default)]
 struct Names {
     cells: Vec<Cell>,
@@ -166,16 +170,17 @@ struct Names {
     serial: u32,
 }
 
-/// The state of a cell.
+/// How current the entries from one cell are.
 #[derive(Default)]
 struct Cell {
-    /// `None` before it was read once.
+    /// When the cell's view last became live or stopped being live; `None` before the first full read.
     seen: Option<Deadline>,
     is_live: bool,
-    /// Increased when its nodes are read again. Older ones count until that is done.
+    /// A generation number, increased by each reset. Older entries are served until the new read completes.
     reading: u32,
 }
 
+/// The entries of one name: from its own node in each cell, and from its member children.
 #[derive(Default)]
 struct Name {
     own: Vec<Entries>,
@@ -462,7 +467,7 @@ impl Names {
         }
     }
 
-    /// Removes what was not there when the nodes of a cell were read again.
+    /// Removes the entries of `cell` that belong to an earlier generation.
     fn forget_older(&mut self, cell: usize) {
         let reading = self.cells[cell].reading;
         let is_current = |one: &Entries| one.cell != cell || one.reading == reading;

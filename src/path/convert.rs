@@ -1,4 +1,4 @@
-//! Conversions between text and checked names, also for `serde`.
+//! String and `serde` conversions for `ZkPath` and `CellName`.
 
 use std::str::FromStr;
 

@@ -1,5 +1,6 @@
-//! Checks before a request is sent, for errors that would cost the connection or give an unclear
-//! reply.
+//! Client-side validation of a `Request`: size, path, ACL, version and TTL.
+//!
+//! A server would answer these mistakes with an unclear error, or close the connection.
 
 use bytes::Bytes;
 

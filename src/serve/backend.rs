@@ -1,4 +1,6 @@
-//! The backend that answers the requests of a server's clients.
+//! `Backend`: the interface between the TCP code in `connection` and the code that answers requests.
+//!
+//! `MemoryQuorum` implements it for the in-memory server, and `Entrance` for the gateway.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use crate::conn::memory::served::{Attached, Status};
 use crate::wire::outbox::Outbox;
 use crate::wire::{ConnectRequest, ConnectResponse};
 
-/// Sessions and nodes. Replies and events go into the [`Outbox`] of a connection, in order.
+/// Manages sessions and answers requests. Replies and events go into the connection's [`Outbox`], in order.
 pub(super) trait Backend: Send + Sync + 'static {
     /// Opens or resumes the session of a connection. Returns `None` if the session has ended.
     fn attach(
@@ -20,12 +22,12 @@ pub(super) trait Backend: Send + Sync + 'static {
         out: &Arc<Outbox>,
     ) -> Option<Attached>;
 
-    /// Where another process may have the session of a connection.
+    /// Returns the address of the previous gateway process, if that process may still own the session.
     fn elsewhere(&self, _request: &ConnectRequest) -> Option<SocketAddr> {
         None
     }
 
-    /// Takes over a session that the other process has given away.
+    /// Takes over a session that the previous gateway process has released.
     fn adopt(&self, _request: &ConnectRequest) {}
 
     /// Answers the payload of a request, now or later.
@@ -39,14 +41,14 @@ pub(super) trait Backend: Send + Sync + 'static {
     /// Forgets a connection that has ended.
     fn detach(&self, from: Attached);
 
-    /// Ends the sessions that were silent for too long.
+    /// Expires the sessions whose timeout has passed.
     fn end_silent(&self);
 
-    /// What monitoring tools ask for.
+    /// Returns the statistics for four-letter commands such as `mntr`.
     fn status(&self) -> Status;
 }
 
-/// The reply of a process that has given a session away to its successor. Clients never get it.
+/// Returns the handshake reply that releases a session to the successor process. Clients never see it.
 pub(super) fn given_away(request: &ConnectRequest) -> ConnectResponse {
     ConnectResponse { session_id: request.session_id, ..ConnectResponse::expired(request) }
 }

@@ -1,4 +1,7 @@
-//! Connections of clients: frames in, frames out.
+//! The TCP layer of the in-memory server and the gateway, with one task per client connection.
+//!
+//! The task performs the handshake, passes request frames to the `Backend`, and writes the `Outbox` to the
+//! socket. During a gateway handover, it may proxy the connection to the previous process instead.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,8 +23,7 @@ use crate::wire::{ConnectRequest, frame};
 /// How long a connection may be open without a session.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// How long to wait for the end of a client's requests. A connection that is closed before loses the last
-/// reply.
+/// How long to drain a client's input before closing. Closing earlier could lose the last reply.
 const LINGER: Duration = Duration::from_millis(500);
 
 /// The pause after a failed accept: there are too many open files.
@@ -107,7 +109,7 @@ async fn ask(other: &mut TcpStream, first: &[u8]) -> io::Result<Option<Bytes>> {
     }
 }
 
-/// Reads the first frame. Answers a four-letter word, and returns `None` then.
+/// Reads the handshake frame. If a four-letter command arrives instead, answers it and returns `None`.
 async fn first(
     stream: &mut TcpStream,
     input: &mut BytesMut,
@@ -187,7 +189,7 @@ async fn run(
     }
 }
 
-/// Reads what has arrived. Allocates no buffer before.
+/// Reads from `stream` into `input`. Buffer space is reserved only once the socket is readable.
 async fn receive(stream: &TcpStream, input: &mut BytesMut) -> io::Result<usize> {
     loop {
         stream.readable().await?;

@@ -1,4 +1,6 @@
-//! Commands for tests, by HTTP: a new tree, and faults.
+//! The HTTP control port of the in-memory server (`zk serve --memory --control`).
+//!
+//! Tests use it to reset the tree, expire sessions, drop connections and delay replies.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,15 +15,16 @@ use tokio::net::TcpListener;
 use super::Shared;
 use crate::conn::memory::MemoryQuorum;
 
-/// What commands change.
+/// The server state that the HTTP handlers act on.
 #[derive(Clone)]
 pub(super) struct Served {
     pub(super) quorum: MemoryQuorum,
     pub(super) shared: Arc<Shared>,
-    /// The first nodes, as JSON.
+    /// The initial tree as JSON, which `/reset` restores.
     pub(super) tree: Arc<str>,
 }
 
+/// The query parameters of `/expire` and `/drop`.
 #[derive(Deserialize)]
 struct Which {
     /// A session as servers print it: 0x and hexadecimal digits. Without one, all are meant.

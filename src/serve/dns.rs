@@ -28,7 +28,7 @@ const IDLE: Duration = Duration::from_secs(30);
 /// The replies that wait for a slow TCP client.
 const BUFFERED: usize = 16;
 
-/// How many names an answer follows.
+/// The maximum number of names in a CNAME chain.
 const MAX_NAMES: usize = 8;
 
 /// A running DNS server. Dropping it ends it.
@@ -54,6 +54,7 @@ pub struct Dns {
     _responder: Responder<Zones>,
 }
 
+/// The request handler. It answers each query from the zone with the longest matching domain.
 struct Zones(Arc<[Zone]>);
 
 impl Dns {
@@ -106,7 +107,7 @@ impl std::fmt::Debug for Dns {
     }
 }
 
-/// A socket at an address that a successor can use, too.
+/// Binds a UDP socket with `SO_REUSEPORT`, so that a successor process can bind the same address.
 fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -137,7 +138,7 @@ fn kind(asked: RecordType) -> Kind {
     }
 }
 
-/// A record of a reply; `None` if a name in it is too long.
+/// Converts `record` to hickory's type. Returns `None` if the record cannot be encoded.
 fn row(owner: &Name, record: Record) -> Option<Row> {
     let name = |text: &str| Name::from_ascii(format!("{text}.")).ok();
     let data = match record.data {

@@ -1,4 +1,4 @@
-//! A gateway to all cells: any ZooKeeper client at one address sees `/zk/<cell>/…`.
+//! The gateway: a caching ZooKeeper proxy that shows all cells to any client as `/zk/<cell>/…`.
 //!
 //! Clients with the same credentials share one session with each cell. Their reads are answered by a
 //! [`CachedConn`](crate::CachedConn), and a recursive watch of each cell feeds the watches of all clients.
@@ -71,26 +71,26 @@ use crate::wire::outbox::End;
 pub struct Gateway {
     address: SocketAddr,
     core: Arc<Core>,
-    /// The clients' ports, with what they show.
+    /// The client ports, each with the subtree that it serves as `/`.
     ports: Vec<(Prefix, SocketAddr)>,
     http: Option<SocketAddr>,
-    /// What accepts connections.
+    /// The tasks that accept ZooKeeper and HTTP connections.
     accepting: Vec<AbortHandle>,
-    /// What accepts connections that a successor passes on.
+    /// The tasks that accept connections forwarded by a successor process during a handover.
     leaving: Vec<AbortHandle>,
     ticking: AbortHandle,
 }
 
-/// What all connections share.
+/// The gateway state shared by all ports: configuration, client sessions and upstream connections.
 struct Core {
     options: GatewayOptions,
     cells: RwLock<Cells>,
     runtime: Handle,
     started: Deadline,
     clients: RwLock<HashMap<i64, Arc<Client>>>,
-    /// By credentials, and by the number of the session that clients share.
+    /// The shared upstream connections, keyed by credentials and pool index.
     upstreams: Mutex<HashMap<(Credentials, u64), Known>>,
-    /// The clients' sessions, by the sessions that own their ephemeral nodes.
+    /// Maps the id of each dedicated upstream session to the session id of its client.
     owners: RwLock<HashMap<i64, i64>>,
     connections: AtomicU64,
     received: AtomicU64,
@@ -99,6 +99,7 @@ struct Core {
     this: Weak<Core>,
 }
 
+/// An upstream connection and the time of its last use.
 struct Known {
     upstream: Arc<Upstream>,
     used: Deadline,
@@ -114,7 +115,7 @@ const UNUSED: Duration = Duration::from_secs(60);
 /// How many changed paths wait for a slow reader of [`http`]. With more, all counts as changed.
 const CHANGES: usize = 1024;
 
-/// Marks a zxid in a reply to a client with ephemeral nodes. Clients send the last one when they return.
+/// The zxid bit that marks a client with ephemeral nodes. Clients send their last zxid on reconnect.
 const HAS_EPHEMERALS: i64 = 1;
 
 impl Gateway {
@@ -263,7 +264,7 @@ impl Core {
         self.started.elapsed().as_millis().try_into().unwrap_or(u64::MAX)
     }
 
-    /// The number for replies to a client. It grows with time, also over restarts.
+    /// Returns a synthetic zxid for replies. It comes from the wall clock, so it also grows across restarts.
     fn zxid(&self, has_ephemerals: bool) -> i64 {
         let millis = i64::try_from(wall_clock().as_millis()).unwrap_or_default();
         (millis << 20) | if has_ephemerals { HAS_EPHEMERALS } else { 0 }
@@ -355,7 +356,7 @@ impl Core {
         }
     }
 
-    /// Forgets a client. Returns its connection, and the end of its own sessions.
+    /// Removes a client. Returns its connection and the pending close of its dedicated sessions.
     fn remove(&self, id: i64) -> Option<(Option<Link>, Option<Pending<()>>)> {
         let client = self.clients.write().unwrap_or_else(PoisonError::into_inner).remove(&id)?;
         let (upstream, own) = {

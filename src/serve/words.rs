@@ -1,10 +1,10 @@
-//! Four-letter words: the questions of monitoring tools.
+//! Answers ZooKeeper's four-letter commands (`ruok`, `srvr`, `mntr`, …) for the server and the gateway.
 
 use std::fmt::Write as _;
 
 use crate::conn::memory::served::Status;
 
-/// The answer to `word`, in the form that tools parse. `None` if servers do not know it.
+/// Returns the reply to `word` in ZooKeeper's format, or `None` for an unknown command.
 pub(super) fn answer(word: &str, status: impl FnOnce() -> Status) -> Option<String> {
     // Probes ask these often.
     match word {

@@ -1,4 +1,4 @@
-//! Finds and creates missing ancestors.
+//! Helpers for `create_all` and `create_many`: find missing ancestors and build their create operations.
 
 use bytes::Bytes;
 

@@ -1,4 +1,7 @@
-//! Sends many writes in atomic batches. Skips writes that other clients have already done.
+//! Packs many writes into `multi` requests, for bulk operations such as `create_many` and `remove_all`.
+//!
+//! A `Batch` is one `multi`. A `Wave` is a set of batches that can be sent concurrently. `write` sends the
+//! waves and skips writes that other clients have already done.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,7 +22,7 @@ const STEPS: usize = 500;
 /// The size limit of a batch. The rest is for the header of the request.
 const BYTES: usize = MAX_REQUEST - 64;
 
-/// Writes in one request.
+/// The writes of one `multi` request.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) ops: Vec<MultiOp>,
@@ -57,7 +60,7 @@ impl Batch {
     }
 }
 
-/// Raises the sequence counter of `parent` by one. Both operations belong into one batch.
+/// Returns a create and a delete that raise the sequence counter of `parent` by one. Send both in one batch.
 pub(crate) fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
     create_and_delete(parent.child(".zkcells-counter"))
 }

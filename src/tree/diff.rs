@@ -1,4 +1,7 @@
-//! Compares two trees, each of them in a quorum or in a file.
+//! Compares two trees, each of them live or in a backup file.
+//!
+//! Each side is a `Source` of sorted nodes. `diff` merges the two streams and yields a `Pair` for each
+//! differing node. `sync` builds on the same merge.
 
 use std::cmp::Ordering;
 
@@ -92,7 +95,7 @@ impl Source for Subtree<'_> {
     }
 }
 
-/// What is compared and copied besides names and data. Default: everything.
+/// The node properties to compare and copy besides names and data. Default: all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Aspects {
     /// Access lists.
@@ -271,6 +274,7 @@ impl Merge<'_> {
     }
 }
 
+/// One input stream of a `Merge`, with one node of lookahead.
 struct Side<'a> {
     entries: stream::Fuse<Entries<'a>>,
     place: Option<Rebase>,

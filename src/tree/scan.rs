@@ -41,7 +41,7 @@ pub struct Entry {
 /// Nodes in the order of [`walk`](super::walk). An error takes the place of a subtree.
 pub type Entries<'a> = BoxStream<'a, Result<Entry, Error>>;
 
-/// What [`scan`] reads.
+/// The options of [`scan`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ScanOptions {
@@ -115,12 +115,14 @@ pub(crate) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions
     stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).fuse().boxed()
 }
 
+/// One entry in the queue of a scan.
 struct Work {
     path: ZkPath,
     depth: usize,
     state: State,
 }
 
+/// How far the node of a queue entry has been read.
 enum State {
     Unread,
     /// The node was read, and has children.
@@ -131,6 +133,7 @@ enum State {
     Done(Result<Entry, Error>),
 }
 
+/// The state of a running scan.
 struct Scan<'a> {
     conn: &'a dyn Conn,
     options: ScanOptions,

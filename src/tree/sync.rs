@@ -22,11 +22,11 @@ const DELETES: usize = if cfg!(test) { 100 } else { 200_000 };
 
 const VERB: &str = "sync";
 
-/// How [`sync`] works.
+/// The options of [`sync`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct SyncOptions {
-    /// What is copied besides names and data.
+    /// The node properties to copy besides names and data.
     pub aspects: Aspects,
     /// Whether nodes that only the target has are kept. Default: they are deleted.
     pub keep_extra: bool,
@@ -172,7 +172,7 @@ async fn is_below(inner: (&dyn Conn, &ZkPath), outer: (&dyn Conn, &ZkPath)) -> R
     Ok(ancestors.into_iter().flatten().flatten().any(|stat| Some(stat) == outer))
 }
 
-/// What is left to do for a node after its children.
+/// The work on a node that is deferred until its children are done.
 struct Open {
     path: ZkPath,
     counter_lag: u32,
@@ -181,6 +181,7 @@ struct Open {
     delete: Option<i32>,
 }
 
+/// The state of one depth-first pass over both trees.
 struct Pass<'a> {
     writer: Writer<'a>,
     options: &'a SyncOptions,
@@ -384,7 +385,7 @@ pub(crate) async fn origin(source: &dyn Source, root: &ZkPath) -> Result<(i64, i
     }
 }
 
-/// Fails if the servers may have lost `root` since `before`. Its remaining nodes then seemed to be deleted.
+/// Fails if `root` or the session has changed since `before`. Unread nodes would otherwise look deleted.
 pub(crate) async fn check_origin(
     source: &dyn Source,
     root: &ZkPath,

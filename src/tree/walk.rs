@@ -1,4 +1,4 @@
-//! Lists a subtree.
+//! Lists the paths of all descendants of a node. To read their data too, use `scan`.
 
 use std::cmp::Ordering;
 use std::future::Future;

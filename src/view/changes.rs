@@ -1,4 +1,4 @@
-//! The stream of changes.
+//! The events of a live view: `Change`, the view's `State`, and the stream `Changes`.
 
 use std::collections::BTreeMap;
 use std::fmt;

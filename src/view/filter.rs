@@ -1,4 +1,4 @@
-//! Decides which nodes of a subtree belong to a view.
+//! Selects the nodes of a `TreeView` by the depth limit and the pattern of its `ViewOptions`.
 
 use super::options::ViewOptions;
 use crate::path::ZkPath;

@@ -1,4 +1,7 @@
-//! The nodes of a view, and snapshots of them.
+//! The node storage of a `TreeView`.
+//!
+//! `Snapshot` is a copy-on-write map from paths to nodes. `Nodes` applies read results (`News`) to that map
+//! and returns the differences as `Change` events.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
@@ -93,7 +96,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Adds `None` to `news` for each node that is not in it.
+    /// Marks each stored node that `news` lacks as deleted in `news`. Call this after a full read.
     pub(super) fn complete(&self, news: &mut News) {
         let gone = self.snapshot.0.keys().filter(|path| !has(news, path));
         let gone: Vec<_> = gone.map(|path| (path.clone(), None)).collect();

@@ -1,4 +1,4 @@
-//! Reads the nodes of a view.
+//! Fetches nodes for a `TreeView`: the whole subtree (`read_all`), or only changed paths (`read_some`).
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::request::{Read, ReadReply};
 const READS_AT_ONCE: usize = 1000;
 const IN_FLIGHT: usize = 8;
 
-/// What a view has read.
+/// The result of a read: the nodes, and the paths that failed with `NoAuth`.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) nodes: News,
@@ -107,7 +107,7 @@ fn visit(filter: &Filter, path: ZkPath, reads: &mut Vec<Read>) {
     }
 }
 
-/// Sends `reads` in one request. Errors other than of single nodes are those of the connection.
+/// Sends `reads` in one request. Any error except `NoNode` and `NoAuth` fails the whole call.
 async fn read(
     conn: &dyn Conn,
     reads: &[Read],

@@ -1,4 +1,7 @@
-//! A subtree in memory that follows the servers.
+//! `TreeView`: an in-memory copy of one subtree, like Curator's `CuratorCache`.
+//!
+//! A background task holds a recursive watch, reads changed nodes again, and broadcasts the differences.
+//! After a gap in the watch, the task reads the whole subtree again.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -56,7 +59,7 @@ const BATCHES: usize = 256;
 #[doc(alias = "TreeCache")]
 pub struct TreeView(Arc<Follower>);
 
-/// Ends the task with the last user of the view.
+/// Owns the background task, and aborts it when the last clone of the view is dropped.
 struct Follower {
     shared: Arc<Shared>,
     task: AbortHandle,
@@ -68,6 +71,7 @@ impl Drop for Follower {
     }
 }
 
+/// The state shared by the view's handles and its background task.
 struct Shared {
     conn: Arc<dyn Conn>,
     filter: Arc<Filter>,
@@ -177,7 +181,7 @@ impl fmt::Debug for TreeView {
     }
 }
 
-/// What the watch has reported and the view has not read yet.
+/// The watch events that the background task has not processed yet.
 #[derive(Default)]
 struct Pending {
     events: Mutex<Events>,
@@ -276,7 +280,7 @@ impl Shared {
         }
     }
 
-    /// Applies what was read, and tells the readers.
+    /// Stores `found` and broadcasts the changes. `is_all` means that the whole subtree was read.
     fn update(&self, found: Found, is_all: bool) -> Result<(), Error> {
         let mut nodes = self.nodes_mut();
         if is_all {

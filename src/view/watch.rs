@@ -1,4 +1,6 @@
-//! Follows the nodes that match a pattern, in all cells.
+//! `view::watch`: one stream of changes for all nodes that match a wildcard pattern.
+//!
+//! It merges one `TreeView` per matching cell, and adds or drops views when the configuration changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -134,7 +136,7 @@ fn roots(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
 
 /// Returns the subtrees of all matching cells, again after each change of the configuration.
 fn cells(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
-    /// What to wait for before the next list.
+    /// The event to wait for before the cells are listed again.
     enum Next {
         Now,
         Change(Watch),

@@ -1,4 +1,4 @@
-//! The state and the members of barriers.
+//! Reads the state and the members of a barrier of any kind, for `zk who` and `/v1/who`.
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::error::{Error, ErrorKind};
@@ -93,7 +93,7 @@ impl BarrierState {
     }
 }
 
-/// `gone` is a party whose node was deleted. It may still count.
+/// Returns the state label of a party. `gone` means that its node was deleted; the party may still count.
 pub(crate) fn state_of(one: &Attendee) -> &'static str {
     match one.stat {
         None => "gone",

@@ -1,4 +1,4 @@
-//! Guesses what a path is for if there is no known lock, election or barrier.
+//! The fallback of `zk who`: guesses how another system uses a path that has no known recipe.
 
 use super::{Holder, systems};
 use crate::conn::{Conn, ConnExt as _};
@@ -11,7 +11,7 @@ use crate::request::{Read, ReadReply};
 /// The node in which HDFS and YARN keep their last leader.
 const LAST_LEADER: &str = "ActiveBreadCrumb";
 
-/// What a path may be to another library.
+/// The findings at a path that has no known recipe.
 #[derive(Debug)]
 pub(crate) enum Foreign {
     /// Ephemeral nodes, such as those of leaders.

@@ -1,4 +1,7 @@
-//! Where other systems keep their leaders, and the names of their processes.
+//! Lets `zk who` find the leaders of other systems, such as Kafka, HBase, Patroni and Solr.
+//!
+//! `LEADERS` lists where each system keeps its leader node. `describe` names the process from the node's
+//! data.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! A path with wildcards.
+//! `Pattern`: a parsed path with wildcards, matched against node paths one component at a time.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Finds the nodes that match patterns.
+//! Expands wildcard patterns into node paths by listing the tree level by level, with one `Search` per cell.
 
 use std::collections::HashSet;
 use std::future::Future;

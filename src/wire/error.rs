@@ -1,4 +1,4 @@
-//! Errors of the decoder.
+//! `WireError`: the reasons why bytes are not a valid ZooKeeper message.
 
 /// Why bytes could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! Watch events.
+//! The watch notification of ZooKeeper's wire protocol.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,4 +1,7 @@
 //! The queue of outgoing messages from a server to one client.
+//!
+//! The in-memory server and the gateway add replies and watch events to an `Outbox`. The connection's task in
+//! `serve::connection` writes them to the socket.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,4 +1,4 @@
-//! Requests.
+//! The bodies of requests in ZooKeeper's wire protocol, one variant per operation.
 
 use bytes::{Bytes, BytesMut};
 

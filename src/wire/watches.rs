@@ -1,4 +1,4 @@
-//! The server-side table of client watches.
+//! The server-side table of client watches, used by the in-memory server and the gateway.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use crate::watch::EventKind;
 pub(crate) struct Kinds(u8);
 
 impl Kinds {
-    /// One event of the node.
+    /// A one-shot data watch.
     pub(crate) const DATA: Kinds = Kinds(1);
-    /// One event of the list of children.
+    /// A one-shot child watch.
     pub(crate) const CHILDREN: Kinds = Kinds(2);
     /// All events of the node and of its list of children.
     pub(crate) const PERSISTENT: Kinds = Kinds(4 | 8);
@@ -22,7 +22,7 @@ impl Kinds {
     pub(crate) const RECURSIVE: Kinds = Kinds(16);
     pub(crate) const ANY: Kinds = Kinds(31);
 
-    /// What a number in a request stands for. Versions before 3.9 do not know all of them.
+    /// Decodes the watcher type of `checkWatches` and `removeWatches`. Versions before 3.9 know fewer types.
     pub(crate) fn of(number: i32, is_3_9: bool) -> Result<Kinds, ErrorCode> {
         Ok(match number {
             1 => Kinds::CHILDREN,
@@ -100,7 +100,7 @@ impl Watches {
         self.by_path.contains_key(path)
     }
 
-    /// The sessions with watches for more than one event.
+    /// Returns the path and session of each persistent or recursive watch.
     #[cfg(feature = "serve")]
     pub(crate) fn persistent(&self) -> impl Iterator<Item = (&str, i64)> {
         let all = self.by_path.iter().flat_map(|(path, sessions)| {
@@ -110,7 +110,7 @@ impl Watches {
             .map(|(path, session, _)| (path, session))
     }
 
-    /// The sessions that get an event, each once. Their watches for one event end.
+    /// Returns the sessions to notify of an event, each once, and removes the one-shot watches that fired.
     pub(crate) fn fire(&mut self, path: &ZkPath, kind: EventKind) -> Vec<i64> {
         let mut fired = Vec::new();
         if self.by_path.is_empty() {

@@ -1,4 +1,4 @@
-//! The arguments of verbs that hold something or wait for it.
+//! The clap arguments of `zk lock`, `elect`, `elock`, `qlock` and `supervise`.
 
 use std::ffi::OsString;
 use std::time::Duration;

@@ -57,6 +57,7 @@ struct Usage {
     is_partial: bool,
 }
 
+/// The running totals of `zk du` during its depth-first scan.
 struct Sums<'a> {
     args: &'a Du,
     /// The last node and its ancestors, whose sums still grow.

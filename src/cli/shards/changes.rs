@@ -1,4 +1,4 @@
-//! Reports changes of a shard lock.
+//! The stream of change notifications that makes `zk shards --watch` redraw a shard lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +30,7 @@ pub(super) fn changes(
     })
 }
 
+/// A recursive watch on `path` that is set again after its session ends.
 struct Watching {
     conn: Arc<dyn Conn>,
     path: ZkPath,

@@ -1,4 +1,4 @@
-//! Shows the state and the members of barriers.
+//! The output of `zk who` for barriers: their state and their members.
 
 use crate::cli::describe::{owner_columns, plain, printable, since};
 use crate::cli::names::shown;

@@ -1,4 +1,6 @@
-//! Shows what may belong to another library.
+//! The output of `zk who` for a path without a known lock, election or barrier.
+//!
+//! It prints the ephemeral nodes that other systems hold there, such as Kafka's controller, or a guess.
 
 use super::owner_text;
 use crate::cli::describe::since;

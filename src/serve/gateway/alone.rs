@@ -1,4 +1,7 @@
-//! Requests that need more than one request to the cells, or none.
+//! Gateway requests that cannot be forwarded to a cell one to one.
+//!
+//! Examples are `auth`, `closeSession`, `setWatches`, `addWatch` and `getEphemerals`. Each runs "alone":
+//! after the client's earlier requests are answered, and before its later ones are sent.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,11 +23,11 @@ use crate::wire::outbox::{End, Outbox};
 use crate::wire::watches::Kinds;
 use crate::wire::{ClientInfo, ErrorCode, Request, Response};
 
-/// The sets of credentials in use, at most. Each has sessions of its own with the cells.
+/// The number of upstream connections at which further credentials are refused.
 const MAX_CREDENTIALS: usize = 1000;
 
 impl Entrance {
-    /// Answers a request that runs alone.
+    /// Executes a `Work::Alone` request and writes the reply to `out`.
     pub(super) async fn alone(
         &self,
         client: &Arc<Client>,

@@ -1,4 +1,8 @@
-//! A client: its session, its connection, and its requests in their order.
+//! The gateway's state for one client session.
+//!
+//! A `Client` has a `Link` (its current TCP connection) and a `Line` (its ordered queue of requests). A
+//! client that creates ephemeral nodes also has `Own`: dedicated upstream sessions. The module `requests`
+//! processes the queue.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -21,19 +25,19 @@ use crate::wire::outbox::{End, Outbox};
 use crate::wire::watches::Kinds;
 use crate::wire::{ErrorCode, Request, Response};
 
-/// The least time for one request: a busy cell needs it to open a session.
+/// The minimum timeout of an upstream request. A busy cell needs this long to open a session.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The session of a client with this server.
 pub(super) struct Client {
     pub(super) id: i64,
     pub(super) password: Bytes,
-    /// Milliseconds.
+    /// The negotiated session timeout in milliseconds.
     pub(super) timeout: AtomicU64,
     /// When its last request came, in milliseconds since the start of the server.
     pub(super) heard: AtomicU64,
     pub(super) received: AtomicU64,
-    /// Whether it has a session of its own with a cell.
+    /// Whether the client has a dedicated session with any cell.
     pub(super) has_own: AtomicBool,
     line: Mutex<Line>,
     link: Mutex<Option<Link>>,
@@ -45,28 +49,28 @@ pub(super) struct Link {
     pub(super) address: SocketAddr,
     pub(super) prefix: Prefix,
     pub(super) out: Arc<Outbox>,
-    /// Watches whose reads have no reply yet. Clients know a watch only from then on.
+    /// Watches whose reads are still unanswered. A client registers a watch only when the reply arrives.
     unanswered: Vec<(Arc<str>, Kinds)>,
-    /// Events for such watches.
+    /// Events held back until the reads in `unanswered` are answered.
     held: Vec<(EventKind, ZkPath)>,
 }
 
-/// The requests of a client that have no reply yet, and where they go.
+/// A client's queue of unanswered requests, and the state needed to route them.
 pub(super) struct Line {
     pub(super) steps: VecDeque<Step>,
-    /// Whether a task replies to them.
+    /// Whether a task is processing `steps`.
     pub(super) is_running: bool,
     /// Whether this task has a request that later ones must not overtake.
     pub(super) is_alone: bool,
     pub(super) credentials: Credentials,
     pub(super) upstream: Arc<Upstream>,
-    /// Where the last read went. Another session may answer with an earlier state.
+    /// The upstream of the last read. A different upstream may lag behind it.
     pub(super) read_from: Option<Arc<Upstream>>,
-    /// The watches of its last connection.
+    /// The watches of the previous connection, kept for `setWatches`.
     pub(super) earlier: HashMap<Arc<str>, Earlier>,
-    /// Its own sessions with cells, for ephemeral nodes.
+    /// The client's dedicated sessions, which own its ephemeral nodes.
     pub(super) own: Option<Arc<Own>>,
-    /// Where the requests go that are sent and have no reply.
+    /// The route of the requests in flight.
     pub(super) route: Route,
     /// The cells in which reads could miss a write of this client.
     pub(super) behind: HashSet<CellName>,
@@ -81,23 +85,24 @@ pub(super) struct Own {
     pub(super) sessions: Mutex<HashMap<CellName, Session>>,
 }
 
-/// The session that a request needs.
+/// The upstream session through which a request is sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Route {
-    /// One that clients share.
+    /// A session shared with other clients.
     #[default]
     Shared,
     /// The client's own session with a cell.
     Own(CellName),
 }
 
-/// A request whose reply has its place after those of all earlier ones.
+/// One queued request. Replies are sent in queue order.
 pub(super) struct Step {
     pub(super) xid: i32,
     pub(super) work: Work,
     pub(super) out: Arc<Outbox>,
 }
 
+/// The processing state of a queued request.
 pub(super) enum Work {
     /// The reply is known.
     Known(Result<Response, ErrorCode>),
@@ -105,12 +110,13 @@ pub(super) enum Work {
     Last(Result<Response, ErrorCode>),
     /// Sent to a cell.
     Sent(Sent),
-    /// Can be sent when all earlier ones have their replies.
+    /// Not sent yet. The request may need earlier replies, a session, a sync or an upstream watch first.
     Waiting(Call),
-    /// Needs more than one request, or none. Runs when all earlier ones have their replies.
+    /// Handled by the module `alone`, after all earlier requests are answered.
     Alone(Request),
 }
 
+/// A request in flight to a cell, with the data needed to translate its reply.
 pub(super) struct Sent {
     pub(super) form: Form,
     pub(super) path: ZkPath,
@@ -120,7 +126,7 @@ pub(super) struct Sent {
     pub(super) reply: Pending<Reply>,
 }
 
-/// A watch that a read leaves.
+/// A watch that a request asks for.
 pub(super) struct Asked {
     pub(super) path: Arc<str>,
     pub(super) kinds: Kinds,
@@ -163,13 +169,13 @@ impl Client {
         self.link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The time for one request. A cell that does not answer delays the replies of all others.
+    /// Returns the timeout of an upstream request. An unreachable cell delays later replies by this long.
     pub(super) fn patience(&self) -> Duration {
         Duration::from_millis(self.timeout.load(Ordering::Relaxed) / 3).max(PATIENCE)
     }
 
-    /// Whether one of its own sessions has no connection. A client that believes itself connected would
-    /// then keep its locks for too long.
+    /// Whether a dedicated session is disconnected. The client must then be disconnected too, or it would
+    /// trust its locks for too long.
     pub(super) fn is_cut_off(&self) -> bool {
         let own = self.line().own.clone();
         own.is_some_and(|own| {
@@ -195,7 +201,7 @@ impl Client {
         }
     }
 
-    /// Notes a watch that the client will know when it has the reply.
+    /// Holds back events for `path` until the request that sets this watch is answered.
     pub(super) fn will_watch(&self, path: &Arc<str>, kinds: Kinds) {
         if let Some(link) = self.link().as_mut() {
             link.unanswered.push((path.clone(), kinds));

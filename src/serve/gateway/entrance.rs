@@ -1,4 +1,6 @@
-//! The clients of one port: their sessions and connections.
+//! Session handling of the gateway: opens and resumes client sessions, and detaches their connections.
+//!
+//! `Entrance` is the `Backend` of one listening port. It passes requests on to the module `requests`.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -15,14 +17,14 @@ use crate::serve::backend::{Backend, given_away};
 use crate::wire::outbox::{End, Outbox};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
 
-/// The clients of one port.
+/// The backend of one gateway port. Its clients see the subtree `prefix` as `/`.
 #[derive(Clone)]
 pub(super) struct Entrance {
     pub(super) core: Arc<Core>,
     pub(super) prefix: Prefix,
-    /// Where an earlier process still serves its clients.
+    /// The address of the previous gateway process, which may still own sessions after a handover.
     pub(super) elsewhere: Option<SocketAddr>,
-    /// Whether another process gets the clients that can go there.
+    /// Whether this port releases clients without dedicated sessions to a successor process.
     pub(super) is_leaving: bool,
 }
 

@@ -1,4 +1,7 @@
-//! Events for the watches of clients.
+//! Turns changes in the cells into watch events for the gateway's clients.
+//!
+//! After a gap in the upstream watch, one-shot watches fire if the node's `Stat` shows a change. Clients with
+//! persistent watches are disconnected, so that they read again.
 
 use std::sync::Arc;
 
@@ -14,7 +17,7 @@ use crate::watch::{Event, EventKind, List};
 const COMPARED: usize = 1000;
 
 impl Core {
-    /// Sends the events of a change.
+    /// Fires the watches on the changed node. A create or delete also fires the parent's child watches.
     pub(super) fn changed(&self, upstream: &Upstream, event: &Event) {
         self.tell(&event.path);
         self.fire(upstream, &event.path, event.kind);
@@ -63,7 +66,7 @@ impl Core {
         }
     }
 
-    /// Sends the events that follow from a comparison of nodes with their earlier states.
+    /// Reads the nodes in `seen` again, and fires the watches of those that have changed.
     pub(super) async fn compare(&self, upstream: &Upstream, seen: Vec<(ZkPath, Option<Stat>)>) {
         for part in seen.chunks(COMPARED) {
             let reads: Vec<_> = part.iter().map(|(path, _)| Read::Exists(path.clone())).collect();

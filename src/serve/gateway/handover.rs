@@ -17,16 +17,16 @@ use super::entrance::Entrance;
 use crate::error::{Error, ErrorKind};
 use crate::serve::not_bound;
 
-/// How often to look which clients can go.
+/// How often to check for clients that can move to the successor.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long to wait until a client has its replies.
+/// How long a busy client may wait for its replies before it is disconnected anyway.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Connections that have not been accepted yet, at most.
+/// The TCP listen backlog.
 const BACKLOG: u32 = 1024;
 
-/// The earlier process.
+/// The ports of the old gateway process, passed to its successor as JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Predecessor {
     /// The clients' ports, and the addresses where the process still accepts its own clients.

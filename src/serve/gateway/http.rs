@@ -1,5 +1,5 @@
-//! The tree by HTTP: a page for people, and for programs without a ZooKeeper client reads, changes as they happen,
-//! and metrics.
+//! The gateway's HTTP interface: a web page, a JSON API, change streams and Prometheus metrics.
+//! `Gateway::http` lists the routes.
 //!
 //! All replies are what a client without credentials may see.
 
@@ -42,7 +42,7 @@ const MAX_PATHS: usize = 1000;
 /// How long a cell may take to show that it is reachable.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The streams of changes at the same time. Each keeps its nodes in memory.
+/// The maximum number of concurrent change streams. A stream may keep its nodes in memory.
 const MAX_STREAMS: usize = 100;
 
 /// The characters of decoded data in a reply, at most.
@@ -51,6 +51,7 @@ const MAX_TEXT: usize = 2 << 20;
 /// Returns the metrics of this process in the format of Prometheus.
 pub(in crate::serve) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
 
+/// The state shared by the HTTP handlers.
 #[derive(Clone)]
 struct Served {
     core: Arc<Core>,
@@ -58,11 +59,13 @@ struct Served {
     streams: Arc<Semaphore>,
 }
 
+/// The body of `POST /v1/get`.
 #[derive(Deserialize)]
 struct Paths {
     paths: Vec<String>,
 }
 
+/// The query parameters of `GET /v1/zk/…`.
 #[derive(Default, Deserialize)]
 struct Listing {
     /// How many children to list with their stats.
@@ -104,7 +107,7 @@ pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metri
     let _ = axum::serve(listener, routes).await;
 }
 
-/// A file of the page. It may load nothing from elsewhere, and no other site may show it.
+/// Serves a static file of the web page. Its security policy forbids external resources and framing.
 fn file(kind: &str, text: &'static str) -> impl IntoResponse + use<> {
     let policy = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
     let headers = [
@@ -278,7 +281,7 @@ async fn nodes(
     Ok(Json(found.collect()))
 }
 
-/// The numbers of this gateway under ZooKeeper's names, and all metrics of the library.
+/// Serves `/metrics`: gateway statistics under ZooKeeper's metric names, then the process's metrics.
 async fn metrics_of(State(served): State<Served>) -> String {
     let core = &served.core;
     let connections = core.clients().values().filter(|client| client.link().is_some()).count();

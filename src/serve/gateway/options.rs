@@ -1,4 +1,4 @@
-//! The options of a gateway.
+//! `GatewayOptions`: the builder that configures and starts a gateway.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, RwLock, Weak};
@@ -34,7 +34,7 @@ pub struct GatewayOptions {
 }
 
 impl GatewayOptions {
-    /// The cells that it shows.
+    /// Returns the cells that the gateway will serve.
     pub fn cells(&self) -> &Cells {
         &self.cells
     }

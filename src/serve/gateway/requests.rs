@@ -1,4 +1,8 @@
-//! Sends the requests of clients to the cells, and replies in the order of the requests.
+//! The gateway's request pipeline: forwards client requests to the cells and replies in request order.
+//!
+//! `Entrance::take` decodes and queues a request, and `Entrance::run` processes the queue. A request uses a
+//! shared session or the client's dedicated one (`Route`). After a write through the dedicated session, the
+//! next read of that cell waits for a `sync`, so that the client sees its own write.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -24,7 +28,7 @@ use crate::wire::outbox::{End, Outbox};
 use crate::wire::watches::Kinds;
 use crate::wire::{ErrorCode, OpCode, Request, Response, xid};
 
-/// The requests of a client without a reply, at most.
+/// The maximum number of queued requests per client.
 const WINDOW: usize = 1000;
 
 impl Client {
@@ -37,7 +41,7 @@ impl Client {
         self.line().is_idle()
     }
 
-    /// Forgets what belongs to a connection. The session goes on until its timeout.
+    /// Drops the credentials, watches and unsent requests of a closed connection. The session stays open.
     pub(super) fn disconnected(&self, core: &Core) {
         let anonymous = core.upstream(&super::Credentials::new(), self.id);
         let line = &mut *self.line();
@@ -92,7 +96,7 @@ fn creates_ephemeral(op: &Op) -> bool {
 }
 
 impl Core {
-    /// The cell of a path, with the name in the configuration.
+    /// Returns the cell of `path`, with `local` resolved.
     fn cell_of(&self, path: &ZkPath) -> Result<CellName, ErrorCode> {
         let cell = Cells::cell_of(path).and_then(|cell| self.cells().resolve(&cell));
         cell.map_err(|_| ErrorCode::NO_NODE)
@@ -144,7 +148,7 @@ impl Core {
         is_ready.then_some(route)
     }
 
-    /// Does what must happen before a request can be sent.
+    /// Prepares the route of `call`: opens a dedicated session, syncs, or waits for the upstream watch.
     async fn prepare(
         self: &Arc<Self>,
         client: &Arc<Client>,
@@ -275,7 +279,7 @@ impl Core {
     }
 }
 
-/// Ends a client with its own session, and its connection while that session has none.
+/// Mirrors the state of a dedicated `session`: a disconnect or an expiry does the same to `client`.
 async fn follow(core: std::sync::Weak<Core>, client: std::sync::Weak<Client>, session: Session) {
     loop {
         match session.state() {
@@ -300,7 +304,7 @@ async fn follow(core: std::sync::Weak<Core>, client: std::sync::Weak<Client>, se
 }
 
 impl Entrance {
-    /// Takes a request. The reply comes at its place in the order.
+    /// Decodes a request and queues it. Pings are answered at once.
     pub(super) fn take(&self, from: Attached, mut payload: Bytes, out: &Arc<Outbox>) {
         let core = &self.core;
         let header = payload.get(..8).and_then(|head| {
@@ -485,7 +489,7 @@ impl Entrance {
         first
     }
 
-    /// Lets the event of a write through the client's own session come before its reply.
+    /// Syncs after a write through a dedicated session, so that the client's watch fires before the reply.
     async fn settle(&self, client: &Client, sent: &Sent, reply: &Result<Reply, Error>) {
         let Route::Own(cell) = &sent.route else { return };
         if reply.as_ref().is_err_and(|err| translate::code(err) == ErrorCode::CONNECTION_LOSS) {
@@ -500,7 +504,7 @@ impl Entrance {
         }
     }
 
-    /// Sends the reply of a cell.
+    /// Translates a cell's reply and sends it to the client. Removes the new watch of a failed read.
     fn conclude(
         &self,
         client: &Client,

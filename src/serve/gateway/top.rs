@@ -1,4 +1,4 @@
-//! The nodes above the cells: `/` and `/zk`. No quorum has them.
+//! Answers gateway requests for the virtual, read-only nodes `/` and `/zk`, which no quorum stores.
 
 use bytes::Bytes;
 
@@ -6,7 +6,7 @@ use crate::cells::Cells;
 use crate::node::{Perms, Stat};
 use crate::wire::{Acl, ErrorCode, Request, Response};
 
-/// Whether a path is in no cell, or names a node that belongs to the servers of one.
+/// Whether `path` is outside all cells, or is a cell's `zookeeper/config`, which the gateway hides.
 pub(super) fn is_above_cells(path: &str) -> bool {
     match path.strip_prefix("/zk/") {
         None => true,

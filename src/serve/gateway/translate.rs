@@ -1,4 +1,6 @@
-//! Requests and replies of the protocol as those of connections, and back.
+//! Converts between ZooKeeper's wire messages and the library's `Op` and `Reply`, for the gateway.
+//!
+//! `call` converts a request, `response` a reply, and `code` an error. `Prefix` maps the paths.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +20,7 @@ const LONGEST_TTL: i64 = (1 << 40) - 1;
 pub(super) struct Prefix(pub(super) Arc<str>);
 
 impl Prefix {
-    /// The path in the whole tree.
+    /// Converts a client's path to a path in the whole tree.
     pub(super) fn full(&self, path: &str) -> String {
         match path {
             "" | "/" if self.0.is_empty() => "/".into(),
@@ -27,7 +29,7 @@ impl Prefix {
         }
     }
 
-    /// The path that clients use.
+    /// Converts a path in the whole tree to the client's path.
     pub(super) fn seen<'a>(&self, path: &'a str) -> &'a str {
         match path.strip_prefix(&*self.0) {
             Some("") => "/",
@@ -37,7 +39,7 @@ impl Prefix {
     }
 }
 
-/// A request for a connection, and what its client expects as the reply.
+/// A client request, translated to an operation on a `Conn`.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) op: Op,
@@ -46,7 +48,7 @@ pub(super) struct Call {
     pub(super) form: Form,
 }
 
-/// The form of a reply.
+/// The details of the wire request that are needed to build its reply.
 #[derive(Debug)]
 pub(super) enum Form {
     Of(OpCode),
@@ -55,7 +57,7 @@ pub(super) enum Form {
     Multi(Vec<OpCode>),
 }
 
-/// Translates a request for one node, or several of one cell. Otherwise returns the reply.
+/// Translates a wire request. For an invalid request, `Err` holds the reply to send.
 pub(super) fn call(request: Request, prefix: &Prefix) -> Result<Call, Result<Response, ErrorCode>> {
     if let Request::Multi { ops } = request {
         let form = Form::Multi(ops.0.iter().map(Request::op).collect());
@@ -300,7 +302,7 @@ pub(super) fn response(
     })
 }
 
-/// The number of an error.
+/// Returns the ZooKeeper error code for `err`.
 ///
 /// Numbers that concern a whole session would end that of the client, so other errors stand for them.
 pub(super) fn code(err: &Error) -> ErrorCode {

@@ -1,4 +1,7 @@
-//! Connections to the cells that clients share, and what the clients watch there.
+//! `Upstream`: a cached connection from the gateway to all cells, shared by clients with equal credentials.
+//!
+//! It also stores the watches of these clients and the last `Stat` seen for each watched node. The module
+//! `events` compares these stats to detect missed changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,7 +35,7 @@ impl Dialer for ClientDialer {
     }
 }
 
-/// All cells, as a client with `credentials` sees them.
+/// Returns a connection to all cells that authenticates with `credentials`.
 pub(super) fn connect(
     cells: Cells,
     credentials: &Credentials,
@@ -48,13 +51,14 @@ pub(super) fn connect(
     Arc::new(MetaConn::with_dialers(cells, dialers.collect()))
 }
 
-/// The cells for all clients with equal credentials.
+/// A shared connection to all cells. `tree` is uncached; `conn` is the cache in front of it.
 pub(super) struct Upstream {
     pub(super) tree: Arc<MetaConn>,
     pub(super) conn: CachedConn,
     watched: Mutex<Watched>,
 }
 
+/// The watches of all clients of one upstream.
 #[derive(Default)]
 struct Watched {
     watches: Watches,
@@ -136,7 +140,7 @@ impl Upstream {
             .collect()
     }
 
-    /// The clients that get an event. Their watches for one event end.
+    /// Returns the clients to notify of an event, and removes the one-shot watches that fired.
     pub(super) fn fire(&self, path: &ZkPath, kind: crate::watch::EventKind) -> Vec<i64> {
         let Watched { watches, seen } = &mut *self.watched();
         let clients = watches.fire(path, kind);
@@ -154,7 +158,7 @@ impl Upstream {
         paths.filter(|(path, _)| path.is_in(root)).collect()
     }
 
-    /// The clients whose watches for all events concern nodes in `root`.
+    /// Returns the clients with persistent watches at, above or below `root`.
     pub(super) fn persistent(&self, root: &ZkPath) -> BTreeSet<i64> {
         let watched = self.watched();
         let concerned = watched.watches.persistent().filter(|(path, _)| {

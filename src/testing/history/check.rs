@@ -1,4 +1,6 @@
-//! Checks a history, node by node.
+//! Implements `History::check`: tests the recorded calls on each node for consistency.
+//!
+//! Writes must be linearizable. Reads must show written data, and must never go back on one connection.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

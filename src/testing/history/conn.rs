@@ -1,4 +1,4 @@
-//! A connection that records its calls.
+//! `HistoryConn`: a connection wrapper that records its calls in a `History` for consistency checks.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! The recorded calls of a history.
+//! `History`: the log of calls that the linearizability checker examines.
+//!
+//! Each `Call` has a request, an outcome, and start and end times on a logical clock.
 
 use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
@@ -57,6 +59,7 @@ pub(super) struct Call {
     pub(super) outcome: Outcome,
 }
 
+/// The operation of a recorded call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Requested {
     Create {
@@ -76,6 +79,7 @@ pub(super) enum Requested {
     Other(&'static str),
 }
 
+/// The result of a recorded call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// No reply, at least not yet.

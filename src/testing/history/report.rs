@@ -1,4 +1,4 @@
-//! The result of a check.
+//! `Report`: the call statistics and consistency violations that `History::check` returns.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Searches for an order of calls on one node that explains every reply.
+//! The linearizability search: finds an order of the calls on one node that explains every reply.
 //!
 //! This is the algorithm of Wing and Gong. Like Lowe's, it remembers which sets of calls led to which state.
 
@@ -14,6 +14,7 @@ pub(super) struct Operation {
     pub(super) step: Step,
 }
 
+/// The result of the search.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Order {
     Found,

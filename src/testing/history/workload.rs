@@ -1,4 +1,4 @@
-//! Clients that write and read a few nodes at random.
+//! `Workload`: concurrent clients that read and write at random, to produce a `History` for checking.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};

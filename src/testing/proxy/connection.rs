@@ -1,4 +1,7 @@
-//! One connection through the proxy, with a line in each direction.
+//! Relays one client connection through the `FaultProxy`.
+//!
+//! The `Interceptor` chooses an action for each frame. One `Line` (a delivery queue) per direction then
+//! writes the frames.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};

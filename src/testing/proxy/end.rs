@@ -1,4 +1,4 @@
-//! Ends sessions on the server, with the passwords seen by the proxy.
+//! Implements `FaultProxy::end_sessions`: closes sessions on the server with the passwords the proxy saw.
 
 use std::io;
 use std::net::SocketAddr;

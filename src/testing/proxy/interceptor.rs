@@ -1,4 +1,4 @@
-//! Parses the frames of one connection and applies the faults to them.
+//! Decodes the frames of one `FaultProxy` connection, and chooses an `Action` for each from the faults.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,7 +24,7 @@ pub(super) enum Payload {
     Raw(Bytes),
 }
 
-/// What to do with a frame.
+/// The proxy's decision about one frame.
 pub(super) enum Action {
     Pass,
     Withhold,

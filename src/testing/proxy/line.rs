@@ -1,4 +1,6 @@
-//! One direction of one connection: queues frames and delivers them in order.
+//! The delivery queue for one direction of a `FaultProxy` connection.
+//!
+//! Frames enter through `Entrance`. `Line` writes them out, and applies delays, throttling and black holes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The links between servers: one relay per direction, which can be cut.
+//! TCP relays between the servers of a test `Ensemble`. Cutting them simulates a network partition.
 //!
 //! Each server connects to relays instead of the other servers' ports. During elections, a server
 //! may close an incoming connection and connect back to the address that the caller has sent. So

@@ -1,4 +1,4 @@
-//! The process of one server.
+//! Finds, suspends and kills the process of one ZooKeeper server in a test `Ensemble`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

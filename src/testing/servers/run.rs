@@ -1,4 +1,6 @@
-//! A directory with servers started by `cells/up`, and a process that ends them with this one.
+//! `Run`: the temporary directory and the start scripts of a test `Ensemble`.
+//!
+//! `cells/up` starts the servers. A `cells/keep` child process cleans up when the test process ends.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};

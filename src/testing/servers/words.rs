@@ -1,4 +1,4 @@
-//! Four-letter words: queries about the state of a server.
+//! Sends four-letter commands (`srvr`, `dump`, `cons`, `wchs`) to test servers and parses the replies.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Sends the writes of a sync in order, in batches, without waiting for each reply.
+//! The write side of `tree::sync`: packs writes into `multi` requests and pipelines them in order.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -15,6 +15,7 @@ use crate::tree::{Entry, IN_FLIGHT, ensure_path};
 /// How many access lists wait to be set, and how many results of probes are remembered.
 const ACLS: usize = 1000;
 
+/// Sends writes and reports each `Step` once it is confirmed. In a dry run, it only reports.
 pub(super) struct Writer<'a> {
     conn: &'a dyn Conn,
     dry_run: bool,
@@ -102,7 +103,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Returns the entry that `acl` lacks for this session to fill the new node `path`.
+    /// Returns the extra ACL entry, if any, that this session needs to create children of the new node
+    /// `path`.
     pub(super) async fn missing_rights(
         &mut self,
         path: &ZkPath,

@@ -1,4 +1,6 @@
-//! Streams of changes, as server-sent events.
+//! The gateway's two streams of server-sent events.
+//!
+//! `GET /v1/watch` sends matching nodes with their data. `GET /v1/changes` sends only changed paths.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -38,7 +40,7 @@ pub(super) struct Below {
 
 type Events<S> = Reply<Sse<axum::response::sse::KeepAliveStream<S>>>;
 
-/// Takes the place of one more stream.
+/// Reserves a slot for a stream. Fails with status 503 if all slots are taken.
 fn place(served: &Served) -> Reply<OwnedSemaphorePermit> {
     served.streams.clone().try_acquire_owned().map_err(|_| {
         let error = json!({ "error": format!("there are {} streams already", super::MAX_STREAMS) });

@@ -1,4 +1,4 @@
-//! Writes by HTTP, if they are allowed.
+//! The gateway's `PUT` and `DELETE` handlers for `/v1/zk/…`, enabled by `with_http_writes`.
 
 use std::net::IpAddr;
 
@@ -16,6 +16,7 @@ use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::node::{Mode, Version};
 
+/// The query parameter `version`: the data version that the node must have.
 #[derive(Deserialize)]
 pub(super) struct Expected {
     version: Option<i32>,
@@ -30,7 +31,7 @@ impl Expected {
     }
 }
 
-/// Whether the request names this server as a person or a program on this network would.
+/// Whether `Host` is an IP address, `localhost`, or has the same first label as this machine's name.
 ///
 /// The page of another site cannot send a `PUT` or `DELETE` to this server, unless its own name leads here. Then the
 /// browser takes both for the same site, and sends that name.
