@@ -1,55 +1,55 @@
 //! Sets `TCP_NODELAY` on the socket of the client crate, which does not expose it.
 //!
 //! Without the option, the second of two small requests waits until the server has acknowledged the
-//! first, which happens with its reply. So two concurrent requests took two round trips.
+//! first, which happens with its reply. So two concurrent requests take two round trips.
 //!
 //! The client crate creates the socket in the first poll of a connect. A new file gets the lowest free
-//! descriptor number, so the socket has one of the first numbers that were free before that poll.
+//! descriptor number, so the number is known, unless another thread opens or closes a file at that moment.
 
-use std::net::SocketAddr;
-use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
+use std::fs::{self, File};
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::{AsRawFd as _, RawFd};
 
-use rustix::io::{Errno, dup};
-use rustix::net::getpeername;
-use rustix::net::sockopt::set_tcp_nodelay;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 
-/// Descriptor numbers to check. Other threads may open files at the same time.
-const NUMBERS: RawFd = 16;
+/// The largest distance from the expected number. A longer search would delay all sessions.
+const DISTANCE: RawFd = 512;
 
-/// The expected descriptor of the next socket.
-pub(super) struct NextSocket {
-    process: OwnedFd,
-    number: RawFd,
-}
+/// The expected descriptor number of the next socket.
+pub(super) struct NextSocket(RawFd);
 
 impl NextSocket {
     /// Call this right before the socket is created.
-    pub(super) fn expect() -> Option<Self> {
-        let process = pidfd_open(getpid(), PidfdFlags::empty()).ok()?;
-        // Dropped at once, so the number is free again.
-        let number = dup(&process).ok()?.as_raw_fd();
-        Some(NextSocket { process, number })
+    pub(super) fn expect() -> Self {
+        // The file is closed at once, so its number is free again.
+        NextSocket(File::open("/").map_or(0, |file| file.as_raw_fd()))
     }
 
-    /// Sets the option on the new socket, which is connected or connecting to `peer`.
+    /// Sets the option on the new socket, which is connected to `peer` by now.
     ///
+    /// If it has another number, all nearby sockets to `peer` get the option: they cannot be told apart.
     /// Errors are ignored: requests are then as slow as without the option.
     pub(super) fn set_nodelay(&self, peer: SocketAddr) {
-        for number in self.number..self.number.saturating_add(NUMBERS) {
-            // A duplicate of the descriptor shares the options of the socket.
-            let Ok(file) = pidfd_getfd(&self.process, number, PidfdGetfdFlags::empty()) else {
-                continue;
-            };
-            let is_ours = match getpeername(&file) {
-                Ok(to) => to.and_then(|to| SocketAddr::try_from(to).ok()) == Some(peer),
-                Err(err) => err == Errno::NOTCONN,
-            };
-            if is_ours && set_tcp_nodelay(&file, true).is_ok() {
-                return;
+        let set = |number| {
+            let socket = socket_to(peer, number).filter(|it| matches!(it.nodelay(), Ok(false)));
+            socket.is_some_and(|it| it.set_nodelay(true).is_ok())
+        };
+        if !set(self.0) {
+            for number in (self.0 - DISTANCE).max(0)..self.0.saturating_add(DISTANCE) {
+                set(number);
             }
         }
     }
+}
+
+/// Duplicates the descriptor `number` if it is a socket to `peer`. Both share their options.
+fn socket_to(peer: SocketAddr, number: RawFd) -> Option<TcpStream> {
+    // Closing a duplicate of a regular file would release the process's record locks on that file.
+    let target = fs::read_link(format!("/proc/self/fd/{number}")).ok()?;
+    target.to_str()?.strip_prefix("socket:")?;
+    let process = pidfd_open(getpid(), PidfdFlags::empty()).ok()?;
+    let socket = TcpStream::from(pidfd_getfd(process, number, PidfdGetfdFlags::empty()).ok()?);
+    (socket.peer_addr().ok()? == peer).then_some(socket)
 }
 
 #[cfg(test)]

@@ -56,17 +56,13 @@ impl Transport {
         let catcher = Catcher::default();
         let host = address.to_string();
         let mut connecting = pin!(connector.with_fail_eagerly().connect(&host));
-        let mut is_first = true;
+        let socket = NextSocket::expect();
         let client = std::future::poll_fn(|cx| -> Poll<_> {
             let _scope = spawns_core::enter(&catcher);
-            let socket = std::mem::take(&mut is_first).then(NextSocket::expect).flatten();
-            let polled = connecting.as_mut().poll(cx);
-            if let Some(socket) = socket {
-                socket.set_nodelay(address);
-            }
-            polled
+            connecting.as_mut().poll(cx)
         })
         .await?;
+        socket.set_nodelay(address);
         let task = catcher.0.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
         match task {
             Some(task) => Ok(Transport { client: Arc::new(client), _task: task, _tunnel: tunnel }),

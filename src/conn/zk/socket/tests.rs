@@ -1,33 +1,41 @@
-use std::time::Duration;
+use std::net::TcpListener;
 
-use rustix::net::sockopt::tcp_nodelay;
-use tokio::net::{TcpListener, TcpStream};
 use zookeeper_client::Client;
 
 use super::*;
 use crate::conn::zk::transport::Transport;
+use crate::testing::cells::LocalCells;
+use crate::testing::proxy::FaultProxy;
 
-/// The sockets of this process connected to `peer`, and whether each has `TCP_NODELAY`.
-fn sockets(peer: SocketAddr) -> Vec<bool> {
-    let process = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
-    let files = (0..4096).filter_map(|number| {
-        let file = pidfd_getfd(&process, number, PidfdGetfdFlags::empty()).ok()?;
-        (SocketAddr::try_from(getpeername(&file).ok()??).ok()? == peer).then_some(file)
-    });
-    files.map(|file| tcp_nodelay(file).unwrap()).collect()
+fn server() -> (TcpListener, SocketAddr) {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = server.local_addr().unwrap();
+    (server, address)
 }
 
 #[tokio::test]
-async fn only_the_socket_of_the_client_crate_gets_nodelay() {
-    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let peer = server.local_addr().unwrap();
-    let theirs = TcpStream::connect(peer).await.unwrap();
-    let patient = Client::connector().with_session_timeout(Duration::from_secs(60));
-    let ours = tokio::spawn(Transport::connect(patient, peer, None));
-    let _accepted = (server.accept().await.unwrap(), server.accept().await.unwrap());
-    assert!(!theirs.nodelay().unwrap());
-    let mut found = sockets(peer);
-    found.sort_unstable();
-    assert_eq!(found, [false, true]);
-    ours.abort();
+async fn the_socket_of_the_client_crate_gets_nodelay() {
+    let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+    let peer = proxy.addr().parse().unwrap();
+    let patient = Client::connector().with_session_timeout(std::time::Duration::from_secs(60));
+    let _transport = Transport::connect(patient, peer, None).await.unwrap();
+    assert!((0..4096).find_map(|number| socket_to(peer, number)).unwrap().nodelay().unwrap());
+}
+
+#[test]
+fn only_the_expected_socket_gets_nodelay() {
+    let (_server, peer) = server();
+    let [theirs, ours] = [peer; 2].map(|to| TcpStream::connect(to).unwrap());
+    NextSocket(ours.as_raw_fd()).set_nodelay(peer);
+    assert!(ours.nodelay().unwrap() && !theirs.nodelay().unwrap());
+}
+
+#[test]
+fn a_socket_with_an_unexpected_number_is_found_by_its_peer() {
+    let ((_server, peer), (_other, elsewhere)) = (server(), server());
+    for error in [-1, 1, 100] {
+        let [theirs, ours] = [elsewhere, peer].map(|to| TcpStream::connect(to).unwrap());
+        NextSocket(ours.as_raw_fd() + error).set_nodelay(peer);
+        assert!(ours.nodelay().unwrap() && !theirs.nodelay().unwrap(), "off by {error}");
+    }
 }
