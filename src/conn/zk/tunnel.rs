@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_blocking};
 
 use super::null_data;
 use super::tls::Encryption;
@@ -91,7 +91,8 @@ async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
     let own = rustix::process::geteuid().as_raw();
     loop {
         let (stream, peer) = listener.accept().await?;
-        let sockets = fs::read_to_string("/proc/self/net/tcp")?;
+        // The table has all sockets of the machine. Reading it here would delay all sessions.
+        let sockets = spawn_blocking(|| fs::read_to_string("/proc/self/net/tcp")).await??;
         if owner(&sockets, peer, listener.local_addr()?) == Some(own) {
             stream.set_nodelay(true)?;
             return Ok(stream);
@@ -109,12 +110,9 @@ fn owner(sockets: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
         }
         SocketAddr::V6(_) => String::new(),
     };
-    let (local, remote) = (hex(local), hex(remote));
-    sockets.lines().find_map(|line| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let [_, at, to, ESTABLISHED, _, _, _, user, ..] = columns[..] else { return None };
-        (at == local && to == remote).then(|| user.parse().ok())?
-    })
+    let columns = format!(": {} {} {ESTABLISHED} ", hex(local), hex(remote));
+    // Queues, timer and retransmissions come before the user.
+    sockets.split_once(&columns)?.1.split_whitespace().nth(3)?.parse().ok()
 }
 
 #[cfg(test)]
