@@ -40,7 +40,8 @@
 //!   the local cell is used, for example for observers of a site. `<cell>-global` cannot be part of a
 //!   path.
 //! * `<cell>:_zkocc` is the read server of a cell: a `zk serve` through which [`MetaConn`](crate::MetaConn) reads. A
-//!   cell that has only a read server is not a known cell, and cannot be used.
+//!   cell that has only a read server is not a known cell, and cannot be used. The cell's `auth` and `tls` apply to
+//!   its read server, too. `zk serve` does not accept TLS itself, so it then needs a proxy that does.
 //! * `memory:` is an empty quorum in this process. `memory:<file>` starts with the tree in the file.
 //!   All connections that are made from the same [`Cells`] share it.
 //! * `replicas` replaces `addrs` for a replicated cell: several quorums with the same tree, the

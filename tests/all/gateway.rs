@@ -229,6 +229,19 @@ async fn rights(conn: &ZkConn, path: &str) -> String {
 
 #[tokio::test]
 async fn clients_have_the_rights_of_a_direct_connection() {
+    let alice = |perms| Acl::digest(perms, "alice", "secret");
+    let shapes = [
+        Acl::open(),
+        vec![Acl::world(Perms::READ)],
+        vec![alice(Perms::ALL)],
+        vec![alice(Perms::READ), Acl::digest(Perms::ALL, "bob", "secret")],
+        vec![Acl::world(Perms::WRITE), alice(Perms::READ | Perms::CREATE)],
+    ];
+    join_all(shapes.map(compare_rights)).await;
+}
+
+/// Gives a node the access list `shape`, and compares what several users may do with and without a gateway.
+async fn compare_rights(shape: Vec<Acl>) {
     let (gateway, proxy, direct, root) = rig_with(BOUND).await;
     let users = [vec![], vec!["alice"], vec!["bob"], vec!["alice", "bob"]];
     let auth = |names: &[&str]| {
@@ -240,46 +253,36 @@ async fn clients_have_the_rights_of_a_direct_connection() {
         let through = client_with(&gateway, auth(names)).await;
         clients.push((names, through, ZkConn::connect(&nyc(), auth(names)).await.unwrap()));
     }
-    let alice = |perms| Acl::digest(perms, "alice", "secret");
-    let shapes = [
-        Acl::open(),
-        vec![Acl::world(Perms::READ)],
-        vec![alice(Perms::ALL)],
-        vec![alice(Perms::READ), Acl::digest(Perms::ALL, "bob", "secret")],
-        vec![Acl::world(Perms::WRITE), alice(Perms::READ | Perms::CREATE)],
-    ];
-    for (number, shape) in shapes.iter().enumerate() {
-        let (node, open) = (format!("{root}/{number}"), Acl::open());
-        direct.create(&node, "1", Mode::Persistent).await.unwrap();
-        // First with all rights, so that everything is in memory.
-        for acl in [&open, shape] {
-            direct.set_acl(&node, acl.clone(), Version::Any).await.unwrap();
-            tokio::time::sleep(BOUND * 2).await;
-            for (names, through, direct) in &clients {
-                let expected = rights(direct, &node).await;
-                for round in ["cold", "warm"] {
-                    let found = rights(through, &format!("/zk/nyc{node}")).await;
-                    assert_eq!(found, expected, "{names:?}, {acl:?}, {round}");
-                }
+    let (node, open) = (format!("{root}/node"), Acl::open());
+    direct.create(&node, "1", Mode::Persistent).await.unwrap();
+    // First with all rights, so that everything is in memory.
+    for acl in [&open, &shape] {
+        direct.set_acl(&node, acl.clone(), Version::Any).await.unwrap();
+        tokio::time::sleep(BOUND * 2).await;
+        for (names, through, direct) in &clients {
+            let expected = rights(direct, &node).await;
+            for round in ["cold", "warm"] {
+                let found = rights(through, &format!("/zk/nyc{node}")).await;
+                assert_eq!(found, expected, "{names:?}, {acl:?}, {round}");
             }
-            if *acl == open {
-                continue;
-            }
-            // Without the cell, memory grants no more than before.
-            proxy.down();
-            let reads = clients.iter().map(|(names, through, direct)| {
-                let node = &node;
-                async move {
-                    let expected = direct.get(node).await.is_ok();
-                    let is_read = through.get(format!("/zk/nyc{node}")).await.is_ok();
-                    assert!(expected || !is_read, "{names:?}, {acl:?}, away");
-                }
-            });
-            join_all(reads).await;
-            proxy.join();
-            let (_, through, _) = &clients[0];
-            until("the cell", || async { through.sync("/zk/nyc").await.is_ok() }).await;
         }
+        if *acl == open {
+            continue;
+        }
+        // Without the cell, memory grants no more than before.
+        proxy.down();
+        let reads = clients.iter().map(|(names, through, direct)| {
+            let node = &node;
+            async move {
+                let expected = direct.get(node).await.is_ok();
+                let is_read = through.get(format!("/zk/nyc{node}")).await.is_ok();
+                assert!(expected || !is_read, "{names:?}, {acl:?}, away");
+            }
+        });
+        join_all(reads).await;
+        proxy.join();
+        let (_, through, _) = &clients[0];
+        until("the cell", || async { through.sync("/zk/nyc").await.is_ok() }).await;
     }
 }
 
@@ -349,6 +352,18 @@ async fn cells_are_read_through_their_read_server() {
     // From the first write on, reads must show it.
     conn.set(&path, "3", Version::Any).await.unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "3");
+}
+
+#[tokio::test]
+async fn a_cell_with_tls_is_not_read_through_a_read_server_without_it() {
+    let (gateway, _proxy, _direct, root) = rig().await;
+    let config = json!({
+        "nyc": { "addrs": "127.0.0.1:1", "root": "/", "tls": true },
+        "nyc:_zkocc": gateway.address().to_string(),
+    });
+    let conn = MetaConn::new(Cells::builder().config_json(config.to_string()).build().unwrap());
+    let conn = zkcells::WithTimeout::new(conn, Duration::from_secs(2));
+    conn.get(format!("/zk/nyc{root}")).await.unwrap_err();
 }
 
 /// Sends an HTTP request, and returns the status and what the server sends until `end`.

@@ -53,7 +53,8 @@ impl ReadServer {
         address: &str,
     ) -> Result<ReadServer, Error> {
         let mut options = SessionOptions::default().with_give_up_after(Duration::ZERO);
-        options.auth = config.auth.clone();
+        // Credentials that the cell gets encrypted must not reach its read server as plain text.
+        (options.auth, options.tls) = (config.auth.clone(), config.tls.clone());
         options.label = Some(format!("{}:_zkocc", config.name));
         let spelling = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
         let (server, way) = (ZkConn::new(address, options)?, Mutex::new(Way::Server));
@@ -64,6 +65,14 @@ impl ReadServer {
 impl Inner {
     fn through_server(&self, request: Request) -> Pending<Reply> {
         rebase::call(&self.spelling, request, |request| self.server.call(request))
+    }
+
+    /// Sends reads to the cell for a while, unless they go there for good already.
+    fn pause(&self) {
+        let mut way = self.way.lock().unwrap_or_else(PoisonError::into_inner);
+        if !matches!(*way, Way::Cell(None)) {
+            *way = Way::Cell(Some(Deadline::after(PAUSE)));
+        }
     }
 
     /// Returns whether a request goes to the read server, and whether a sync has to come first.
@@ -120,9 +129,7 @@ impl Conn for ReadServer {
                 reply @ Ok(_) if is_fresh => reply,
                 Err(err) if is_fresh && !err.is_unavailable() => Err(err),
                 _ => {
-                    let until = Deadline::after(PAUSE);
-                    *inner.way.lock().unwrap_or_else(PoisonError::into_inner) =
-                        Way::Cell(Some(until));
+                    inner.pause();
                     let top = inner.spelling.from().clone();
                     inner.cell.call(request.subrequest(Op::Sync, top)).await?;
                     inner.cell.call(request).await
@@ -163,3 +170,6 @@ pub(in crate::conn) fn reads(
         Some(address) => Ok(Arc::new(ReadServer::new(cell, config, address)?)),
     }
 }
+
+#[cfg(test)]
+mod tests;
