@@ -24,6 +24,9 @@ use crate::watch::{Event, EventKind, TreeEvent};
 /// Delays between attempts to watch a subtree.
 const DELAYS: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 
+/// With more subtrees, unknown cells are forgotten at once. Callers can name any number of them.
+const SUBTREES: usize = 256;
+
 /// The subtrees with a watch: one for each cell in use, or one in all for a single quorum.
 pub(super) struct Subtrees {
     shared: Arc<Shared>,
@@ -224,7 +227,7 @@ impl Subtrees {
 impl Shared {
     /// Watches `subtree` until the connection is closed.
     async fn follow(self: Arc<Self>, subtree: &Arc<Subtree>, root: &ZkPath) {
-        let mut delays = DELAYS;
+        let (mut delays, mut is_new) = (DELAYS, true);
         let end = loop {
             let err = match self.follow_session(subtree, root).await {
                 Ok(()) => {
@@ -237,10 +240,20 @@ impl Shared {
             match err.as_ref().map(Error::kind) {
                 Some(ErrorKind::UnknownCell) if root.is_root() => break Status::HasCells,
                 Some(ErrorKind::Unsupported | ErrorKind::Closed) => break Status::Unwatchable,
+                Some(ErrorKind::UnknownCell) if is_new && self.forget_if_full(root) => {
+                    break Status::Unwatchable;
+                }
                 _ => sleep(delays.next_delay()).await,
             }
+            is_new = false;
         };
         subtree.set(end);
+    }
+
+    /// Removes the subtree `root` if there are too many. Returns whether it did.
+    fn forget_if_full(&self, root: &ZkPath) -> bool {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        known.len() > SUBTREES && known.remove(root.as_str()).is_some()
     }
 
     /// Watches `subtree` until the session ends.
@@ -317,3 +330,6 @@ impl Subtree {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
