@@ -263,7 +263,8 @@ impl Core {
         if !credentials.insert(credential) {
             return Ok(Response::Auth {});
         }
-        if self.upstreams().len() >= MAX_CREDENTIALS {
+        let is_known = self.upstreams().contains_key(&(credentials.clone(), 0));
+        if !is_known && self.upstreams().len() >= MAX_CREDENTIALS {
             return Err(ErrorCode::AUTH_FAILED);
         }
         let upstream = self.upstream(&credentials, client.id);

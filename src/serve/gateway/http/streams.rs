@@ -15,7 +15,7 @@ use futures::stream::{self, Stream, StreamExt as _};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 
 use super::{Reply, Served, data, refused};
 use crate::error::Error;
@@ -103,9 +103,11 @@ pub(super) async fn changes(
                 }
             }
             tokio::time::sleep(TOGETHER).await;
-            while let Ok(one) = heard.try_recv() {
-                if concerns(&one) {
-                    changed.insert(one);
+            loop {
+                match heard.try_recv() {
+                    Ok(one) => changed.extend(concerns(&one).then_some(one)),
+                    Err(TryRecvError::Lagged(_)) => drop(changed.insert(path.clone())),
+                    Err(_) => break,
                 }
             }
             if changed.len() > MAX_CHANGED {

@@ -31,7 +31,7 @@ impl Expected {
     }
 }
 
-/// Whether `Host` is an IP address, `localhost`, or has the same first label as this machine's name.
+/// Whether `Host` is an IP address, `localhost`, or this machine's full or short name.
 ///
 /// The page of another site cannot send a `PUT` or `DELETE` to this server, unless its own name leads here. Then the
 /// browser takes both for the same site, and sends that name.
@@ -47,7 +47,7 @@ fn is_known(headers: &HeaderMap) -> bool {
     name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         || name == "localhost"
         || here.to_str().is_some_and(|here| {
-            !here.is_empty() && name.split('.').next() == here.split('.').next()
+            !here.is_empty() && [Some(here), here.split('.').next()].contains(&Some(name))
         })
 }
 
@@ -86,3 +86,6 @@ pub(super) async fn delete(
     let deleted = served.upstream().conn.delete(&path, expected.version()).await;
     deleted.map(|()| Json(json!({ "path": path }))).map_err(|err| refused(&err))
 }
+
+#[cfg(test)]
+mod tests;
