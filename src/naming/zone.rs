@@ -252,13 +252,11 @@ impl Zone {
 
     /// Waits until the nodes of all cells have been read once. Unreachable cells can take forever.
     pub async fn ready(&self) {
-        for view in &self.0.views {
-            // A view that has ended is complete, too.
-            let _ = view.ready().await;
-        }
-        // The views are ahead of the names.
-        while self.0.shared.names().cells.iter().any(|cell| cell.seen.is_none()) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+        for (cell, view) in self.0.views.iter().enumerate() {
+            // A view is ahead of the names. One that has ended will add no more of them.
+            while view.ready().await.is_ok() && self.0.shared.names().cells[cell].seen.is_none() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
         }
     }
 

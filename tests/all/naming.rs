@@ -362,3 +362,12 @@ async fn no_packet_ends_the_server_or_gets_a_record_for_another_name() {
     };
     soon("the last reply", is_last).await;
 }
+
+#[tokio::test]
+async fn a_zone_whose_view_has_ended_is_ready_and_denies_no_name() {
+    let (conn, cells) = memory();
+    zkcells::Conn::close(&conn).await.unwrap();
+    let zone = Zone::new(conn, &cells, "zk", "/zk/*/ns", ZoneOptions::default()).unwrap();
+    soon("the end of the wait", zone.ready()).await;
+    assert_eq!(zone.answer("web.zk", Kind::A), Answer::Unknown);
+}
