@@ -20,6 +20,15 @@ pub(crate) async fn after_conflicts(conflicts: u32, at_most: Duration) {
     }
 }
 
+/// Like [`after_conflicts`], for a crowd in which each client needs one success.
+///
+/// The delay keeps growing, up to 2 s. With a low limit, the requests of a slow crowd grow quadratically.
+pub(crate) async fn in_crowd(conflicts: u32) {
+    for _ in 0..conflicts.saturating_sub(PATIENCE + 6).clamp(1, 16) {
+        after_conflicts(conflicts, Duration::MAX).await;
+    }
+}
+
 /// Exponential backoff with jitter, for failures in a row.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {

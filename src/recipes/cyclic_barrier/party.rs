@@ -86,7 +86,7 @@ impl Party {
         // The state after a write by this party need not be read.
         let (mut written, mut conflicts) = (None, 0);
         loop {
-            backoff::after_conflicts(conflicts, Duration::MAX).await;
+            backoff::in_crowd(conflicts).await;
             let found = match written.take() {
                 Some(written) => Ok(Some(written)),
                 None => self.barrier.read(&self.limit.path).await,

@@ -52,12 +52,12 @@ async fn a_cyclic_barrier_costs_each_party_the_same() {
         .map(|n| CyclicBarrier::new(conns[n % conns.len()].clone(), &path, PARTIES))
         .collect();
     // One after the other.
-    let mut waits = Vec::new();
+    let (mut waits, observer) = (Vec::new(), b.conn().await);
     for (n, barrier) in barriers.iter().enumerate() {
         let barrier = barrier.clone();
         waits.push(tokio::spawn(async move { barrier.wait().await.unwrap() }));
         if n + 1 < PARTIES {
-            until_children(&b.conn().await, &path, |names| names.len() == n + 1).await;
+            until_children(&observer, &path, |names| names.len() == n + 1).await;
         }
     }
     tokio::time::timeout(MINUTE, join_all(waits)).await.unwrap();
