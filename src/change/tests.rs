@@ -219,7 +219,7 @@ async fn a_node_that_changes_on_every_try_is_contended() {
         }
         None
     });
-    let deadline = Deadline::after(Duration::from_millis(60));
+    let deadline = Deadline::after(Duration::from_millis(500));
     let err = retry_change_by(&spy, "/n", file(), deadline, |_| -> Never { Ok(Some("ours")) })
         .await
         .unwrap_err();

@@ -100,7 +100,7 @@ const WAIT_TIME: Duration = Duration::from_millis(500);
 /// use zkcells::MemoryQuorum;
 /// use zkcells::recipes::ShardLock;
 /// let quorum = MemoryQuorum::new();
-/// let worker = || ShardLock::new(quorum.connect(), "/table").with_wait_time(Duration::from_millis(50));
+/// let worker = || ShardLock::new(quorum.connect(), "/table").with_wait_time(Duration::from_millis(500));
 /// let (one, two) = (worker(), worker());
 /// let (a, b) = tokio::try_join!(one.acquire(), two.acquire())?;
 /// let first = if a.index() == 0 { &a } else { &b };

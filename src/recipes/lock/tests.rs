@@ -122,12 +122,14 @@ async fn a_refused_or_late_acquire_leaves_no_node() {
     let (_other, second) = lock(&quorum);
     assert!(second.try_acquire().await.unwrap().is_none());
     assert_eq!(conn.children("/app/lock").await.unwrap().names.len(), 1);
-    let err = second.acquire().within(Duration::from_millis(1)).await.unwrap_err();
+    let err = second.acquire().within(Duration::ZERO).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
     assert_eq!(
         err.to_string(),
         "acquire /app/lock: timed out: 1 ahead, the next of them lock-0000000000"
     );
+    let err = second.acquire().within(Duration::from_millis(1)).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::Timeout);
     let err = second.acquire().until(std::future::ready(())).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Cancelled);
 }
@@ -195,10 +197,11 @@ async fn a_delay_applies_only_after_a_dead_holder() {
     assert!(guard.is_valid());
     // Dropping a guard is a release, too.
     drop(guard);
-    let guard = of(d).acquire().within(DELAY / 2).await.unwrap();
+    let long = |conn| of(conn).with_delay(Duration::from_secs(600));
+    let guard = long(d).acquire().within(Duration::from_secs(60)).await.unwrap();
     // A deletion by an operator is none. The deadline holds for the delay, too.
     a.delete(guard.path(), Version::Any).await.unwrap();
-    let err = of(b).acquire().within(DELAY / 10).await.unwrap_err();
+    let err = long(b).acquire().within(DELAY / 10).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
     assert_eq!(of(b).acquire().await.unwrap().release().await, Released::Released);
 }

@@ -32,7 +32,7 @@ async fn another_s_node_is_left_alone() {
     let guard = first.hold().await.unwrap();
     let (_, second) = node(&quorum, "two");
     // It may be that of a process that has ended, so it is waited for until the deadline.
-    let err = second.hold().within(Duration::from_millis(10)).await.unwrap_err();
+    let err = second.hold().within(Duration::from_millis(500)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NodeExists);
     assert!(err.to_string().contains("of another process: \"one\""), "{err}");
     assert_eq!(conn.get(PATH).await.unwrap().data, "one");

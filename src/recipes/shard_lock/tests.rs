@@ -45,9 +45,28 @@ async fn mortal(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, ShardLock) {
 /// Several workers whose ranges are of one generation, in the order of the ranges.
 async fn shards(quorum: &MemoryQuorum, count: usize) -> Vec<ShardGuard> {
     let locks: Vec<ShardLock> = (0..count).map(|_| worker(quorum).1).collect();
-    let mut shards = try_join_all(locks.iter().map(ShardLock::acquire)).await.unwrap();
+    together(&locks).await
+}
+
+/// Lets all workers join one group. Returns their guards in the order of the ranges.
+async fn together(locks: impl IntoIterator<Item = &ShardLock>) -> Vec<ShardGuard> {
+    // All join in the first poll. If tokio made one yield, the leader's wait time could end without it.
+    let all = tokio::task::unconstrained(try_join_all(locks.into_iter().map(ShardLock::acquire)));
+    let mut shards = all.await.unwrap();
     shards.sort_by_key(|shard| shard.index());
     shards
+}
+
+/// Polls `future` for several wait times. Returns its result, or `None` if it still waits.
+///
+/// It counts short sleeps, so time in which this process does not run is left out.
+async fn for_a_while<T>(future: impl Future<Output = T>) -> Option<T> {
+    let sleeps = async {
+        for _ in 0..20 {
+            crate::background::sleep(WAIT / 4).await;
+        }
+    };
+    tokio::select! { biased; done = future => Some(done), () = sleeps => None }
 }
 
 async fn names(conn: &MemoryConn, path: &str) -> Vec<String> {

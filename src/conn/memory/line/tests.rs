@@ -45,8 +45,8 @@ async fn a_call_past_its_deadline_is_not_executed_later() {
     let (conn, rival) = two();
     conn.lose_connection();
     let create = Op::Create { data: "".into(), options: PERSISTENT.into() };
-    let late =
-        Request::new(create, ZkPath::new("/late").unwrap()).with_timeout(Duration::from_millis(5));
+    let late = Request::new(create, ZkPath::new("/late").unwrap())
+        .with_timeout(Duration::from_millis(500));
     assert_eq!(conn.call(late).await.unwrap_err().kind(), ErrorKind::NotSent);
     conn.join();
     assert_eq!(rival.exists("/late").await.unwrap(), None);
@@ -199,7 +199,7 @@ async fn a_lease_is_lost_before_others_can_create_its_node() {
 
 #[tokio::test]
 async fn a_lease_expires_in_real_time_too() {
-    let timeout = Duration::from_millis(60);
+    let timeout = Duration::from_secs(1);
     let options = SessionOptions::default().with_session_timeout(timeout);
     let conn = MemoryQuorum::new().connect_with(options);
     let hold = conn.lease("/").await.unwrap();

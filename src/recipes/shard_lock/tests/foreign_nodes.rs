@@ -185,7 +185,7 @@ async fn a_protected_member_is_a_member() {
     let (other, _) = conn.create(stem, "", Mode::EphemeralSequential).await.unwrap();
     let mut acquiring = Box::pin(lock.acquire());
     assert!(acquiring.as_mut().now_or_never().is_none());
-    assert!(tokio::time::timeout(4 * WAIT, &mut acquiring).await.is_err(), "the other one leads");
+    assert!(for_a_while(&mut acquiring).await.is_none(), "the other one leads");
     let seen = conn.get(group).await.unwrap().stat.version;
     conn.set(group, list(&[0, 1]), Version::Exact(seen)).await.unwrap();
     let shard = acquiring.await.unwrap();
@@ -287,7 +287,8 @@ async fn a_member_without_a_session_is_reported() {
         let copied = format!("{group}/node-{number:010}");
         conn.create(&copied, "{}", Mode::Persistent).await.unwrap();
         let (_other, second) = worker(&quorum);
-        let both = async { tokio::join!(lock.acquire(), second.acquire()) };
+        let both =
+            tokio::task::unconstrained(futures::future::join(lock.acquire(), second.acquire()));
         let (one, other) = tokio::time::timeout(Duration::from_secs(20), both).await.unwrap();
         // After the leader has failed, the next member leads.
         for failed in [one, other] {

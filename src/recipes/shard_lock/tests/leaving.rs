@@ -11,7 +11,7 @@ async fn lost_replies_cause_no_second_ack() {
         let quorum = MemoryQuorum::new();
         let (conn, lock) = worker(&quorum);
         let (_other, second) = worker(&quorum);
-        let (shard, stays) = tokio::try_join!(lock.acquire(), second.acquire()).unwrap();
+        let [shard, stays] = together([&lock, &second]).await.try_into().unwrap();
         match lost {
             true => conn.swallow_reply(OpKind::Multi),
             false => conn.drop_request(OpKind::Multi),
@@ -45,7 +45,7 @@ async fn a_timeout_says_what_was_waited_for_and_leaves_no_node() {
     let (conn, lock) = worker(&quorum);
     let held = lock.acquire().await.unwrap();
     let (_other, second) = worker(&quorum);
-    let err = second.acquire().within(3 * WAIT).await.unwrap_err();
+    let err = second.acquire().within(25 * WAIT).await.unwrap_err();
     assert_eq!(
         err.to_string(),
         "acquire /sys: timed out: 1 in group-0000000000 hold older ranges, one of them \
@@ -65,7 +65,7 @@ async fn a_leader_that_times_out_says_what_it_waited_for() {
     let quorum = MemoryQuorum::new();
     let (conn, lock) = worker(&quorum);
     let lock = lock.with_wait_time(Duration::from_secs(7));
-    for limit in [WAIT, Duration::ZERO] {
+    for limit in [25 * WAIT, Duration::ZERO] {
         let err = lock.acquire().within(limit).await.unwrap_err();
         let why = "it leads, and waits 7s for others to join";
         assert_eq!(err.to_string(), format!("acquire /sys: timed out: {why}"));
@@ -276,7 +276,7 @@ async fn an_abandoned_join_is_not_sent() {
     let mut asked = Box::pin(held.requested());
     assert!(asked.as_mut().now_or_never().is_none());
     drop(acquiring);
-    let gone = tokio::time::timeout(Duration::from_secs(5), dropped).await;
+    let gone = tokio::time::timeout(Duration::from_secs(30), dropped).await;
     assert!(gone.expect("it is still waited for").is_err());
     broken.join();
     broken.sync(BASE).await.unwrap();

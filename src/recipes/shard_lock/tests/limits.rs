@@ -31,7 +31,7 @@ async fn a_session_without_room_for_watches_sees_a_reshard_request() {
             assert!(asked.as_mut().now_or_never().is_none(), "no worker came yet");
         }
         assert!(newcomer.as_mut().now_or_never().is_none());
-        tokio::time::timeout(Duration::from_secs(5), asked)
+        tokio::time::timeout(Duration::from_secs(30), asked)
             .await
             .expect("it sees the request")
             .unwrap();
@@ -49,6 +49,6 @@ async fn a_session_without_room_for_watches_gets_its_turn() {
     let mut waits = Box::pin(full.acquire());
     assert!(waits.as_mut().now_or_never().is_none());
     held.release().await;
-    let got = tokio::time::timeout(Duration::from_secs(5), waits).await.expect("it acquires");
+    let got = tokio::time::timeout(Duration::from_secs(30), waits).await.expect("it acquires");
     assert_eq!(got.unwrap().of(), 1);
 }

@@ -64,7 +64,7 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
     let neither = async {
         tokio::select! { _ = &mut newcomer => {}, _ = &mut again => {} }
     };
-    tokio::time::timeout(3 * WAIT, neither).await.unwrap_err();
+    assert!(for_a_while(neither).await.is_none());
     assert!(b.is_valid());
     b.ack().await;
     let (third, again) = tokio::try_join!(newcomer, again).unwrap();
@@ -172,7 +172,7 @@ async fn contenders_lists_holders_and_waiters() {
 async fn one_connection_may_hold_several_ranges() {
     let quorum = MemoryQuorum::new();
     let (_conn, lock) = worker(&quorum);
-    let mut shards = try_join_all([lock.acquire(), lock.acquire(), lock.acquire()]).await.unwrap();
+    let mut shards = together([&lock; 3]).await;
     assert!(shards.iter().all(|shard| shard.of() == 3));
     assert_eq!(shards.pop().unwrap().release().await, Released::Released);
     assert!(shards.iter().all(|shard| shard.is_valid()), "a release frees one range");

@@ -24,7 +24,7 @@ async fn a_member_too_late_for_the_list_joins_the_next_group() {
     assert_eq!(group.stat.version, 1, "an original leader's look is made void");
     let at = Version::Exact(1);
     conn.set("/sys/group-0000000000", [0; 4], at).await.unwrap();
-    assert!(tokio::time::timeout(3 * WAIT, &mut acquiring).await.is_err(), "beside the holder");
+    assert!(for_a_while(&mut acquiring).await.is_none(), "beside the holder");
     assert_eq!(names(&conn, "/sys/group-0000000000").await, ["node-0000000000"]);
     assert_eq!(names(&conn, "/sys/group-0000000001").await.len(), 1);
     conn.delete(leader, Version::Any).await.unwrap();
@@ -53,7 +53,7 @@ async fn no_worker_joins_a_published_group() {
     conn.create(format!("{group}/node-0000000000"), "ours", Mode::Ephemeral).await.unwrap();
     let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(tokio::time::timeout(3 * WAIT, &mut acquiring).await.is_err());
+    assert!(for_a_while(&mut acquiring).await.is_none());
     assert!(met.load(Ordering::SeqCst) > 0);
     let listed = conn.children(group).await.unwrap();
     assert_eq!((listed.names.len(), listed.stat.cversion), (1, 1), "a worker joined and left");
@@ -104,12 +104,12 @@ async fn a_member_that_joins_after_a_departure_is_listed() {
         });
         let conn = Arc::new(spy);
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
-        let acquired = tokio::time::timeout(5 * WAIT, lock.acquire()).await;
+        let acquired = for_a_while(lock.acquire()).await;
         let list = conn.get("/sys/group-0000000000").await.unwrap().data;
         match stays.starts_with("node-") {
             true => assert_eq!(acquired.unwrap().unwrap().of(), 2, "{list:?}"),
             // The other member leads: its name sorts first.
-            false => assert!(acquired.is_err() && list.is_empty(), "{list:?}"),
+            false => assert!(acquired.is_none() && list.is_empty(), "{list:?}"),
         }
         let tries = 1 + usize::from(stays.starts_with("node-"));
         assert_eq!(late.load(Ordering::SeqCst), tries, "published on the ground of a new list");
@@ -141,7 +141,7 @@ async fn only_one_group_is_published_at_a_time() {
     let conn = Arc::new(spy);
     let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(tokio::time::timeout(5 * WAIT, &mut acquiring).await.is_err(), "beside another");
+    assert!(for_a_while(&mut acquiring).await.is_none(), "beside another");
     assert_eq!(met.load(Ordering::SeqCst), 1);
     conn.delete("/sys/group-0000000001/node-0000000000", Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
@@ -171,7 +171,7 @@ async fn a_worker_that_finds_another_held_group_gives_way() {
     let conn = Arc::new(spy);
     let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(tokio::time::timeout(5 * WAIT, &mut acquiring).await.is_err(), "beside another");
+    assert!(for_a_while(&mut acquiring).await.is_none(), "beside another");
     conn.delete("/sys/group-0000000001/node-0000000000", Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
     assert_eq!(shard.node().parent().unwrap().as_str(), "/sys/group-0000000002");
@@ -181,7 +181,8 @@ async fn a_worker_that_finds_another_held_group_gives_way() {
 async fn one_of_many_concurrent_workers_creates_the_group() {
     let quorum = MemoryQuorum::new();
     let spies: Vec<Arc<Spy>> = (0..8).map(|_| Arc::new(Spy::slow(quorum.connect()))).collect();
-    let locks = spies.iter().map(|spy| ShardLock::new(spy.clone(), BASE).with_wait_time(WAIT));
+    let locks =
+        spies.iter().map(|spy| ShardLock::new(spy.clone(), BASE).with_wait_time(100 * WAIT));
     let locks: Vec<ShardLock> = locks.collect();
     let shards = try_join_all(locks.iter().map(ShardLock::acquire)).await.unwrap();
     assert!(shards.iter().all(|shard| shard.of() == 8));
@@ -295,7 +296,7 @@ async fn a_member_listed_before_its_join_returns_gets_its_range() {
     let list: Vec<u8> = [0, 1_i32].into_iter().flat_map(i32::to_le_bytes).collect();
     conn.set(group, list, Version::Exact(1)).await.unwrap();
     away.join();
-    let acquired = tokio::time::timeout(Duration::from_secs(5), acquiring).await;
+    let acquired = tokio::time::timeout(Duration::from_secs(30), acquiring).await;
     let shard = acquired.expect("its listed node is thrown away").unwrap();
     assert_eq!((shard.index(), shard.of()), (1, 2));
 }

@@ -215,7 +215,8 @@ async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
             ControlFlow::Continue(())
         }
     });
-    let (ran, stays) = tokio::join!(run, second.acquire());
+    let (ran, stays) =
+        tokio::task::unconstrained(futures::future::join(run, second.acquire())).await;
     assert_eq!(ran.unwrap_err().kind(), ErrorKind::Cancelled);
     assert_eq!(ended.load(Ordering::SeqCst), 1);
     assert!(stays.unwrap().check().await.unwrap());
@@ -239,7 +240,8 @@ async fn a_stopped_run_is_not_done_if_its_work_saw_the_signal() {
                 ControlFlow::Break(7)
             }
         });
-        let (ran, stays) = tokio::join!(run, second.acquire());
+        let (ran, stays) =
+            tokio::task::unconstrained(futures::future::join(run, second.acquire())).await;
         assert_eq!(stays.unwrap().check().await.unwrap(), knows);
         match knows {
             true => assert_eq!(ran.unwrap_err().kind(), ErrorKind::Cancelled),
