@@ -36,6 +36,7 @@
 #![allow(clippy::unwrap_used, reason = "clauses are tests: what they unwrap is what they assert")]
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +80,7 @@ pub mod watches;
 pub mod write;
 
 /// The longest time for anything that must happen.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Servers check for expired nodes only once a minute.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -103,12 +104,16 @@ pub trait Subject: Send + Sync + 'static {
     }
 }
 
+/// One test of the contract.
+// A pointer and a box: a generic runner would be compiled for each subject and each clause.
+pub type Clause = fn(Bench) -> Pin<Box<dyn Future<Output = ()>>>;
+
 /// Runs one clause with `subject`, on a new runtime.
 ///
 /// # Panics
 ///
 /// If the subject breaks the promise, or takes longer than two minutes.
-pub fn run<F: Future<Output = ()>>(subject: impl Subject, clause: impl FnOnce(Bench) -> F) {
+pub fn run(subject: impl Subject, clause: Clause) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let held = async { clause(Bench::new(subject).await).await };

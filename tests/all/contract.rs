@@ -86,18 +86,6 @@ impl Zk {
         Zk { servers: servers(cell), chroot: "" }
     }
 
-    /// A server in memory, which all tests share.
-    fn served() -> Self {
-        static SERVER: OnceLock<String> = OnceLock::new();
-        let start = || {
-            in_background(async {
-                let server = Server::memory().bind("127.0.0.1:0").await.expect("a server");
-                (server.address().to_string(), server)
-            })
-        };
-        Zk { servers: SERVER.get_or_init(start).clone(), chroot: "" }
-    }
-
     /// A real cell through a gateway, which all tests share.
     fn through_gateway(chroot: &'static str) -> Self {
         static GATEWAY: OnceLock<String> = OnceLock::new();
@@ -136,6 +124,31 @@ impl Subject for Zk {
 
     fn top(&self) -> ZkPath {
         ZkPath::root()
+    }
+}
+
+/// A server for a quorum in memory.
+#[derive(Default)]
+struct Served(Arc<tokio::sync::OnceCell<Server>>);
+
+impl Subject for Served {
+    fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
+        let server = self.0.clone();
+        Pending::new(async move {
+            // Sessions must outlast the minutes by which clauses advance the clock.
+            let start = || Server::memory().with_tick(Duration::from_secs(30)).bind("127.0.0.1:0");
+            let options = options(&auth).with_session_timeout(Duration::from_secs(600));
+            let address = server.get_or_try_init(start).await?.address().to_string();
+            Ok(Arc::new(ZkConn::connect(&address, options).await?) as Arc<dyn Conn>)
+        })
+    }
+
+    fn top(&self) -> ZkPath {
+        ZkPath::root()
+    }
+
+    fn advance(&self, by: Duration) {
+        self.0.get().expect("a server").quorum().advance(by);
     }
 }
 
@@ -234,8 +247,9 @@ impl Global {
     fn client(&self, auth: &[Auth], replicate: Replicate) -> GlobalConn {
         let quorums = (0..3).map(|index| match &self.servers {
             Some(servers) => {
-                Arc::new(ZkConn::new(&servers[index], options(auth).with_null_data()).unwrap())
-                    as Arc<dyn Conn>
+                let mut options = options(auth);
+                options.null_data = replicate != Replicate::Never;
+                Arc::new(ZkConn::new(&servers[index], options).unwrap()) as Arc<dyn Conn>
             }
             None if replicate == Replicate::Preferred => {
                 Arc::new(self.memory[index].connect_as_superuser())
@@ -345,7 +359,7 @@ contract_suite!(memory_3_9, Memory(MemoryQuorum::new().with_version([3, 9, 5])))
 contract_suite!(global_memory, Global::memory());
 contract_suite!(global_zk, Global::zk());
 contract_suite!(gateway, Zk::through_gateway("/zk/nyc"));
-contract_suite!(served, Zk::served());
+contract_suite!(served, Served::default());
 contract_suite!(zk_of_three, Zk::of("global"));
 contract_suite!(zk_below_a_node, Zk::below("sjc", "/contract-chroot"));
 contract_suite!(meta_memory, Meta::new("\"memory:\"", "/zk/nyc"));

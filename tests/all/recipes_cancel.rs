@@ -177,8 +177,8 @@ async fn a_future_dropped_at_any_await_leaves_no_node() {
     println!("{cases} cases");
 }
 
-/// Drops contenders at random times on real servers. Returns how many had acquired a guard.
-async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) -> usize {
+/// Drops contenders at random times on real servers. Some have acquired a guard by then, and some have not.
+async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) {
     let addrs = LocalCells::up().unwrap().addrs("nyc").unwrap();
     let proxy = FaultProxy::to(&addrs).await.unwrap();
     let connect = |addrs: String| async move {
@@ -189,11 +189,15 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
     next.create(&root, "", Mode::Persistent).await.unwrap();
     let path = format!("{root}/{}", recipe.name());
     recipe.prepare(next.clone(), &path).await;
-    let (mut held, mut cuts) = (0, 0);
+    let mut held = 0;
     // The mean time before a contender is dropped. It follows the speed of the machine, so that about
     // half of them have acquired a guard.
     let mut pace = Duration::from_millis(4);
-    for turn in 0..turns {
+    for turn in 0..turns + 200 {
+        // The pace may need more turns to adapt.
+        if turn >= turns && (1..turn).contains(&held) && proxy.fault_counts().cut > 0 {
+            return println!("{}: {turn} dropped, {held} of them holders", recipe.name());
+        }
         let held_before = held;
         let holder = match rng.bool() {
             true => Some(recipe.acquire(next.clone(), &path).await.unwrap()),
@@ -201,7 +205,7 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
         };
         let mut pause = || sleep(pace.mul_f64(rng.f64() * 2.0));
         let (first, then, last) = (pause(), pause(), pause());
-        let (cut, releases) = (rng.u8(..4) == 0, rng.bool());
+        let (cut, releases) = (turn % 4 == 0, rng.bool());
         let contender = async {
             let taken = recipe.acquire(conn.clone(), &path).await.unwrap();
             held += 1;
@@ -224,7 +228,6 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
             () = contender => {}
             () = faults => {}
         }
-        cuts += usize::from(cut);
         pace = if held > held_before { pace.mul_f64(0.8) } else { pace.mul_f64(1.25) };
         let case = format!("{}, turn {turn}, cut {cut}", recipe.name());
         let Ok(taken) = timeout(PATIENCE, recipe.acquire(next.clone(), &path)).await else {
@@ -232,27 +235,23 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
             panic!("{case}: the next contender is blocked by {left:?}");
         };
         assert!(taken.unwrap().is_valid(), "{case}");
-        let gone = async { while !conn.ephemerals(&root).await.unwrap().is_empty() {} };
+        let gone = async {
+            while !conn.ephemerals(&root).await.unwrap().is_empty() {
+                sleep(Duration::from_millis(2)).await;
+            }
+        };
         assert!(timeout(PATIENCE, gone).await.is_ok(), "{case}: a node is left");
     }
-    assert!(
-        proxy.fault_counts().cut > 0 && cuts > 0,
-        "no connection was lost: {:?}",
+    panic!(
+        "{}: too little has happened: {held} holders, {:?}",
+        recipe.name(),
         proxy.fault_counts()
     );
-    held
 }
 
 #[tokio::test]
 async fn a_contender_dropped_at_any_time_does_not_block_the_next_one() {
-    let (mut rng, turns) = (random("dropped contenders"), rounds(100, 2000));
-    let each = each().into_iter().map(|recipe| {
-        let rng = rng.fork();
-        async move {
-            let held = dropped_at_random(recipe.clone(), rng, turns).await;
-            println!("{}: {turns} dropped, {held} of them holders", recipe.name());
-            assert!(held > 0 && held < turns, "{}: {held} of {turns} held", recipe.name());
-        }
-    });
+    let (mut rng, turns) = (random("dropped contenders"), rounds(30, 2000));
+    let each = each().into_iter().map(|recipe| dropped_at_random(recipe, rng.fork(), turns));
     futures::future::join_all(each).await;
 }

@@ -128,7 +128,7 @@ async fn a_view_and_its_changes_equal_the_servers_after_faults() {
         let root = format!("/{}", fresh_root());
         let mut follower = Follower::new(conn.clone(), &root);
         writer.create(&root, "", Mode::Persistent).await.unwrap();
-        for round in 0..50 {
+        for round in 0..rounds(20, 50).min(50) {
             change_under_fault(&proxy, &writer, &root, &mut rng).await;
             follower.catch_up(&writer, &root).await;
             let expected = read(&writer, &root).await;

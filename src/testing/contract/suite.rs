@@ -24,7 +24,7 @@ macro_rules! contract_suite {
             fn $clause() {
                 $crate::testing::contract::run(
                     $subject,
-                    $crate::testing::contract::$file::$clause,
+                    |bench| ::std::boxed::Box::pin($crate::testing::contract::$file::$clause(bench)),
                 );
             }
         )*

@@ -27,8 +27,9 @@ pub mod secured;
 pub mod servers;
 pub mod shared;
 
+use std::collections::HashSet;
 use std::future::Future;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry, OpKind};
 use zkcells::{ConnExt as _, Session, SessionState, ZkConn};
@@ -52,8 +53,12 @@ pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output =
 /// Waits until `condition` holds, for a minute at most.
 pub async fn until<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let holds = async {
+        let start = Instant::now();
         while !condition().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            // Most conditions send requests, and hundreds of tests wait for seconds.
+            let pause =
+                (start.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(200));
+            tokio::time::sleep(pause).await;
         }
     };
     soon(what, holds).await;
@@ -75,10 +80,8 @@ pub async fn disconnect(proxy: &FaultProxy, conn: &ZkConn) {
 
 /// Whether the log of a proxy has a reply to each of its reads.
 pub fn all_answered(log: &[LogEntry]) -> bool {
-    let answers = |request: &LogEntry, entry: &LogEntry| {
-        entry.direction == Direction::ToClient
-            && (entry.connection, entry.xid) == (request.connection, request.xid)
-    };
+    let replies = log.iter().filter(|entry| entry.direction == Direction::ToClient);
+    let answered: HashSet<_> = replies.map(|entry| (entry.connection, entry.xid)).collect();
     let mut requests = log.iter().filter(|entry| entry.is_request(OpKind::Read));
-    requests.all(|request| log.iter().any(|entry| answers(request, entry)))
+    requests.all(|request| answered.contains(&(request.connection, request.xid)))
 }
