@@ -231,7 +231,7 @@ impl ServerOptions {
             let mut ticks = tokio::time::interval(tick);
             loop {
                 ticks.tick().await;
-                ticking.backend.end_silent();
+                ticking.backend.expire_idle_sessions();
             }
         };
         let tasks = vec![

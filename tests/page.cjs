@@ -84,7 +84,7 @@ const run = async (browser) => {
     await page.close();
   }
 
-  // Writes, and a change by somebody else meanwhile.
+  // Writes, and a change by another client meanwhile.
   const page = await browser.newPage();
   await page.goto(`${writable}/#${root}`);
   const button = (name) => page.getByRole("button", { name, exact: true });

@@ -233,9 +233,9 @@ pub(super) enum Verb {
     /// Serve all cells to any ZooKeeper client, or a tree for tests
     #[cfg(feature = "serve")]
     Serve(Box<super::serve::Serve>),
-    /// Measure how fast servers answer
+    /// Generate load, and measure throughput and latency
     Load(super::load::Load),
-    /// Show and change the names of services
+    /// Show and change the DNS records of services
     #[command(subcommand)]
     Dns(super::dns::Dns),
     /// Answer the questions of PowerDNS for names of services

@@ -65,11 +65,12 @@ async fn check(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Result<Up,
         return Err(err.with_detail("a server opened a session, but the quorum did not answer"));
     };
     agreed?;
+    let latency = sent.elapsed();
     let version = match &cell.address {
         Address::Memory(_) => Some("memory".to_string()),
         _ => session.server_version().await,
     };
-    Ok(Up { session, latency: sent.elapsed(), version })
+    Ok(Up { session, latency, version })
 }
 
 /// Returns the text of an error without operation and path.

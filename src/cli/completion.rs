@@ -166,10 +166,10 @@ fn with_nodes(command: Command, options: &[OsString]) -> Command {
 /// Returns the paths that begin with `start`. Errors would disturb the line, so they return `None`.
 fn nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     let args = usage::parse(options.to_vec()).ok()?;
-    let is_only = args.only_server().is_some();
-    names::set(args.literal, is_only);
+    let is_single_quorum = args.only_server().is_some();
+    names::set(args.literal, is_single_quorum);
     let cells = end::cells(&args).ok()?;
-    if !is_only && start.matches('/').count() <= 2 {
+    if !is_single_quorum && start.matches('/').count() <= 2 {
         let paths =
             names::of_cells(&cells).into_iter().map(|name| format!("{}/{name}/", Cells::PREFIX));
         return Some(paths.filter(|path| path.starts_with(start)).collect());
@@ -178,7 +178,7 @@ fn nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     // For verbs that wait, `--timeout` may be hours.
     let limit = args.timeout.unwrap_or(LIMIT).min(10 * LIMIT);
     let found = runtime.block_on(async {
-        let conn = end::connect(cells, is_only, None).ok()?;
+        let conn = end::connect(cells, is_single_quorum, None).ok()?;
         let found = timeout(limit, children(&*conn, start)).await;
         // A session that cannot be closed expires.
         let _ = timeout(end::CLOSE_AFTER_READS, conn.close()).await;

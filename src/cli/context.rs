@@ -45,7 +45,7 @@ pub(super) struct Context {
     /// The path of the first error about a missing node or cell.
     pub(super) first_missing: OnceLock<ZkPath>,
     /// Whether there is only one quorum, and no configuration.
-    is_only: bool,
+    is_single_quorum: bool,
     /// The verb, for errors.
     verb: &'static str,
     /// Whether the verb waits, as for a lock. A timeout then gives the exit code `NOT_ACQUIRED`.
@@ -96,7 +96,7 @@ impl Context {
             timeout,
             give_up_after: args.give_up_after(),
             signal_owner,
-            is_only: args.only_server().is_some(),
+            is_single_quorum: args.only_server().is_some(),
             first_missing: OnceLock::new(),
             verb: "",
             waits: args.verb.waits(),
@@ -108,7 +108,8 @@ impl Context {
 
     /// Another connection like `conn`, with sessions of its own.
     pub(super) fn another_conn(&self) -> Result<Arc<dyn Conn>, Error> {
-        let tree = super::end::connect(self.cells.clone(), self.is_only, self.give_up_after)?;
+        let tree =
+            super::end::connect(self.cells.clone(), self.is_single_quorum, self.give_up_after)?;
         Ok(Arc::new(WithTimeout::new(tree, self.timeout)))
     }
 
@@ -116,7 +117,7 @@ impl Context {
     pub(super) fn quorum(&mut self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
         let cells = super::end::only_quorum(self.cells.settings(), servers)?.build()?;
         let address = |cells: &Cells| cells.cell(&CellName::local()).map(|cell| cell.address).ok();
-        if self.is_only && address(&cells) == address(&self.cells) {
+        if self.is_single_quorum && address(&cells) == address(&self.cells) {
             return Ok(self.conn.clone());
         }
         let conn =

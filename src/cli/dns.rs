@@ -47,7 +47,7 @@ pub(super) enum Dns {
     },
     /// Delete names
     Rm(Nodes),
-    /// Print where a service can be reached, in the order in which a client tries it
+    /// Print the addresses of a service, in the order in which a client tries them
     Lookup {
         /// The node of the name, and after a colon the name of a port: /zk/nyc/zkns/api:_http
         #[arg(value_name = "PATH[:_PORT]")]

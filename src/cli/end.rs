@@ -113,11 +113,11 @@ fn start_error(err: std::io::Error) -> Error {
 /// Returns a connection to all cells, or to the local cell alone with `/` as its root.
 pub(super) fn connect(
     cells: Cells,
-    is_only: bool,
+    is_single_quorum: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
     let dialers = dialer::all(give_up_after);
-    match is_only {
+    match is_single_quorum {
         false => Ok(Arc::new(MetaConn::with_dialers(cells, dialers))),
         true => ConnCache::with_dialers(cells, dialers).conn(&CellName::local()),
     }
@@ -125,9 +125,9 @@ pub(super) fn connect(
 
 async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     let mut signals = Signals::new().map_err(start_error)?;
-    let (give_up_after, is_only) = (args.give_up_after(), args.only_server().is_some());
+    let (give_up_after, is_single_quorum) = (args.give_up_after(), args.only_server().is_some());
     early::warn(if give_up_after.is_none() { LevelFilter::WARN } else { LevelFilter::OFF });
-    let tree = connect(cells.clone(), is_only, give_up_after)?;
+    let tree = connect(cells.clone(), is_single_quorum, give_up_after)?;
     let (conn, timeout): (Arc<dyn Conn>, Duration) = match args.timeout {
         // The verb applies `--timeout` itself, to its whole wait.
         _ if args.verb.waits() => (tree, Deadline::DEFAULT),

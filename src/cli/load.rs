@@ -26,8 +26,8 @@ const LONGEST: u64 = 3_600_000_000;
 /// The arguments of `zk load`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Columns: operation, rate per second, median time, time of the slowest 1 %, longest time,
-errors. A time is from the call to the reply, so a larger --window makes it longer.
+Columns: operation, requests per second, latency (median, p99, maximum), errors.
+Latency is measured from call to reply, so a larger --window increases it.
 
 Examples:
   zk load /zk/nyc/vt/vschema                                  reads of one node
@@ -36,17 +36,16 @@ pub(super) struct Load {
     /// The number of sessions
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
-    /// The requests of each session at the same time
+    /// Concurrent requests per session
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     window: u16,
     /// How long to send requests
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// This part of the requests sets data. They use new nodes below the first path, which are deleted
-    /// at the end
+    /// The share of writes. They use temporary nodes below the first path
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=100))]
     sets: u8,
-    /// The data of these nodes
+    /// The data size of each write
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     size: usize,
     #[command(flatten)]

@@ -256,7 +256,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
         .with_max_stale(args.max_stale)
         .with_acl_bound(args.acl_bound);
     #[cfg(feature = "dns")]
-    let is_only = root.is_some();
+    let is_single_quorum = root.is_some();
     let options = Gateway::to(cells.clone())
         .with_cache(cache)
         .with_version(args.version_as)
@@ -312,7 +312,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
     let mut dns = match args.dns {
         None => None,
         Some(address) => {
-            let conn = super::end::connect(cells.clone(), is_only, None)?;
+            let conn = super::end::connect(cells.clone(), is_single_quorum, None)?;
             let zones = args.dns_zone.iter().map(|(domain, path)| {
                 Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
             });

@@ -164,17 +164,18 @@ impl ConnCache {
 impl Slot {
     /// Changes the configuration. Returns whether the connection can still be used.
     ///
-    /// `may_move` says whether the session may move from one address to another.
+    /// `try_switch_servers` says whether the session may move from one address to another.
     fn change_address(
         &mut self,
         cell: CellConfig,
-        may_move: impl Fn(&CellConfig, &CellConfig) -> bool,
+        try_switch_servers: impl Fn(&CellConfig, &CellConfig) -> bool,
     ) -> bool {
         if self.cell == cell {
             return true;
         }
         let moved = CellConfig { address: cell.address.clone(), ..self.cell.clone() } == cell;
-        let follows = moved && may_move(&self.cell, &cell) && self.dialled.change_address(&cell);
+        let follows =
+            moved && try_switch_servers(&self.cell, &cell) && self.dialled.change_address(&cell);
         self.cell = cell;
         follows
     }

@@ -42,7 +42,7 @@ pub(super) trait Backend: Send + Sync + 'static {
     fn detach(&self, from: Attached);
 
     /// Expires the sessions whose timeout has passed.
-    fn end_silent(&self);
+    fn expire_idle_sessions(&self);
 
     /// Returns the statistics for four-letter commands such as `mntr`.
     fn status(&self) -> Status;
@@ -71,8 +71,8 @@ impl Backend for MemoryQuorum {
         MemoryQuorum::detach(self, from);
     }
 
-    fn end_silent(&self) {
-        MemoryQuorum::end_silent(self);
+    fn expire_idle_sessions(&self) {
+        MemoryQuorum::expire_idle_sessions(self);
     }
 
     fn status(&self) -> Status {

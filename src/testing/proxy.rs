@@ -31,7 +31,7 @@
 //! | [`swallow_reply`](FaultProxy::swallow_reply) | a request reaches the server, its reply is lost | [`swallowed`](FaultCounts::swallowed) |
 //! | [`drop_request`](FaultProxy::drop_request) | a request does not reach the server | [`dropped`](FaultCounts::dropped) |
 //! | [`late_event`](FaultProxy::late_event) | a watch event comes after later replies | [`late`](FaultCounts::late) |
-//! | [`twice_event`](FaultProxy::twice_event) | a watch event comes twice | [`doubled`](FaultCounts::doubled) |
+//! | [`duplicate_event`](FaultProxy::duplicate_event) | a watch event comes twice | [`doubled`](FaultCounts::doubled) |
 //! | [`fake_expiry`](FaultProxy::fake_expiry) | a client gets a false report that its session has expired | [`false_expirations`](FaultCounts::false_expirations) |
 //! | [`give_another_session`](FaultProxy::give_another_session) | a client asks for its session and gets a new one | [`another_session`](FaultCounts::another_session) |
 //! | [`end_sessions`](FaultProxy::end_sessions) | sessions really end | [`ended`](FaultCounts::ended) |
@@ -280,7 +280,7 @@ impl FaultProxy {
     }
 
     /// Delivers the next watch event twice. Each call of this method affects one event.
-    pub fn twice_event(&self) {
+    pub fn duplicate_event(&self) {
         self.shared.set(|faults| faults.twice += 1);
     }
 

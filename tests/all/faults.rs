@@ -306,7 +306,7 @@ async fn a_late_event_comes_after_a_reply_that_shows_its_change() {
 async fn an_event_comes_twice() {
     let (proxy, conn, witness, root) = through().await;
     let mut tree = conn.watch_tree(&root).await.unwrap();
-    proxy.twice_event();
+    proxy.duplicate_event();
     witness.set(&root, "new", Version::Any).await.unwrap();
     for _ in 0..2 {
         match soon("the event", tree.next()).await.unwrap() {

@@ -235,7 +235,7 @@ async fn late_and_duplicate_events_change_nothing() {
     for _ in 0..rounds(3, 100) {
         for _ in 0..10 {
             if rng.bool() {
-                proxy.twice_event();
+                proxy.duplicate_event();
                 twice += 1;
             } else {
                 proxy.late_event(Duration::from_millis(rng.u64(1..50)));

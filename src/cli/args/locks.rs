@@ -33,7 +33,7 @@ HUP, INT and TERM are passed on to the command. If standard input and output are
 a terminal, the command can use it; Ctrl-Z has no effect.
 
 Exit codes:
-  the command's own, or 128 and the number of the signal that ended it
+  the command's own, or 128 plus the number of the signal that ended it
   4    the lock was lost
   5    the lock was not acquired within --timeout
   126  the command cannot be run

@@ -42,7 +42,7 @@ use crate::request::{Reply, Request};
 /// | [`swallow_reply`](Self::swallow_reply) | a request is applied, its reply is lost | [`swallowed`](crate::fault::FaultCounts::swallowed) |
 /// | [`drop_request`](Self::drop_request) | a request is lost before it is applied | [`dropped`](crate::fault::FaultCounts::dropped) |
 /// | [`late_event`](Self::late_event) | a watch event comes after later replies | [`late`](crate::fault::FaultCounts::late) |
-/// | [`twice_event`](Self::twice_event) | a watch event comes twice | [`doubled`](crate::fault::FaultCounts::doubled) |
+/// | [`duplicate_event`](Self::duplicate_event) | a watch event comes twice | [`doubled`](crate::fault::FaultCounts::doubled) |
 /// | [`expire`](Self::expire) | the session ends | [`ended`](crate::fault::FaultCounts::ended) |
 /// | [`MemoryQuorum::advance`] | time passes; a session without a connection ends | `ended` |
 #[doc(alias = "fakezk")]

@@ -251,7 +251,7 @@ impl MemoryQuorum {
     }
 
     /// Ends the sessions that were silent for too long.
-    pub(crate) fn end_silent(&self) {
+    pub(crate) fn expire_idle_sessions(&self) {
         let mut state = self.state();
         state.expire_due();
         let (now, tick) = (state.clock.now(), state.served.tick());

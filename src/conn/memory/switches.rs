@@ -236,13 +236,13 @@ impl MemoryConn {
     /// use zkcells::{ConnExt, MemoryConn, Version};
     /// let conn = MemoryConn::new();
     /// let mut tree = conn.watch_tree("/").await?;
-    /// conn.twice_event();
+    /// conn.duplicate_event();
     /// conn.set("/", "x", Version::Any).await?;
     /// assert_eq!(tree.next().await, tree.next().await);
     /// assert_eq!(conn.fault_counts().doubled, 1);
     /// # Ok(()) }
     /// ```
-    pub fn twice_event(&self) {
+    pub fn duplicate_event(&self) {
         self.line.events.twice();
     }
 

@@ -165,7 +165,7 @@ impl Driver {
                 Some(signal) = self.running.next(), if !self.running.is_empty() => {
                     self.signal(signal);
                     self.drain();
-                    self.check_suspicion();
+                    self.reconnect_if_unhealthy();
                 }
                 command = self.commands.recv(), if !self.is_dropped => match command {
                     Some(command) => self.command(command),
@@ -229,7 +229,7 @@ impl Driver {
 
     /// Sends queued calls. Dials if there is no connection.
     fn send(&mut self) {
-        if self.moving && !self.may_move() {
+        if self.moving && !self.try_switch_servers() {
             return;
         }
         // Only a server can resolve lost replies, and everything else waits for that.

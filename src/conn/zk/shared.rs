@@ -26,7 +26,7 @@ use crate::request::{Op, Reply, Request};
 
 /// How long to try to delete the ephemeral nodes of a closed cell. No session outlives a longer
 /// outage.
-const CLEARING: Duration = Duration::from_secs(120);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The shared sessions of a [`ConnCache`](crate::ConnCache).
 #[derive(Debug, Default)]
@@ -222,5 +222,5 @@ impl Drop for Member {
 }
 
 fn part(op: Op, path: ZkPath) -> Request {
-    Request::new(op, path).with_timeout(CLEARING)
+    Request::new(op, path).with_timeout(CLEANUP_TIMEOUT)
 }

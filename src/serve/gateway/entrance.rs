@@ -121,7 +121,7 @@ impl Backend for Entrance {
         }
     }
 
-    fn end_silent(&self) {}
+    fn expire_idle_sessions(&self) {}
 
     fn status(&self) -> Status {
         let core = &self.core;

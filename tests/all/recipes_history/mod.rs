@@ -94,7 +94,7 @@ impl Arena {
                 3 => proxy.drop_request(kind.below(&self.path)),
                 4 => proxy.fake_expiry(),
                 5 => proxy.late_event(Duration::from_millis(rng.u64(100..1000))),
-                6 => proxy.twice_event(),
+                6 => proxy.duplicate_event(),
                 7 => {
                     proxy.round_trip(Duration::from_millis(rng.u64(50..800)));
                     sleep(Duration::from_millis(rng.u64(300..1500))).await;

@@ -66,7 +66,7 @@ async fn inject_faults(
             1..4 => conn.swallow_reply(kind),
             4..6 => conn.drop_request(kind),
             6 => conn.late_event(Duration::from_millis(rng.u64(1..100))),
-            7 => conn.twice_event(),
+            7 => conn.duplicate_event(),
             _ => {
                 conn.lose_connection();
                 sleep(Duration::from_millis(rng.u64(1..100))).await;

@@ -225,7 +225,7 @@ pub(crate) fn matrix() -> Vec<Entry> {
         "late event" => |rig| event_fault(rig, |proxy| {
             proxy.late_event(Duration::from_millis(700));
         }, |counts| counts.late > 0),
-        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.twice_event(), |c| c.doubled > 0),
+        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
         "connection closed" => cut,
         "session expired" => session_expired,
         "false expiry" => false_expiry,

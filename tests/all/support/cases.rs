@@ -82,7 +82,7 @@ pub fn of_queues() -> Vec<Case<Rig>> {
         "late event" => |rig| event_fault(rig, |proxy| {
             proxy.late_event(Duration::from_millis(1500));
         }, |c| c.late > 0),
-        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.twice_event(), |c| c.doubled > 0),
+        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
         "connection lost before the event" => cut_before_the_event,
         "session expired, waiting" => session_of_waiter_expired,
         "false expiry, waiting" => false_expiry_of_waiter,

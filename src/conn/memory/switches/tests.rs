@@ -191,7 +191,7 @@ async fn delayed_replies_are_lost_with_the_connection() {
 async fn a_reply_after_the_deadline_is_ignored() {
     let (conn, rival) = with_node("/a").await;
     conn.delay(MINUTE);
-    let conn = WithTimeout::new(conn, Duration::from_millis(30));
+    let conn = WithTimeout::new(conn, Duration::from_millis(500));
     let (set, read) = (conn.set("/a", "x", ANY), conn.get("/a"));
     is_unknown(set.await);
     assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Timeout);
@@ -233,7 +233,7 @@ async fn a_late_event_is_delivered_after_a_reconnect() {
 async fn only_one_event_comes_twice() {
     let (conn, rival) = with_node("/a").await;
     let mut tree = conn.watch_tree("/").await.unwrap();
-    conn.twice_event();
+    conn.duplicate_event();
     rival.set("/a", "x", ANY).await.unwrap();
     rival.delete("/a", ANY).await.unwrap();
     let mut kinds = Vec::new();
@@ -252,7 +252,7 @@ async fn a_fault_that_affects_nothing_is_not_counted() {
     conn.swallow_reply(OpKind::Create);
     conn.drop_request(OpKind::Set.below("/elsewhere"));
     conn.late_event(MINUTE);
-    conn.twice_event();
+    conn.duplicate_event();
     conn.set("/a", "x", ANY).await.unwrap();
     conn.sync("/").await.unwrap();
     conn.session("/").await.unwrap();

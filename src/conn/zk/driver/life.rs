@@ -149,7 +149,7 @@ impl Driver {
         self.renew();
     }
 
-    /// Replaces the server list. An open connection switches later, in `may_move`.
+    /// Replaces the server list. An open connection switches later, in `try_switch_servers`.
     pub(super) fn move_to(&mut self, hosts: Arc<Hosts>) {
         self.names = self.names.replaced(&hosts);
         self.hosts = hosts;
@@ -163,7 +163,7 @@ impl Driver {
     }
 
     /// Reconnects to the servers set by `move_to` if no request is pending. Returns whether it did.
-    pub(super) fn may_move(&mut self) -> bool {
+    pub(super) fn try_switch_servers(&mut self) -> bool {
         if !self.sent.is_empty() || !self.unresolved.is_empty() {
             return false;
         }
@@ -177,7 +177,7 @@ impl Driver {
 
     /// Replaces a connection that is up but does not work: its server has lost the quorum, or the
     /// task of the client crate has died.
-    pub(super) fn check_suspicion(&mut self) {
+    pub(super) fn reconnect_if_unhealthy(&mut self) {
         if std::mem::take(&mut self.suspect) && self.link.client().is_some() {
             self.disconnected();
             self.dial();

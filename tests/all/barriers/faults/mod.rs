@@ -54,8 +54,8 @@ fn of_parties() -> Vec<Case<BarrierRig>> {
         "late event, second" => |rig| event_fault(rig, |proxy| {
             proxy.late_event(Duration::from_millis(1500));
         }, |c| c.late > 0, 1),
-        "duplicate event, first" => |rig| event_fault(rig, |proxy| proxy.twice_event(), |c| c.doubled > 0, 0),
-        "duplicate event, second" => |rig| event_fault(rig, |proxy| proxy.twice_event(), |c| c.doubled > 0, 1),
+        "duplicate event, first" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0, 0),
+        "duplicate event, second" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0, 1),
         "connection lost before the opening, first" => |rig| cut_before_the_opening(rig, 0),
         "connection lost before the opening, second" => |rig| cut_before_the_opening(rig, 1),
         "own node deleted" => |rig| operators::deleted(rig, true),
@@ -96,7 +96,7 @@ fn of_double_barriers() -> Vec<Case<BarrierRig>> {
         "late event, leaving" => |rig| wait_to_exit(rig, "a", |proxy| {
             proxy.late_event(Duration::from_millis(1500));
         }, |c| c.late > 0),
-        "duplicate event, leaving" => |rig| wait_to_exit(rig, "a", |p| p.twice_event(), |c| c.doubled > 0),
+        "duplicate event, leaving" => |rig| wait_to_exit(rig, "a", |p| p.duplicate_event(), |c| c.doubled > 0),
         "own node deleted, inside" => |rig| leaving::deleted(rig, false),
         "own node deleted, leaving" => |rig| leaving::deleted(rig, true),
         "session expired, inside" => |rig| leaving::session_expired(rig, false),

@@ -96,7 +96,7 @@ pub fn cases() -> Vec<Case<SimpleRig>> {
         "read, request lost" => |rig| read(rig, REQUEST_LOST),
         "connection closed" => |rig| keep_waiting(rig, |proxy| proxy.cut(), |c| c.cut > 0),
         "connection reset" => |rig| keep_waiting(rig, |proxy| proxy.reset(), |c| c.cut > 0),
-        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.twice_event(), |c| c.doubled > 0),
+        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
         "late event" => |rig| event_fault(rig, |proxy| {
             proxy.late_event(Duration::from_millis(1500));
         }, |c| c.late > 0),

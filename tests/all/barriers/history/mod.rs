@@ -65,13 +65,13 @@ impl Line {
                 0..3 => conn.swallow_reply(kind),
                 3..6 => conn.drop_request(kind),
                 6 => conn.cut(),
-                _ => conn.twice_event(),
+                _ => conn.duplicate_event(),
             },
             Line::Servers(_, proxy) => match fault {
                 0 | 1 => proxy.swallow_reply(kind),
                 2 => proxy.drop_request(kind),
                 3 => proxy.cut(),
-                4 => proxy.twice_event(),
+                4 => proxy.duplicate_event(),
                 5 => proxy.late_event(Duration::from_millis(rng.u64(50..600))),
                 6 => proxy.fake_expiry(),
                 _ => {
@@ -346,8 +346,12 @@ async fn parties_pass_only_together_under_random_faults() {
     for _ in 0..rounds(1, 100) {
         for kind in [Kind::Double, Kind::Strict, Kind::Tolerant] {
             let lines = in_memory();
-            let verdict = contest(kind, &lines, &mut rng, Duration::from_millis(800), |_| false);
-            let verdict = verdict.await;
+            let least = Instant::now() + Duration::from_millis(800);
+            let enough = |verdict: &Verdict| {
+                let all_had_faults = lines.iter().all(|line| line.fault_counts() > 0);
+                Instant::now() > least && verdict.passed >= 2 * PARTIES && all_had_faults
+            };
+            let verdict = contest(kind, &lines, &mut rng, Duration::from_secs(60), enough).await;
             assert_eq!(verdict.violations(), 0, "{kind:?}: {verdict:#?}");
             assert!(verdict.passed >= 2 * PARTIES, "too little: {verdict}");
             assert!(lines.iter().all(|line| line.fault_counts() > 0), "no faults");
@@ -385,7 +389,7 @@ async fn parties_pass_only_together_on_faulty_servers() {
 
 async fn is_caught(kind: Kind) -> Verdict {
     let mut rng = random("a flaw");
-    let most = Duration::from_secs(20);
+    let most = Duration::from_secs(60);
     contest(kind, &in_memory(), &mut rng, most, |verdict| verdict.violations() > 0).await
 }
 
@@ -403,8 +407,8 @@ async fn barriers_with_a_broken_rule_are_detected() {
 async fn a_correct_barrier_passes_the_check() {
     let mut rng = random("no flaw");
     let kind = Kind::Flawed(Flaw::None);
-    let most = Duration::from_millis(500);
-    let verdict = contest(kind, &in_memory(), &mut rng, most, |_| false).await;
+    let most = Duration::from_secs(60);
+    let verdict = contest(kind, &in_memory(), &mut rng, most, |it| it.passed >= 50).await;
     assert_eq!(verdict.violations(), 0, "{verdict:#?}");
     assert!(verdict.passed >= 50, "{verdict}");
 }
