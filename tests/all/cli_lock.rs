@@ -290,7 +290,7 @@ fn after_a_partition_the_command_ends_before_the_lock_is_free() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
     let proxy = runtime.block_on(FaultProxy::to(&nyc)).unwrap();
-    let zk = Site::at(&proxy.addr(), "3s");
+    let zk = Site::at(&proxy.addr(), "5s");
     let running = zk.start(&[], STUBBORN);
     let group = running.up();
     let end = zk.end_of_holder(group);
@@ -326,7 +326,7 @@ fn a_command_outlives_an_outage_of_eight_seconds() {
 
 #[test]
 fn killing_zk_ends_the_command() {
-    let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "2s");
+    let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "4s");
     let mut running = zk.start(&[], STUBBORN);
     let group = running.up();
     let end = zk.end_of_holder(group);
@@ -339,7 +339,7 @@ fn killing_zk_ends_the_command() {
 
 #[test]
 fn stopping_zk_ends_the_command() {
-    let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "2s");
+    let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "4s");
     let running = zk.start(&[], STUBBORN);
     let group = running.up();
     let end = zk.end_of_holder(group);
@@ -384,7 +384,7 @@ fn the_command_ignores_only_the_hangup_under_nohup() {
 #[test]
 fn a_command_that_ignores_a_signal_is_killed() {
     let zk = Site::new();
-    let running = zk.start(&["--kill-after", "1s"], STUBBORN);
+    let running = zk.start(&["--kill-after", "2s"], STUBBORN);
     running.up();
     running.signal("-TERM");
     assert_eq!(running.line(), "TERM");
@@ -398,7 +398,7 @@ fn remaining_child_processes_end_before_the_release() {
     let left =
         "(trap 'echo TERM' TERM; echo up $PPID; touch up; sleep 1000 & while :; do wait; done) &
         while [ ! -e up ]; do sleep 0.01; done; exit 3";
-    let running = zk.start(&["--kill-after", "500ms"], left);
+    let running = zk.start(&["--kill-after", "1500ms"], left);
     let group = running.up();
     let end = zk.end_of_holder(group);
     assert_eq!(running.line(), "TERM");

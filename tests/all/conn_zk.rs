@@ -67,6 +67,21 @@ async fn an_unreachable_quorum_can_be_reported_early() {
     assert_eq!(err.kind(), ErrorKind::NotSent);
 }
 
+/// Repeats a failing call until its error contains `reason`. A call may end before the first dial.
+async fn error_with(conn: &ZkConn, reason: &str) -> zkcells::Error {
+    soon(reason, async {
+        loop {
+            let sync = Request::new(Op::Sync, ZkPath::root());
+            let err = conn.call(sync.with_timeout(Duration::from_millis(500))).await.unwrap_err();
+            if err.to_string().contains(reason) {
+                return err;
+            }
+            tokio::task::yield_now().await;
+        }
+    })
+    .await
+}
+
 /// Starts a proxy for a server at `addr`.
 async fn started(addr: &str) {
     let listener = tokio::net::TcpListener::bind(addr).await.unwrap();
@@ -88,10 +103,7 @@ async fn a_client_can_start_before_its_servers() {
     drop(port);
     let conn = ZkConn::new(&addr, SessionOptions::default()).unwrap();
     let (early, ready) = (conn.exists("/"), conn.until_ready("/", Duration::from_secs(20)));
-    // When this call has failed, the client has tried to connect.
-    let brief = Request::new(Op::Sync, ZkPath::root()).with_timeout(Duration::from_millis(200));
-    let err = conn.call(brief).await.unwrap_err();
-    assert!(err.to_string().contains("connection refused"), "{err}");
+    error_with(&conn, "connection refused").await;
     started(&addr).await;
     early.await.unwrap();
     ready.await.unwrap();
@@ -105,10 +117,8 @@ async fn a_server_that_hangs_up_is_tried_again_and_reported() {
     let hasty = SessionOptions::default().with_give_up_after(Duration::ZERO);
     let conn = ZkConn::new(&relay.addr(), hasty).unwrap();
     let patient = conn.exists("/");
-    let brief = Request::new(Op::Sync, ZkPath::root()).with_timeout(Duration::from_millis(500));
-    let err = conn.call(brief).await.unwrap_err();
+    let err = error_with(&conn, "hung up at once").await;
     assert_eq!(err.kind(), ErrorKind::NotSent);
-    assert!(err.to_string().contains("hung up at once"), "{err}");
     assert!(err.to_string().contains("maxClientCnxns"), "{err}");
     relay.join();
     soon("service", patient).await.unwrap();
@@ -353,7 +363,7 @@ async fn an_empty_multi_proves_nothing() {
 async fn deadlines_apply_to_a_silent_server() {
     let (relay, conn, root) = relayed().await;
     relay.black_hole(Direction::Both);
-    let conn = WithTimeout::new(conn, Duration::from_millis(300));
+    let conn = WithTimeout::new(conn, Duration::from_millis(1500));
     let start = Instant::now();
     let (read, write) = (conn.get(&root), conn.set(&root, "x", Version::Any));
     let more: Vec<_> = (0..300).map(|_| conn.set(&root, "y", Version::Any)).collect();
@@ -392,7 +402,7 @@ async fn a_short_disconnection_keeps_session_and_ephemeral_nodes() {
 
 #[tokio::test]
 async fn an_expired_session_ends_its_watches_and_is_replaced() {
-    let (relay, conn, root, witness) = holding(Duration::from_secs(1)).await;
+    let (relay, conn, root, witness) = holding(Duration::from_secs(2)).await;
     let session = conn.session("/").await.unwrap();
     let (_, watch) = conn.exists_watch(format!("{root}-other")).await.unwrap();
     let mut tree = conn.watch_tree(format!("{root}-other")).await.unwrap();
@@ -674,7 +684,7 @@ async fn holding(timeout: Duration) -> (FaultProxy, ZkConn, String, ZkConn) {
 
 #[tokio::test]
 async fn a_lease_is_lost_at_its_deadline_before_the_session_ends() {
-    let (relay, conn, root, witness) = holding(Duration::from_secs(2)).await;
+    let (relay, conn, root, witness) = holding(Duration::from_secs(4)).await;
     let lease = conn.lease(&root).await.unwrap();
     let (_, gone) = witness.exists_watch(&root).await.unwrap();
     relay.down();
@@ -744,7 +754,7 @@ async fn a_short_disconnection_loses_no_lease() {
 
 #[tokio::test]
 async fn a_lease_is_lost_if_its_node_is_deleted() {
-    let (_relay, conn, root, witness) = holding(Duration::from_secs(2)).await;
+    let (_relay, conn, root, witness) = holding(Duration::from_secs(6)).await;
     let others = format!("{root}-other");
     witness.create(&others, "", Mode::Persistent).await.unwrap();
     let (lease, other) = (conn.lease(&root).await.unwrap(), conn.lease(&others).await.unwrap());

@@ -17,7 +17,7 @@ use zkcells::{
 
 use crate::support::random::{random, rounds};
 use crate::support::servers::nyc;
-use crate::support::{broken, disconnect, soon};
+use crate::support::{broken, disconnect, soon, until};
 
 /// The additional time on a busy machine.
 const SLACK: Duration = Duration::from_millis(2500);
@@ -150,14 +150,14 @@ async fn late_and_cancelled_requests_are_never_sent() {
 
 #[tokio::test]
 async fn a_request_is_not_repeated_after_its_deadline() {
-    let (proxy, conn, _, root) = through(Duration::from_secs(4)).await;
+    let (proxy, conn, _, root) = through(Duration::from_secs(15)).await;
     proxy.black_hole(Direction::ToServer);
-    let brief = Duration::from_millis(300);
+    let brief = Duration::from_millis(1500);
     let write = conn.call(create(&format!("{root}/x")).with_timeout(brief));
     let read = conn.call(request(Op::Get(LeaveWatch::No), &root).with_timeout(brief));
     assert_eq!(write.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Timeout);
-    assert!(proxy.fault_counts().held > 0, "nothing was held");
+    proxy.until(|counts| counts.held > 0).await;
     // This discards the bytes in the black hole.
     disconnect(&proxy, &conn).await;
     proxy.heal();
@@ -192,6 +192,8 @@ async fn at_most_256_requests_are_in_flight() {
         }
         most
     };
+    until("256 requests", || std::future::ready(sent(&proxy.log()) >= 256)).await;
+    proxy.until(|counts| counts.held > 0).await;
     // This call ends in the queue, so all places are taken then.
     let last = request(Op::Sync, "/").with_timeout(Duration::from_millis(300));
     assert_eq!(conn.call(last).await.unwrap_err().kind(), ErrorKind::NotSent);

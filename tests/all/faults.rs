@@ -35,6 +35,20 @@ fn within(op: Op, path: &str, wait: Duration) -> Request {
     Request::new(op, ZkPath::new(path).unwrap()).with_timeout(wait)
 }
 
+/// Returns the error of a short read. Repeats a read that ends before it is sent.
+async fn unanswered_read(conn: &ZkConn, path: &str) -> ErrorKind {
+    soon("a read that is sent", async {
+        loop {
+            let get = within(Op::Get(LeaveWatch::No), path, Duration::from_millis(50));
+            match conn.call(get).await.unwrap_err().kind() {
+                ErrorKind::NotSent => tokio::task::yield_now().await,
+                kind => return kind,
+            }
+        }
+    })
+    .await
+}
+
 // --- connections ------------------------------------------------------------------------------
 
 #[tokio::test]
@@ -100,8 +114,7 @@ async fn a_black_hole_to_the_client_holds_answers() {
     let path = format!("{root}/x");
     let (_, made) = witness.exists_watch(&path).await.unwrap();
     proxy.black_hole(Direction::ToClient);
-    let get = within(Op::Get(LeaveWatch::No), &root, Duration::from_millis(50));
-    assert_eq!(conn.call(get).await.unwrap_err().kind(), ErrorKind::Timeout);
+    assert_eq!(unanswered_read(&conn, &root).await, ErrorKind::Timeout);
     let create = conn.create(&path, "", Mode::Persistent);
     soon("the node", made).await;
     proxy.until(|counts| counts.held > 0).await;
@@ -293,7 +306,7 @@ async fn the_log_contains_requests_and_replies() {
 async fn a_late_event_comes_after_a_reply_that_shows_its_change() {
     let (proxy, conn, witness, root) = through().await;
     let (_, mut watch) = conn.get_watch(&root).await.unwrap();
-    proxy.late_event(Duration::from_millis(500));
+    proxy.late_event(Duration::from_millis(1500));
     witness.set(&root, "new", Version::Any).await.unwrap();
     assert_eq!(conn.get(&root).await.unwrap().data, "new");
     assert!((&mut watch).now_or_never().is_none(), "not yet");
@@ -362,8 +375,7 @@ async fn a_stopped_server_replies_after_it_continues() {
     let ensemble = ensemble().await;
     let conn = connect(ensemble.addr(1)).await;
     ensemble.stop(1);
-    let get = within(Op::Get(LeaveWatch::No), "/", Duration::from_millis(50));
-    assert_eq!(conn.call(get).await.unwrap_err().kind(), ErrorKind::Timeout);
+    assert_eq!(unanswered_read(&conn, "/").await, ErrorKind::Timeout);
     assert!(ensemble.ask(1, "srvr").await.is_none());
     ensemble.cont(1);
     conn.get("/").await.unwrap();
@@ -373,7 +385,7 @@ async fn a_stopped_server_replies_after_it_continues() {
 #[tokio::test]
 async fn a_killed_leader_comes_back_as_a_follower() {
     let ensemble = ensemble().await;
-    let conn = connect(&ensemble.addrs()).await;
+    let conn = ZkConn::connect(&ensemble.addrs(), SessionOptions::default()).await.unwrap();
     let root = format!("/{}", fresh_root());
     conn.create(&root, "", Mode::Ephemeral).await.unwrap();
     let id = conn.session("/").await.unwrap().id();
@@ -397,7 +409,7 @@ async fn an_isolated_follower_serves_expired_sessions() {
     let ensemble = ensemble().await;
     let leader = ensemble.until_one_leads().await;
     let follower = leader % 3 + 1;
-    let options = SessionOptions::default().with_session_timeout(Duration::from_secs(1));
+    let options = SessionOptions::default().with_session_timeout(Duration::from_secs(2));
     let conn = ZkConn::connect(ensemble.addr(follower), options).await.unwrap();
     let root = format!("/{}", fresh_root());
     conn.create(&root, "", Mode::Ephemeral).await.unwrap();

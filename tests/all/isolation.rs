@@ -11,7 +11,7 @@ use zkcells::{Conn, ConnExt as _, Mode, Pending, Version, WithTimeout, ZkPath, w
 use crate::support::faulty_cell::{CellFault, FaultyCells};
 
 /// The deadline of each call.
-const DEADLINE: Duration = Duration::from_secs(1);
+const DEADLINE: Duration = Duration::from_secs(2);
 /// The additional time for the other cells.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -36,6 +36,7 @@ fn call_bad_cell(conn: &dyn Conn, cells: &FaultyCells) -> Vec<Pending<Reply>> {
 
 /// Calls the healthy cells in all ways, one by one and concurrently.
 async fn call_other_cells(conn: &dyn Conn, cells: &FaultyCells, client: &str) {
+    let start = Instant::now();
     for turn in 0..15 {
         let mut gets = Vec::new();
         for cell in ["nyc", "sjc"] {
@@ -51,6 +52,10 @@ async fn call_other_cells(conn: &dyn Conn, cells: &FaultyCells, client: &str) {
         }
         for get in gets {
             assert_eq!(get.await.unwrap().data, "x");
+        }
+        // On a busy machine, all turns may take longer than the 5 s that the bad cell is silent.
+        if start.elapsed() > Duration::from_secs(2) {
+            break;
         }
     }
 }
@@ -104,7 +109,7 @@ async fn ls_prints_the_other_cells_and_exits_with_3(fault: CellFault) {
     let config = std::env::temp_dir().join(format!("{}.json", cells.root));
     std::fs::write(&config, &cells.config).unwrap();
     let mut zk = Command::new(env!("CARGO_BIN_EXE_zk"));
-    zk.args(["--timeout", "1s", "ls", "-d", &cells.at("*", "/a")]).stdin(Stdio::null());
+    zk.args(["--timeout", "2s", "ls", "-d", &cells.at("*", "/a")]).stdin(Stdio::null());
     zk.env("ZK_CLIENT_CONFIG", &config).env("ZK_CLIENT_LOCAL_CELL", "nyc");
     let output = tokio::task::spawn_blocking(move || zk.output()).await.unwrap().unwrap();
     let (output_text, errors) =

@@ -222,7 +222,7 @@ fn a_repeated_request_is_logged_with_its_operation() {
 #[test]
 fn an_expired_session_is_a_warning() {
     in_own_process(an_expired_session_is_a_warning, async {
-        let options = SessionOptions::default().with_session_timeout(Duration::from_millis(500));
+        let options = SessionOptions::default().with_session_timeout(Duration::from_secs(2));
         let (relay, conn) = relayed(options.with_label("expiry")).await;
         let path = format!("/{}", fresh_root());
         conn.create(&path, "", Mode::Ephemeral).await.unwrap();

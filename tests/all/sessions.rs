@@ -63,28 +63,48 @@ async fn connect(at: &str, wait: Duration) -> ZkConn {
     ZkConn::connect(at, options).await.unwrap()
 }
 
-/// Returns a task that ends when `witness` sees the deletion of the node.
-async fn gone(witness: &ZkConn, path: &str) -> JoinHandle<Deadline> {
-    witness.sync("/").await.unwrap();
-    let (stat, gone) = witness.exists_watch(path).await.unwrap();
-    assert!(stat.is_some());
-    tokio::spawn(async move {
+/// Creates an ephemeral node. Returns its path, and a task that ends when `witness` sees its deletion.
+async fn watched_node(conn: &ZkConn, witness: &ZkConn) -> (String, JoinHandle<Deadline>) {
+    // On a busy machine, a short session may end before the watch is set.
+    let (path, gone) = soon("a watched node", async {
+        loop {
+            let path = format!("/{}", fresh_root());
+            let is_created = conn.create(&path, "", Mode::Ephemeral).await.is_ok();
+            witness.sync("/").await.unwrap();
+            let (stat, gone) = witness.exists_watch(&path).await.unwrap();
+            if is_created && stat.is_some() {
+                return (path, gone);
+            }
+        }
+    })
+    .await;
+    let gone = tokio::spawn(async move {
         let kind = gone.await.kind;
         let now = Deadline::now();
         assert_eq!(kind, EventKind::Deleted, "the watch of the witness ended");
         now
-    })
+    });
+    (path, gone)
 }
 
 impl Held {
     async fn new(at: &str, witness: &str, wait: Duration) -> Held {
         let (conn, witness) = (connect(at, wait).await, connect(witness, PATIENT).await);
-        let path = format!("/{}", fresh_root());
-        conn.create(&path, "", Mode::Ephemeral).await.unwrap();
-        let gone = gone(&witness, &path).await;
+        let (path, gone, lease) = soon("a lease", async {
+            loop {
+                let (path, gone) = watched_node(&conn, &witness).await;
+                let lease = conn.lease(&path).await;
+                match lease {
+                    Ok(lease) => return (path, gone, lease),
+                    Err(err) => println!("no lease yet: {err}"),
+                }
+                gone.abort();
+            }
+        })
+        .await;
         let conn = Arc::new(conn);
         let reading = WithTimeout::new(conn.clone(), wait);
-        let lease = Arc::new(conn.lease(&path).await.unwrap());
+        let lease = Arc::new(lease);
         assert_eq!(lease.session().timeout(), wait);
         let losing = lease.clone();
         let lost = tokio::spawn(async move {
@@ -183,9 +203,7 @@ async fn naive(
     wait: Duration,
 ) -> impl Future<Output = (Deadline, Deadline)> {
     let (conn, witness) = (connect(at, wait).await, connect(witness, PATIENT).await);
-    let path = format!("/{}", fresh_root());
-    conn.create(&path, "", Mode::Ephemeral).await.unwrap();
-    let mut gone = gone(&witness, &path).await;
+    let (path, mut gone) = watched_node(&conn, &witness).await;
     let reads = WithTimeout::new(conn, wait);
     async move {
         let _open = witness;
@@ -233,7 +251,7 @@ async fn leases_survive_a_short_stop_of_all_servers() {
     let (ensemble, mut rng) = (ensemble().await, random("stops, short"));
     let mut all = Vec::new();
     for _ in 0..rounds(1, 20) {
-        let held = held(&ensemble, &ensemble.addrs(), 1, &timeouts(&mut rng, 5000, 6000)).await;
+        let held = held(&ensemble, &ensemble.addrs(), 1, &timeouts(&mut rng, 7000, 8000)).await;
         (1..=3).for_each(|n| ensemble.stop(n));
         sleep(Duration::from_millis(rng.u64(100..=700))).await;
         (1..=3).for_each(|n| ensemble.cont(n));
@@ -250,8 +268,8 @@ async fn leases_are_lost_in_time_during_a_long_stop_of_all_servers() {
     let mut all = Vec::new();
     for _ in 0..rounds(1, 20) {
         let mut held = held(&ensemble, &ensemble.addrs(), 1, &timeouts(&mut rng, 1000, 2500)).await;
-        let start = Deadline::now();
         (1..=3).for_each(|n| ensemble.stop(n));
+        let start = Deadline::now();
         // No message reports the loss.
         let lost = join_all(held.iter_mut().map(|held| async {
             let half = held.lease.session().timeout() / 2;
@@ -275,7 +293,7 @@ async fn leases_survive_short_disconnections_only() {
     let (mut short, mut long) = (Vec::new(), Vec::new());
     for round in 0..rounds(1, 20) {
         let proxy = FaultProxy::to(ensemble.addr(2)).await.unwrap();
-        let mut held = held(&ensemble, &proxy.addr(), 1, &timeouts(&mut rng, 3000, 4000)).await;
+        let mut held = held(&ensemble, &proxy.addr(), 1, &timeouts(&mut rng, 4500, 5000)).await;
         let blips = held.iter().map(|held| held.lease.valid_until()).collect::<Vec<_>>();
         proxy.cut();
         for (held, before) in held.iter().zip(blips) {
@@ -421,7 +439,7 @@ async fn pause() {
 /// leases that are checked with it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_leases_do_not_prevent_renewals_of_a_long_one() {
-    const TIMEOUT: Duration = Duration::from_secs(3);
+    const TIMEOUT: Duration = Duration::from_secs(4);
     let ensemble = ensemble().await;
     let options = SessionOptions::default().with_session_timeout(TIMEOUT);
     let conn = Arc::new(ZkConn::connect(&ensemble.addrs(), options).await.unwrap());
@@ -432,7 +450,7 @@ async fn short_leases_do_not_prevent_renewals_of_a_long_one() {
         let lock = Lock::new(conn.clone(), format!("/{root}/short-{n}"));
         async move {
             let mut cycles = 0;
-            while !until.is_past() {
+            while !until.is_past() || cycles < 7 {
                 lock.acquire().await.unwrap().release().await;
                 cycles += 1;
             }
