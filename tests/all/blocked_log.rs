@@ -13,7 +13,7 @@ use zkcells::{Conn as _, ConnExt as _, Mode, SessionOptions, Version, ZkConn};
 use crate::support::own_process::in_own_process;
 use crate::support::soon;
 
-const TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
 

@@ -706,7 +706,7 @@ async fn a_lease_is_lost_at_its_deadline_before_the_session_ends() {
 
 #[tokio::test]
 async fn a_lease_is_renewed_until_it_is_dropped() {
-    let (_relay, conn, root, _witness) = holding(Duration::from_secs(2)).await;
+    let (_relay, conn, root, _witness) = holding(Duration::from_secs(3)).await;
     let lease = conn.lease(&root).await.unwrap();
     let session = lease.session().clone();
     let (first, mut renewed) = (lease.valid_until(), 0);
@@ -720,7 +720,7 @@ async fn a_lease_is_renewed_until_it_is_dropped() {
             }
             tokio::task::yield_now().await;
         }
-        assert!(last.remaining() <= Duration::from_secs(1), "valid for more than half a timeout");
+        assert!(last.remaining() <= session.timeout() / 2, "valid for more than half a timeout");
     })
     .await;
     drop(lease);
