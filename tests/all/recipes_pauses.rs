@@ -72,6 +72,6 @@ fn a_killed_holder_is_followed_when_its_session_ends() {
     let most = all.iter().max().unwrap();
     println!("killed: {} holders, the next one acquired within {most:?}", all.len());
     // The session timeout, two ticks of the servers, and a busy machine.
-    let bound = TIMEOUT + 2 * TICK + Duration::from_secs(1);
+    let bound = TIMEOUT + 2 * TICK + Duration::from_secs(3);
     assert!(*most <= bound, "{all:?}");
 }

@@ -477,8 +477,9 @@ async fn writers_never_overlap() {
 #[tokio::test]
 async fn a_waiting_writer_sends_no_renewals_after_a_downgrade() {
     let addrs = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let options = SessionOptions::default().with_session_timeout(Duration::from_secs(2));
-    let holds = Arc::new(ZkConn::connect(&addrs, options.clone()).await.unwrap());
+    let options = SessionOptions::default().with_session_timeout(Duration::from_secs(4));
+    let long = SessionOptions::default().with_session_timeout(Duration::from_secs(20));
+    let holds = Arc::new(ZkConn::connect(&addrs, long).await.unwrap());
     let waits = Arc::new(ZkConn::connect(&addrs, options).await.unwrap());
     let session = waits.session("/").await.unwrap();
     let path = format!("/{}", fresh_root());
@@ -502,6 +503,7 @@ async fn a_waiting_writer_sends_no_renewals_after_a_downgrade() {
     // The only waiter behind the writer sends a proof as soon as the writer's node is deleted.
     soon("its watch", watches.notified()).await;
     let reads = writes.downgrade().await.unwrap();
+    until("the second read", || async { lists.load(Ordering::SeqCst) >= 2 }).await;
     until("the end of the proof", || async { session.valid_until().is_past() }).await;
     assert!(!waiting.is_finished());
     // It reads the list at the start, and when the writer's node is deleted. The next read would send a

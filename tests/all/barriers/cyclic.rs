@@ -120,7 +120,8 @@ async fn a_timeout_breaks_the_barrier_until_a_reset(b: Backend) {
     let (conn, path) = (b.conn().await, b.at("phase"));
     let theirs = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 1).await;
     let ours = barrier(&conn, &path, 3);
-    let err = ours.wait().within(Duration::from_millis(100)).await.unwrap_err();
+    // The party must arrive in this time, also on a busy machine.
+    let err = ours.wait().within(Duration::from_secs(2)).await.unwrap_err();
     assert_eq!((err.kind(), err.op()), (ErrorKind::Timeout, "wait"));
     let why = broken(theirs).await;
     assert!(why.contains("gave up") && why.contains(&std::process::id().to_string()), "{why}");

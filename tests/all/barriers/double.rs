@@ -91,7 +91,8 @@ async fn a_cancelled_enter_has_not_entered(b: Backend) {
     let (one, two) = (party(&conn, &path, "a", 3), party(&conn, &path, "b", 3));
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let one = spawned(async move { one.enter().until(async { drop(stopped.await) }).await });
-    let err = two.enter().within(Duration::from_millis(100)).await.unwrap_err();
+    // The party must count the others in this time, also on a busy machine.
+    let err = two.enter().within(Duration::from_secs(2)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
     assert!(err.to_string().contains("of 3 parties, "), "{err}");
     stop.send(()).unwrap();

@@ -226,7 +226,7 @@ async fn check_with_lost_replies(
         sleep(Duration::from_millis(rng.u64(100..500))).await;
         let counts = arena.fault_counts();
         swallowed = counts.iter().map(|counts| counts.swallowed).sum();
-        if is_enough(&contest.grants.check()) {
+        if swallowed > 0 && is_enough(&contest.grants.check()) {
             break;
         }
     }

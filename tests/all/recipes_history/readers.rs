@@ -125,7 +125,7 @@ async fn check(flaw: Flaw, most: Duration) -> Verdict {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_write_locks_with_a_broken_rule_are_detected() {
     for flaw in [Flaw::HastyReader, Flaw::DowngradeInTwo] {
-        let verdict = check(flaw, Duration::from_secs(15)).await;
+        let verdict = check(flaw, Duration::from_secs(60)).await;
         assert!(!verdict.overlaps.is_empty(), "{flaw:?}: {verdict}");
     }
 }

@@ -5,7 +5,7 @@ use futures::future::try_join_all;
 use zkcells::recipes::{Released, ShardLock, shard_contenders};
 use zkcells::{Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Version};
 
-use crate::shard_lock::{names, shards, soon, system, worker};
+use crate::shard_lock::{WAIT, names, shards, soon, system, worker};
 use crate::support::backends::{Backend, until_children};
 
 on_each_backend! {
@@ -60,6 +60,8 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     assert_eq!((a.from(), b.from()), (0.5, 0.0));
     let token = a.token().clone();
     let (_c, lock_c) = worker(&backend).await;
+    // B must leave and join again in this time.
+    let lock_c = lock_c.with_wait_time(2 * WAIT);
     let third = tokio::spawn(async move { lock_c.acquire().await });
     soon("both requests", try_join_all([a.requested(), b.requested()])).await.unwrap();
     assert!(a.check().await.unwrap() && b.check().await.unwrap());

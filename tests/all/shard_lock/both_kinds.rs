@@ -9,10 +9,11 @@ use tokio::time::{sleep, timeout};
 use zkcells::recipes::ShardLock;
 use zkcells::{Conn as _, Deadline};
 
-use crate::shard_lock::{connect, on_servers, soon};
+use crate::shard_lock::{connect_healthy, on_servers, soon};
 use crate::support::original::Original;
 use crate::support::random::random;
 use crate::support::ranges::{Held, Ranges};
+use crate::support::until;
 
 /// The number of workers of each kind.
 const EACH: usize = 3;
@@ -39,7 +40,7 @@ impl Churn {
 
     async fn original(&self, worker: usize, mut rng: Rng) {
         while self.is_running() {
-            let conn = connect(&self.addrs).await;
+            let conn = connect_healthy(&self.addrs).await;
             let mut original = Original::new(conn.clone(), &self.path, WAIT);
             while self.is_running() {
                 let acquired = timeout(LONG, original.acquire()).await;
@@ -68,7 +69,7 @@ impl Churn {
 
     async fn ours(&self, worker: usize, mut rng: Rng) {
         'session: while self.is_running() {
-            let conn = connect(&self.addrs).await;
+            let conn = connect_healthy(&self.addrs).await;
             let lock = ShardLock::new(conn.clone(), &self.path).with_wait_time(WAIT);
             while self.is_running() {
                 let acquired = timeout(LONG, lock.acquire()).await;
@@ -117,6 +118,11 @@ async fn ranges_of_original_and_new_workers_never_overlap() {
         Err(_) => Duration::from_secs(5),
     };
     sleep(length).await;
+    until("enough generations", || async {
+        let verdict = churn.ranges.check();
+        verdict.generations > 10 && verdict.most > EACH
+    })
+    .await;
     churn.stop.store(true, Ordering::Relaxed);
     for worker in workers {
         soon("the end of a worker", worker).await.unwrap();

@@ -10,7 +10,7 @@ use zkcells::recipes::{ShardLock, shard_contenders};
 use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{Conn as _, Deadline};
 
-use crate::shard_lock::{GRACE, TICKS, TIMEOUT, connect, on_servers, soon};
+use crate::shard_lock::{GRACE, TICKS, TIMEOUT, connect, connect_healthy, on_servers, soon};
 use crate::support::random::random;
 use crate::support::ranges::{Held, Ranges};
 use crate::support::until;
@@ -180,7 +180,7 @@ async fn ten_workers_join_and_leave_without_a_stall() {
     assert!(verdict.generations > 20 && crashes > 0 && silent > 0, "{verdict}");
     // The workers of one generation that were disconnected expire together. Then comes the next grant.
     assert!(stall <= TIMEOUT + TICKS + churn.wait + GRACE + asleep, "{stall:?}, {asleep:?}");
-    let conn = connect(&addrs).await;
+    let conn = connect_healthy(&addrs).await;
     until("the end of all nodes", || async {
         !shard_contenders(&conn, &churn.path).await.unwrap().iter().any(|one| one.holds())
     })

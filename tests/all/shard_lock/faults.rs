@@ -9,7 +9,7 @@ use zkcells::recipes::{Released, ShardLock};
 use zkcells::testing::proxy::{Fate, FaultProxy};
 use zkcells::{ConnExt as _, SessionOptions, ZkConn};
 
-use crate::shard_lock::{GRACE, TIMEOUT, WAIT, connect, names, on_servers, soon};
+use crate::shard_lock::{GRACE, TIMEOUT, WAIT, connect, connect_healthy, names, on_servers, soon};
 use crate::support::until;
 
 /// A worker without events reads again by itself.
@@ -17,7 +17,7 @@ use crate::support::until;
 async fn a_lost_event_costs_at_most_a_session_timeout() {
     let (addrs, path) = on_servers("nyc").await;
     let proxy = FaultProxy::to(&addrs).await.unwrap();
-    let (faulty, healthy) = (connect(&proxy.addr()).await, connect(&addrs).await);
+    let (faulty, healthy) = (connect(&proxy.addr()).await, connect_healthy(&addrs).await);
     let shards = ShardLock::new(faulty.clone(), &path).with_wait_time(WAIT);
     let shard = shards.acquire().await.unwrap();
     proxy.clear_log();
@@ -53,7 +53,7 @@ async fn an_ack_is_not_sent_after_the_end_of_the_guard() {
     // The session lasts much longer than the guard.
     let long = SessionOptions::default().with_session_timeout(Duration::from_secs(6));
     let faulty = Arc::new(ZkConn::connect(&proxy.addr(), long.with_label("cell")).await.unwrap());
-    let healthy = connect(&addrs).await;
+    let healthy = connect_healthy(&addrs).await;
     let locks =
         [faulty, healthy.clone()].map(|conn| ShardLock::new(conn, &path).with_wait_time(WAIT));
     let (shard, stays) = tokio::try_join!(locks[0].acquire(), locks[1].acquire()).unwrap();

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{ConnExt as _, Deadline, Error, Mode, Multi, Stat, Version, ZkConn};
 
-use crate::shard_lock::{TIMEOUT, connect, on_servers, soon};
+use crate::shard_lock::{TIMEOUT, connect, connect_healthy, on_servers, soon};
 use crate::support::random::random;
 use crate::support::ranges::{Held, Ranges, Stored, Verdict};
 
@@ -202,11 +202,14 @@ async fn check_flaw(flaw: Flaw, mut rng: Rng) -> (Verdict, usize) {
     let proxy = FaultProxy::to(&addrs).await.unwrap();
     let (ranges, stop) = (Ranges::default(), Arc::new(AtomicBool::new(false)));
     let (holds, failed) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
-    let witness = connect(&addrs).await;
+    let witness = connect_healthy(&addrs).await;
     witness.create(&path, "", Mode::Persistent).await.unwrap();
     let mut workers = Vec::new();
     for number in 0..4 {
-        let conn = connect(if number == 0 { proxy.addr() } else { addrs.clone() }.as_str()).await;
+        let conn = match number {
+            0 => connect(&proxy.addr()).await,
+            _ => connect_healthy(&addrs).await,
+        };
         let (base, ranges, holds) = (path.clone(), ranges.clone(), holds.clone());
         let failed = failed.clone();
         let simple = Simple { flaw, number, conn, base, ranges, failed, holds };

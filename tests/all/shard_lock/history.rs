@@ -13,7 +13,7 @@ use zkcells::testing::cells::fresh_root;
 use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{ConnExt as _, Deadline, Mode, ZkConn};
 
-use crate::shard_lock::{TIMEOUT, connect, on_servers, soon};
+use crate::shard_lock::{TIMEOUT, connect, connect_healthy, on_servers, soon};
 use crate::support::random::{random, rounds};
 use crate::support::ranges::{Held, Ranges, Verdict};
 use crate::support::shared::{FAULTS, ensemble, fault_of_server};
@@ -92,7 +92,7 @@ impl Crew {
         // Each listed worker without a range gave up, or got an error.
         assert!(verdict.unheld <= failed, "{failed} got no range: {:#?}", verdict.holes);
         assert!(verdict.stored > verdict.grants / 4, "{verdict}");
-        let conn = connect(addrs).await;
+        let conn = connect_healthy(addrs).await;
         until("the end of all nodes", || async {
             shard_contenders(&conn, &self.path).await.unwrap().is_empty()
         })
@@ -182,7 +182,7 @@ async fn ranges_never_overlap_under_random_faults() {
     }
 }
 
-/// Injects faults for twelve seconds.
+/// Injects faults for twelve seconds, and until the faults that the test requires have happened.
 async fn trouble(crew: &Crew, proxies: &[FaultProxy], rng: &mut Rng) {
     let until = Instant::now() + Duration::from_secs(12);
     let kinds = [OpKind::Create, OpKind::Delete, OpKind::Multi, OpKind::Check, OpKind::Read];
@@ -193,7 +193,14 @@ async fn trouble(crew: &Crew, proxies: &[FaultProxy], rng: &mut Rng) {
     holder.cut();
     holder.heal();
     let (mut turn, mut heals) = (0_u8, Vec::new());
-    while Instant::now() < until {
+    let is_enough = || {
+        let counts: Vec<_> = proxies.iter().map(FaultProxy::fault_counts).collect();
+        crew.lost.load(Ordering::Relaxed) > 0
+            && counts.iter().any(|counts| counts.swallowed > 0)
+            && counts.iter().any(|counts| counts.held > 0 && counts.cut > 0)
+    };
+    let limit = until + Duration::from_secs(60);
+    while Instant::now() < until || (Instant::now() < limit && !is_enough()) {
         let proxy = &proxies[rng.usize(..proxies.len())];
         let kind = kinds[rng.usize(..kinds.len())].below(&*crew.path);
         let fault = if turn < 3 { turn } else { rng.u8(..16) };

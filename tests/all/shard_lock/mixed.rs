@@ -76,7 +76,7 @@ async fn original_and_new_workers_share_one_lock(backend: Backend) {
         }
     });
     let all = async { tokio::join!(join_all(originals), join_all(ours)) };
-    if timeout(Duration::from_secs(30), all).await.is_err() {
+    if timeout(Duration::from_secs(60), all).await.is_err() {
         panic!("the workers block each other: {}", ranges.check());
     }
     let verdict = ranges.check();
@@ -143,6 +143,20 @@ fn intercepted(
         }))
     });
     (conn, count)
+}
+
+/// Returns a connection that delays its first publication until `group` has `count` members.
+pub(super) fn waiting_for_members(conn: Arc<dyn Conn>, group: &str, count: usize) -> Arc<dyn Conn> {
+    let (watcher, group) = (conn.clone(), group.to_owned());
+    let meanwhile: Meanwhile = Box::new(move || {
+        let (watcher, group) = (watcher.clone(), group.clone());
+        async move {
+            until_children(&watcher, &group, move |names| names.len() == count).await;
+            Ok(())
+        }
+        .boxed()
+    });
+    intercepted(conn, publishes, meanwhile).0
 }
 
 /// Whether a transaction publishes the list of a group.

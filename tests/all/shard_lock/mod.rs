@@ -72,7 +72,17 @@ const TICKS: Duration = Duration::from_millis(500);
 const GRACE: Duration = Duration::from_secs(4);
 
 async fn connect(addrs: &str) -> Arc<ZkConn> {
-    let options = SessionOptions::default().with_session_timeout(TIMEOUT).with_label("cell");
+    connect_with(addrs, TIMEOUT).await
+}
+
+/// Connects a worker that meets no fault. Its session also lasts on a busy machine.
+async fn connect_healthy(addrs: &str) -> Arc<ZkConn> {
+    connect_with(addrs, Duration::from_secs(15)).await
+}
+
+async fn connect_with(addrs: &str, session_timeout: Duration) -> Arc<ZkConn> {
+    let options =
+        SessionOptions::default().with_session_timeout(session_timeout).with_label("cell");
     Arc::new(ZkConn::connect(addrs, options).await.unwrap())
 }
 
@@ -80,7 +90,7 @@ async fn connect(addrs: &str) -> Arc<ZkConn> {
 async fn on_servers(cell: &str) -> (String, String) {
     let addrs = LocalCells::up().unwrap().addrs(cell).unwrap();
     let root = format!("/{}", fresh_root());
-    let conn = connect(&addrs).await;
+    let conn = connect_healthy(&addrs).await;
     conn.create(&root, "", Mode::Persistent).await.unwrap();
     conn.close().await.unwrap();
     (addrs, format!("{root}/sys"))

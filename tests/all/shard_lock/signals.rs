@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use zkcells::Conn;
 use zkcells::recipes::{Released, ShardGuard, ShardLock};
 
+use crate::shard_lock::mixed::waiting_for_members;
 use crate::shard_lock::{WAIT, names, soon, system};
 use crate::support::backends::{Backend, until_children};
 use crate::support::original::{Original, OriginalShard};
@@ -21,7 +22,7 @@ on_each_backend! {
     a_third_worker_starts_a_new_generation_for_both_kinds,
 }
 
-/// Long enough for all to join, even on a busy machine.
+/// How long a leader waits for others to join.
 const WINDOW: Duration = Duration::from_millis(500);
 
 /// One worker of each kind in one generation.
@@ -44,6 +45,17 @@ impl Pair {
     async fn new(backend: &Backend, path: &str, ours_lead: bool) -> Pair {
         let (mut original, conn, lock) = both(backend, path).await;
         let group = format!("{path}/group-0000000000");
+        // On a busy machine, the second worker may miss `WINDOW`. So both kinds of leader wait for its node.
+        let leader = ShardLock::new(waiting_for_members(conn.clone(), &group, 2), path)
+            .with_wait_time(WINDOW);
+        let (watcher, watched) = (conn.clone(), group.clone());
+        original.between = Some(Box::new(move || {
+            let (watcher, group) = (watcher.clone(), watched.clone());
+            async move {
+                until_children(&watcher, &group, |names| names.len() == 2).await;
+            }
+            .boxed()
+        }));
         let second = async || drop(until_children(&conn, &group, |names| names.len() == 1).await);
         let (theirs, ours) = soon("both ranges", async {
             match ours_lead {
@@ -52,7 +64,7 @@ impl Pair {
                         second().await;
                         original.acquire().await
                     },
-                    lock.acquire()
+                    leader.acquire()
                 ),
                 false => tokio::join!(original.acquire(), async {
                     second().await;
@@ -61,6 +73,7 @@ impl Pair {
             }
         })
         .await;
+        original.between = None;
         let (theirs, ours) = (theirs.unwrap(), ours.unwrap());
         assert_eq!((theirs.of, ours.of(), ours.token().zxid()), (2, 2, theirs.zxid));
         assert_eq!((theirs.index, ours.index()), (usize::from(ours_lead), 1 - theirs.index));
@@ -202,7 +215,9 @@ async fn a_third_worker_starts_a_new_generation_for_both_kinds(backend: Backend)
     let at = path();
     let Pair { mut original, theirs: a, lock, ours: b, .. } = Pair::new(&backend, &at, false).await;
     let before = a.zxid;
-    let (_other, conn, third) = both(&backend, &at).await;
+    let (conn, next) = (backend.conn().await, format!("{at}/group-0000000001"));
+    let third =
+        ShardLock::new(waiting_for_members(conn.clone(), &next, 3), &at).with_wait_time(WINDOW);
     let third = tokio::spawn(async move { third.acquire().await });
     soon("the request", b.requested()).await.unwrap();
     assert!(a.check().await && b.check().await.unwrap());
@@ -213,7 +228,6 @@ async fn a_third_worker_starts_a_new_generation_for_both_kinds(backend: Backend)
         left.len() == 2 && left[0].starts_with("ack-") && left[1].starts_with("node-"),
         "{left:?}"
     );
-    let next = format!("{at}/group-0000000001");
     let again = tokio::spawn(async move { original.acquire().await });
     until_children(&conn, &next, |names| names.len() == 2).await;
     assert!(!third.is_finished() && !again.is_finished() && b.is_valid());

@@ -136,11 +136,16 @@ async fn write_both(register: &FencedRegister, token: &Token, file: &Path) {
 
 /// Writes once more, as a client that does not know of its loss yet. Then reports the loss.
 async fn end_lost(register: &FencedRegister, token: &Token, file: &Path) {
-    write_fenced(register, token, file).await;
+    // On a busy machine, a new session may take longer than the timeout of one write.
+    let end = Instant::now() + PATIENCE / 2;
+    while !write_fenced(register, token, file).await && Instant::now() < end {
+        tokio::time::sleep(BETWEEN).await;
+    }
     append(&beside(file, "lost"), &json!({"pid": std::process::id()}));
 }
 
-async fn write_fenced(register: &FencedRegister, token: &Token, file: &Path) {
+/// Writes to the register. Returns whether the outcome is known.
+async fn write_fenced(register: &FencedRegister, token: &Token, file: &Path) -> bool {
     let zxid = token.zxid();
     match register.write(token, b"").await {
         Ok(stat) => {
@@ -149,8 +154,9 @@ async fn write_fenced(register: &FencedRegister, token: &Token, file: &Path) {
         Err(err) if err.kind() == ErrorKind::StaleToken => {
             append(&beside(file, "refused"), &json!({"czxid": zxid}));
         }
-        Err(_) => {}
+        Err(_) => return false,
     }
+    true
 }
 
 /// A process that writes. It ends on drop.
