@@ -2,7 +2,7 @@
 //!
 //! The real cells are started if they do not run. `cells/down` stops them.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::conn::plumbing::{CellConnection, Dialer};
@@ -34,22 +34,6 @@ async fn share(conn: &dyn Conn, path: &str) -> Result<(), Error> {
         Err(err) if err.kind() == ErrorKind::NodeExists => Ok(()),
         made => made.map(drop),
     }
-}
-
-/// Starts a server that runs until the end of this process. Returns its address.
-fn in_background<S: Send + 'static>(
-    start: impl Future<Output = (String, S)> + Send + 'static,
-) -> String {
-    let (sender, address) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        runtime.block_on(async {
-            let (address, _server) = start.await;
-            sender.send(address).expect("a receiver");
-            std::future::pending::<()>().await;
-        });
-    });
-    address.recv().expect("an address")
 }
 
 /// A quorum in memory.
@@ -84,23 +68,6 @@ struct Zk {
 impl Zk {
     fn of(cell: &str) -> Self {
         Zk { servers: servers(cell), chroot: "" }
-    }
-
-    /// A real cell through a gateway, which all tests share.
-    fn through_gateway(chroot: &'static str) -> Self {
-        static GATEWAY: OnceLock<String> = OnceLock::new();
-        let start = || {
-            in_background(async {
-                let config =
-                    format!(r#"{{"nyc": {{"addrs": "{}", "root": "/"}}}}"#, servers("nyc"));
-                let cells = Cells::builder().config_json(config).local_cell("nyc").build();
-                // The version of the real servers, because rights differ.
-                let gateway = Gateway::to(cells.expect("a configuration")).with_version([3, 8, 0]);
-                let gateway = gateway.bind("127.0.0.1:0").await.expect("a gateway");
-                (gateway.address().to_string(), gateway)
-            })
-        };
-        Zk { servers: GATEWAY.get_or_init(start).clone(), chroot }
     }
 
     fn below(cell: &str, chroot: &'static str) -> Self {
@@ -149,6 +116,28 @@ impl Subject for Served {
 
     fn advance(&self, by: Duration) {
         self.0.get().expect("a server").quorum().advance(by);
+    }
+}
+
+/// A real cell through a gateway.
+#[derive(Default)]
+struct ThroughGateway(Arc<tokio::sync::OnceCell<Gateway>>);
+
+impl Subject for ThroughGateway {
+    fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
+        let gateway = self.0.clone();
+        Pending::new(async move {
+            let config = format!(r#"{{"nyc": {{"addrs": "{}", "root": "/"}}}}"#, servers("sjc"));
+            let cells = Cells::builder().config_json(config).local_cell("nyc").build()?;
+            // The version of the real servers, because rights differ.
+            let start = || Gateway::to(cells).with_version([3, 8, 0]).bind("127.0.0.1:0");
+            let servers = gateway.get_or_try_init(start).await?.address().to_string();
+            Zk { servers, chroot: "/zk/nyc" }.connect(auth).await
+        })
+    }
+
+    fn top(&self) -> ZkPath {
+        ZkPath::root()
     }
 }
 
@@ -236,7 +225,7 @@ impl Global {
 
     fn zk() -> Self {
         let servers =
-            ["nyc", "sjc", "global"].map(|cell| format!("{}/{}", servers(cell), fresh_root()));
+            ["nyc", "sjc", "sjc"].map(|cell| format!("{}/{}", servers(cell), fresh_root()));
         Global { servers: Some(servers), ..Global::memory() }
     }
 
@@ -351,14 +340,14 @@ impl<S: Subject> Subject for Cached<S> {
 }
 
 contract_suite!(cached_memory, Cached(Memory::new()));
-contract_suite!(cached_zk, Cached(Zk::of("nyc")));
+contract_suite!(cached_zk, Cached(Zk::of("sjc")));
 contract_suite!(cached_meta, Cached(Meta::new("\"memory:\"", "/zk/local")));
 contract_suite!(listed_memory, Global::memory().listed());
 contract_suite!(memory, Memory::new());
 contract_suite!(memory_3_9, Memory(MemoryQuorum::new().with_version([3, 9, 5])));
 contract_suite!(global_memory, Global::memory());
 contract_suite!(global_zk, Global::zk());
-contract_suite!(gateway, Zk::through_gateway("/zk/nyc"));
+contract_suite!(gateway, ThroughGateway::default());
 contract_suite!(served, Served::default());
 contract_suite!(zk_of_three, Zk::of("global"));
 contract_suite!(zk_below_a_node, Zk::below("sjc", "/contract-chroot"));

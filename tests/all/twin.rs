@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use zkcells::serve::Server;
 use zkcells::testing::cells::fresh_root;
+use zkcells::testing::servers::Ensemble;
 use zkcells::wire::{
     Acl, ClientFrame, ConnectRequest, Dialogue, Hidden, MultiRequest, MultiResult, Request,
     Response, ServerFrame, WireError, frame,
@@ -18,7 +19,7 @@ use zkcells::wire::{
 use zkcells::{MemoryQuorum, Stat};
 
 use crate::support::random::{random, rounds};
-use crate::support::servers::{addrs, ask};
+use crate::support::servers::ask;
 use crate::support::soon;
 
 const CLIENTS: usize = 3;
@@ -337,20 +338,22 @@ impl Requests<'_> {
 #[tokio::test]
 async fn the_server_in_memory_answers_as_a_real_one() {
     let mut rng = random("twin");
-    let words = ask(&addrs("nyc"), "srvr").await;
+    // Not a shared server: to count descendants, ZooKeeper visits all nodes that it has.
+    let ensemble = Ensemble::start(1).await.unwrap();
+    let words = ask(ensemble.addr(1), "srvr").await;
     let version = words.split([' ', '.', '-']).filter_map(|word| word.parse().ok());
     let version = version.take(3).collect::<Vec<u32>>().try_into().unwrap();
     let server = Server::of(MemoryQuorum::new()).with_version(version).bind("127.0.0.1:0");
     let server = server.await.unwrap();
     let other = std::env::var("ZKCELLS_TWIN").unwrap_or_else(|_| server.address().to_string());
-    let (mut real, mut ours) = (Side::new(addrs("nyc")).await, Side::new(other).await);
+    let (mut real, mut ours) = (Side::new(ensemble.addrs()).await, Side::new(other).await);
     let root = format!("/{}", fresh_root());
     let open = Some(vec![Acl { perms: 31, scheme: "world".into(), id: "anyone".into() }]);
     let top = Request::Create { path: root.clone(), data: None, acl: open, flags: 0 };
     assert_eq!(real.ask(0, std::slice::from_ref(&top)).await, ours.ask(0, &[top]).await);
     // The latest requests, to explain a difference.
     let mut latest: VecDeque<(usize, Request)> = VecDeque::new();
-    let count = rounds(1000, 200_000);
+    let count = rounds(2000, 200_000);
     for round in 0..count {
         let client = rng.usize(..CLIENTS);
         let mut requests =

@@ -122,7 +122,7 @@ async fn a_refused_or_late_acquire_leaves_no_node() {
     let (_other, second) = lock(&quorum);
     assert!(second.try_acquire().await.unwrap().is_none());
     assert_eq!(conn.children("/app/lock").await.unwrap().names.len(), 1);
-    let err = second.acquire().within(Duration::ZERO).await.unwrap_err();
+    let err = second.acquire().within(Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
     assert_eq!(
         err.to_string(),
