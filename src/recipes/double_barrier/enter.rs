@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::exit::Inside;
 use super::round::{
-    Member, MemberData, Ready, Round, members, most_members, read_ready, was_taken_by_others,
+    Member, MemberData, Ready, Round, deletes, members, most_members, read_ready,
+    was_taken_by_others,
 };
 use super::{DoubleBarrier, READY};
 use crate::background::{or_pending, sleep};
@@ -282,7 +283,9 @@ impl<'a> Entrant<'a> {
             }
             Some((stat, Some(ready))) => return self.enter_by_ready(stat, ready),
             Some((stat, None)) => return self.enter_by_foreign_ready(view, Some(stat)).await,
+            // Without a deletion, no `ready` came and went: the event was a late one of an earlier round.
             None if self.was_ready
+                && deletes(&view.children.stat) != deletes(&self.first(view).stat)
                 && was_taken_by_others(own, self.first(view), &view.children) =>
             {
                 return self.enter_by_foreign_ready(view, None).await;

@@ -100,6 +100,11 @@ fn creates(dir: &Stat) -> i32 {
     dir.cversion.wrapping_add(dir.num_children) / 2
 }
 
+/// The number of children that have been deleted from a directory.
+pub(super) fn deletes(dir: &Stat) -> i32 {
+    creates(dir).wrapping_sub(dir.num_children)
+}
+
 /// How many members the `ready` that exists `now` can count at most: those of the `first` look, and all later
 /// ones.
 pub(super) fn most_members(first: &Children, now: &Children) -> usize {

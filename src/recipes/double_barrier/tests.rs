@@ -5,6 +5,7 @@ use crate::conn::{ConnExt, MemoryConn, MemoryQuorum};
 use crate::node::{Mode, Version};
 use crate::request::{Multi, Op};
 use crate::spy::Spy;
+use crate::testing::Intercept;
 
 #[tokio::test]
 async fn bad_arguments_are_refused_before_any_write() {
@@ -80,4 +81,26 @@ async fn a_member_counted_while_it_steps_back_is_inside() {
         .expect("it was counted");
     let ready = conn.exists("/step/ready").await.unwrap().unwrap();
     assert_eq!(inside.token().zxid(), ready.czxid);
+}
+
+#[tokio::test]
+async fn a_late_event_of_an_earlier_round_does_not_end_the_wait() {
+    let quorum = MemoryQuorum::new();
+    let (other, mut once) = (Arc::new(quorum.connect()), true);
+    // The first watch on `ready` reports the creation of another node.
+    let conn = Intercept::new(other.clone()).on(move |request| {
+        if request.path.as_str() != "/step/ready" || !std::mem::take(&mut once) {
+            return None;
+        }
+        let watched =
+            other.call(request.subrequest(request.op.clone(), ZkPath::root().child("earlier")));
+        drop(other.create("/earlier", "", Mode::Persistent));
+        Some(watched)
+    });
+    let first = DoubleBarrier::new(conn, "/step", "a", 2);
+    let mut entering = tokio::task::unconstrained(first.enter());
+    assert!(futures::poll!(&mut entering).is_pending());
+    let second = DoubleBarrier::new(quorum.connect(), "/step", "b", 2);
+    let (first, second) = futures::try_join!(entering, second.enter()).unwrap();
+    assert_eq!(first.token(), second.token());
 }
