@@ -13,7 +13,7 @@ use std::os::fd::{AsRawFd as _, RawFd};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 
 /// The largest distance from the expected number. A longer search would delay all sessions.
-const DISTANCE: RawFd = 512;
+const DISTANCE: RawFd = 128;
 
 /// The expected descriptor number of the next socket.
 pub(super) struct NextSocket(RawFd);
@@ -27,17 +27,13 @@ impl NextSocket {
 
     /// Sets the option on the new socket, which is connected to `peer` by now.
     ///
-    /// If it has another number, all nearby sockets to `peer` get the option: they cannot be told apart.
-    /// Errors are ignored: requests are then as slow as without the option.
+    /// It takes the socket to `peer` that lacks the option and is nearest to the expected number.
     pub(super) fn set_nodelay(&self, peer: SocketAddr) {
-        let set = |number| {
-            let socket = socket_to(peer, number).filter(|it| matches!(it.nodelay(), Ok(false)));
-            socket.is_some_and(|it| it.set_nodelay(true).is_ok())
-        };
-        if !set(self.0) {
-            for number in (self.0 - DISTANCE).max(0)..self.0.saturating_add(DISTANCE) {
-                set(number);
-            }
+        let numbers = (0..DISTANCE).flat_map(|by| [self.0.saturating_add(by), self.0 - by - 1]);
+        let mut sockets = numbers.filter_map(|number| socket_to(peer, number));
+        if let Some(socket) = sockets.find(|it| matches!(it.nodelay(), Ok(false))) {
+            // After an error, requests are as slow as without the option.
+            let _ = socket.set_nodelay(true);
         }
     }
 }
