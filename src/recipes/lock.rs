@@ -1,7 +1,7 @@
 //! An exclusive lock: one holder at a time, in the order of arrival.
 //!
 //! ```text
-//! <path>                     a container (persistent for Kazoo's clients), data of no account
+//! <path>                     a container (persistent for Kazoo's clients), its data is ignored
 //! <path>/lock-0000000007     one per contender: ephemeral sequential, its owner as JSON
 //! ```
 //!

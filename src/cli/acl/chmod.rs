@@ -15,7 +15,8 @@ use super::{Change, Update, is_of, refused_top, update_all};
 MODE is an entry, one of + - =, and permissions. The entry is SCHEME:ID, or n for
 the first entry of each list. `zk acl` adds and removes entries.
 Permissions: c create and d delete children, r read, w write, a change this list.
--R lists all nodes first. If it gives the right to read, run it until it succeeds.
+-R lists the subtree before any change, so it cannot reach below unreadable nodes.
+If MODE makes them readable, repeat the command until it succeeds.
 
 Examples:
   zk chmod n-w /zk/nyc/app/config
@@ -30,7 +31,7 @@ pub(in crate::cli) struct Chmod {
     /// With -R: allow whole cells
     #[arg(long, requires = "recursive")]
     force_top: bool,
-    /// The change, such as n+rw or world:anyone=r
+    /// The change, such as world:anyone=r, or n+rw for the first entry
     mode: PermsChange,
     #[command(flatten)]
     nodes: AclNodes,

@@ -1,6 +1,8 @@
 //! `Driver`: the background task of a `ZkConn`, which owns the session.
 //!
-//! The driver sends requests in order, enforces deadlines, and delivers replies and events.
+//! Start at `Driver::run`, the event loop. It sends requests in order through the client crate, `zookeeper_client`,
+//! enforces deadlines, and delivers replies and events. Submodules handle replies (`answers`), reconnects and expiry
+//! (`life`), lost replies (`unresolved`), watches (`watching`), renewals (`leases`) and shutdown (`end`).
 //!
 //! Replies and watch events of the client crate are polled in one set, which yields them in the
 //! order of their wake-ups. That is the order on the wire, so an event is delivered before any

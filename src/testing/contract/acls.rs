@@ -1,4 +1,6 @@
 //! Access control: each permission is denied to one session and used by another.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use std::sync::Arc;
 

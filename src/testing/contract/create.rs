@@ -1,4 +1,6 @@
 //! `create`: its results and errors.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! `delete`: its effects and errors.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::ConnExt as _;

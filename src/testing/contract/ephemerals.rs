@@ -1,4 +1,6 @@
 //! Ephemeral nodes, which end with their session.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};

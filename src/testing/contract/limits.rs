@@ -1,4 +1,6 @@
 //! Large, long and unusual input: what works, and what is refused before it is sent.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use std::time::Duration;
 

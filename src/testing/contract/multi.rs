@@ -1,4 +1,6 @@
 //! `multi`: all operations or none, and which one failed.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::ConnExt as _;

@@ -1,4 +1,6 @@
 //! Requests are sent in the order of the calls, however the replies are awaited.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::ConnExt as _;

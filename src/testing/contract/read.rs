@@ -1,4 +1,6 @@
 //! `get`, `children`, `exists` and `acl`: their results and errors.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use futures::future::join_all;
 

@@ -1,4 +1,6 @@
 //! `read_many`: many reads in one call, each with its own result, in order.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::ConnExt as _;

@@ -1,4 +1,6 @@
 //! Numbers of sequential nodes: the parent counts its creates.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::{Conn, ConnExt as _};

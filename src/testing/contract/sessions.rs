@@ -1,4 +1,6 @@
 //! The session of a connection, and what `close` ends.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use std::time::Duration;
 

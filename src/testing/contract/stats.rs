@@ -1,4 +1,6 @@
 //! Which fields of a stat each change affects.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::ConnExt as _;

@@ -1,4 +1,6 @@
 //! Tree watches: what they report, and that other watches on their path do not affect them.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};

@@ -1,4 +1,6 @@
 //! One-shot watches: when they fire, in which order, and how they are removed.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};

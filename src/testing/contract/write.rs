@@ -1,4 +1,6 @@
 //! `set` and `set_acl`: their effects, and the versions they accept.
+//!
+//! `contract_suite!` turns each public function into a test.
 
 use super::Bench;
 use crate::conn::ConnExt as _;
