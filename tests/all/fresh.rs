@@ -111,6 +111,8 @@ async fn fresh_reads_see_all_confirmed_writes_after_a_leader_was_replaced() {
         .await;
         let confirmed = shared.confirmed.load(Ordering::SeqCst);
         let (synced, read) = (control.sync("/"), control.get_data(shared.path.as_str()));
+        // The control is stale more often if its requests wait at the server when that goes on.
+        tokio::time::sleep(Duration::from_millis(100)).await;
         ensemble.cont(old);
         if let (Ok(()), Ok((data, _))) = (synced.await, read.await) {
             stale += usize::from(number(&data) < confirmed);

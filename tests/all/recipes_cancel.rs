@@ -135,7 +135,7 @@ async fn drop_after(polls: usize, what: What, recipe: &dyn Recipe, meanwhile: Me
         let entered = async {
             let held = recipe.acquire(next.clone(), PATH).await.unwrap();
             while !conn.ephemerals("/").await.unwrap().is_empty() {
-                tokio::task::yield_now().await;
+                sleep(Duration::from_millis(1)).await;
             }
             held
         };

@@ -6,6 +6,7 @@
 //! path of its own. Those for servers run one after the other, each for all recipes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
@@ -15,7 +16,7 @@ use zkcells::testing::servers::Ensemble;
 use zkcells::{ConnExt as _, ErrorKind, Loss, SessionOptions, ZkConn};
 
 use crate::support::cases::{of_downgrades, of_holders, of_queues};
-use crate::support::clients::{TIMEOUT, connect, run_concurrently};
+use crate::support::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
 use crate::support::matrix::{Case, Entry, entries, run};
 use crate::support::random::{random, rounds};
 use crate::support::recipes::rw::{TheReader, TheWriter};
@@ -33,9 +34,15 @@ struct Holding {
     next: Contender,
 }
 
-async fn hold_all(ensemble: &Ensemble, server: usize, healthy: usize) -> Vec<Holding> {
+async fn hold_all(
+    ensemble: &Ensemble,
+    server: usize,
+    healthy: usize,
+    session_timeout: Duration,
+) -> Vec<Holding> {
     let each = all().into_iter().map(|recipe| async move {
-        let rig = Rig::new(recipe, ensemble.addr(server), ensemble.addr(healthy), TIMEOUT).await;
+        let rig =
+            Rig::new(recipe, ensemble.addr(server), ensemble.addr(healthy), session_timeout).await;
         let (guard, session) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
         let next = rig.contend(&rig.healthy).await;
         Holding { rig, session, guard, next }
@@ -104,12 +111,12 @@ async fn each_recipe_survives_a_stopped_server() {
     for _ in 0..rounds(1, 20) {
         let leader = ensemble.until_one_leads().await;
         let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-        let holding = hold_all(&ensemble, server, healthy).await;
+        let holding = hold_all(&ensemble, server, healthy, PATIENT).await;
         ensemble.stop(server);
         sleep(TIMEOUT / 10).await;
         ensemble.cont(server);
         keep_all(holding).await;
-        let holding = hold_all(&ensemble, server, healthy).await;
+        let holding = hold_all(&ensemble, server, healthy, TIMEOUT).await;
         ensemble.stop(server);
         lose_all(holding).await;
         ensemble.cont(server);
@@ -123,7 +130,7 @@ async fn each_recipe_survives_an_isolated_follower() {
     for _ in 0..rounds(1, 20) {
         let leader = ensemble.until_one_leads().await;
         let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-        let holding = hold_all(&ensemble, server, healthy).await;
+        let holding = hold_all(&ensemble, server, healthy, TIMEOUT).await;
         let before = ensemble.held();
         ensemble.cut_from_peers(server);
         lose_all(holding).await;
@@ -160,7 +167,7 @@ async fn each_recipe_survives_a_full_disk() {
     for _ in 0..rounds(1, 20) {
         let leader = ensemble.until_one_leads().await;
         let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-        let holding = hold_all(&ensemble, server, healthy).await;
+        let holding = hold_all(&ensemble, server, healthy, TIMEOUT).await;
         // The server cannot write the renewals.
         ensemble.fill_disk(server).await;
         lose_all(holding).await;

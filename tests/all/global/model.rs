@@ -3,7 +3,7 @@
 //! Three quorums hold one node, whose value is the set of its writes. One replica confirms a write. Two
 //! replicators and two operators can stop at any step for any time.
 
-use std::collections::HashSet;
+use rustc_hash::FxHashSet;
 
 use crate::support::random::rounds;
 
@@ -196,7 +196,7 @@ const FINISHED: [Option<(u8, u8)>; 3] = [Some((u8::MAX, 0)); 3];
 fn check(left: Budget, without: Option<Rule>) -> Result<usize, Box<State>> {
     let mut first = State { left, ..State::default() };
     first.quorums[0].is_primary = true;
-    let (mut seen, mut open) = (HashSet::from([first]), vec![first]);
+    let (mut seen, mut open) = (FxHashSet::from_iter([first]), vec![first]);
     while let Some(state) = open.pop() {
         if !state.is_safe() {
             return Err(state.into());

@@ -1,4 +1,5 @@
-//! Real quorums and processes that are killed, stopped, emptied and restored.
+//! A replicated cell keeps its confirmed writes while real quorums and replicators are killed, stopped,
+//! emptied and restored.
 //!
 //! `ZKCELLS_SECONDS` makes the random faults last longer.
 

@@ -14,7 +14,7 @@ use zkcells::{
 
 use crate::shard_lock::WAIT;
 use crate::support::backends::until_children;
-use crate::support::clients::{Clients, TIMEOUT};
+use crate::support::clients::{Clients, PATIENT, TIMEOUT};
 use crate::support::matrix::{Entry, REPLY_LOST, REQUEST_LOST, RequestFault, entries};
 use crate::support::{soon, until};
 
@@ -209,7 +209,7 @@ async fn delete_denied(rig: Rig) {
 /// A worker that joins or waits, with each fault that it can meet.
 pub(crate) fn matrix() -> Vec<Entry> {
     use OpKind::{Check, Multi, Read};
-    let cases = cases![Rig, TIMEOUT;
+    let mut cases = cases![Rig, TIMEOUT;
         "join, reply lost" => |rig| join(rig, Multi, REPLY_LOST),
         "join, request lost" => |rig| join(rig, Multi, REQUEST_LOST),
         "read, reply lost" => |rig| join(rig, Read, REPLY_LOST),
@@ -222,10 +222,6 @@ pub(crate) fn matrix() -> Vec<Entry> {
         "list of another leader, request lost" => |rig| take_turn(rig, Read, false, REQUEST_LOST),
         "proof, reply lost" => |rig| take_turn(rig, Check, false, REPLY_LOST),
         "proof, request lost" => |rig| take_turn(rig, Check, false, REQUEST_LOST),
-        "late event" => |rig| event_fault(rig, |proxy| {
-            proxy.late_event(Duration::from_millis(700));
-        }, |counts| counts.late > 0),
-        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
         "connection closed" => cut,
         "session expired" => session_expired,
         "false expiry" => false_expiry,
@@ -234,6 +230,13 @@ pub(crate) fn matrix() -> Vec<Entry> {
         "path deleted" => path_deleted,
         "delete denied" => delete_denied,
     ];
+    // A waiter sets its watch again once per session timeout. A release at that moment causes no event.
+    cases.extend(cases![Rig, 3 * PATIENT;
+        "late event" => |rig| event_fault(rig, |proxy| {
+            proxy.late_event(Duration::from_millis(700));
+        }, |counts| counts.late > 0),
+        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
+    ]);
     entries("shards", cases, |server, _, session_timeout| async move {
         Rig::new(&server, session_timeout).await
     })

@@ -70,6 +70,13 @@ pub fn of_queues() -> Vec<Case<Rig>> {
         "create, request lost, waiting" => |rig| enter_as_waiter(rig, OpKind::Create, REQUEST_LOST),
         "list, reply lost, waiting" => |rig| enter_as_waiter(rig, OpKind::Read, REPLY_LOST),
     ];
+    // A waiter sets its watch again once per session timeout. A release at that moment causes no event.
+    cases.extend(cases![Rig, 3 * PATIENT;
+        "late event" => |rig| event_fault(rig, |proxy| {
+            proxy.late_event(Duration::from_millis(1500));
+        }, |c| c.late > 0),
+        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
+    ]);
     cases.extend(cases![Rig, TIMEOUT;
         "create, reply lost, directory deleted" => directory_deleted_meanwhile,
         "connection closed, waiting" => |rig| keep_waiting(rig, |rig| rig.proxy.cut(), |c| c.cut > 0),
@@ -79,10 +86,6 @@ pub fn of_queues() -> Vec<Case<Rig>> {
         "proof at its turn, request lost" => |rig| {
             take_turn(rig, |rig| rig.recipe.proof_op(), REQUEST_LOST)
         },
-        "late event" => |rig| event_fault(rig, |proxy| {
-            proxy.late_event(Duration::from_millis(1500));
-        }, |c| c.late > 0),
-        "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
         "connection lost before the event" => cut_before_the_event,
         "session expired, waiting" => session_of_waiter_expired,
         "false expiry, waiting" => false_expiry_of_waiter,

@@ -144,7 +144,7 @@ impl Clients {
 }
 
 /// The number of cases that run at the same time. More would test the machine.
-const AT_ONCE: usize = 75;
+const AT_ONCE: usize = 40;
 
 /// Runs named cases concurrently, and reports all that fail.
 pub async fn run_concurrently(cases: Vec<(String, BoxFuture<'static, ()>)>) {

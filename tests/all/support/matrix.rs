@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use tokio::time::sleep;
 use zkcells::ConnExt as _;
 use zkcells::fault::Target;
@@ -122,11 +122,12 @@ const REPEATS: usize = 3;
 /// fault. Then the entry runs again.
 pub async fn run(ensemble: &Ensemble, mut entries: Vec<Entry>, rng: &mut Rng) {
     let stalled = Arc::new(Mutex::new(Instant::now()));
-    let (witness, latest) = (connect(ensemble.addr(1), PATIENT).await, stalled.clone());
+    let witnesses = join_all((1..=3).map(|n| connect(ensemble.addr(n), PATIENT))).await;
+    let latest = stalled.clone();
     let watching = async move {
         loop {
             let start = Instant::now();
-            let _ = witness.sync("/").await;
+            join_all(witnesses.iter().map(|witness| witness.sync("/"))).await;
             if start.elapsed() > TIMEOUT / 4 {
                 *latest.lock().unwrap() = Instant::now();
             }
