@@ -35,7 +35,8 @@ async fn keep(cache: Weak<Cache>, path: ZkPath) {
         live.preload(path.clone()).await;
         drop(live);
         tokio::select! {
-            () = missed => {}
+            // An unknown cell may report this again at once.
+            () = missed => sleep(PAUSE).await,
             () = sleep(again) => {}
         }
     }

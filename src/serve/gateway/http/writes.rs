@@ -56,7 +56,7 @@ pub(super) async fn guard(request: Request, next: Next) -> Response {
     if is_known(request.headers()) {
         return next.run(request).await;
     }
-    let error = "writes need the address or the name of this machine in the URL";
+    let error = "writes need an IP address, localhost, or the output of `hostname` in the URL";
     (StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response()
 }
 
