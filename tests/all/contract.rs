@@ -236,9 +236,8 @@ impl Global {
     fn client(&self, auth: &[Auth], replicate: Replicate) -> GlobalConn {
         let quorums = (0..3).map(|index| match &self.servers {
             Some(servers) => {
-                let mut options = options(auth);
-                options.null_data = replicate != Replicate::Never;
-                Arc::new(ZkConn::new(&servers[index], options).unwrap()) as Arc<dyn Conn>
+                Arc::new(ZkConn::new(&servers[index], options(auth).with_null_data()).unwrap())
+                    as Arc<dyn Conn>
             }
             None if replicate == Replicate::Preferred => {
                 Arc::new(self.memory[index].connect_as_superuser())

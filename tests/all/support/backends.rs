@@ -67,6 +67,10 @@ pub async fn until_children(
         loop {
             let (there, made) = conn.exists_watch(dir).await.unwrap();
             if there.is_none() {
+                // Servers delete empty containers.
+                if enough(&[]) {
+                    return Vec::new();
+                }
                 made.await;
                 continue;
             }
