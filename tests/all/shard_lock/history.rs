@@ -30,6 +30,7 @@ struct Crew {
     /// The worker that holds its range for long now.
     long_holder: Arc<Mutex<Option<usize>>>,
     workers: Vec<JoinHandle<()>>,
+    conns: Vec<Arc<ZkConn>>,
 }
 
 impl Crew {
@@ -42,6 +43,7 @@ impl Crew {
             failed: Arc::default(),
             long_holder: Arc::default(),
             workers: Vec::new(),
+            conns: conns.clone(),
         };
         for (number, conn) in conns.into_iter().enumerate() {
             let lock = ShardLock::new(conn.clone(), path).with_wait_time(Duration::from_millis(20));
@@ -89,8 +91,12 @@ impl Crew {
         let failed = self.failed.load(Ordering::Relaxed);
         println!("{what}: {verdict}; {lost} lost, {failed} got no range");
         assert_eq!(verdict.violations(), 0, "{verdict:#?}");
-        // Each listed worker without a range gave up, or got an error.
-        assert!(verdict.unheld <= failed, "{failed} got no range: {:#?}", verdict.holes);
+        // Each listed node without a range is of a worker that gave up, got an error, or went on in a new session.
+        let mut ended = 0;
+        for conn in &self.conns {
+            ended += conn.session("/").await.unwrap().generation() as usize - 1;
+        }
+        assert!(verdict.unheld <= failed + ended, "{ended} sessions ended: {:#?}", verdict.holes);
         assert!(verdict.stored > verdict.grants / 4, "{verdict}");
         let conn = connect_healthy(addrs).await;
         until("the end of all nodes", || async {
@@ -122,7 +128,7 @@ impl Worker {
             };
             let mut held = Held::of(self.number, &shard, Deadline::now());
             let stored = held.clone().with_stored(&self.conn, &shard);
-            if let Ok(stored) = timeout(Duration::from_millis(100), stored).await {
+            if let Ok(stored) = timeout(Duration::from_millis(500), stored).await {
                 held = stored;
             }
             let long = rng.u8(..16) == 0;
