@@ -22,7 +22,7 @@ use crate::support::random::{random, rounds};
 use crate::support::recipes::rw::{TheReader, TheWriter};
 use crate::support::recipes::{AnyGuard, Recipe, TheLock, all};
 use crate::support::rig::{Contender, Rig, acquired, acquired_within};
-use crate::support::shared::ensemble;
+use crate::support::shared::{ensemble, heal};
 use crate::support::{soon, until};
 use crate::{barriers, shard_lock};
 
@@ -120,7 +120,7 @@ async fn each_recipe_survives_a_stopped_server() {
         ensemble.stop(server);
         lose_all(holding).await;
         ensemble.cont(server);
-        ensemble.mend().await;
+        heal(&ensemble).await;
     }
 }
 
@@ -136,7 +136,7 @@ async fn each_recipe_survives_an_isolated_follower() {
         lose_all(holding).await;
         assert!(ensemble.held() > before, "the fault affected nothing");
         fail_on_read_only_server(&ensemble, server).await;
-        ensemble.mend().await;
+        heal(&ensemble).await;
     }
 }
 
@@ -171,7 +171,7 @@ async fn each_recipe_survives_a_full_disk() {
         // The server cannot write the renewals.
         ensemble.fill_disk(server).await;
         lose_all(holding).await;
-        ensemble.mend().await;
+        heal(&ensemble).await;
     }
 }
 
@@ -215,6 +215,6 @@ async fn each_recipe_survives_a_killed_leader_and_a_restarted_server() {
         connect(ensemble.addr(new), TIMEOUT).await.sync("/").await.unwrap();
         ensemble.restart(old);
         run_concurrently(ends).await;
-        ensemble.mend().await;
+        heal(&ensemble).await;
     }
 }

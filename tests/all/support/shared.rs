@@ -7,6 +7,7 @@ use futures::future::select_all;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::sleep;
 use zkcells::testing::servers::Ensemble;
+use zkcells::{SessionOptions, ZkConn};
 
 /// Up to `N` values that take long to create.
 pub struct Pool<T, const N: usize>([Mutex<Option<T>>; N]);
@@ -31,8 +32,21 @@ pub async fn ensemble() -> MappedMutexGuard<'static, Ensemble> {
     static SHARED: Pool<Ensemble, 3> = Pool::new();
     let start = async || Ensemble::start_with(3, "-Dreadonlymode.enabled=true", "").await.unwrap();
     let ensemble = SHARED.take(start).await;
-    ensemble.mend().await;
+    heal(&ensemble).await;
     ensemble
+}
+
+/// Ends all faults, and waits until each server can commit.
+///
+/// A follower that its leader has given up still says for a moment that it serves.
+pub async fn heal(ensemble: &Ensemble) {
+    ensemble.mend().await;
+    for n in 1..=ensemble.count() {
+        // A new session is a commit.
+        let commits =
+            || async { ZkConn::connect(ensemble.addr(n), SessionOptions::default()).await.is_ok() };
+        super::until("a session", commits).await;
+    }
 }
 
 /// The number of different faults of servers.
