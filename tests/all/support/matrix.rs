@@ -134,12 +134,16 @@ pub async fn run(ensemble: &Ensemble, mut entries: Vec<Entry>, rng: &mut Rng) {
             sleep(Duration::from_millis(50)).await;
         }
     };
+    let leader = ensemble.until_one_leads().await;
     rng.shuffle(&mut entries);
     let cases = entries.into_iter().map(|entry| {
         let server = rng.usize(1..=3);
+        // The leader checks quotas, and may apply a write later than a follower has confirmed it.
+        // So one of the clients is connected to the leader.
+        let healthy = if server == leader { server % 3 + 1 } else { leader };
         let place = Place {
             server: ensemble.addr(server).to_owned(),
-            healthy: ensemble.addr(server % 3 + 1).to_owned(),
+            healthy: ensemble.addr(healthy).to_owned(),
             phase: Duration::from_millis(rng.u64(..700)),
         };
         let (name, stalled) = (entry.name.clone(), stalled.clone());

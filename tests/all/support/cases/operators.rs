@@ -108,6 +108,7 @@ pub async fn quota_reached(rig: Rig) {
     rig.until_no_nodes_of(id).await;
     assert!(guard.is_valid());
     tree::remove_all(&rig.third, quota).await.unwrap();
+    rig.faulty.sync(&rig.dir).await.unwrap();
     let next = rig.contend(&rig.faulty).await;
     assert_eq!(guard.release().await, Released::Released);
     acquired(next).await;
