@@ -61,6 +61,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// One or more servers for this process only. Dropping it ends them.
+///
+/// If a test panics, the logs of the servers are kept, and their directory is printed.
 #[must_use = "dropping it ends the servers"]
 pub struct Ensemble {
     /// Declared first, so that the servers end before the links between them.
@@ -455,6 +457,19 @@ impl Ensemble {
         match Process::of(&self.dir(n)) {
             Some(process) => process,
             None => panic!("{self}: server {n} does not run"),
+        }
+    }
+}
+
+impl Drop for Ensemble {
+    fn drop(&mut self) {
+        let kept = self.run.dir().with_extension("logs");
+        if std::thread::panicking() && std::fs::create_dir(&kept).is_ok() {
+            for n in 1..=self.count() {
+                // A missing log must not cause a second panic.
+                let _ = std::fs::copy(self.dir(n).join("server.log"), kept.join(n.to_string()));
+            }
+            eprintln!("{self}: the logs of the servers are in {}", kept.display());
         }
     }
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio::sync::MappedMutexGuard;
+use crate::support::shared::Taken;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply};
 use zkcells::testing::Intercept;
@@ -104,7 +104,7 @@ impl Network {
 
 /// Three servers, each behind a proxy, and the faults for them.
 struct Nemesis {
-    ensemble: MappedMutexGuard<'static, Ensemble>,
+    ensemble: Taken<'static, Ensemble>,
     proxies: Vec<FaultProxy>,
     random: fastrand::Rng,
     /// The next faults of the network.

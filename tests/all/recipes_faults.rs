@@ -126,7 +126,8 @@ async fn each_recipe_survives_a_stopped_server() {
 
 #[tokio::test]
 async fn each_recipe_survives_an_isolated_follower() {
-    let ensemble = ensemble().await;
+    // The read-only mode of ZooKeeper is experimental, so other tests do not share these servers.
+    let ensemble = Ensemble::start_with(3, "-Dreadonlymode.enabled=true", "").await.unwrap();
     for _ in 0..rounds(1, 20) {
         let leader = ensemble.until_one_leads().await;
         let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);

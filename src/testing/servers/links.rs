@@ -183,7 +183,12 @@ async fn accept(
     shared: Arc<Shared>,
 ) {
     let Ok(listener) = TcpListener::from_std(listener) else { return };
-    while let Ok((caller, _)) = listener.accept().await {
+    loop {
+        let Ok((caller, _)) = listener.accept().await else {
+            // For example, too many open files. The link must not stay cut for that.
+            sleep(Duration::from_millis(10)).await;
+            continue;
+        };
         // The task ends with its streams, and at the latest with the runtime.
         tokio::spawn(serve(relay.clone(), back, caller, shared.clone()));
     }

@@ -7,8 +7,8 @@ use std::cell::{Cell, RefCell};
 use std::process::{Child, Stdio};
 use std::time::Instant;
 
+use crate::support::shared::Taken;
 use futures::future::join_all;
-use tokio::sync::MappedMutexGuard;
 use tokio::time::sleep;
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::history::Workload;
@@ -23,7 +23,7 @@ use crate::support::shared::Pool;
 
 /// A new replicated cell on three servers, each behind a proxy. One replica confirms a write.
 struct Sites {
-    servers: MappedMutexGuard<'static, Vec<Ensemble>>,
+    servers: Taken<'static, Vec<Ensemble>>,
     proxies: Vec<FaultProxy>,
     name: String,
     top: String,

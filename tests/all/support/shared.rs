@@ -1,10 +1,11 @@
 //! Ensembles that tests share. One test at a time uses each of them.
 
+use std::ops::Deref;
 use std::time::Duration;
 
 use fastrand::Rng;
 use futures::future::select_all;
-use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 use zkcells::testing::servers::Ensemble;
 use zkcells::{SessionOptions, ZkConn};
@@ -18,19 +19,38 @@ impl<T, const N: usize> Pool<T, N> {
     }
 
     /// Waits for a free value. Creates one if there are fewer than `N`.
-    pub async fn take(&self, make: impl AsyncFnOnce() -> T) -> MappedMutexGuard<'_, T> {
+    pub async fn take(&self, make: impl AsyncFnOnce() -> T) -> Taken<'_, T> {
         let (mut free, ..) = select_all(self.0.iter().map(|one| Box::pin(one.lock()))).await;
         if free.is_none() {
             *free = Some(make().await);
         }
-        MutexGuard::map(free, |one| one.as_mut().unwrap())
+        Taken(free)
     }
 }
 
-/// Returns three healthy servers. A server that has lost the others serves reads.
-pub async fn ensemble() -> MappedMutexGuard<'static, Ensemble> {
+/// A value of a pool. A test that fails does not return it, because it may be broken.
+pub struct Taken<'a, T>(MutexGuard<'a, Option<T>>);
+
+impl<T> Deref for Taken<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0.as_ref().unwrap()
+    }
+}
+
+impl<T> Drop for Taken<'_, T> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            *self.0 = None;
+        }
+    }
+}
+
+/// Returns three healthy servers.
+pub async fn ensemble() -> Taken<'static, Ensemble> {
     static SHARED: Pool<Ensemble, 3> = Pool::new();
-    let start = async || Ensemble::start_with(3, "-Dreadonlymode.enabled=true", "").await.unwrap();
+    let start = async || Ensemble::start(3).await.unwrap();
     let ensemble = SHARED.take(start).await;
     heal(&ensemble).await;
     ensemble

@@ -19,7 +19,7 @@ use super::waiting::{fail_without_party, pass_with_two_more};
 
 use crate::support::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
 use crate::support::random::rounds;
-use crate::support::shared::ensemble;
+use crate::support::shared::{ensemble, heal};
 
 /// A party at the server that fails, and one at another server. Both wait for a third one.
 struct Waiting {
@@ -161,7 +161,7 @@ async fn barriers_survive_a_stopped_or_isolated_server() {
         let later = lose_all(clients).await;
         ensemble.cont(server);
         finish_all(later).await;
-        ensemble.mend().await;
+        heal(&ensemble).await;
         // An isolated server replies, but its replies prove nothing.
         let leader = ensemble.until_one_leads().await;
         let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -170,7 +170,7 @@ async fn barriers_survive_a_stopped_or_isolated_server() {
         ensemble.cut_from_peers(server);
         let later = lose_all(clients).await;
         assert!(ensemble.held() > before, "the fault affected nothing");
-        ensemble.mend().await;
+        heal(&ensemble).await;
         finish_all(later).await;
     }
 }
@@ -212,6 +212,6 @@ async fn barriers_survive_a_killed_leader_and_a_restarted_server() {
             ends.push((name, end.boxed()));
         }
         run_concurrently(ends).await;
-        ensemble.mend().await;
+        heal(&ensemble).await;
     }
 }
