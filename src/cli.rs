@@ -30,14 +30,13 @@ mod create;
 mod describe;
 mod diff;
 mod dns;
-mod early;
 mod edit;
 mod elect;
 mod elock;
-mod end;
 mod endpoint;
 mod global;
 mod group;
+mod lifecycle;
 mod load;
 mod lock;
 mod ls;
@@ -68,6 +67,7 @@ mod target;
 mod touch;
 mod usage;
 mod wait;
+mod warnings;
 mod watch;
 mod who;
 mod zip;
@@ -84,7 +84,7 @@ use output::Stop;
 pub fn main() -> ExitCode {
     // Exits with code 2 on a usage error.
     let args = usage::parse(std::env::args_os()).unwrap_or_else(|err| err.exit());
-    let code = end::run(args).unwrap_or_else(|err| {
+    let code = lifecycle::run(args).unwrap_or_else(|err| {
         output::print_error(&err);
         context::FAILED
     });
@@ -123,7 +123,7 @@ async fn dispatch(context: &mut Context, verb: Verb) -> Result<(), Stop> {
         Verb::Watch(args) => watch::run(context.named("watch"), args).await,
         Verb::Wait(args) => wait::run(context.named("wait"), args).await,
         Verb::Barrier(args) => barrier::run(context, args).await,
-        // `end::run` has handled them, because they need no connection.
+        // `lifecycle::run` has handled them, because they need no connection.
         Verb::Supervise(_) | Verb::Completion(_) | Verb::Man(_) => Ok(()),
         #[cfg(feature = "serve")]
         Verb::Serve(_) => Ok(()),

@@ -19,7 +19,7 @@ use crate::error::{Error, ErrorKind};
 use crate::request::{Read, ReadReply};
 
 use super::args::Args;
-use super::{end, names, target, usage};
+use super::{lifecycle, names, target, usage};
 
 /// How long a key press waits for servers, unless `--timeout` is given.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -168,7 +168,7 @@ fn nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     let args = usage::parse(options.to_vec()).ok()?;
     let is_single_quorum = args.only_server().is_some();
     names::set(args.literal, is_single_quorum);
-    let cells = end::cells(&args).ok()?;
+    let cells = lifecycle::cells(&args).ok()?;
     if !is_single_quorum && start.matches('/').count() <= 2 {
         let paths =
             names::of_cells(&cells).into_iter().map(|name| format!("{}/{name}/", Cells::PREFIX));
@@ -178,10 +178,10 @@ fn nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     // For verbs that wait, `--timeout` may be hours.
     let limit = args.timeout.unwrap_or(LIMIT).min(10 * LIMIT);
     let found = runtime.block_on(async {
-        let conn = end::connect(cells, is_single_quorum, None).ok()?;
+        let conn = lifecycle::connect(cells, is_single_quorum, None).ok()?;
         let found = timeout(limit, children(&*conn, start)).await;
         // A session that cannot be closed expires.
-        let _ = timeout(end::CLOSE_AFTER_READS, conn.close()).await;
+        let _ = timeout(lifecycle::CLOSE_AFTER_READS, conn.close()).await;
         found.ok()?
     });
     runtime.shutdown_background();

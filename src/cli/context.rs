@@ -108,20 +108,25 @@ impl Context {
 
     /// Another connection like `conn`, with sessions of its own.
     pub(super) fn another_conn(&self) -> Result<Arc<dyn Conn>, Error> {
-        let tree =
-            super::end::connect(self.cells.clone(), self.is_single_quorum, self.give_up_after)?;
+        let tree = super::lifecycle::connect(
+            self.cells.clone(),
+            self.is_single_quorum,
+            self.give_up_after,
+        )?;
         Ok(Arc::new(WithTimeout::new(tree, self.timeout)))
     }
 
     /// Returns a connection to `servers`, with the credentials of the command line.
     pub(super) fn quorum(&mut self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
-        let cells = super::end::only_quorum(self.cells.settings(), servers)?.build()?;
+        let cells = super::lifecycle::only_quorum(self.cells.settings(), servers)?.build()?;
         let address = |cells: &Cells| cells.cell(&CellName::local()).map(|cell| cell.address).ok();
         if self.is_single_quorum && address(&cells) == address(&self.cells) {
             return Ok(self.conn.clone());
         }
-        let conn =
-            WithTimeout::new(super::end::connect(cells, true, self.give_up_after)?, self.timeout);
+        let conn = WithTimeout::new(
+            super::lifecycle::connect(cells, true, self.give_up_after)?,
+            self.timeout,
+        );
         Ok(self.close_at_end(servers, Arc::new(conn)))
     }
 

@@ -312,7 +312,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
     let mut dns = match args.dns {
         None => None,
         Some(address) => {
-            let conn = super::end::connect(cells.clone(), is_single_quorum, None)?;
+            let conn = super::lifecycle::connect(cells.clone(), is_single_quorum, None)?;
             let zones = args.dns_zone.iter().map(|(domain, path)| {
                 Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
             });

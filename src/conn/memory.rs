@@ -18,7 +18,7 @@ mod conn;
 mod disconnected;
 mod events;
 mod json;
-mod line;
+mod link;
 mod lives;
 mod opening;
 mod quorum;

@@ -1,6 +1,6 @@
 //! `Backend`: the interface between the TCP code in `connection` and the code that answers requests.
 //!
-//! `MemoryQuorum` implements it for the in-memory server, and `Entrance` for the gateway.
+//! `MemoryQuorum` implements it for the in-memory server, and `Port` for the gateway.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -9,13 +9,13 @@
 //! show its own writes and never an older state after a newer one, and an event comes before any reply that
 //! shows the change.
 
-mod alone;
 mod client;
-mod entrance;
 mod events;
+mod exclusive;
 mod handover;
 mod http;
 mod options;
+mod port;
 mod requests;
 mod rights;
 mod top;
@@ -34,10 +34,10 @@ use tokio::sync::broadcast;
 use tokio::task::AbortHandle;
 
 use self::client::{Client, Link};
-use self::entrance::Entrance;
 #[cfg(feature = "dns")]
 pub(super) use self::handover::listen;
 pub use self::options::GatewayOptions;
+use self::port::Port;
 use self::translate::Prefix;
 use self::upstream::{Credentials, Upstream};
 use super::{Limits, Shared, connection, not_bound};
@@ -211,16 +211,15 @@ impl Gateway {
         self.ports.push((prefix.clone(), address));
         let elsewhere = before.flatten().map(|known| known.1);
         let core = self.core.clone();
-        let accepting =
-            self.accept(listener, Entrance { core, prefix, elsewhere, is_leaving: false });
+        let accepting = self.accept(listener, Port { core, prefix, elsewhere, is_leaving: false });
         self.accepting.push(accepting);
         Ok(address)
     }
 
-    fn accept(&self, listener: TcpListener, entrance: Entrance) -> AbortHandle {
+    fn accept(&self, listener: TcpListener, port: Port) -> AbortHandle {
         let shared = Arc::new(Shared {
-            limits: entrance.core.options.limits,
-            backend: Box::new(entrance),
+            limits: port.core.options.limits,
+            backend: Box::new(port),
             open: AtomicUsize::new(0),
             delay: AtomicU64::new(0),
         });
@@ -317,7 +316,7 @@ impl Core {
             }
         }
         let clients: Vec<_> = self.clients().values().cloned().collect();
-        for own in clients.iter().filter_map(|client| client.line().own.clone()) {
+        for own in clients.iter().filter_map(|client| client.queue().own.clone()) {
             own.tree.replace(cells.clone());
         }
     }
@@ -360,9 +359,9 @@ impl Core {
     fn remove(&self, id: i64) -> Option<(Option<Link>, Option<Pending<()>>)> {
         let client = self.clients.write().unwrap_or_else(PoisonError::into_inner).remove(&id)?;
         let (upstream, own) = {
-            let line = &mut *client.line();
-            line.steps.clear();
-            (line.upstream.clone(), line.own.take())
+            let queue = &mut *client.queue();
+            queue.steps.clear();
+            (queue.upstream.clone(), queue.own.take())
         };
         upstream.end(id);
         let closing = own.map(|own| {

@@ -45,8 +45,8 @@ mod connection;
 mod end;
 mod faults;
 mod interceptor;
-mod line;
 mod log;
+mod queue;
 
 use std::fmt;
 use std::net::SocketAddr;

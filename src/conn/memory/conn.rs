@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::line::Line;
+use super::link::Link;
 use super::quorum::MemoryQuorum;
 use crate::conn::{Conn, Pending};
 use crate::node::Acl;
@@ -47,7 +47,7 @@ use crate::request::{Reply, Request};
 /// | [`MemoryQuorum::advance`] | time passes; a session without a connection ends | `ended` |
 #[doc(alias = "fakezk")]
 pub struct MemoryConn {
-    pub(super) line: Arc<Line>,
+    pub(super) link: Arc<Link>,
     /// The ACL of created nodes without one of their own.
     pub(super) acl: Vec<Acl>,
 }
@@ -60,18 +60,18 @@ impl MemoryConn {
 
     /// The quorum to which it is connected.
     pub fn quorum(&self) -> &MemoryQuorum {
-        &self.line.quorum
+        &self.link.quorum
     }
 }
 
 impl Conn for MemoryConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
         request.fill_acl(&self.acl);
-        self.line.call(request)
+        self.link.call(request)
     }
 
     fn close(&self) -> Pending<()> {
-        self.line.close();
+        self.link.close();
         Pending::ready(Ok(()))
     }
 }
@@ -84,7 +84,7 @@ impl Default for MemoryConn {
 
 impl Drop for MemoryConn {
     fn drop(&mut self) {
-        self.line.close();
+        self.link.close();
     }
 }
 
@@ -98,7 +98,7 @@ impl fmt::Debug for MemoryConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryConn")
             .field("quorum", self.quorum())
-            .field("session", &self.line.inner().session)
+            .field("session", &self.link.inner().session)
             .finish_non_exhaustive()
     }
 }

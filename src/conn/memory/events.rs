@@ -17,7 +17,7 @@ use crate::watch::Event;
 #[derive(Default)]
 pub(super) struct Events {
     delivery: Mutex<Delivery>,
-    /// Wakes the timer task (`line/keeper.rs`) when something is due earlier than before.
+    /// Wakes the timer task (`link/keeper.rs`) when something is due earlier than before.
     pub(super) wake: Notify,
 }
 

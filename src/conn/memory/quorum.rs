@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::conn::MemoryConn;
 use super::events::Events;
 use super::json;
-use super::line::Line;
+use super::link::Link;
 use super::opening::Opening;
 use super::state::{Client, State};
 use crate::auth::{Auth, Secret};
@@ -47,7 +47,7 @@ struct Shared {
     last_session: AtomicI64,
     state: Mutex<State>,
     /// Its connections.
-    lines: Mutex<Vec<Weak<Line>>>,
+    links: Mutex<Vec<Weak<Link>>>,
 }
 
 impl MemoryQuorum {
@@ -105,7 +105,7 @@ impl MemoryQuorum {
             // detected.
             last_session: AtomicI64::new((1 << 56) | ((number & 0xff_ffff) << 32)),
             state: Mutex::new(State::new()),
-            lines: Mutex::default(),
+            links: Mutex::default(),
         }))
     }
 
@@ -136,14 +136,14 @@ impl MemoryQuorum {
     /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
     pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
         let acl = options.acl.clone();
-        MemoryConn { line: Line::open(self.clone(), options.into()), acl }
+        MemoryConn { link: Link::open(self.clone(), options.into()), acl }
     }
 
     /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
     pub fn connect_as_superuser(&self) -> MemoryConn {
         let mut opening = Opening::from(SessionOptions::default());
         opening.identities.push(super::access::Identity::superuser());
-        MemoryConn { acl: opening.options.acl.clone(), line: Line::open(self.clone(), opening) }
+        MemoryConn { acl: opening.options.acl.clone(), link: Link::open(self.clone(), opening) }
     }
 
     /// Advances the clock of the quorum, and deletes the containers and TTL nodes that expire by
@@ -157,9 +157,9 @@ impl MemoryQuorum {
     /// time only.
     pub fn advance(&self, by: Duration) {
         self.state().advance(by);
-        let lines: Vec<_> = self.lines().iter().filter_map(Weak::upgrade).collect();
-        for line in lines {
-            line.clock_advanced(by);
+        let links: Vec<_> = self.links().iter().filter_map(Weak::upgrade).collect();
+        for link in links {
+            link.clock_advanced(by);
         }
     }
 
@@ -211,16 +211,16 @@ impl MemoryQuorum {
     }
 
     /// Adds a connection, to be notified when the clock is advanced.
-    pub(super) fn enter(&self, line: &Arc<Line>) {
-        let mut lines = self.lines();
-        if lines.len() == lines.capacity() {
-            lines.retain(|line| line.strong_count() > 0);
+    pub(super) fn enter(&self, link: &Arc<Link>) {
+        let mut links = self.links();
+        if links.len() == links.capacity() {
+            links.retain(|link| link.strong_count() > 0);
         }
-        lines.push(Arc::downgrade(line));
+        links.push(Arc::downgrade(link));
     }
 
-    fn lines(&self) -> MutexGuard<'_, Vec<Weak<Line>>> {
-        self.0.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    fn links(&self) -> MutexGuard<'_, Vec<Weak<Link>>> {
+        self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the state of the quorum.

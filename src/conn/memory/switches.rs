@@ -23,8 +23,8 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn fault_counts(&self) -> FaultCounts {
-        let mut counts = self.line.inner().counts.clone();
-        self.line.events.count(&mut counts);
+        let mut counts = self.link.inner().counts.clone();
+        self.link.events.count(&mut counts);
         counts
     }
 
@@ -46,7 +46,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn cut(&self) {
-        self.line.change(|line, inner| inner.counts.cut += u64::from(line.break_off(inner)));
+        self.link.change(|link, inner| inner.counts.cut += u64::from(link.break_off(inner)));
     }
 
     /// Keeps the connection from being restored after it breaks, until [`join`](Self::join).
@@ -69,7 +69,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn refuse(&self) {
-        self.line.change(|_, inner| inner.faults.refusing = true);
+        self.link.change(|_, inner| inner.faults.refusing = true);
     }
 
     /// Breaks the connection until [`join`](Self::join), as if no server answered.
@@ -123,9 +123,9 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn join(&self) {
-        self.line.change(|line, inner| {
+        self.link.change(|link, inner| {
             inner.faults.refusing = false;
-            line.attach(inner);
+            link.attach(inner);
         });
     }
 
@@ -149,7 +149,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn delay(&self, delay: Duration) {
-        self.line.change(|_, inner| inner.faults.delay = delay);
+        self.link.change(|_, inner| inner.faults.delay = delay);
     }
 
     // --- requests
@@ -176,7 +176,7 @@ impl MemoryConn {
     /// ```
     pub fn swallow_reply(&self, of: impl Into<Target>) {
         let of = of.into();
-        self.line.change(|_, inner| inner.faults.swallow.push(of));
+        self.link.change(|_, inner| inner.faults.swallow.push(of));
     }
 
     /// Loses the next matching request before it is applied, and breaks the connection as
@@ -198,7 +198,7 @@ impl MemoryConn {
     /// ```
     pub fn drop_request(&self, of: impl Into<Target>) {
         let of = of.into();
-        self.line.change(|_, inner| inner.faults.drop.push(of));
+        self.link.change(|_, inner| inner.faults.drop.push(of));
     }
 
     // --- events
@@ -222,8 +222,8 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn late_event(&self, delay: Duration) {
-        self.line.events.late(delay);
-        self.line.change(|_, _| {});
+        self.link.events.late(delay);
+        self.link.change(|_, _| {});
     }
 
     /// Delivers the next watch event twice.
@@ -243,7 +243,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn duplicate_event(&self) {
-        self.line.events.twice();
+        self.link.events.twice();
     }
 
     // --- the session
@@ -263,8 +263,8 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn expire(&self) {
-        self.line.change(|line, inner| {
-            if line.quorum.expire(inner.session.id()) {
+        self.link.change(|link, inner| {
+            if link.quorum.expire(inner.session.id()) {
                 inner.count_end();
             }
         });

@@ -1,6 +1,6 @@
 //! The gateway's state for one client session.
 //!
-//! A `Client` has a `Link` (its current TCP connection) and a `Line` (its ordered queue of requests). A
+//! A `Client` has a `Link` (its current TCP connection) and a `Queue` (its ordered queue of requests). A
 //! client that creates ephemeral nodes also has `Own`: dedicated upstream sessions. The module `requests`
 //! processes the queue.
 
@@ -39,7 +39,7 @@ pub(super) struct Client {
     pub(super) received: AtomicU64,
     /// Whether the client has a dedicated session with any cell.
     pub(super) has_own: AtomicBool,
-    line: Mutex<Line>,
+    queue: Mutex<Queue>,
     link: Mutex<Option<Link>>,
 }
 
@@ -56,12 +56,12 @@ pub(super) struct Link {
 }
 
 /// A client's queue of unanswered requests, and the state needed to route them.
-pub(super) struct Line {
+pub(super) struct Queue {
     pub(super) steps: VecDeque<Step>,
     /// Whether a task is processing `steps`.
     pub(super) is_running: bool,
     /// Whether this task has a request that later ones must not overtake.
-    pub(super) is_alone: bool,
+    pub(super) is_exclusive: bool,
     pub(super) credentials: Credentials,
     pub(super) upstream: Arc<Upstream>,
     /// The upstream of the last read. A different upstream may lag behind it.
@@ -112,8 +112,8 @@ pub(super) enum Work {
     Sent(Sent),
     /// Not sent yet. The request may need earlier replies, a session, a sync or an upstream watch first.
     Waiting(Call),
-    /// Handled by the module `alone`, after all earlier requests are answered.
-    Alone(Request),
+    /// Handled by the module `exclusive`, after all earlier requests are answered.
+    Exclusive(Request),
 }
 
 /// A request in flight to a cell, with the data needed to translate its reply.
@@ -136,10 +136,10 @@ pub(super) struct Asked {
 
 impl Client {
     pub(super) fn new(id: i64, password: Bytes, timeout: u64, upstream: Arc<Upstream>) -> Client {
-        let line = Line {
+        let queue = Queue {
             steps: VecDeque::new(),
             is_running: false,
-            is_alone: false,
+            is_exclusive: false,
             credentials: Credentials::new(),
             upstream,
             read_from: None,
@@ -156,13 +156,13 @@ impl Client {
             heard: AtomicU64::new(0),
             received: AtomicU64::new(0),
             has_own: AtomicBool::new(false),
-            line: Mutex::new(line),
+            queue: Mutex::new(queue),
             link: Mutex::new(None),
         }
     }
 
-    pub(super) fn line(&self) -> MutexGuard<'_, Line> {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn link(&self) -> MutexGuard<'_, Option<Link>> {
@@ -177,7 +177,7 @@ impl Client {
     /// Whether a dedicated session is disconnected. The client must then be disconnected too, or it would
     /// trust its locks for too long.
     pub(super) fn is_cut_off(&self) -> bool {
-        let own = self.line().own.clone();
+        let own = self.queue().own.clone();
         own.is_some_and(|own| {
             own.sessions().values().any(|session| session.state() != SessionState::Connected)
         })

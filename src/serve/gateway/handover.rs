@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpSocket, ToSocketAddrs, lookup_host};
 use tokio::task::AbortHandle;
 
 use super::Gateway;
-use super::entrance::Entrance;
+use super::port::Port;
 use crate::error::{Error, ErrorKind};
 use crate::serve::not_bound;
 
@@ -111,7 +111,7 @@ impl Gateway {
             ports.push((address.port(), listener.local_addr().map_err(not_bound)?));
             let core = self.core.clone();
             self.leaving.push(
-                self.accept(listener, Entrance { core, prefix, elsewhere: None, is_leaving: true }),
+                self.accept(listener, Port { core, prefix, elsewhere: None, is_leaving: true }),
             );
         }
         let successor = Predecessor { ports, http: self.http.map(|http| http.port()) };

@@ -1,6 +1,6 @@
 //! The gateway's request pipeline: forwards client requests to the cells and replies in request order.
 //!
-//! `Entrance::take` decodes and queues a request, and `Entrance::run` processes the queue. A request uses a
+//! `Port::take` decodes and queues a request, and `Port::run` processes the queue. A request uses a
 //! shared session or the client's dedicated one (`Route`). After a write through the dedicated session, the
 //! next read of that cell waits for a `sync`, so that the client sees its own write.
 
@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::time::timeout;
 
-use super::client::{Asked, Client, Line, Own, Route, Sent, Step, Work};
-use super::entrance::Entrance;
+use super::client::{Asked, Client, Own, Queue, Route, Sent, Step, Work};
+use super::port::Port;
 use super::translate::{self, Call};
 use super::upstream::{self, Upstream};
 use super::{Core, top};
@@ -33,28 +33,28 @@ const WINDOW: usize = 1000;
 
 impl Client {
     pub(super) fn is_busy(&self) -> bool {
-        self.line().steps.len() >= WINDOW
+        self.queue().steps.len() >= WINDOW
     }
 
     /// Whether all requests have their replies.
     pub(super) fn is_idle(&self) -> bool {
-        self.line().is_idle()
+        self.queue().is_idle()
     }
 
     /// Drops the credentials, watches and unsent requests of a closed connection. The session stays open.
     pub(super) fn disconnected(&self, core: &Core) {
         let anonymous = core.upstream(&super::Credentials::new(), self.id);
-        let line = &mut *self.line();
+        let queue = &mut *self.queue();
         // Requests that were sent may still take effect. Those of the next connection must come after them.
-        line.steps.retain(|step| matches!(step.work, Work::Sent(_)));
-        line.credentials.clear();
-        let before = std::mem::replace(&mut line.upstream, anonymous);
-        line.earlier =
+        queue.steps.retain(|step| matches!(step.work, Work::Sent(_)));
+        queue.credentials.clear();
+        let before = std::mem::replace(&mut queue.upstream, anonymous);
+        queue.earlier =
             before.end(self.id).into_iter().map(|earlier| (earlier.0.clone(), earlier)).collect();
     }
 }
 
-impl Line {
+impl Queue {
     /// Whether all requests of the client go through shared sessions that show all its writes.
     fn is_plain(&self) -> bool {
         self.own.is_none()
@@ -73,10 +73,10 @@ impl Line {
 
     /// Whether the last request in the queue waits. Then a later one waits, too.
     fn is_waiting(&self) -> bool {
-        self.is_alone
+        self.is_exclusive
             || matches!(
                 self.steps.back(),
-                Some(Step { work: Work::Waiting(_) | Work::Alone(_), .. })
+                Some(Step { work: Work::Waiting(_) | Work::Exclusive(_), .. })
             )
     }
 
@@ -113,12 +113,12 @@ impl Core {
     }
 
     /// The session through which a request has to go.
-    fn route(&self, line: &Line, call: &Call) -> Result<Route, ErrorCode> {
-        if !call.op.is_write() || line.own.is_none() && !creates_ephemeral(&call.op) {
+    fn route(&self, queue: &Queue, call: &Call) -> Result<Route, ErrorCode> {
+        if !call.op.is_write() || queue.own.is_none() && !creates_ephemeral(&call.op) {
             return Ok(Route::Shared);
         }
         let cell = self.cell_of(&call.path)?;
-        let has_own = line.own.as_ref().is_some_and(|own| own.session(&cell).is_some());
+        let has_own = queue.own.as_ref().is_some_and(|own| own.session(&cell).is_some());
         Ok(match has_own || creates_ephemeral(&call.op) {
             true => Route::Own(cell),
             false => Route::Shared,
@@ -126,23 +126,24 @@ impl Core {
     }
 
     /// The route of a request, if it can be sent now.
-    fn ready(&self, line: &mut Line, call: &Call) -> Option<Route> {
-        let is_watched = call.watch.is_none() || line.upstream.conn.is_watched(&call.path);
-        if line.is_plain() && !creates_ephemeral(&call.op) {
+    fn ready(&self, queue: &mut Queue, call: &Call) -> Option<Route> {
+        let is_watched = call.watch.is_none() || queue.upstream.conn.is_watched(&call.path);
+        if queue.is_plain() && !creates_ephemeral(&call.op) {
             return is_watched.then_some(Route::Shared);
         }
-        let route = self.route(line, call).ok()?;
-        if !line.is_idle() && line.route != route {
+        let route = self.route(queue, call).ok()?;
+        if !queue.is_idle() && queue.route != route {
             return None;
         }
         let is_ready = match &route {
-            Route::Own(cell) => line.own.as_ref().is_some_and(|own| {
-                own.credentials == line.credentials && own.session(cell).is_some()
+            Route::Own(cell) => queue.own.as_ref().is_some_and(|own| {
+                own.credentials == queue.credentials && own.session(cell).is_some()
             }),
             Route::Shared if call.op.is_write() => true,
             Route::Shared => {
                 let cells = self.cells();
-                is_watched && !self.cells_read(call).iter().any(|cell| line.is_behind(cell, &cells))
+                is_watched
+                    && !self.cells_read(call).iter().any(|cell| queue.is_behind(cell, &cells))
             }
         };
         is_ready.then_some(route)
@@ -156,15 +157,15 @@ impl Core {
     ) -> Result<Route, ErrorCode> {
         let patience = client.patience();
         let (route, upstream) = {
-            let line = client.line();
-            (self.route(&line, call)?, line.upstream.clone())
+            let queue = client.queue();
+            (self.route(&queue, call)?, queue.upstream.clone())
         };
         match &route {
             Route::Own(cell) => self.open_own(client, cell).await?,
             Route::Shared if call.op.is_write() => {}
             Route::Shared => {
                 for cell in self.cells_read(call) {
-                    let is_behind = client.line().is_behind(&cell, &self.cells());
+                    let is_behind = client.queue().is_behind(&cell, &self.cells());
                     if is_behind {
                         self.catch_up(client, &upstream, &cell).await?;
                     }
@@ -191,17 +192,17 @@ impl Core {
         let sync = request::Request::new(Op::Sync, Cells::path_of(cell));
         let sync = sync.with_timeout(client.patience());
         let own = {
-            let line = client.line();
-            line.own.clone().filter(|_| line.unsettled.contains(cell))
+            let queue = client.queue();
+            queue.own.clone().filter(|_| queue.unsettled.contains(cell))
         };
         if let Some(own) = own {
             // It comes after the write in the same session.
             own.tree.call(sync.clone()).await.map_err(|err| translate::code(&err))?;
         }
         upstream.conn.call(sync).await.map_err(|err| translate::code(&err))?;
-        let line = &mut *client.line();
-        line.behind.remove(cell);
-        line.unsettled.remove(cell);
+        let queue = &mut *client.queue();
+        queue.behind.remove(cell);
+        queue.unsettled.remove(cell);
         Ok(())
     }
 
@@ -212,9 +213,9 @@ impl Core {
         cell: &CellName,
     ) -> Result<(), ErrorCode> {
         let own = {
-            let line = &mut *client.line();
-            let credentials = line.credentials.clone();
-            let own = line.own.get_or_insert_with(|| {
+            let queue = &mut *client.queue();
+            let credentials = queue.credentials.clone();
+            let own = queue.own.get_or_insert_with(|| {
                 let timeout = client.timeout.load(Ordering::Relaxed);
                 let timeout = Some(std::time::Duration::from_millis(timeout));
                 let tree = upstream::connect(self.cells(), &credentials, timeout);
@@ -223,7 +224,7 @@ impl Core {
             own.clone()
         };
         // It has the rights of the credentials with which it was opened.
-        if own.credentials != client.line().credentials {
+        if own.credentials != client.queue().credentials {
             return Err(ErrorCode::NO_AUTH);
         }
         if own.session(cell).is_some() {
@@ -242,9 +243,9 @@ impl Core {
     }
 
     /// Sends a request. Requests of one client are sent in their order.
-    fn send(&self, client: &Client, line: &mut Line, call: Call, route: Route) -> Work {
+    fn send(&self, client: &Client, queue: &mut Queue, call: Call, route: Route) -> Work {
         let Call { op, path, watch, form } = call;
-        let upstream = line.upstream.clone();
+        let upstream = queue.upstream.clone();
         let is_read = !op.is_write();
         let mut request = request::Request::new(op, path.clone()).with_timeout(client.patience());
         let asked = match watch {
@@ -260,21 +261,21 @@ impl Core {
                 Some(Asked { path: watched, kinds, is_new })
             }
         };
-        let reply = match (&route, &line.own) {
+        let reply = match (&route, &queue.own) {
             (Route::Own(cell), Some(own)) => {
                 // No other one: its ephemeral nodes would be gone.
                 request.session = own.session(cell).map(|session| session.id());
-                line.behind.insert(cell.clone());
+                queue.behind.insert(cell.clone());
                 own.tree.call(request)
             }
             _ => {
-                if is_read && line.read_from.is_none() {
-                    line.read_from = Some(upstream.clone());
+                if is_read && queue.read_from.is_none() {
+                    queue.read_from = Some(upstream.clone());
                 }
                 upstream.conn.call(request)
             }
         };
-        line.route = route.clone();
+        queue.route = route.clone();
         Work::Sent(Sent { form, path, route, watch: asked, upstream, reply })
     }
 }
@@ -303,7 +304,7 @@ async fn follow(core: std::sync::Weak<Core>, client: std::sync::Weak<Client>, se
     }
 }
 
-impl Entrance {
+impl Port {
     /// Decodes a request and queues it. Pings are answered at once.
     pub(super) fn take(&self, from: Attached, mut payload: Bytes, out: &Arc<Outbox>) {
         let core = &self.core;
@@ -348,7 +349,7 @@ impl Entrance {
             | Request::GetEphemerals { .. }
             | Request::GetAllChildrenNumber { .. }
             | Request::WhoAmI {}
-            | Request::CloseSession {} => return Work::Alone(request),
+            | Request::CloseSession {} => return Work::Exclusive(request),
             Request::Reconfig { .. } => return Work::Known(Err(ErrorCode::RECONFIG_DISABLED)),
             Request::GetData { watch, .. }
             | Request::Exists { watch, .. }
@@ -360,7 +361,7 @@ impl Entrance {
             let full = self.prefix.full(request.path().unwrap_or_default());
             if top::is_above_cells(&full) {
                 return match watch {
-                    true => Work::Alone(request),
+                    true => Work::Exclusive(request),
                     false => Work::Known(top::answer(&request, &full, &self.core.cells())),
                 };
             }
@@ -374,23 +375,23 @@ impl Entrance {
     /// Sends a request if possible, and replies at once if the reply is known.
     fn push(&self, client: &Arc<Client>, mut step: Step) {
         let core = &self.core;
-        let mut line = client.line();
+        let mut queue = client.queue();
         if let Work::Waiting(call) = step.work {
-            let route = if line.is_waiting() { None } else { core.ready(&mut line, &call) };
+            let route = if queue.is_waiting() { None } else { core.ready(&mut queue, &call) };
             step.work = match route {
-                Some(route) => core.send(client, &mut line, call, route),
+                Some(route) => core.send(client, &mut queue, call, route),
                 None => Work::Waiting(call),
             };
         }
-        if line.is_idle() {
+        if queue.is_idle() {
             match step.work {
                 Work::Known(reply) => {
-                    drop(line);
+                    drop(queue);
                     return client.reply(&step.out, step.xid, self.zxid(client), &reply, None);
                 }
                 Work::Sent(mut sent) => match (&mut sent.reply).now_or_never() {
                     Some(reply) => {
-                        drop(line);
+                        drop(queue);
                         return self.conclude(client, step.xid, &step.out, sent, reply);
                     }
                     None => step.work = Work::Sent(sent),
@@ -398,9 +399,9 @@ impl Entrance {
                 work => step.work = work,
             }
         }
-        line.steps.push_back(step);
-        if !line.is_running {
-            line.is_running = true;
+        queue.steps.push_back(step);
+        if !queue.is_running {
+            queue.is_running = true;
             tokio::spawn(self.clone().run(client.clone()));
         }
     }
@@ -414,13 +415,13 @@ impl Entrance {
         let mut last: Option<Arc<Outbox>> = None;
         loop {
             let step = {
-                let mut line = client.line();
-                line.is_alone = false;
-                let Some(step) = line.steps.pop_front() else {
-                    line.is_running = false;
+                let mut queue = client.queue();
+                queue.is_exclusive = false;
+                let Some(step) = queue.steps.pop_front() else {
+                    queue.is_running = false;
                     break;
                 };
-                line.is_alone = matches!(step.work, Work::Waiting(_) | Work::Alone(_));
+                queue.is_exclusive = matches!(step.work, Work::Waiting(_) | Work::Exclusive(_));
                 step
             };
             let Step { xid, work, out } = step;
@@ -452,9 +453,9 @@ impl Entrance {
                     self.settle(&client, &sent, &reply).await;
                     self.conclude(&client, xid, &out, sent, reply);
                 }
-                Work::Alone(request) => {
+                Work::Exclusive(request) => {
                     out.wake();
-                    self.alone(&client, xid, &out, request).await;
+                    self.exclusive(&client, xid, &out, request).await;
                 }
                 // It was sent above.
                 Work::Waiting(_) => {}
@@ -468,20 +469,20 @@ impl Entrance {
 
     /// Sends a request that had to wait, and those after it that need not wait any longer.
     fn send_waiting(&self, client: &Client, call: Call, route: Route) -> Work {
-        let line = &mut *client.line();
-        line.is_alone = false;
-        let first = self.core.send(client, line, call, route);
-        for index in 0..line.steps.len() {
+        let queue = &mut *client.queue();
+        queue.is_exclusive = false;
+        let first = self.core.send(client, queue, call, route);
+        for index in 0..queue.steps.len() {
             let placeholder = Work::Known(Err(ErrorCode::SYSTEM));
-            let work = std::mem::replace(&mut line.steps[index].work, placeholder);
+            let work = std::mem::replace(&mut queue.steps[index].work, placeholder);
             let (work, is_sent) = match work {
-                Work::Waiting(call) => match self.core.ready(line, &call) {
-                    Some(route) => (self.core.send(client, line, call, route), true),
+                Work::Waiting(call) => match self.core.ready(queue, &call) {
+                    Some(route) => (self.core.send(client, queue, call, route), true),
                     None => (Work::Waiting(call), false),
                 },
                 work => (work, false),
             };
-            line.steps[index].work = work;
+            queue.steps[index].work = work;
             if !is_sent {
                 break;
             }
@@ -493,7 +494,7 @@ impl Entrance {
     async fn settle(&self, client: &Client, sent: &Sent, reply: &Result<Reply, Error>) {
         let Route::Own(cell) = &sent.route else { return };
         if reply.as_ref().is_err_and(|err| translate::code(err) == ErrorCode::CONNECTION_LOSS) {
-            client.line().unsettled.insert(cell.clone());
+            client.queue().unsettled.insert(cell.clone());
         }
         let paths = [Some(sent.path.clone()), sent.path.parent()];
         let is_watched =

@@ -1,6 +1,6 @@
 //! Relays one client connection through the `FaultProxy`.
 //!
-//! The `Interceptor` chooses an action for each frame. One `Line` (a delivery queue) per direction then
+//! The `Interceptor` chooses an action for each frame. One `Queue` per direction then
 //! writes the frames.
 
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::faults::{Direction, Shared};
 use super::interceptor::{Action, Interceptor, Payload};
-use super::line::{CountedFault, Entrance, Item, Line};
+use super::queue::{CountedFault, Item, Queue, Sender};
 use crate::wire::{Hidden, frame};
 
 /// How a connection is broken.
@@ -104,16 +104,16 @@ async fn relay(
     }
     let (mut from_client, to_client) = client.into_split();
     let (mut from_server, to_server) = server.into_split();
-    let line = |output, way| Line::new(output, shared.clone(), live.clone(), way);
-    let (client_entrance, client_line) = line(to_client, Direction::ToClient);
-    let (server_entrance, server_line) = line(to_server, Direction::ToServer);
+    let queue = |output, way| Queue::new(output, shared.clone(), live.clone(), way);
+    let (client_sender, client_queue) = queue(to_client, Direction::ToClient);
+    let (server_sender, server_queue) = queue(to_server, Direction::ToServer);
     let interceptor = Interceptor::new(shared.clone(), live.clone(), number);
     let passing = async {
         tokio::join!(
-            read_client(&mut from_client, &interceptor, server_entrance, client_entrance.clone()),
-            read_server(&mut from_server, &interceptor, client_entrance),
-            client_line.run(),
-            server_line.run(),
+            read_client(&mut from_client, &interceptor, server_sender, client_sender.clone()),
+            read_server(&mut from_server, &interceptor, client_sender),
+            client_queue.run(),
+            server_queue.run(),
         )
     };
     let end = tokio::select! {
@@ -131,8 +131,8 @@ async fn relay(
 async fn read_client(
     input: &mut OwnedReadHalf,
     interceptor: &Interceptor,
-    server: Entrance,
-    client: Entrance,
+    server: Sender,
+    client: Sender,
 ) {
     let mut bytes = BytesMut::new();
     // An error is treated like the end of the stream.
@@ -164,7 +164,7 @@ async fn read_client(
 }
 
 /// Queues what the server sends for the client.
-async fn read_server(input: &mut OwnedReadHalf, interceptor: &Interceptor, client: Entrance) {
+async fn read_server(input: &mut OwnedReadHalf, interceptor: &Interceptor, client: Sender) {
     let mut bytes = BytesMut::new();
     while matches!(input.read_buf(&mut bytes).await, Ok(1..)) {
         while let Some(payload) = interceptor.next(&mut bytes) {
@@ -194,7 +194,7 @@ async fn read_server(input: &mut OwnedReadHalf, interceptor: &Interceptor, clien
     put(&client, Item::Eof).await;
 }
 
-/// Queues an item. After the end of the line, items are discarded.
-async fn put(entrance: &Entrance, item: Item) {
-    let _ = entrance.put(item).await;
+/// Queues an item. After the end of the queue, items are discarded.
+async fn put(sender: &Sender, item: Item) {
+    let _ = sender.put(item).await;
 }

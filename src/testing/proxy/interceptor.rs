@@ -8,8 +8,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::connection::Live;
 use super::faults::{Direction, Shared, kind_of};
-use super::line::CountedFault;
 use super::log::{Fate, LogEntry};
+use super::queue::CountedFault;
 use crate::fault::{OpKind, take};
 use crate::wire::{
     ClientFrame, ConnectRequest, ConnectResponse, Dialogue, ErrorCode, OpCode, Request, Response,

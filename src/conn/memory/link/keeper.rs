@@ -5,7 +5,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::{Inner, LOST, Line, Link};
+use super::{Inner, LOST, Link, LinkState};
 use crate::background::SESSION_IO;
 use crate::conn::memory::events::Events;
 use crate::deadline::Deadline;
@@ -15,7 +15,7 @@ use crate::error::ErrorKind;
 /// deadlines does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Line {
+impl Link {
     /// Starts the task if it is needed, or wakes it.
     pub(super) fn keep(self: &Arc<Self>, inner: &mut Inner) {
         if inner.keeping {
@@ -58,7 +58,7 @@ impl Line {
             }
         }
         inner.unresolved.retain(|_, job| job.is_needed());
-        if matches!(inner.link, Link::Up) {
+        if matches!(inner.state, LinkState::Up) {
             while inner.delayed.front().is_some_and(|it| it.due.is_past())
                 && let Some(mut it) = inner.delayed.pop_front()
             {
@@ -74,7 +74,7 @@ impl Line {
                 by(Deadline::after(CHECK_INTERVAL));
             }
         }
-        if let Link::Lost(Some(client)) = &inner.link
+        if let LinkState::Lost(Some(client)) = &inner.state
             && let Some(due) = client.check_due()
         {
             by(due);
@@ -97,16 +97,16 @@ impl Line {
             it.due = it.due.minus(by);
         }
         self.events.clock_advanced(by);
-        if let Link::Lost(Some(client)) = &inner.link {
+        if let LinkState::Lost(Some(client)) = &inner.state {
             client.clock_advanced(by);
         }
         self.check_due(&mut inner);
     }
 }
 
-async fn keep(line: Weak<Line>, events: Arc<Events>) {
+async fn keep(link: Weak<Link>, events: Arc<Events>) {
     loop {
-        let Some(next) = line.upgrade().and_then(|line| line.check_again()) else { return };
+        let Some(next) = link.upgrade().and_then(|link| link.check_again()) else { return };
         tokio::select! {
             () = tokio::time::sleep(next.remaining().min(CHECK_INTERVAL)) => {}
             () = events.wake.notified() => {}

@@ -1,6 +1,6 @@
 //! Gateway requests that cannot be forwarded to a cell one to one.
 //!
-//! Examples are `auth`, `closeSession`, `setWatches`, `addWatch` and `getEphemerals`. Each runs "alone":
+//! Examples are `auth`, `closeSession`, `setWatches`, `addWatch` and `getEphemerals`. Each runs exclusively:
 //! after the client's earlier requests are answered, and before its later ones are sent.
 
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use tokio::time::timeout;
 
 use super::client::{Asked, Client};
-use super::entrance::Entrance;
+use super::port::Port;
 use super::{Core, top, translate};
 use crate::cells::Cells;
 use crate::conn::{Conn as _, ConnExt as _};
@@ -26,9 +26,9 @@ use crate::wire::{ClientInfo, ErrorCode, Request, Response};
 /// The number of upstream connections at which further credentials are refused.
 const MAX_CREDENTIALS: usize = 1000;
 
-impl Entrance {
-    /// Executes a `Work::Alone` request and writes the reply to `out`.
-    pub(super) async fn alone(
+impl Port {
+    /// Executes a `Work::Exclusive` request and writes the reply to `out`.
+    pub(super) async fn exclusive(
         &self,
         client: &Arc<Client>,
         xid: i32,
@@ -93,12 +93,12 @@ impl Entrance {
             }
             Request::CheckWatches { path, kind } => Kinds::of(kind, true).and_then(|kinds| {
                 let has =
-                    client.line().upstream.has_watch(client.id, &self.prefix.full(&path), kinds);
+                    client.queue().upstream.has_watch(client.id, &self.prefix.full(&path), kinds);
                 has.then_some(Response::CheckWatches {}).ok_or(ErrorCode::NO_WATCHER)
             }),
             Request::RemoveWatches { path, kind } => Kinds::of(kind, true).and_then(|kinds| {
                 let had =
-                    client.line().upstream.unwatch(client.id, &self.prefix.full(&path), kinds);
+                    client.queue().upstream.unwatch(client.id, &self.prefix.full(&path), kinds);
                 had.then_some(Response::RemoveWatches {}).ok_or(ErrorCode::NO_WATCHER)
             }),
             Request::GetEphemerals { prefix } => self.ephemerals(client, &prefix).await,
@@ -106,8 +106,8 @@ impl Entrance {
             Request::WhoAmI {} => {
                 let address = client.link().as_ref().map(|link| link.address.ip().to_string());
                 let address = ClientInfo { scheme: "ip".into(), user: address };
-                let line = client.line();
-                let users = line.credentials.iter().map(|credential| ClientInfo {
+                let queue = client.queue();
+                let users = queue.credentials.iter().map(|credential| ClientInfo {
                     scheme: "digest".into(),
                     user: credential.split(':').next().map(String::from),
                 });
@@ -120,7 +120,7 @@ impl Entrance {
                     Request::GetChildren { .. } | Request::GetChildren2 { .. } => Kinds::CHILDREN,
                     _ => Kinds::DATA,
                 };
-                let upstream = client.line().upstream.clone();
+                let upstream = client.queue().upstream.clone();
                 upstream.watch(client.id, &full, kinds, core.options.max_watches);
                 top::answer(&request, &full, &core.cells())
             }
@@ -130,7 +130,7 @@ impl Entrance {
 
     async fn add_watch(&self, client: &Client, xid: i32, out: &Outbox, path: &str, kinds: Kinds) {
         let path: Arc<str> = self.prefix.full(path).into();
-        let upstream = client.line().upstream.clone();
+        let upstream = client.queue().upstream.clone();
         let mut reply = Ok(Response::AddWatch { error: 0 });
         match top::is_above_cells(&path) {
             true => {
@@ -166,8 +166,8 @@ impl Entrance {
     ) {
         let limit = self.core.options.max_watches;
         let (upstream, earlier) = {
-            let mut line = client.line();
-            (line.upstream.clone(), std::mem::take(&mut line.earlier))
+            let mut queue = client.queue();
+            (queue.upstream.clone(), std::mem::take(&mut queue.earlier))
         };
         for (paths, kinds) in persistent.into_iter().zip([Kinds::PERSISTENT, Kinds::RECURSIVE]) {
             for path in paths {
@@ -221,7 +221,7 @@ impl Entrance {
     }
 
     async fn ephemerals(&self, client: &Client, prefix: &str) -> Result<Response, ErrorCode> {
-        let own = client.line().own.clone();
+        let own = client.queue().own.clone();
         let cells: Vec<CellName> =
             own.iter().flat_map(|own| own.sessions().keys().cloned().collect::<Vec<_>>()).collect();
         let full = self.prefix.full(prefix);
@@ -244,7 +244,7 @@ impl Entrance {
     async fn count(&self, client: &Client, path: &str) -> Result<Response, ErrorCode> {
         let full = self.prefix.full(path);
         let (top, above) = if full == "/" { (Cells::PREFIX, 1) } else { (&*full, 0) };
-        let upstream = client.line().upstream.clone();
+        let upstream = client.queue().upstream.clone();
         let found = timeout(client.patience(), tree::walk(&upstream.conn, top)).await;
         let found = found.map_err(|_| ErrorCode::CONNECTION_LOSS)?;
         let total = found.map_err(|err| translate::code(&err))?.len() + above;
@@ -259,7 +259,7 @@ impl Core {
     /// Adds a credential. From now on, the client shares sessions with clients that have the same
     /// credentials.
     fn add_credential(&self, client: &Client, credential: String) -> Result<Response, ErrorCode> {
-        let mut credentials = client.line().credentials.clone();
+        let mut credentials = client.queue().credentials.clone();
         if !credentials.insert(credential) {
             return Ok(Response::Auth {});
         }
@@ -269,9 +269,9 @@ impl Core {
         }
         let upstream = self.upstream(&credentials, client.id);
         let before = {
-            let mut line = client.line();
-            line.credentials = credentials;
-            std::mem::replace(&mut line.upstream, upstream.clone())
+            let mut queue = client.queue();
+            queue.credentials = credentials;
+            std::mem::replace(&mut queue.upstream, upstream.clone())
         };
         let moved = before.end(client.id);
         for (path, kinds, seen) in &moved {

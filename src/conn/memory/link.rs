@@ -1,4 +1,4 @@
-//! `Line`: the simulated network link between a `MemoryConn` and its quorum, which tests can break.
+//! `Link`: the simulated network link between a `MemoryConn` and its quorum, which tests can break.
 //!
 //! ```text
 //!          break_off                      close
@@ -7,8 +7,8 @@
 //!            join
 //! ```
 //!
-//! While the line is up and no fault is injected, a call is answered before it returns. Otherwise
-//! it waits for the line (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
+//! While the link is up and no fault is injected, a call is answered before it returns. Otherwise
+//! it waits for the link (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
 
 mod breaks;
 mod keeper;
@@ -39,17 +39,17 @@ const LOST: &str = "the connection was lost until the deadline";
 const WAITING: usize = 64 * 1024;
 
 /// The simulated link of one `MemoryConn`. It passes calls to the quorum in order, and applies faults.
-pub(super) struct Line {
+pub(super) struct Link {
     pub(super) quorum: MemoryQuorum,
     opening: Opening,
     pub(super) events: Arc<Events>,
     inner: Mutex<Inner>,
 }
 
-/// The mutable state of a `Line`. Lock order: before the lock of the quorum.
+/// The mutable state of a `Link`. Lock order: before the lock of the quorum.
 pub(super) struct Inner {
     pub(super) session: Session,
-    link: Link,
+    state: LinkState,
     pub(super) faults: Faults,
     pub(super) counts: FaultCounts,
     /// Calls that have not been executed.
@@ -67,8 +67,8 @@ pub(super) struct Inner {
     ended: i64,
 }
 
-/// Whether a `Line` is connected, broken or closed.
-enum Link {
+/// Whether a `Link` is connected, broken or closed.
+enum LinkState {
     Up,
     /// With the client's state, unless the session had ended before.
     Lost(Option<Disconnected>),
@@ -92,7 +92,7 @@ pub(super) struct Faults {
     pub(super) drop: Vec<Target>,
 }
 
-impl Line {
+impl Link {
     pub(super) fn open(quorum: MemoryQuorum, opening: Opening) -> Arc<Self> {
         let events = Arc::default();
         let session = quorum.open(&opening, 1, &events);
@@ -102,7 +102,7 @@ impl Line {
         }
         let inner = Inner {
             session,
-            link: Link::Up,
+            state: LinkState::Up,
             faults: Faults::default(),
             counts: FaultCounts::default(),
             waiting: BTreeMap::new(),
@@ -113,9 +113,9 @@ impl Line {
             keeping: false,
             ended: 0,
         };
-        let line = Arc::new(Line { quorum, opening, events, inner: Mutex::new(inner) });
-        line.quorum.enter(&line);
-        line
+        let link = Arc::new(Link { quorum, opening, events, inner: Mutex::new(inner) });
+        link.quorum.enter(&link);
+        link
     }
 
     pub(super) fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
@@ -136,7 +136,7 @@ impl Line {
             let detail = format!("{WAITING} requests are queued for this connection already");
             return Pending::ready(Err(request.error(ErrorKind::NotSent).with_detail(detail)));
         }
-        if matches!(inner.link, Link::Lost(_)) {
+        if matches!(inner.state, LinkState::Lost(_)) {
             inner.counts.held += 1;
         }
         let abandon = self.abandon(&request);
@@ -151,9 +151,9 @@ impl Line {
 
     /// Returns the callback through which the nodes of `request` are deleted if its reply is not claimed.
     fn abandon(self: &Arc<Self>, request: &Request) -> Option<Call> {
-        let line = Arc::downgrade(self);
-        let call = move |request: Request| match line.upgrade() {
-            Some(line) => line.call(request),
+        let link = Arc::downgrade(self);
+        let call = move |request: Request| match link.upgrade() {
+            Some(link) => link.call(request),
             None => Pending::ready(Err(request.error(ErrorKind::Closed))),
         };
         request.delete_if_abandoned.then(|| Arc::new(call) as Call)
@@ -161,7 +161,7 @@ impl Line {
 
     fn check(&self, inner: &Inner, request: &Request) -> Result<(), Error> {
         request.check(largest_request(self.opening.options.max_request))?;
-        if matches!(inner.link, Link::Closed) {
+        if matches!(inner.state, LinkState::Closed) {
             return Err(request.error(ErrorKind::Closed));
         }
         if request.deadline.is_past() {
@@ -173,9 +173,9 @@ impl Line {
         Ok(())
     }
 
-    /// Executes the waiting calls in order, while the line is up.
+    /// Executes the waiting calls in order, while the link is up.
     fn send(&self, inner: &mut Inner) {
-        while matches!(inner.link, Link::Up)
+        while matches!(inner.state, LinkState::Up)
             && let Some((seq, mut job)) = inner.waiting.pop_first()
         {
             if job.is_withdrawn() {
@@ -235,7 +235,7 @@ impl Line {
     }
 
     /// Changes faults, the link or the session. Then executes the calls that need not wait any more.
-    pub(super) fn change(self: &Arc<Self>, change: impl FnOnce(&Line, &mut Inner)) {
+    pub(super) fn change(self: &Arc<Self>, change: impl FnOnce(&Link, &mut Inner)) {
         let mut inner = self.inner();
         change(self, &mut inner);
         self.send(&mut inner);
@@ -250,7 +250,7 @@ impl Line {
 impl Inner {
     /// Whether a call can be answered before it returns.
     fn is_immediate(&self) -> bool {
-        matches!(self.link, Link::Up)
+        matches!(self.state, LinkState::Up)
             && self.waiting.is_empty()
             && self.delayed.is_empty()
             && self.faults.delay.is_zero()

@@ -6,30 +6,30 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 
-use super::{Inner, Line, Link};
+use super::{Inner, Link, LinkState};
 use crate::conn::owned_node::Caller;
 use crate::conn::{Pending, outcome};
 use crate::error::ErrorKind;
 use crate::request::Request;
 use crate::session::SessionState;
 
-impl Line {
-    /// Ends the session, also while the line is broken.
+impl Link {
+    /// Ends the session, also while the link is broken.
     pub(super) fn end_session(&self, inner: &mut Inner) {
         self.quorum.state().end(inner.session.id(), SessionState::Expired);
-        if let Link::Lost(client) = &mut inner.link
+        if let LinkState::Lost(client) = &mut inner.state
             && let Some(client) = client.take()
         {
             client.end(SessionState::Expired);
         }
     }
 
-    /// Breaks the line, and restores it at once unless that is refused.
+    /// Breaks the link, and restores it at once unless that is refused.
     pub(in crate::conn::memory) fn break_off(&self, inner: &mut Inner) -> bool {
-        if !matches!(inner.link, Link::Up) {
+        if !matches!(inner.state, LinkState::Up) {
             return false;
         }
-        inner.link = Link::Lost(self.quorum.state().disconnect(inner.session.id()));
+        inner.state = LinkState::Lost(self.quorum.state().disconnect(inner.session.id()));
         for it in std::mem::take(&mut inner.delayed) {
             inner.put_back(it.seq, it.job);
         }
@@ -39,11 +39,11 @@ impl Line {
         true
     }
 
-    /// Restores the line.
+    /// Restores the link.
     pub(in crate::conn::memory) fn attach(&self, inner: &mut Inner) {
-        let Link::Lost(client) = &mut inner.link else { return };
+        let LinkState::Lost(client) = &mut inner.state else { return };
         let client = client.take();
-        inner.link = Link::Up;
+        inner.state = LinkState::Up;
         // Delayed events are delivered with the changes that were missed.
         self.events.release();
         let session = inner.session.id();
@@ -78,7 +78,7 @@ impl Line {
     /// Ends the session and all waiting calls.
     pub(in crate::conn::memory) fn close(&self) {
         let mut inner = self.inner();
-        let link = std::mem::replace(&mut inner.link, Link::Closed);
+        let before = std::mem::replace(&mut inner.state, LinkState::Closed);
         for mut it in std::mem::take(&mut inner.delayed) {
             it.job.answer(it.answer);
         }
@@ -88,13 +88,13 @@ impl Line {
         for (_, mut job) in std::mem::take(&mut inner.unresolved) {
             job.fail(ErrorKind::OutcomeUnknown, "the connection broke and was closed");
         }
-        match link {
-            Link::Up => {
+        match before {
+            LinkState::Up => {
                 self.quorum.state().end(inner.session.id(), SessionState::Closed);
             }
             // The quorum ends the session by its timeout.
-            Link::Lost(Some(client)) => client.end(SessionState::Closed),
-            Link::Lost(None) | Link::Closed => {}
+            LinkState::Lost(Some(client)) => client.end(SessionState::Closed),
+            LinkState::Lost(None) | LinkState::Closed => {}
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Session handling of the gateway: opens and resumes client sessions, and detaches their connections.
 //!
-//! `Entrance` is the `Backend` of one listening port. It passes requests on to the module `requests`.
+//! `Port` is the `Backend` of one listening port. It passes requests on to the module `requests`.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
 
 /// The backend of one gateway port. Its clients see the subtree `prefix` as `/`.
 #[derive(Clone)]
-pub(super) struct Entrance {
+pub(super) struct Port {
     pub(super) core: Arc<Core>,
     pub(super) prefix: Prefix,
     /// The address of the previous gateway process, which may still own sessions after a handover.
@@ -28,7 +28,7 @@ pub(super) struct Entrance {
     pub(super) is_leaving: bool,
 }
 
-impl Backend for Entrance {
+impl Backend for Port {
     fn attach(
         &self,
         request: &ConnectRequest,

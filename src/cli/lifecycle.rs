@@ -26,9 +26,9 @@ use super::acl;
 use super::args::{Args, Verb};
 use super::context::{Context, FAILED, LOST};
 use super::dispatch;
-use super::early;
 use super::signals::{self, Owner, SignalOwner, Signals};
 use super::supervise;
+use super::warnings;
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_EARLY: Duration = Duration::from_secs(2);
@@ -126,7 +126,7 @@ pub(super) fn connect(
 async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     let mut signals = Signals::new().map_err(start_error)?;
     let (give_up_after, is_single_quorum) = (args.give_up_after(), args.only_server().is_some());
-    early::warn(if give_up_after.is_none() { LevelFilter::WARN } else { LevelFilter::OFF });
+    warnings::warn(if give_up_after.is_none() { LevelFilter::WARN } else { LevelFilter::OFF });
     let tree = connect(cells.clone(), is_single_quorum, give_up_after)?;
     let (conn, timeout): (Arc<dyn Conn>, Duration) = match args.timeout {
         // The verb applies `--timeout` itself, to its whole wait.

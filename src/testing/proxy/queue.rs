@@ -1,6 +1,6 @@
 //! The delivery queue for one direction of a `FaultProxy` connection.
 //!
-//! Frames enter through `Entrance`. `Line` writes them out, and applies delays, throttling and black holes.
+//! Frames enter through `Sender`. `Queue` writes them out, and applies delays, throttling and black holes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::wire::frame;
 /// Queued frames, at most. Then senders must wait.
 const CAPACITY: usize = 4096;
 
-/// Pieces per second that a throttled line delivers.
+/// Pieces per second that a throttled queue delivers.
 const PIECES: u32 = 50;
 
 /// An item in the queue.
@@ -66,14 +66,14 @@ impl CountedFault {
 
 /// The sending end of the queue.
 #[derive(Clone)]
-pub(super) struct Entrance {
+pub(super) struct Sender {
     items: mpsc::Sender<(Option<Instant>, Item)>,
     shared: Arc<Shared>,
     direction: Direction,
 }
 
-impl Entrance {
-    /// Queues `item`. Fails if the line has ended.
+impl Sender {
+    /// Queues `item`. Fails if the queue has ended.
     pub(super) async fn put(&self, item: Item) -> Result<(), ()> {
         let delay = self.shared.faults.borrow().in_direction(self.direction).delay;
         let due = (!delay.is_zero()).then(|| Instant::now() + delay);
@@ -82,7 +82,7 @@ impl Entrance {
 }
 
 /// The delivering end of the queue.
-pub(super) struct Line {
+pub(super) struct Queue {
     items: mpsc::Receiver<(Option<Instant>, Item)>,
     late: BTreeMap<(Instant, u64), Bytes>,
     late_count: u64,
@@ -95,16 +95,16 @@ pub(super) struct Line {
     direction: Direction,
 }
 
-impl Line {
+impl Queue {
     pub(super) fn new(
         output: OwnedWriteHalf,
         shared: Arc<Shared>,
         live: Live,
         direction: Direction,
-    ) -> (Entrance, Line) {
+    ) -> (Sender, Queue) {
         let (sender, items) = mpsc::channel(CAPACITY);
-        let entrance = Entrance { items: sender, shared: shared.clone(), direction };
-        let line = Line {
+        let sender = Sender { items: sender, shared: shared.clone(), direction };
+        let queue = Queue {
             items,
             late: BTreeMap::new(),
             late_count: 0,
@@ -115,7 +115,7 @@ impl Line {
             live,
             direction,
         };
-        (entrance, line)
+        (sender, queue)
     }
 
     /// Delivers the items until either side ends or the connection breaks.
@@ -143,7 +143,7 @@ impl Line {
         }
     }
 
-    /// Handles one item. Returns whether the line continues.
+    /// Handles one item. Returns whether the queue continues.
     async fn take(&mut self, due: Option<Instant>, item: Item) -> bool {
         if let Some(due) = due {
             sleep_until(due).await;
@@ -191,7 +191,7 @@ impl Line {
         }
     }
 
-    /// Delivers a frame; in pieces, if the line is throttled.
+    /// Delivers a frame; in pieces, if the queue is throttled.
     async fn deliver(&mut self, frame: &Bytes) {
         let mut rest = frame.clone();
         while !rest.is_empty() {
@@ -218,7 +218,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for Queue {
     /// Does not close the stream when dropped, because the connection may have to be reset first.
     fn drop(&mut self) {
         if let Some(output) = self.output.take() {
