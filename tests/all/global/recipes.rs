@@ -83,6 +83,9 @@ async fn all_recipes_work_on_a_new_connection_while_all_replicas_are_away() {
         MetaConn::with_dialers(cells, vec![Arc::new(crate::contract::Given(client.conn.clone()))]);
     all_recipes(Arc::new(whole), "/zk/nyc", client.line(0).quorum()).await;
     (1..3).for_each(|index| client.line(index).join());
+    // The shard lock deletes its last group in the background.
+    let groups = async || client.conn.children("/zk/nyc/shards").await.unwrap().names;
+    until("the cleanup", || async { groups().await.is_empty() }).await;
     client.set("1").await.unwrap();
     client.assert_equal(0).await;
 }
