@@ -410,6 +410,8 @@ async fn nodes_can_be_read_by_http() {
         loop {
             let path = format!("{root}/c");
             direct.create(&path, "", Mode::Persistent).await.unwrap();
+            // A view does not report a node that is gone when it is read.
+            tokio::time::sleep(Duration::from_millis(200)).await;
             direct.delete(&path, Version::Any).await.unwrap();
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
