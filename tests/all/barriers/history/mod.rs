@@ -387,19 +387,26 @@ async fn parties_pass_only_together_on_faulty_servers() {
     }
 }
 
-async fn is_caught(kind: Kind) -> Verdict {
+async fn is_caught(kind: Kind, is_enough: fn(&Verdict) -> bool) -> Verdict {
     let mut rng = random("a flaw");
     let most = Duration::from_secs(60);
-    contest(kind, &in_memory(), &mut rng, most, |verdict| verdict.violations() > 0).await
+    let start = Instant::now();
+    // A contest can stop too early: a call that has not returned yet looks like a missing party.
+    loop {
+        let verdict = contest(kind, &in_memory(), &mut rng, most, is_enough).await;
+        if is_enough(&verdict) || start.elapsed() > most {
+            return verdict;
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn barriers_with_a_broken_rule_are_detected() {
     for flaw in [Flaw::OneTooFew, Flaw::CountsTwice, Flaw::NeverCleared, Flaw::StaleReady] {
-        let verdict = is_caught(Kind::Flawed(flaw)).await;
+        let verdict = is_caught(Kind::Flawed(flaw), |it| !it.alone.is_empty()).await;
         assert!(!verdict.alone.is_empty(), "{flaw:?}: {verdict}");
     }
-    let verdict = is_caught(Kind::DoubleLeftEarly).await;
+    let verdict = is_caught(Kind::DoubleLeftEarly, |it| !it.early.is_empty()).await;
     assert!(!verdict.early.is_empty(), "{verdict}");
 }
 
