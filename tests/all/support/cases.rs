@@ -47,6 +47,7 @@ pub fn of_holders() -> Vec<Case<Rig>> {
             rig.proxy.round_trip(Duration::from_millis(300));
         }, |c| c.delayed > 0),
         "short black hole, holding" => short_black_hole,
+        "create denied" => |rig| denied(rig, Perms::READ | Perms::DELETE),
     ];
     cases.extend(cases![Rig, TIMEOUT;
         "session expired, holding" => session_expired,
@@ -56,7 +57,6 @@ pub fn of_holders() -> Vec<Case<Rig>> {
         "replies later than the lease, holding" => slow_replies,
         "release in a partition" => release_in_partition,
         "own node deleted, holding" => held_node_deleted,
-        "create denied" => |rig| denied(rig, Perms::READ | Perms::DELETE),
     ]);
     cases
 }
@@ -69,6 +69,11 @@ pub fn of_queues() -> Vec<Case<Rig>> {
         "create, reply lost, waiting" => |rig| enter_as_waiter(rig, OpKind::Create, REPLY_LOST),
         "create, request lost, waiting" => |rig| enter_as_waiter(rig, OpKind::Create, REQUEST_LOST),
         "list, reply lost, waiting" => |rig| enter_as_waiter(rig, OpKind::Read, REPLY_LOST),
+        "connection closed, waiting" => |rig| keep_waiting(rig, |rig| rig.proxy.cut(), |c| c.cut > 0),
+        "connection lost before the event" => cut_before_the_event,
+        "foreign children" => foreign_children,
+        "quota reached" => quota_reached,
+        "list denied" => |rig| denied(rig, Perms::CREATE | Perms::DELETE),
     ];
     // A waiter sets its watch again once per session timeout. A release at that moment causes no event.
     cases.extend(cases![Rig, 3 * PATIENT;
@@ -79,23 +84,18 @@ pub fn of_queues() -> Vec<Case<Rig>> {
     ]);
     cases.extend(cases![Rig, TIMEOUT;
         "create, reply lost, directory deleted" => directory_deleted_meanwhile,
-        "connection closed, waiting" => |rig| keep_waiting(rig, |rig| rig.proxy.cut(), |c| c.cut > 0),
         "list at its turn, reply lost" => |rig| take_turn(rig, |_| OpKind::Read, REPLY_LOST),
         "list at its turn, request lost" => |rig| take_turn(rig, |_| OpKind::Read, REQUEST_LOST),
         "proof at its turn, reply lost" => |rig| take_turn(rig, |rig| rig.recipe.proof_op(), REPLY_LOST),
         "proof at its turn, request lost" => |rig| {
             take_turn(rig, |rig| rig.recipe.proof_op(), REQUEST_LOST)
         },
-        "connection lost before the event" => cut_before_the_event,
         "session expired, waiting" => session_of_waiter_expired,
         "false expiry, waiting" => false_expiry_of_waiter,
         "partition, waiting" => partitioned_waiter,
         "own node deleted, waiting" => waiting_node_deleted,
         "predecessor deleted" => predecessor_deleted,
         "directory deleted" => directory_deleted,
-        "foreign children" => foreign_children,
-        "quota reached" => quota_reached,
-        "list denied" => |rig| denied(rig, Perms::CREATE | Perms::DELETE),
         "delete denied" => delete_denied,
     ]);
     cases

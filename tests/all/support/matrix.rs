@@ -1,11 +1,11 @@
 //! The fault matrix: each recipe meets each fault of the network and of operators.
 
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use zkcells::ConnExt as _;
 use zkcells::fault::Target;
@@ -121,17 +121,16 @@ const REPEATS: usize = 3;
 /// Some need sessions with a short timeout. Where the servers did not answer for too long, these end without a
 /// fault. Then the entry runs again.
 pub async fn run(ensemble: &Ensemble, mut entries: Vec<Entry>, rng: &mut Rng) {
-    let stalled = Arc::new(Mutex::new(Instant::now()));
+    let (latest, stalled) = watch::channel(Instant::now());
     let witnesses = join_all((1..=3).map(|n| connect(ensemble.addr(n), PATIENT))).await;
-    let latest = stalled.clone();
     let watching = async move {
         loop {
             let start = Instant::now();
             join_all(witnesses.iter().map(|witness| witness.sync("/"))).await;
-            if start.elapsed() > TIMEOUT / 4 {
-                *latest.lock().unwrap() = Instant::now();
-            }
             sleep(Duration::from_millis(50)).await;
+            // A lease lasts half a session. A grant and its first renewal take three round trips.
+            let is_slow = start.elapsed() > TIMEOUT / 6;
+            latest.send_modify(|latest| *latest = if is_slow { Instant::now() } else { *latest });
         }
     };
     let leader = ensemble.until_one_leads().await;
@@ -146,12 +145,15 @@ pub async fn run(ensemble: &Ensemble, mut entries: Vec<Entry>, rng: &mut Rng) {
             healthy: ensemble.addr(healthy).to_owned(),
             phase: Duration::from_millis(rng.u64(..700)),
         };
-        let (name, stalled) = (entry.name.clone(), stalled.clone());
+        let (name, mut stalled) = (entry.name.clone(), stalled.clone());
         let case = async move {
             for n in 1.. {
                 let start = Instant::now();
                 let Some(failure) = panic_of((entry.run)(place.clone())).await else { return };
-                let has_stalled = *stalled.lock().unwrap() > start;
+                // A stall is known only when it has ended.
+                stalled.mark_unchanged();
+                stalled.changed().await.unwrap();
+                let has_stalled = *stalled.borrow() > start;
                 assert!(has_stalled && n < REPEATS, "{failure}");
                 println!("{}: again, because the servers did not answer: {failure}", entry.name);
             }
