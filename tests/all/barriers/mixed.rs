@@ -80,6 +80,9 @@ async fn mixed_rounds(library: &str) {
         };
         let late = round % 2 == 0;
         ours.push(enter("a"));
+        // Kazoo does not retry if the server deletes the empty container of the last round.
+        let is_there = || async { conn.exists(format!("{path}/a")).await.unwrap().is_some() };
+        until("the first party", is_there).await;
         sides[0].send(&meet).await;
         if late {
             sides[1].send(&meet).await;
