@@ -147,7 +147,8 @@ fn in_order(mut left: Vec<Target>) -> Vec<Target> {
         let priority = first.priority;
         let rivals = left.iter().take_while(|target| target.priority == priority);
         let total: u32 = rivals.clone().map(|target| u32::from(target.weight)).sum();
-        let mut number = fastrand::u32(..=total);
+        // The number 0 is the small chance of a target without weight. It would favour any other one.
+        let mut number = fastrand::u32(u32::from(first.weight > 0)..=total);
         let mut place = 0;
         for target in rivals {
             if number <= target.weight.into() {
@@ -203,14 +204,14 @@ mod tests {
     fn weights_decide_how_often_a_target_is_first() {
         let target =
             |host: &str, priority, weight| Target { host: host.into(), port: 1, priority, weight };
-        let targets = || vec![target("b", 1, 9), target("c", 1, 3), target("a", 0, 0)];
+        let targets = || vec![target("b", 1, 3), target("c", 1, 1), target("a", 0, 0)];
         let mut first = 0;
         for _ in 0..4000 {
             let ordered = in_order(targets());
             assert_eq!((ordered.len(), ordered[0].host.as_str()), (3, "a"));
             first += usize::from(ordered[1].host == "b");
         }
-        // About three in four, with the margin of 4000 trials.
+        // Three in four, give or take eleven standard deviations.
         assert!((2700..3300).contains(&first), "{first}");
     }
 }
