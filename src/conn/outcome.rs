@@ -31,6 +31,13 @@ pub(crate) enum Outcome<T = Reply> {
     Unknown(String),
 }
 
+impl Outcome {
+    /// The latest transaction that it shows to the caller, as [`latest`] for a reply.
+    pub(crate) fn latest(&self) -> i64 {
+        if let Outcome::Applied(reply) = self { latest(reply) } else { 0 }
+    }
+}
+
 /// The outcome of one operation. If it created a node, with its path and stat.
 type Step = Outcome<(ZkPath, Stat)>;
 

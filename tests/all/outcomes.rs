@@ -584,3 +584,24 @@ async fn a_connection_continues_if_its_session_ends_during_an_unknown_write() {
     assert!(soon("the node", conn.exists(&path)).await.unwrap().is_some());
     assert_eq!(conn.session("/").await.unwrap().generation(), 2);
 }
+
+#[tokio::test]
+async fn a_lost_delete_is_sent_again_after_a_create_with_a_lost_reply() {
+    let servers = LocalCells::up().unwrap().addrs("nyc").unwrap();
+    let proxy = FaultProxy::to(&servers).await.unwrap();
+    let real = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
+    proxy.swallow_reply(OpKind::Create);
+    proxy.drop_request(OpKind::Delete);
+    let memory = zkcells::MemoryConn::new();
+    memory.swallow_reply(OpKind::Create);
+    memory.drop_request(OpKind::Delete);
+    for conn in [&real as &dyn zkcells::Conn, &memory] {
+        let path = format!("/{}", fresh_root());
+        let options = CreateOptions::from(Mode::Ephemeral).with_id("mine");
+        conn.create(&path, "mine", options).await.unwrap();
+        conn.delete(&path, Version::Any).await.unwrap();
+    }
+    for counts in [proxy.fault_counts(), memory.fault_counts()] {
+        assert_eq!((counts.swallowed, counts.dropped), (1, 1));
+    }
+}

@@ -71,6 +71,7 @@ impl Link {
             let outcome = outcome::resolve(&reader, &job.request, job.before).now_or_never();
             let broke = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(broke);
+            inner.latest = inner.latest.max(outcome.as_ref().map_or(0, outcome::Outcome::latest));
             inner.waiting.extend(job.resolved(outcome).map(|job| (seq, job)));
         }
     }

@@ -71,6 +71,7 @@ impl Driver {
             Ok(Outcome::Unknown(_)) | Err(_) => UNKNOWN,
         };
         self.report.resolved(&job.request, name);
+        self.latest = self.latest.max(outcome.as_ref().map_or(0, Outcome::latest));
         if let Some(job) = job.resolved(outcome) {
             self.requeue(seq, job);
         }
