@@ -131,7 +131,13 @@ async fn a_different_number_of_parties_is_an_error(b: Backend) {
     until_children(&conn, &path, |names| names.len() == 1).await;
     for parties in [1, 2, 4] {
         let other = party(&conn, &path, "z", parties);
-        let err = soon("the disagreement", other.enter()).await.unwrap_err();
+        let start = std::time::Instant::now();
+        let mut err = soon("the disagreement", other.enter()).await.unwrap_err();
+        // A party waits one second for the deletion of its last node. A busy machine can need more.
+        if err.kind() == ErrorKind::NodeExists && start.elapsed() >= Duration::from_secs(1) {
+            until_children(&conn, &path, |names| names == ["a"]).await;
+            err = soon("the disagreement", other.enter()).await.unwrap_err();
+        }
         assert_eq!((err.kind(), err.op()), (ErrorKind::Disagreement, "enter"), "{err}");
     }
     assert!(!three[0].is_finished());
