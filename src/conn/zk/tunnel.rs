@@ -2,18 +2,17 @@
 //!
 //! `ZkConn` uses a tunnel only to add TLS or to preserve null data.
 
+mod owner;
+
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::{fs, io};
 
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 
 use super::null_data;
 use super::tls::Encryption;
-
-/// An open connection in `/proc/net/tcp`.
-const ESTABLISHED: &str = "01";
 
 /// The size of the buffers of a tunnel, in each direction.
 pub(super) const BUFFER: usize = 64 * 1024;
@@ -91,29 +90,9 @@ async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
     let own = rustix::process::geteuid().as_raw();
     loop {
         let (stream, peer) = listener.accept().await?;
-        // The table has all sockets of the machine. Reading it here would delay all sessions.
-        let sockets = spawn_blocking(|| fs::read_to_string("/proc/self/net/tcp")).await??;
-        if owner(&sockets, peer, listener.local_addr()?) == Some(own) {
+        if owner::of(peer, listener.local_addr()?).await? == Some(own) {
             stream.set_nodelay(true)?;
             return Ok(stream);
         }
     }
 }
-
-/// The user who owns the open socket `local`, which is connected to `remote`.
-///
-/// Closed sockets do not count: the system shows them as those of user 0.
-fn owner(sockets: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-    let hex = |address: SocketAddr| match address {
-        SocketAddr::V4(v4) => {
-            format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port())
-        }
-        SocketAddr::V6(_) => String::new(),
-    };
-    let columns = format!(": {} {} {ESTABLISHED} ", hex(local), hex(remote));
-    // Queues, timer and retransmissions come before the user.
-    sockets.split_once(&columns)?.1.split_whitespace().nth(3)?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests;
