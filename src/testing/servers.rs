@@ -27,6 +27,7 @@
 //! | [`kill`](Ensemble::kill), [`kill_leader`](Ensemble::kill_leader) until [`restart`](Ensemble::restart) | a server is killed, and loses its memory |
 //! | [`fill_disk`](Ensemble::fill_disk) until [`restart`](Ensemble::restart) | a server cannot write, and stops serving |
 //! | [`cut_from_peers`](Ensemble::cut_from_peers) until [`join_peers`](Ensemble::join_peers) | clients reach a server, other servers do not |
+//! | [`abandon_leader`](Ensemble::abandon_leader) until [`join_peers`](Ensemble::join_peers) | a leader is replaced, and does not know it yet |
 //!
 //! Signals are only sent to processes that the ensemble started. Each method returns when the fault
 //! has taken effect, and panics if it cannot. [`held`](Ensemble::held) counts what a partition has
@@ -266,6 +267,17 @@ impl Ensemble {
     pub fn cut_from_peers(&self, n: usize) {
         let _ = self.addr(n);
         self.links.cut(n);
+    }
+
+    /// Like [`cut_from_peers`](Self::cut_from_peers) for the leader `n`, but its followers notice it
+    /// at once. They elect another leader, so that two servers claim to lead for some seconds.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such server.
+    pub fn abandon_leader(&self, n: usize) {
+        self.cut_from_peers(n);
+        self.links.disconnect_followers();
     }
 
     /// Ends the partition of server `n`. The bytes that were stopped are delivered.

@@ -13,7 +13,7 @@ use zkcells::{
 
 use crate::support::clients::connect;
 use crate::support::random::rounds;
-use crate::support::shared::ensemble;
+use crate::support::shared::{ensemble, heal};
 use crate::support::{soon, within};
 
 /// Sessions survive the election of another leader.
@@ -51,14 +51,18 @@ impl Shared {
     /// Reads with the same connection as other tasks.
     async fn read(&self, conn: &CachedConn) {
         while !self.is_over.load(Ordering::SeqCst) {
-            let confirmed = self.confirmed.load(Ordering::SeqCst);
-            // Fails while the server has no majority.
-            let Ok(fresh) = conn.fresh(Read::Get(self.path.clone())).await else { continue };
-            let ReadReply::Node(node) = fresh.reply else { panic!("{fresh:?}") };
-            let read = number(&node.data);
-            assert!(read >= confirmed, "a fresh read returned {read} after {confirmed}");
-            self.reads.fetch_add(1, Ordering::SeqCst);
+            self.read_once(conn).await;
         }
+    }
+
+    async fn read_once(&self, conn: &CachedConn) {
+        let confirmed = self.confirmed.load(Ordering::SeqCst);
+        // Fails while the server has no majority.
+        let Ok(fresh) = conn.fresh(Read::Get(self.path.clone())).await else { return };
+        let ReadReply::Node(node) = fresh.reply else { panic!("{fresh:?}") };
+        let read = number(&node.data);
+        assert!(read >= confirmed, "a fresh read returned {read} after {confirmed}");
+        self.reads.fetch_add(1, Ordering::SeqCst);
     }
 }
 
@@ -86,7 +90,7 @@ async fn fresh_reads_see_all_confirmed_writes_after_a_leader_was_replaced() {
 
     // The control: ZooKeeper's own `sync`, and then a read.
     let (mut stale, mut round) = (0, 0);
-    while round < rounds(1, 12) || stale == 0 {
+    while round < rounds(2, 12) || stale == 0 {
         round += 1;
         assert!(round < 30, "the control was never stale");
         let old = ensemble.until_one_leads().await;
@@ -95,9 +99,14 @@ async fn fresh_reads_see_all_confirmed_writes_after_a_leader_was_replaced() {
             .connect(ensemble.addr(old))
             .await
             .unwrap();
+        let idle =
+            CachedConn::new(connect(ensemble.addr(old), TIMEOUT).await, CacheOptions::default());
+        shared.read_once(&idle).await;
         match round % 3 {
             // Its traffic to the others stops, and it notices that after some seconds.
             0 => ensemble.cut_from_peers(old),
+            // The others notice that first.
+            1 => ensemble.abandon_leader(old),
             // It stands still, as after a long garbage collection, and never noticed anything.
             _ => ensemble.stop(old),
         }
@@ -110,15 +119,21 @@ async fn fresh_reads_see_all_confirmed_writes_after_a_leader_was_replaced() {
         })
         .await;
         let confirmed = shared.confirmed.load(Ordering::SeqCst);
+        // The readers of a replaced leader may still wait for an earlier read.
+        let reader = shared.clone();
+        tasks.push(tokio::spawn(async move { reader.read_once(&idle).await }));
         let (synced, read) = (control.sync("/"), control.get_data(shared.path.as_str()));
         // The control is stale more often if its requests wait at the server when that goes on.
         tokio::time::sleep(Duration::from_millis(100)).await;
         ensemble.cont(old);
-        if let (Ok(()), Ok((data, _))) = (synced.await, read.await) {
+        // A leader that has resigned does not answer.
+        let replies =
+            tokio::time::timeout(Duration::from_secs(3), futures::future::try_join(synced, read));
+        if let Ok(Ok(((), (data, _)))) = replies.await {
             stale += usize::from(number(&data) < confirmed);
         }
         ensemble.join_peers(old);
-        ensemble.until_serving(old).await;
+        heal(&ensemble).await;
     }
     let enough = rounds(1000, 100_000) as u64;
     within(Duration::from_secs(300), "enough reads", async {

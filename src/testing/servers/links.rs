@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 /// How long a leader may take to listen for followers.
@@ -71,6 +71,8 @@ pub(super) struct Links {
 struct Shared {
     /// The partitioned servers.
     cut: watch::Sender<BTreeSet<usize>>,
+    /// Closes the connections of followers to a partitioned leader, at their end only.
+    disconnect: Notify,
     held: AtomicU64,
     ports: PathBuf,
 }
@@ -89,7 +91,12 @@ impl Links {
                 }
             }
         }
-        let shared = Arc::new(Shared { cut: watch::Sender::default(), held: 0.into(), ports });
+        let shared = Arc::new(Shared {
+            cut: watch::Sender::default(),
+            disconnect: Notify::new(),
+            held: 0.into(),
+            ports,
+        });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (end, ended) = oneshot::channel::<()>();
         let (all, sharing) = (relays.clone(), shared.clone());
@@ -138,6 +145,10 @@ impl Links {
         self.shared.cut.send_modify(|cut| {
             cut.insert(server);
         });
+    }
+
+    pub(super) fn disconnect_followers(&self) {
+        self.shared.disconnect.notify_waiters();
     }
 
     pub(super) fn join(&self, server: usize) {
@@ -212,7 +223,21 @@ async fn serve(relay: Relay, back: Option<SocketAddr>, caller: TcpStream, shared
         }
         pass(&relay, from_caller, to_called, &shared).await;
     };
-    tokio::join!(there, pass(&relay, from_called, to_caller, &shared));
+    let disconnected = async {
+        loop {
+            shared.disconnect.notified().await;
+            if relay.protocol == Protocol::Quorum && relay.is_cut(&shared.cut.borrow()) {
+                return;
+            }
+        }
+    };
+    let replies = async {
+        tokio::select! {
+            () = pass(&relay, from_called, to_caller, &shared) => {}
+            () = disconnected => {}
+        }
+    };
+    tokio::join!(there, replies);
 }
 
 /// Connects to the target server; `None` if it does not listen.
