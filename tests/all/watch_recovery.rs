@@ -23,7 +23,7 @@ const ONE_SHOTS: usize = 2 * NODES;
 const TREES: usize = 20;
 
 async fn connect(addrs: &str) -> ZkConn {
-    let options = SessionOptions::default().with_session_timeout(Duration::from_secs(30));
+    let options = SessionOptions::default().with_session_timeout(Duration::from_secs(60));
     ZkConn::connect(addrs, options).await.unwrap()
 }
 
@@ -211,6 +211,7 @@ async fn a_thousand_watches_survive_restarts_without_loss() {
         };
         let during = soon("changes during the outage", during).await;
         ensemble.restart(2);
+        ensemble.until_serving(2).await;
         soon("service", watched.conn.sync("/")).await.unwrap();
         watched.check(&during, &witness, true).await;
         let after = watched.change(&witness, &mut rng).await;

@@ -9,12 +9,12 @@ use zkcells::fault::OpKind;
 use zkcells::recipes::{Released, ShardGuard, ShardLock, shard_contenders};
 use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy};
 use zkcells::{
-    Acl, Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, ZkPath, tree,
+    Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, ZkPath, tree,
 };
 
 use crate::shard_lock::WAIT;
 use crate::support::backends::until_children;
-use crate::support::clients::{Clients, PATIENT, TIMEOUT};
+use crate::support::clients::{Clients, PATIENT, TIMEOUT, connect};
 use crate::support::matrix::{Entry, REPLY_LOST, REQUEST_LOST, RequestFault, entries};
 use crate::support::{soon, until};
 
@@ -39,8 +39,9 @@ fn lock(conn: &Arc<ZkConn>, path: &str) -> ShardLock {
 }
 
 impl Rig {
-    async fn new(server: &str, session_timeout: Duration) -> Rig {
-        let clients = Clients::new("shards", server, server, session_timeout).await;
+    async fn new(server: &str, other: &str, session_timeout: Duration) -> Rig {
+        let mut clients = Clients::new("shards", server, server, session_timeout).await;
+        clients.third = connect(other, PATIENT).await;
         clients.settle().await;
         let guard = lock(&clients.healthy, &clients.path).acquire().await.unwrap();
         Rig { clients, guard }
@@ -195,9 +196,9 @@ async fn path_deleted(rig: Rig) {
 async fn delete_denied(rig: Rig) {
     let waiter = rig.wait_after(&rig.faulty, 0).await;
     let perms = Perms::READ | Perms::WRITE | Perms::CREATE | Perms::ADMIN;
-    let Rig { clients, guard } = rig;
-    let group = guard.node().parent().unwrap();
-    clients.healthy.set_acl(&group, vec![Acl::world(perms)], Version::Any).await.unwrap();
+    let Rig { mut clients, guard } = rig;
+    clients.dir = guard.node().parent().unwrap().to_string();
+    clients.restrict(perms).await;
     let deadline = guard.valid_until();
     let released = soon("the release", guard.release()).await;
     assert!(released == Released::WasLost && deadline.is_past(), "{released:?}");
@@ -237,7 +238,7 @@ pub(crate) fn matrix() -> Vec<Entry> {
         }, |counts| counts.late > 0),
         "duplicate event" => |rig| event_fault(rig, |proxy| proxy.duplicate_event(), |c| c.doubled > 0),
     ]);
-    entries("shards", cases, |server, _, session_timeout| async move {
-        Rig::new(&server, session_timeout).await
+    entries("shards", cases, |server, other, session_timeout| async move {
+        Rig::new(&server, &other, session_timeout).await
     })
 }

@@ -133,13 +133,11 @@ impl Clients {
 
     /// Allows all clients only `perms` in the directory of the recipe.
     pub async fn restrict(&self, perms: Perms) {
-        self.third.set_acl(&self.dir, vec![Acl::world(perms)], Version::Any).await.unwrap();
-        // The leader and other followers may apply the change a little later than the server that has
-        // confirmed it.
-        for _ in 0..3 {
-            self.third.sync(&self.dir).await.unwrap();
-            self.faulty.sync(&self.dir).await.unwrap();
-        }
+        let acl = vec![Acl::world(perms)];
+        self.third.set_acl(&self.dir, acl.clone(), Version::Any).await.unwrap();
+        // Servers apply the change at different times. One of these clients is connected to the leader.
+        let is_applied = || async { self.faulty.acl(&self.dir).await.unwrap().0 == acl };
+        until("the access list", is_applied).await;
     }
 }
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use tokio::sync::OnceCell;
-use zkcells::Tls;
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::servers::Ensemble;
+use zkcells::{ErrorKind, SessionOptions, Tls, ZkConn};
 
 /// The password of the SASL user `alice`.
 pub const PASSWORD: &str = "wonderland";
@@ -101,7 +101,15 @@ impl Secured {
             authority.file("jaas.conf").display()
         );
         let ensemble = Ensemble::start_with(1, &properties, &settings).await.unwrap();
-        Secured { ensemble, address, authority }
+        let server = Secured { ensemble, address, authority };
+        // The first handshake loads Java's cryptography, which takes seconds on a busy machine.
+        let answers = || async {
+            let options = SessionOptions::default().with_tls(server.tls());
+            let failure = ZkConn::connect(&address.to_string(), options).await.err();
+            failure.is_none_or(|err| err.kind() == ErrorKind::AuthFailed)
+        };
+        super::until("a handshake", answers).await;
+        server
     }
 
     pub fn file(&self, name: &str) -> PathBuf {

@@ -201,6 +201,7 @@ async fn barriers_survive_a_killed_leader_and_a_restarted_server() {
         }
         simple.theirs().unset().await.unwrap();
         ensemble.restart(old);
+        ensemble.until_serving(old).await;
         let mut ends = vec![("Barrier".to_owned(), passes(waiter).boxed())];
         for (rig, faulty, mut passed) in opened {
             let name = format!("{:?}", rig.kind);
