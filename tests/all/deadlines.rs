@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -383,4 +384,37 @@ async fn clients_reconnect_at_different_times() {
     for conn in conns {
         soon("service", conn.sync("/")).await.unwrap();
     }
+}
+
+/// The address of a server that has no quorum at the first probe, and serves afterwards.
+async fn electing_server() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        let (mut probe, _) = listener.accept().await.unwrap();
+        probe.read_u32().await.unwrap();
+        probe.write_all(b"not currently serving requests").await.unwrap();
+        drop(probe);
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = TcpStream::connect(nyc()).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
+            );
+        }
+    });
+    addr
+}
+
+#[tokio::test]
+async fn a_dead_or_isolated_leader_does_not_hide_the_end_of_an_election() {
+    let failures = [Silence::All, Silence::Sessions].map(|silence| async move {
+        let leader = SilentProxy::to(nyc()).await;
+        leader.silence.send_replace(Some(silence));
+        let addrs = format!("{},{}", leader.addr, electing_server().await);
+        // A third of this is the longest wait for one server.
+        let options = SessionOptions::default().with_session_timeout(Duration::from_secs(8));
+        let connected = ZkConn::connect(&addrs, options).await;
+        connected.err().map(|err| format!("{silence:?}: {err}"))
+    });
+    assert_eq!(join_all(failures).await, [None, None]);
 }

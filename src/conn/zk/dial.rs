@@ -123,11 +123,17 @@ async fn dial_untimed(
     if let Ok(Some((transport, sent))) = timeout(AGAIN, &mut unprobed).await {
         return Ok(Dialled { transport, sent });
     }
-    let Survey { good, mut bad, .. } = tokio::select! {
+    let Survey { mut good, mut bad, .. } = tokio::select! {
         Some((transport, sent)) = unprobed => return Ok(Dialled { transport, sent }),
         survey = survey(names, encryption) => survey,
     };
-    for wait in TIMEOUT {
+    for (round, wait) in TIMEOUT.into_iter().enumerate() {
+        if round > 0 {
+            // The silent server may be a replaced leader, and the others may serve by now.
+            let tried = good;
+            Survey { good, bad, .. } = survey(names, encryption).await;
+            good.sort_by_key(|found| tried.iter().any(|it| it.address == found.address));
+        }
         let mut is_silent = false;
         for Found { host, address, took } in &good {
             let wait = match wanted {

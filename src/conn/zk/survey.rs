@@ -142,12 +142,14 @@ pub(super) struct Survey {
 }
 
 /// Probes every address of every host at once.
+///
+/// While it waits for a silent address, it probes those again that did not serve.
 pub(super) async fn survey(names: &Names, encryption: Option<&Encryption>) -> Survey {
     let start = Instant::now();
     let mut looked_up: FuturesUnordered<_> = names.addresses().collect();
     let (mut asked, mut known) = (FuturesUnordered::new(), HashSet::new());
     let (mut answers, mut is_serving, mut until) = (Vec::new(), false, None);
-    let mut bad = Refusals::default();
+    let (mut bad, mut recovering) = (Refusals::default(), FuturesUnordered::new());
     while !(looked_up.is_empty() && asked.is_empty()) {
         tokio::select! {
             Some((host, found)) = looked_up.next() => match found {
@@ -172,8 +174,17 @@ pub(super) async fn survey(names: &Names, encryption: Option<&Encryption>) -> Su
                     Answer::Listens | Answer::HungUp if !is_serving => {
                         until = until.or(Some(Instant::now() + TIMEOUT));
                     }
+                    Answer::NoQuorum | Answer::Refused(_) => {
+                        recovering.push(until_back(found.clone(), encryption));
+                    }
                     _ => {}
                 }
+                answers.push((found, answer));
+            }
+            Some((found, answer)) = recovering.next() => {
+                is_serving |= matches!(answer, Answer::Serves(_));
+                until = Some(Instant::now() + GRACE);
+                answers.retain(|(earlier, _)| earlier.address != found.address);
                 answers.push((found, answer));
             }
             () = sleep_until(until.unwrap_or(start)), if until.is_some() => break,
@@ -197,6 +208,17 @@ pub(super) async fn survey(names: &Names, encryption: Option<&Encryption>) -> Su
     versions.sort_unstable();
     versions.dedup();
     Survey { good, bad, version: (!versions.is_empty()).then(|| versions.join(",")) }
+}
+
+/// Probes an address until its server has started, or has joined a quorum.
+async fn until_back(found: Found, encryption: Option<&Encryption>) -> (Found, Answer) {
+    loop {
+        sleep(AGAIN).await;
+        let answer = ask(found.address, &found.host, encryption).await;
+        if matches!(answer, Answer::Serves(_) | Answer::Listens) {
+            return (found, answer);
+        }
+    }
 }
 
 /// Probes one address, repeatedly while it is silent. Never returns if it stays silent; the caller
