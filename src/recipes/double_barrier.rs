@@ -133,6 +133,9 @@ impl DoubleBarrier {
     /// another client deletes this party's node, `SessionExpired`, and errors of creating the node. Once it
     /// exists, unreachable servers do not end the wait.
     ///
+    /// After `SessionExpired` or `OutcomeUnknown`, the others may have counted this party and passed. A call
+    /// never counts for more than one round.
+    ///
     /// # Cancel safety
     ///
     /// Dropping the future deletes this party's node in the background. It may be counted by then: for the

@@ -10,7 +10,7 @@ use super::round::{
     Member, MemberData, Ready, Round, deletes, members, most_members, read_ready,
     was_taken_by_others,
 };
-use super::{DoubleBarrier, READY};
+use super::{DoubleBarrier, READY, VERB};
 use crate::background::{or_pending, sleep};
 use crate::backoff;
 use crate::conn::bound::BoundConn;
@@ -27,7 +27,7 @@ use crate::recipes::names::{self, LockMode};
 use crate::recipes::owner::Owner;
 use crate::recipes::token::Token;
 use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, recheck};
+use crate::recipes::waiting::{Waiter, patient, recheck};
 use crate::request::Multi;
 use crate::session::Session;
 use crate::watch::EventKind;
@@ -90,7 +90,8 @@ impl<'a> Entrant<'a> {
             backoff::after_conflicts(round, Duration::MAX).await;
             let session = barrier.conn.session(dir).await?;
             let conn = BoundConn::new(barrier.conn.clone(), &session);
-            let created = OwnedNode::create(&conn, &session, own, card.to_json(), &options);
+            let patient = patient(&conn, &session);
+            let created = OwnedNode::create(&patient, &session, own, card.to_json(), &options);
             let err = match Waiter::new(&conn, &session, limit, created).await {
                 Ok(mut waiter) => {
                     waiter.watch().await;
@@ -113,8 +114,10 @@ impl<'a> Entrant<'a> {
                 ErrorKind::NoNode => {
                     directory::make(&conn, dir, "", &barrier.acl, Mode::Container).await?;
                 }
-                // The connection deletes the node, if there is one.
-                ErrorKind::OutcomeUnknown => {}
+                // No retry: the others may have counted the node, and a second one would count again.
+                ErrorKind::OutcomeUnknown if session.state().is_over() => {
+                    return Err(Error::new(VERB, own, ErrorKind::SessionExpired));
+                }
                 ErrorKind::NodeExists => {
                     // It may belong to an earlier attempt of this process that was dropped.
                     if waited || !is_deleted_soon(&conn, &session, own).await? {

@@ -4,14 +4,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use zkcells::conn::plumbing::Op;
 use zkcells::fault::OpKind;
 use zkcells::recipes::DoubleBarrier;
-use zkcells::{ConnExt as _, ErrorKind, Loss, MemoryQuorum, Mode};
+use zkcells::testing::Intercept;
+use zkcells::{Conn as _, ConnExt as _, ErrorKind, Loss, MemoryQuorum, Mode, Pending};
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::until_children;
 use crate::support::dropped::{LATE, drop_after};
-use crate::support::intercept::{Part, forget_outcomes, lose};
+use crate::support::intercept::{Held, Part, forget_outcomes, lose};
 use crate::support::soon;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -85,6 +87,45 @@ async fn unknown_outcomes_for_ready_are_resolved() {
         soon("the exit", inside.exit()).await.unwrap();
         assert_eq!(left.load(Ordering::SeqCst), 0);
         assert!(inner.exists("/step").await.unwrap().is_none());
+    }
+}
+
+/// The others count the node of a party whose create has an unknown outcome, and pass.
+#[tokio::test]
+async fn one_enter_counts_for_one_round_at_most() {
+    for (expires, expected) in
+        [(true, ErrorKind::SessionExpired), (false, ErrorKind::OutcomeUnknown)]
+    {
+        let quorum = MemoryQuorum::new();
+        let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+        other.create("/step", "", Mode::Persistent).await.unwrap();
+        let (inner, reply) = (conn.clone(), Held::default());
+        let mut first = Some(reply.clone());
+        let forgetful = Intercept::new(conn.clone()).on(move |request| {
+            let reply = first.take_if(|_| matches!(request.op, Op::Create { .. }))?;
+            let unknown = request.error(ErrorKind::OutcomeUnknown);
+            let created = inner.call(request.clone());
+            Some(Pending::new(async move {
+                reply.wait().await;
+                drop(created);
+                Err(unknown)
+            }))
+        });
+        let ours = DoubleBarrier::new(forgetful, "/step", "b", 2);
+        let ours = spawned(async move { ours.enter().await });
+        reply.reached("the create").await;
+        let theirs = DoubleBarrier::new(other, "/step", "a", 2);
+        let inside = soon("the first round", theirs.enter()).await.unwrap();
+        if expires {
+            conn.expire();
+        }
+        reply.release();
+        soon("the exit", inside.exit()).await.unwrap();
+        tokio::select! {
+            biased;
+            _ = theirs.enter() => panic!("one call counted for two rounds"),
+            ours = end("the error", ours) => assert_eq!(ours.unwrap_err(), expected),
+        }
     }
 }
 
