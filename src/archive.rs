@@ -32,9 +32,11 @@ use self::format::{End, Header, Line, Reader, write_line};
 use crate::cells::Cells;
 use crate::error::{Error, ErrorKind};
 use crate::path::{IntoPath, ZkPath};
-use crate::tree::{Entries, Entry, ScanOptions, Scope, Source, check_origin, hidden_acl, origin};
+use crate::tree::{
+    Entries, Entry, ScanOptions, Scope, Source, check_root_identity, hidden_acl, root_identity,
+};
 
-/// The encoding of a backup. Readers recognize it by themselves.
+/// The encoding of a backup. Readers detect it automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "cli", derive(clap::ValueEnum))]
 #[non_exhaustive]
@@ -91,7 +93,7 @@ async fn write_lines(
     options: BackupOptions,
     report: &mut (impl FnMut(Result<&Entry, &Error>) + Send),
 ) -> Result<(), Error> {
-    let (mut to, scope, mut end) = (BufWriter::new(to), source.scope(), 0);
+    let (mut to, scope, mut node_count) = (BufWriter::new(to), source.scope(), 0);
     write_line(&mut to, &Header::new(scope, options)).map_err(write_error)?;
     for root in &scope.roots {
         let scan = ScanOptions {
@@ -99,7 +101,7 @@ async fn write_lines(
             excluded: scope.excluded.clone(),
             ..ScanOptions::default()
         };
-        let before = origin(source, root).await;
+        let before = root_identity(source, root).await;
         let mut entries = source.entries(vec![root.clone()], scan);
         while let Some(entry) = entries.next().await {
             let line = match &entry {
@@ -127,14 +129,14 @@ async fn write_lines(
             report(entry.as_ref());
             if let Some(line) = line {
                 write_line(&mut to, &line).map_err(write_error)?;
-                end += 1;
+                node_count += 1;
             }
         }
         if let Ok(before) = before {
-            check_origin(source, root, before).await?;
+            check_root_identity(source, root, before).await?;
         }
     }
-    write_line(&mut to, &End { end }).and_then(|()| to.flush()).map_err(write_error)
+    write_line(&mut to, &End { end: node_count }).and_then(|()| to.flush()).map_err(write_error)
 }
 
 fn write_error(err: io::Error) -> Error {
@@ -145,7 +147,7 @@ fn write_error(err: io::Error) -> Error {
 #[derive(Debug)]
 pub struct Archive {
     name: PathBuf,
-    /// Stays open, so that a newer backup of the same name does not replace it.
+    /// Stays open, so that reads see the checked content even if a newer backup takes the same name.
     file: File,
     scope: Scope,
     nodes: usize,
@@ -208,7 +210,8 @@ impl Archive {
             while let Some((path, entry)) = reader.next()? {
                 let Some(root) = roots.iter().find(|root| path.is_in(root)) else { continue };
                 let depth = || path.components().count() - root.components().count();
-                if !options.excludes(&path) && options.max_depth.is_none_or(|most| depth() <= most)
+                if !options.excludes(&path)
+                    && options.max_depth.is_none_or(|max_depth| depth() <= max_depth)
                 {
                     state = Some(Ok(reader));
                     let without_acl = |entry| Entry { acl: Vec::new(), ..entry };

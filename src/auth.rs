@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// A larger file is not a password or a key.
-const MAX_FILE: u64 = 64 * 1024;
+const MAX_FILE_BYTES: u64 = 64 * 1024;
 
 /// A secret text. `Debug` and `Display` print `***`.
 ///
@@ -36,8 +36,8 @@ impl Secret {
             return Err(format!("other users may write the file {shown}; run: chmod go-w {shown}"));
         }
         let mut text = String::new();
-        open.take(MAX_FILE + 1).read_to_string(&mut text).map_err(unreadable)?;
-        if text.len() as u64 > MAX_FILE {
+        open.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(unreadable)?;
+        if text.len() as u64 > MAX_FILE_BYTES {
             return Err(format!("the file {shown} is larger than 64 KiB"));
         }
         let trimmed = text.strip_suffix('\n').unwrap_or(&text);

@@ -4,27 +4,28 @@ use std::time::Duration;
 
 use crate::background::sleep;
 
-/// Conflicts in a row that are retried at once.
-const PATIENCE: u32 = 3;
+/// From this many conflicts in a row, retries are delayed.
+const CONFLICT_THRESHOLD: u32 = 3;
 
 /// The longest first delay after a conflict; it doubles up to 64 times this.
-const FIRST: Duration = Duration::from_millis(2);
+const BASE_CONFLICT_DELAY: Duration = Duration::from_millis(2);
 
 /// Sleeps after the `conflicts`th conflict in a row, at most for `at_most`.
 ///
 /// The delay is random, so that contending clients do not collide again.
 pub(crate) async fn after_conflicts(conflicts: u32, at_most: Duration) {
-    if conflicts >= PATIENCE {
-        let longest = FIRST * (1 << (conflicts - PATIENCE).min(6));
-        sleep(longest.mul_f64(fastrand::f64()).min(at_most)).await;
+    if conflicts >= CONFLICT_THRESHOLD {
+        let max = BASE_CONFLICT_DELAY * (1 << (conflicts - CONFLICT_THRESHOLD).min(6));
+        sleep(max.mul_f64(fastrand::f64()).min(at_most)).await;
     }
 }
 
-/// Like [`after_conflicts`], for a crowd in which each client needs one success.
+/// Like [`after_conflicts`], for many contending clients that each need one success.
 ///
-/// The delay keeps growing, up to 2 s. With a low limit, the requests of a slow crowd grow quadratically.
-pub(crate) async fn in_crowd(conflicts: u32) {
-    for _ in 0..conflicts.saturating_sub(PATIENCE + 6).clamp(1, 16) {
+/// The delay keeps growing, up to 2 s. With a lower limit, the number of requests would grow quadratically
+/// with the number of clients.
+pub(crate) async fn under_contention(conflicts: u32) {
+    for _ in 0..conflicts.saturating_sub(CONFLICT_THRESHOLD + 6).clamp(1, 16) {
         after_conflicts(conflicts, Duration::MAX).await;
     }
 }
@@ -33,20 +34,20 @@ pub(crate) async fn in_crowd(conflicts: u32) {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     first: Duration,
-    longest: Duration,
+    max: Duration,
     next: Duration,
 }
 
 impl Backoff {
-    /// Delays of at most `first` at the beginning, and of at most `longest` in the end.
-    pub(crate) const fn new(first: Duration, longest: Duration) -> Self {
-        Backoff { first, longest, next: first }
+    /// A backoff whose limit starts at `first` and doubles up to `max`.
+    pub(crate) const fn new(first: Duration, max: Duration) -> Self {
+        Backoff { first, max, next: first }
     }
 
     /// The delay after one more failure: at least half of the current limit.
     pub(crate) fn next_delay(&mut self) -> Duration {
         let pause = self.next;
-        self.next = (pause * 2).min(self.longest);
+        self.next = (pause * 2).min(self.max);
         pause.mul_f64(0.5 + fastrand::f64() / 2.0)
     }
 

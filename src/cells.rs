@@ -39,15 +39,17 @@
 //! * `global` is the cell that spans all sites. If this key is missing, the key `<cell>-global` of
 //!   the local cell is used, for example for observers of a site. `<cell>-global` cannot be part of a
 //!   path.
-//! * `<cell>:_zkocc` is the read server of a cell: a `zk serve` through which [`MetaConn`](crate::MetaConn) reads. A
-//!   cell that has only a read server is not a known cell, and cannot be used. The cell's `auth` and `tls` apply to
-//!   its read server, too. `zk serve` does not accept TLS itself, so it then needs a proxy that does.
+//! * `<cell>:_zkocc` is the read server of a cell: a `zk serve` through which
+//!   [`MetaConn`](crate::MetaConn) reads. A cell that has only a read server is not a known cell, and cannot
+//!   be used. The cell's `auth` and `tls` apply to its read server, too. `zk serve` does not accept TLS
+//!   itself, so it then needs a proxy that does.
 //! * `memory:` is an empty quorum in this process. `memory:<file>` starts with the tree in the file.
 //!   All connections that are made from the same [`Cells`] share it.
 //! * `replicas` replaces `addrs` for a replicated cell: several quorums with the same tree, the
-//!   primary first. See [`GlobalConn`](crate::GlobalConn).
+//!   initial primary first. See [`GlobalConn`](crate::GlobalConn).
 //!   * `require` is the number of replicas that must confirm a write, or `"all"`, the default.
-//!   * `reads` is `"primary"` (or `"first"`), the default: the primary answers reads. `"compare"` reads from all.
+//!   * `reads` is `"primary"` (or `"first"`), the default: the primary answers reads.
+//!     `"compare"` reads from all.
 //! * `local` is not a key, because each process has its own local cell.
 //!
 //! File names are relative to the directory of the configuration file. Secrets are read with the
@@ -85,7 +87,7 @@ use crate::tls::Tls;
 
 use embedded::Embedded;
 use file::Entries;
-pub(crate) use file::{LONGEST_TIMEOUT, check_timeout};
+pub(crate) use file::{MAX_SESSION_TIMEOUT, check_timeout};
 use local::Local;
 
 /// A snapshot of the configuration: the known cells, their addresses and settings.
@@ -307,7 +309,7 @@ impl Cells {
             true => self.global()?,
             false => self.0.entries.cells.get(name.as_str()).cloned(),
         };
-        let Some(entry) = entry else { return Err(self.not_here(cell, &name)) };
+        let Some(entry) = entry else { return Err(self.unknown_cell_error(cell, &name)) };
         let Snapshot { settings, embedded, .. } = &*self.0;
         Ok(CellConfig {
             name,
@@ -353,16 +355,17 @@ impl Cells {
         Ok(key.and_then(|key| self.0.entries.read_servers.get(&key)).map(String::as_str))
     }
 
+    /// Returns the entry of the cell `global`. `global_addrs` overrides its address.
     fn global(&self) -> Result<Option<CellConfig>, Error> {
         let cells = &self.0.entries.cells;
-        let written = self.global_key(|key| cells.contains_key(key));
+        let configured_key = self.global_key(|key| cells.contains_key(key));
         match &self.0.global_addrs {
-            None => Ok(written?.and_then(|key| cells.get(&key)).cloned()),
+            None => Ok(configured_key?.and_then(|key| cells.get(&key)).cloned()),
             Some(address) => {
                 // The address is known, so an unknown local cell is no error.
-                let key = written.ok().flatten();
-                let rest = key.and_then(|key| cells.get(&key)).cloned();
-                Ok(Some(match rest {
+                let key = configured_key.ok().flatten();
+                let configured = key.and_then(|key| cells.get(&key)).cloned();
+                Ok(Some(match configured {
                     Some(entry) => CellConfig { address: address.clone(), ..entry },
                     None => CellConfig::new(CellName::global(), address.clone()),
                 }))

@@ -88,7 +88,7 @@ where
     retry_change_by(conn, path, options, Deadline::after(Deadline::DEFAULT), compute)
 }
 
-/// As [`retry_change`], with another time limit than 10 s.
+/// As [`retry_change`], with `deadline` instead of the limit of 10 s.
 ///
 /// # Errors
 ///
@@ -186,7 +186,9 @@ impl Attempt<'_> {
     fn error(&self, answer: Result<Reply, Error>) -> Error {
         match answer {
             // The conflicts have used up the time, not the connection.
-            Err(err) if err.kind() == ErrorKind::NotSent && self.is_over() => self.contended(),
+            Err(err) if err.kind() == ErrorKind::NotSent && self.is_out_of_time() => {
+                self.contended()
+            }
             Err(err) => err.with_op(VERB),
             Ok(_) => Error::unexpected_reply(VERB, &self.path),
         }
@@ -195,10 +197,10 @@ impl Attempt<'_> {
     /// Waits after repeated conflicts, so that other clients can finish.
     async fn pause(&self) -> Result<(), Error> {
         backoff::after_conflicts(self.conflicts, self.deadline.remaining()).await;
-        if self.is_over() { Err(self.contended()) } else { Ok(()) }
+        if self.is_out_of_time() { Err(self.contended()) } else { Ok(()) }
     }
 
-    fn is_over(&self) -> bool {
+    fn is_out_of_time(&self) -> bool {
         self.conflicts > 0 && self.deadline.is_past()
     }
 

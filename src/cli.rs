@@ -1,7 +1,7 @@
 //! The `zk` command-line tool: reads and writes the tree of all cells.
 //!
-//! Subcommands are called verbs. `args` defines the command line, `end` connects and cleans up, and
-//! `dispatch` calls the module of the verb with a `Context`.
+//! Subcommands are called verbs. `args` defines the command line, `lifecycle` connects and cleans up,
+//! and `dispatch` calls the module of the verb with a `Context`.
 //!
 //! Exit codes are part of the interface:
 //!
@@ -12,7 +12,7 @@
 //! | 2 | wrong usage; nothing was done |
 //! | 3 | a partial answer: some cells did not answer, and the rest is complete. stderr names these cells, `zk cells` marks them. Also: a subtree could not be read, compared trees differ, or a quorum of a replicated cell has a problem |
 //! | 4 | a lock, a leadership or a node was lost |
-//! | 5 | it was not acquired in time |
+//! | 5 | a lock, a leadership or a node was not acquired in time |
 //! | 126, 127 | the command for `zk lock` or `zk elect` cannot be run, or was not found; all other codes of that command are passed on |
 //! | 129, 130, 143 | ended by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |
 
@@ -38,6 +38,7 @@ mod global;
 mod group;
 mod lifecycle;
 mod load;
+mod location;
 mod lock;
 mod ls;
 mod man;
@@ -46,7 +47,6 @@ mod names;
 mod observed;
 mod output;
 mod pdns;
-mod place;
 mod progress;
 mod prompt;
 mod qlock;

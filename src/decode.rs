@@ -44,7 +44,7 @@ pub fn text(path: &ZkPath, data: &[u8]) -> String {
     Decoded::new(path, data).text()
 }
 
-/// The data of a node after unpacking and decoding, but before its layout.
+/// The data of a node after unpacking and decoding, but before indentation or a hex dump.
 #[derive(Debug)]
 pub(crate) struct Decoded<'a> {
     /// The names of the formats that were decoded, the outer one first.

@@ -61,8 +61,7 @@ pub enum ErrorKind {
     /// The request is larger than the servers accept.
     #[error("too large")]
     TooLarge,
-    /// The paths watched by this session would not fit into the request that restores them after a
-    /// reconnect.
+    /// The paths of this session's one-shot watches would exceed their size limit.
     #[error("too many watches")]
     TooManyWatches,
     /// The node cannot be written: it is virtual, or the server is read-only.

@@ -73,7 +73,7 @@ impl From<OpKind> for Target {
 }
 
 impl Target {
-    pub(crate) fn meets(&self, kind: OpKind, paths: &[String]) -> bool {
+    pub(crate) fn matches(&self, kind: OpKind, paths: &[String]) -> bool {
         let is_below = |path: &String, top: &str| {
             let rest = path.strip_prefix(top.trim_end_matches('/'));
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -85,7 +85,7 @@ impl Target {
 
 /// Removes the first target that matches a request. Returns whether there was one.
 pub(crate) fn take(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
-    match targets.iter().position(|target| target.meets(kind, paths)) {
+    match targets.iter().position(|target| target.matches(kind, paths)) {
         Some(place) => {
             targets.remove(place);
             true

@@ -132,7 +132,7 @@ fn host_and_port(part: &str, default: Option<u16>) -> Result<String, String> {
         }
     };
     let port = match (port.strip_prefix(':'), default) {
-        (Some(digits), _) => number(digits)?,
+        (Some(digits), _) => parse_port(digits)?,
         (None, _) if !port.is_empty() => return Err(format!("{port:?} is not a port")),
         (None, Some(default)) => default,
         (None, None) => return Err(format!("{part:?} has no port")),
@@ -140,7 +140,7 @@ fn host_and_port(part: &str, default: Option<u16>) -> Result<String, String> {
     Ok(format!("{host}:{port}"))
 }
 
-fn number(digits: &str) -> Result<u16, String> {
+fn parse_port(digits: &str) -> Result<u16, String> {
     let plain = !digits.is_empty() && digits.bytes().all(|c| c.is_ascii_digit());
     match digits.parse() {
         Ok(port) if plain && port != 0 => Ok(port),

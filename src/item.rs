@@ -10,7 +10,7 @@ use crate::node::Stat;
 use crate::path::ZkPath;
 use crate::recipes::Owner;
 
-/// Formats the session of a node; 0 for a persistent one.
+/// Formats the session that owns a node in hexadecimal; `0x0` for a persistent node.
 pub(crate) fn session(stat: &Stat) -> String {
     format!("{:#x}", stat.ephemeral_owner)
 }
@@ -57,7 +57,7 @@ impl Item {
         if owner.is_some() { self.with_owner(owner) } else { self.with_data(data) }
     }
 
-    /// Adds when a node was created, by the clock of its server, and its session.
+    /// Adds the creation time of a node, by its server's clock, and the session that owns it.
     pub(crate) fn with_origin(self, stat: &Stat) -> Self {
         self.with("ctime", stat.ctime).with("session", session(stat))
     }

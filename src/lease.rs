@@ -97,15 +97,15 @@ impl Lease {
         session: Session,
         until: Option<Deadline>,
     ) -> (LeaseSender, Lease) {
-        Self::with(path, session, until.map_or(Validity::Local, Validity::Until))
+        Self::with_validity(path, session, until.map_or(Validity::Local, Validity::Until))
     }
 
     /// A lease that is never renewed: it only reports the end of the node or the session.
     pub fn unrenewed(path: ZkPath, session: Session) -> (LeaseSender, Lease) {
-        Self::with(path, session, Validity::Unrenewed)
+        Self::with_validity(path, session, Validity::Unrenewed)
     }
 
-    fn with(path: ZkPath, session: Session, validity: Validity) -> (LeaseSender, Lease) {
+    fn with_validity(path: ZkPath, session: Session, validity: Validity) -> (LeaseSender, Lease) {
         let state =
             Arc::new(State { validity: Mutex::new(validity), loss: watch::Sender::new(None) });
         let handle = Arc::new(());
@@ -123,8 +123,9 @@ impl Lease {
         &self.session
     }
 
-    /// The time until which servers keep the session, by the renewals committed so far. It has passed once
-    /// the lease is lost.
+    /// The time until which servers keep the session, based on the renewals committed so far.
+    ///
+    /// For a lost lease, this time is never in the future.
     pub fn valid_until(&self) -> Deadline {
         let until = self.renewed_until();
         if self.is_valid() { until } else { until.min(Deadline::now()) }
@@ -146,10 +147,10 @@ impl Lease {
     /// Why the lease is lost; `None` while it is valid. No I/O.
     pub fn loss(&self) -> Option<Loss> {
         let lost = *self.state.loss.borrow();
-        lost.or_else(|| self.is_late().then_some(Loss::Unproven))
+        lost.or_else(|| self.is_overdue().then_some(Loss::Unproven))
     }
 
-    fn is_late(&self) -> bool {
+    fn is_overdue(&self) -> bool {
         matches!(*self.state.validity(), Validity::Until(until) if until.is_past())
     }
 
@@ -173,8 +174,8 @@ impl Lease {
     }
 
     /// Returns the lease for `cell`, one of several cells that share the session. See [`Session::for_cell`].
-    pub(crate) fn for_cell(mut self, cell: Arc<str>, over: watch::Receiver<bool>) -> Self {
-        self.session = self.session.for_cell(cell, over);
+    pub(crate) fn for_cell(mut self, cell: Arc<str>, cell_ended: watch::Receiver<bool>) -> Self {
+        self.session = self.session.for_cell(cell, cell_ended);
         self
     }
 
@@ -217,7 +218,7 @@ impl LeaseSender {
         self.state.lose(why);
     }
 
-    /// Gives the lease the deadline `until`: the connection to a quorum in this process broke.
+    /// Gives the lease the deadline `until`. Called when the connection to an in-memory quorum breaks.
     pub(crate) fn disconnected(&self, until: Deadline) {
         let mut validity = self.state.validity();
         if let Validity::Local = *validity {
@@ -225,8 +226,7 @@ impl LeaseSender {
         }
     }
 
-    /// Removes the deadline, if it has not passed: the connection to a quorum in this process is
-    /// back.
+    /// Removes the deadline, if it has not passed. Called when the connection to an in-memory quorum is back.
     pub(crate) fn connected(&self) {
         let mut validity = self.state.validity();
         if let Validity::Until(until) = *validity

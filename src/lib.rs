@@ -67,7 +67,7 @@
 //! Connections to servers report through [`tracing`](https://docs.rs/tracing) and
 //! [`metrics`](https://docs.rs/metrics). Install a subscriber and a recorder to see the reports.
 //! They never contain data or secrets. Paths are in events of level debug only, with one exception:
-//! `holds lost` names the nodes of locks, so that their owner can find them. The field `cell` is
+//! `leases lost` names the leased nodes, so that their owner can find them. The field `cell` is
 //! the name in the configuration. For a connection without one it is
 //! [`SessionOptions::with_label`], or else the list of servers. If cells share a session
 //! ([`ConnCache`]), its events and gauges have the name of the cell that opened it; operations are
@@ -75,7 +75,7 @@
 //!
 //! | target | level | events |
 //! |---|---|---|
-//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has answered for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `holds lost` |
+//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has answered for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `leases lost` |
 //! | | info | `cell back`; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `asked again`, `write settled` (`applied`, `not applied`, `unknown`) |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |

@@ -1,7 +1,7 @@
 //! Service discovery: maps service names to hosts, addresses and ports stored in ZooKeeper.
 //!
-//! A node contains the entries of one name, as JSON in the form of Vitess's `zkns`. The path is the name from right to
-//! left: `/zk/nyc/zkns/web/api` is `api.web` in the zone of `/zk/nyc/zkns`.
+//! A node contains the entries of one name, as JSON in the form of Vitess's `zkns`. The path is the name from
+//! right to left: `/zk/nyc/zkns/web/api` is `api.web` in the zone of `/zk/nyc/zkns`.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -15,10 +15,10 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A service can also have members: ephemeral children with entries of their own, as of [`register`], and instances of
-//! Curator's service discovery. Its entries are its own and theirs.
+//! A service can also have members: children whose entries count for the service, too. Members are ephemeral
+//! children, such as those that [`register`] creates, and instances of Curator's service discovery.
 //!
-//! [`Zone`] answers questions for names from memory. `zk serve --dns` and `zk pdns` serve it as DNS.
+//! [`Zone`] answers DNS queries from memory. `zk serve --dns` and `zk pdns` serve it as DNS.
 
 mod entry;
 mod lookup;

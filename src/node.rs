@@ -243,8 +243,8 @@ impl Acl {
 
     /// An entry for a user with a password.
     ///
-    /// ZooKeeper stores `base64(sha1(user:password))` without salt, so who can read the hash can
-    /// guess the password.
+    /// ZooKeeper stores `base64(sha1(user:password))` without salt, so a client that can read the hash can
+    /// try to guess the password.
     ///
     /// ```
     /// use zkcells::{Acl, Perms};

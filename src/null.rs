@@ -21,16 +21,16 @@
 use bytes::Bytes;
 
 /// Null is the empty slice between these two bytes. No other slice has this address.
-static PLACE: [u8; 2] = [0; 2];
+static SENTINEL: [u8; 2] = [0; 2];
 
 /// Returns null data.
 pub fn data() -> Bytes {
-    Bytes::from_static(&PLACE[1..1])
+    Bytes::from_static(&SENTINEL[1..1])
 }
 
 /// Whether `data` is null. Clones of null are null; copies, such as `to_vec`, are empty.
 pub fn is_null(data: &[u8]) -> bool {
-    std::ptr::eq(data, &PLACE[1..1])
+    std::ptr::eq(data, &SENTINEL[1..1])
 }
 
 /// Copies `from`, and keeps null.

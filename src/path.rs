@@ -111,15 +111,15 @@ impl ZkPath {
     ///
     /// `BadPath` if the result is not a valid path.
     pub fn join(&self, relative: impl AsRef<str>) -> Result<ZkPath, Error> {
-        ZkPath::new(self.spell(relative.as_ref()))
+        ZkPath::new(self.concat(relative.as_ref()))
     }
 
     /// Appends a name that came from a server, without validation.
     pub(crate) fn child(&self, name: &str) -> ZkPath {
-        ZkPath(self.spell(name).into())
+        ZkPath(self.concat(name).into())
     }
 
-    fn spell(&self, relative: &str) -> String {
+    fn concat(&self, relative: &str) -> String {
         if self.0.ends_with('/') {
             format!("{}{relative}", self.0)
         } else {
@@ -129,12 +129,12 @@ impl ZkPath {
 
     /// Whether this is `ancestor` or lies below it: `/a/b` is in `/a`, `/ab` is not.
     pub fn is_in(&self, ancestor: &ZkPath) -> bool {
-        below(&self.0, &ancestor.0).is_some()
+        strip_ancestor(&self.0, &ancestor.0).is_some()
     }
 }
 
 /// The part of `path` below `ancestor`: empty, or text that starts with a slash.
-fn below<'a>(path: &'a str, ancestor: &str) -> Option<&'a str> {
+fn strip_ancestor<'a>(path: &'a str, ancestor: &str) -> Option<&'a str> {
     if ancestor == "/" {
         return Some(if path == "/" { "" } else { path });
     }
@@ -165,11 +165,11 @@ fn why_not_a_path(text: &str) -> Option<String> {
         }
     }
     text.chars()
-        .find(|c| refused(*c))
+        .find(|c| is_forbidden(*c))
         .map(|c| format!("ZooKeeper refuses the character U+{:04X}", u32::from(c)))
 }
 
-fn refused(c: char) -> bool {
+fn is_forbidden(c: char) -> bool {
     matches!(c,
         '\u{0}'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{e000}'..='\u{f8ff}'
         | '\u{fff0}'..='\u{ffff}' | '\u{10000}'..)
@@ -320,7 +320,7 @@ impl Rebase {
         if self.from == self.to {
             return path.is_in(&self.from).then(|| path.clone());
         }
-        let rest = below(&path.0, &self.from.0)?;
+        let rest = strip_ancestor(&path.0, &self.from.0)?;
         Some(match (self.to.is_root(), rest.is_empty()) {
             (true, true) => ZkPath::root(),
             (true, false) => ZkPath(rest.into()),

@@ -39,12 +39,12 @@
 //! | [`RwLock`] | default names; its writers fail on any other child | [`LockNames::Curator`] | [`LockNames::Kazoo`], except its `Lock`, which ignores readers | no, other names |
 //! | [`Barrier`] | yes | `DistributedBarrier` | `Barrier` | has none |
 //! | [`DoubleBarrier`] | yes | `DistributedDoubleBarrier` | `DoubleBarrier` | has none |
-//! | [`CyclicBarrier`] | has none | has none | has none | no: its two versions exclude each other |
+//! | [`CyclicBarrier`] | has none | has none | has none | no: its two versions are not even compatible with each other |
 //!
 //! The tests run clients of Curator and Kazoo against these recipes. zksync uses the same layout. In a double
-//! barrier, clients of other libraries keep their limits: they do not say how many parties they expect, do
-//! not count again when the party that counted has died, and accept a `ready` that others left behind. So a
-//! round with them begins only after all parties have left the round before. Kazoo's `DoubleBarrier` checks
+//! barrier, clients of other libraries have three limits. They do not store how many parties they expect.
+//! They do not count again if the last party dies before it creates `ready`. They accept a stale `ready`. So
+//! with them, begin a round only after all parties have left the previous one. Kazoo's `DoubleBarrier` checks
 //! its path once and does not report when it cannot enter: create a new one for each round, and check
 //! `participating`.
 //!
@@ -57,8 +57,8 @@
 //! between a check of the guard and the next step. Three things help there, the strongest first:
 //!
 //! 1. [`Grant::multi`], for writes in the same cell: the servers check the lock.
-//! 2. [`Grant::token`], for a resource that can remember the newest token: [`FencedRegister`] is one, and
-//!    another one takes three lines.
+//! 2. [`Grant::token`], for a resource that can remember the newest token: [`FencedRegister`] is one. Any
+//!    other resource only has to compare tokens.
 //! 3. [`Lock::with_delay`], for other resources.
 //!
 //! # What it costs
@@ -74,16 +74,17 @@
 //! - A lost reply is not a failure: the connection finds this client's node by its random id.
 //! - A watch is only a hint to read again. A lost watch delays a waiter by about a session timeout, and an
 //!   observer by half a minute. If the session has no room for another watch, waiters read once a second.
-//! - Every exit removes this client's node: dropped futures and guards are cleaned up in the background, as
-//!   long as the session lives. If the process ends first, its nodes end with the session.
-//! - The end of a session ends everything that depends on it. Nothing is resumed in the next session.
+//! - This client's node is deleted however a call ends: dropped futures and guards are cleaned up in the
+//!   background, as long as the session lives. If the process ends first, its nodes end with the session.
+//! - A lock or leadership does not outlive its session. Each call documents whether its wait continues in the
+//!   next session.
 //! - Each guard watches its node, so one session has room for about 1,900 guards
 //!   ([`TooManyWatches`](crate::ErrorKind::TooManyWatches)).
 //! - Foreign children of a directory are ignored. If another client deletes this client's node, the guard
 //!   reports it.
 //! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. Unreachable replicas do
-//!   not delay a recipe: they get its own writes later. Writes of users through a guard are confirmed as
-//!   configured.
+//!   not delay a recipe: they get its own writes later. The caller's writes through a guard wait for replicas
+//!   as configured.
 
 mod barrier;
 mod contenders;
@@ -97,7 +98,6 @@ mod grant;
 mod guard;
 mod json;
 mod lock;
-mod look;
 mod names;
 mod owner;
 mod pid_node;
@@ -113,17 +113,18 @@ mod wait;
 mod wait_for;
 mod wait_queue;
 mod waiting;
+mod watched_read;
 
 pub use barrier::Barrier;
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use barrier::closing;
+pub(crate) use barrier::parse_barrier_owner;
 pub use contenders::{Contender, contenders};
 pub use cyclic_barrier::CyclicBarrier;
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use cyclic_barrier::{Census, census};
+pub(crate) use cyclic_barrier::{CyclicSnapshot, read_cyclic_snapshot};
 pub use double_barrier::{DoubleBarrier, Inside};
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use double_barrier::{Roster, roster};
+pub(crate) use double_barrier::{DoubleSnapshot, read_double_snapshot};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
 pub use grant::{Grant, GuardState};
@@ -138,9 +139,9 @@ pub use owner::Owner;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
 pub use queue_lock::QueueLock;
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use read_nodes::Attendee;
+pub(crate) use read_nodes::PartyInfo;
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use record::Record;
+pub(crate) use record::GrantRecord;
 pub use rw_lock::{RwLock, WriteGuard};
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock, shard_contenders};
 pub use token::Token;

@@ -17,13 +17,12 @@ use crate::background::Background;
 
 static THREAD: Background = Background::new("zkcells-reports", || {});
 
-/// Queued reports, at most. Those of level debug may use half of it, so that they displace no
-/// warning.
+/// The limit for queued reports. Debug reports may use only half of it, so that they displace no warning.
 const CAPACITY: usize = 2048;
 /// How long the end of a connection waits for its last report.
-const FLUSH: Duration = Duration::from_millis(100);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-static WAITING: AtomicUsize = AtomicUsize::new(0);
+static QUEUED: AtomicUsize = AtomicUsize::new(0);
 static DROPPED: AtomicUsize = AtomicUsize::new(0);
 
 /// Runs `report`, which emits events of `level`, after all reports before it.
@@ -35,14 +34,14 @@ pub(crate) fn send(level: Level, report: impl FnOnce() + Send + 'static) -> bool
         return false;
     }
     let capacity = if level > Level::INFO { CAPACITY / 2 } else { CAPACITY };
-    let place = Place::new();
-    if place.before >= capacity {
+    let slot = ReportSlot::new();
+    if slot.before >= capacity {
         DROPPED.fetch_add(1, Ordering::Relaxed);
         return false;
     }
     let sent = THREAD.spawn(async move {
         report();
-        drop(place);
+        drop(slot);
         let dropped = DROPPED.swap(0, Ordering::Relaxed);
         if dropped > 0 {
             warn!(target: "zkcells", dropped, "reports dropped: the log subscriber is too slow");
@@ -51,32 +50,32 @@ pub(crate) fn send(level: Level, report: impl FnOnce() + Send + 'static) -> bool
     sent.is_ok()
 }
 
-/// Waits until the reports sent before are done, at most for [`FLUSH`].
+/// Waits until the reports sent before are done, at most for [`FLUSH_TIMEOUT`].
 pub(crate) async fn flush() {
-    if WAITING.load(Ordering::Relaxed) == 0 {
+    if QUEUED.load(Ordering::Relaxed) == 0 {
         return;
     }
     let (done, is_done) = oneshot::channel::<()>();
     if THREAD.spawn(async move { drop(done) }).is_ok() {
         // The connection ends even if reports are late.
-        let _ = timeout(FLUSH, is_done).await;
+        let _ = timeout(FLUSH_TIMEOUT, is_done).await;
     }
 }
 
-/// A queued or running report. Dropped even if a subscriber panics.
-struct Place {
+/// Counts one queued or running report until dropped, even if a subscriber panics.
+struct ReportSlot {
     /// The number of reports queued before this one.
     before: usize,
 }
 
-impl Place {
+impl ReportSlot {
     fn new() -> Self {
-        Place { before: WAITING.fetch_add(1, Ordering::Relaxed) }
+        ReportSlot { before: QUEUED.fetch_add(1, Ordering::Relaxed) }
     }
 }
 
-impl Drop for Place {
+impl Drop for ReportSlot {
     fn drop(&mut self) {
-        WAITING.fetch_sub(1, Ordering::Relaxed);
+        QUEUED.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -20,7 +20,7 @@ use crate::lease::Lease;
 use crate::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use crate::path::{IntoPath, Rebase, ZkPath};
 use crate::session::Session;
-use crate::watch::{List, TreeWatch, Watch};
+use crate::watch::{TreeWatch, Watch, WatchKind};
 
 /// One operation on one path, to be answered by a deadline.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ use crate::watch::{List, TreeWatch, Watch};
 pub struct Request {
     /// The operation.
     pub op: Op,
-    /// The path. For [`Op::Multi`] and [`Op::ReadMany`] that of the first part, or `/`.
+    /// The path. For [`Op::Multi`] and [`Op::ReadMany`], the path of the first operation, or `/`.
     pub path: ZkPath,
     /// The time by which a reply is needed.
     pub deadline: Deadline,
@@ -170,10 +170,10 @@ impl Op {
     }
 
     /// Returns the kind of one-shot watch that the operation sets, if any.
-    pub(crate) fn list(&self) -> Option<List> {
+    pub(crate) fn watch_kind(&self) -> Option<WatchKind> {
         match self {
-            Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(List::Data),
-            Op::Children(LeaveWatch::Yes) => Some(List::Children),
+            Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(WatchKind::Data),
+            Op::Children(LeaveWatch::Yes) => Some(WatchKind::Children),
             _ => None,
         }
     }
@@ -226,7 +226,7 @@ impl Read {
         self.op().name()
     }
 
-    /// The operation that is this read alone, without a watch.
+    /// The operation that performs this read by itself, without a watch.
     pub(crate) fn op(&self) -> Op {
         match self {
             Read::Get(_) => Op::Get(LeaveWatch::No),
@@ -276,7 +276,7 @@ pub enum Reply {
     Created(ZkPath, Stat),
     /// Reply to [`Op::Set`] and [`Op::SetAcl`].
     Stat(Stat),
-    /// Reply to [`Op::Delete`] and [`Op::Sync`].
+    /// Reply to [`Op::Delete`], [`Op::Sync`] and [`Op::EndSession`].
     Done,
     /// Reply to [`Op::Ephemerals`], sorted.
     Paths(Vec<ZkPath>),
@@ -288,7 +288,7 @@ pub enum Reply {
     Session(Session),
     /// Reply to [`Op::Lease`].
     Lease(Lease),
-    /// Of a request that [deletes abandoned nodes](Request::delete_if_abandoned).
+    /// Wraps the reply to a request that [deletes abandoned nodes](Request::delete_if_abandoned).
     Unclaimed(Unclaimed),
 }
 
@@ -381,7 +381,7 @@ impl Request {
         }
     }
 
-    /// Whether the primary of a replicated cell may confirm it alone.
+    /// Whether the primary of a replicated cell may confirm the write without waiting for replicas.
     pub(crate) fn is_acked_by_primary(&self) -> bool {
         self.ack == Some(Ack::Primary)
     }

@@ -1,6 +1,7 @@
 //! Servers for ZooKeeper's own protocol, so clients in any language can use them.
 //!
-//! A [`Gateway`] shows all cells at one address. A [`Server`] keeps all nodes in memory, for tests and development:
+//! A [`Gateway`] shows all cells at one address. A [`Server`] keeps all nodes in memory, for tests and
+//! development:
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -53,6 +54,7 @@ pub struct Server {
 struct Shared {
     backend: Box<dyn Backend>,
     limits: Limits,
+    /// The number of open connections.
     open: AtomicUsize,
     /// How long each reply is delayed, in milliseconds.
     delay: AtomicU64,
@@ -63,10 +65,10 @@ struct Shared {
 pub struct Limits {
     /// The longest request in bytes. A longer one closes its connection.
     pub frame: usize,
-    /// How many connections there may be. Further ones are closed at once.
+    /// The maximum number of connections. Further ones are closed at once.
     pub connections: usize,
-    /// How many bytes of replies may wait for a client that does not read them. Its further requests wait
-    /// until then.
+    /// How many bytes of replies may be buffered for one client. Above this, its requests are not processed
+    /// until it has read the replies.
     pub unsent: usize,
 }
 
@@ -100,12 +102,12 @@ impl Server {
         ServerOptions { quorum, tree: "{}".into(), settings, limits }
     }
 
-    /// The address at which it listens.
+    /// Returns the address at which the server listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The nodes. `connect` opens a session without the network.
+    /// Returns the quorum with the nodes. Its `connect` opens a session without the network.
     pub fn quorum(&self) -> &MemoryQuorum {
         &self.quorum
     }
@@ -118,12 +120,12 @@ impl Server {
 
     /// Ends a session, as after its timeout. Returns whether there was one.
     pub fn expire(&self, session: i64) -> bool {
-        self.quorum.end_served(session)
+        self.quorum.end_served_session(session)
     }
 
-    /// Closes all connections. Clients can come back at once. Returns their number.
+    /// Closes all connections, and returns their number. Clients can reconnect at once.
     pub fn cut(&self) -> usize {
-        self.quorum.drop_served(None)
+        self.quorum.close_served_connections(None)
     }
 
     /// Delays each reply from now on.
@@ -139,11 +141,11 @@ impl Server {
     ///
     /// `Input` if the address cannot be used.
     pub async fn control(&mut self, address: impl ToSocketAddrs) -> Result<SocketAddr, Error> {
-        let listener = TcpListener::bind(address).await.map_err(not_bound)?;
-        let address = listener.local_addr().map_err(not_bound)?;
+        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
         let serving = control::serve(
             listener,
-            control::Served {
+            control::ControlState {
                 quorum: self.quorum.clone(),
                 shared: self.shared.clone(),
                 tree: self.tree.clone().into(),
@@ -184,8 +186,9 @@ impl ServerOptions {
         self
     }
 
-    /// Adds a user of SASL with DIGEST-MD5, as `user:password` in ASCII. Without any, clients that try SASL stay
-    /// anonymous, as with ZooKeeper.
+    /// Adds a user of SASL with DIGEST-MD5, as `user:password` in ASCII.
+    ///
+    /// If there are no users, clients that try SASL stay anonymous, as with ZooKeeper.
     pub fn with_sasl_user(mut self, credential: Secret) -> Self {
         self.settings.sasl_users.push(credential);
         self
@@ -204,7 +207,9 @@ impl ServerOptions {
         self
     }
 
-    /// The bytes of all paths and data; by default 4 GiB. Above it, writes get `QuotaExceeded`.
+    /// The size limit of all paths and data; by default 4 GiB.
+    ///
+    /// Above the limit, creates and sets outside a multi get `QuotaExceeded`.
     pub fn with_max_bytes(mut self, bytes: usize) -> Self {
         self.settings.max_bytes = bytes;
         self
@@ -216,10 +221,10 @@ impl ServerOptions {
     ///
     /// `Input` if the address cannot be used.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Server, Error> {
-        let listener = TcpListener::bind(address).await.map_err(not_bound)?;
-        let address = listener.local_addr().map_err(not_bound)?;
+        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
         let tick = self.settings.tick.max(Duration::from_millis(1));
-        self.quorum.set_served(self.settings);
+        self.quorum.set_served_settings(self.settings);
         let shared = Arc::new(Shared {
             backend: Box::new(self.quorum.clone()),
             limits: self.limits,
@@ -242,14 +247,14 @@ impl ServerOptions {
     }
 }
 
-fn not_bound(err: std::io::Error) -> Error {
+fn listen_error(err: std::io::Error) -> Error {
     Error::new("listen", "", ErrorKind::Input).with_cause(err)
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        self.quorum.drop_served(None);
+        self.quorum.close_served_connections(None);
     }
 }
 

@@ -24,9 +24,9 @@ pub enum SessionState {
     /// Not connected at present. The session may survive.
     #[doc(alias = "CONNECTING")]
     Disconnected,
-    /// Ended by the servers, with its ephemeral nodes and watches.
+    /// Ended by the servers, with its ephemeral nodes and watches, or given up by `Op::EndSession`.
     Expired,
-    /// Ended by this process.
+    /// Ended because this process closed the connection.
     Closed,
 }
 
@@ -58,7 +58,7 @@ struct Shared {
     ask_version: Arc<Mutex<Option<AskVersion>>>,
     /// Becomes `true` when the connection of one cell is closed, while others still use the
     /// session.
-    over: Option<watch::Receiver<bool>>,
+    cell_ended: Option<watch::Receiver<bool>>,
 }
 
 impl Session {
@@ -83,7 +83,7 @@ impl Session {
             state,
             commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
             ask_version: Arc::default(),
-            over: None,
+            cell_ended: None,
         }));
         (SessionSender { state: sender, session: session.clone() }, session)
     }
@@ -125,10 +125,10 @@ impl Session {
         Session(Arc::new(Shared { cell: cell.into(), epoch, ..Shared::clone(&self.0) }))
     }
 
-    /// The session for `cell`, one of several cells that share it. It counts as closed when `over`
+    /// The session for `cell`, one of several cells that share it. It counts as closed when `cell_ended`
     /// becomes `true`.
-    pub(crate) fn for_cell(&self, cell: Arc<str>, over: watch::Receiver<bool>) -> Session {
-        Session(Arc::new(Shared { cell, over: Some(over), ..Shared::clone(&self.0) }))
+    pub(crate) fn for_cell(&self, cell: Arc<str>, cell_ended: watch::Receiver<bool>) -> Session {
+        Session(Arc::new(Shared { cell, cell_ended: Some(cell_ended), ..Shared::clone(&self.0) }))
     }
 
     /// Asks the servers for their version, for example `3.8.0`; several with commas if they differ.
@@ -146,7 +146,7 @@ impl Session {
     /// The current state, as far as this process knows.
     pub fn state(&self) -> SessionState {
         let state = *self.0.state.borrow();
-        let is_over = self.0.over.as_ref().is_some_and(|over| *over.borrow());
+        let is_over = self.0.cell_ended.as_ref().is_some_and(|cell_ended| *cell_ended.borrow());
         if is_over && !state.is_over() { SessionState::Closed } else { state }
     }
 
@@ -169,7 +169,7 @@ impl Session {
 
     /// When the last committed write was sent, or else the request that opened the session.
     pub(crate) fn last_commit(&self) -> Deadline {
-        self.commits().latest
+        self.commits().last_sent
     }
 
     fn commits(&self) -> MutexGuard<'_, Commits> {
@@ -192,9 +192,9 @@ impl Session {
     /// Waits until the connection of this cell is closed. Never returns for a session that is not
     /// shared.
     async fn cell_closed(&self) {
-        match self.0.over.clone() {
+        match self.0.cell_ended.clone() {
             // The sender is dropped with the connection to the cell.
-            Some(mut over) => drop(over.wait_for(|over| *over).await),
+            Some(mut cell_ended) => drop(cell_ended.wait_for(|cell_ended| *cell_ended).await),
             None => std::future::pending().await,
         }
     }
@@ -242,11 +242,11 @@ impl SessionSender {
             self.session.commits().disconnected();
         }
         self.state.send_if_modified(|state| {
-            let moves = *state != next && !state.is_over();
-            if moves {
+            let changes = *state != next && !state.is_over();
+            if changes {
                 *state = next;
             }
-            moves
+            changes
         });
     }
 

@@ -1,7 +1,7 @@
 //! Operations on whole subtrees.
 //!
-//! These functions are the `mkdir -p`, `rm -r`, `find`, `cp -r`, `diff -r` and `rsync` of ZooKeeper. They need few round
-//! trips, because they send up to 1,000 reads or 500 writes in one request.
+//! These functions are the `mkdir -p`, `rm -r`, `find`, `cp -r`, `diff -r` and `rsync` of ZooKeeper.
+//! They need few round trips, because they send up to 1,000 reads or 500 writes in one request.
 //!
 //! One request is atomic, but a whole operation is not. Each function documents what may be left after
 //! an error.
@@ -42,16 +42,16 @@ pub use scan::{Entries, Entry, ScanOptions, scan};
 pub(crate) use sync::hidden_acl;
 pub use sync::{Step, SyncOptions, sync};
 #[cfg(feature = "archive")]
-pub(crate) use sync::{check_origin, origin};
+pub(crate) use sync::{check_root_identity, root_identity};
 #[cfg(feature = "archive")]
 pub(crate) use walk::depth_first;
 pub use walk::{Walked, walk, walk_partial};
 
-/// How often an operation starts again after concurrent changes of the tree.
-const ROUNDS: u32 = 10;
+/// How often an operation is tried if other clients change the tree at the same time.
+const MAX_ATTEMPTS: u32 = 10;
 
-/// How many requests of one operation are sent before the first reply.
-const IN_FLIGHT: usize = 8;
+/// How many requests of one operation may wait for their replies at the same time.
+const MAX_IN_FLIGHT: usize = 8;
 
 /// How many reads one request contains.
-const READS_AT_ONCE: usize = 1000;
+const READS_PER_REQUEST: usize = 1000;

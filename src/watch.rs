@@ -34,19 +34,19 @@ pub enum EventKind {
 
 /// The kind of a one-shot watch. Servers keep separate lists of data watches and child watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum List {
+pub(crate) enum WatchKind {
     /// Data and existence of a node.
     Data,
     /// Children and deletion of a node.
     Children,
 }
 
-impl List {
+impl WatchKind {
     /// The event to report if only the fact of a change is known.
     pub(crate) fn any_change(self) -> EventKind {
         match self {
-            List::Data => EventKind::DataChanged,
-            List::Children => EventKind::ChildrenChanged,
+            WatchKind::Data => EventKind::DataChanged,
+            WatchKind::Children => EventKind::ChildrenChanged,
         }
     }
 
@@ -54,8 +54,8 @@ impl List {
     /// ZooKeeper's `SetWatches`.
     pub(crate) fn missed(self, before: Option<Stat>, now: Option<Stat>) -> Option<EventKind> {
         let changed = |stat: &Stat| match self {
-            List::Data => stat.mzxid,
-            List::Children => stat.pzxid,
+            WatchKind::Data => stat.mzxid,
+            WatchKind::Children => stat.pzxid,
         };
         match (before, now) {
             (None, None) => None,
@@ -210,7 +210,8 @@ pub struct TreeWatch {
     events: mpsc::Receiver<TreeEvent>,
     overflow: Arc<Overflow>,
     ended: bool,
-    spelling: Vec<Rebase>,
+    /// Map the paths of events to those of the caller, in this order.
+    rebases: Vec<Rebase>,
 }
 
 impl TreeWatch {
@@ -226,7 +227,7 @@ impl TreeWatch {
             events,
             overflow: overflow.clone(),
             ended: false,
-            spelling: Vec::new(),
+            rebases: Vec::new(),
         };
         (TreeSender { events: sender, overflow }, tree)
     }
@@ -251,8 +252,8 @@ impl TreeWatch {
     /// `receiver` runs on the thread of the connection, before any later reply. It must be fast and
     /// must not use the connection.
     pub(crate) fn deliver_to(&mut self, mut receiver: impl FnMut(TreeEvent) + Send + 'static) {
-        let spelling = std::mem::take(&mut self.spelling);
-        let mut receiver = move |event| receiver(spell(&spelling, event));
+        let rebases = std::mem::take(&mut self.rebases);
+        let mut receiver = move |event| receiver(rebase_event(&rebases, event));
         let mut direct = self.overflow.receiver();
         while let Ok(event) = self.events.try_recv() {
             receiver(event);
@@ -264,10 +265,10 @@ impl TreeWatch {
         *direct = Some(Box::new(receiver));
     }
 
-    /// The same watch on `path`, with the paths of its events moved by `spelling`.
-    pub(crate) fn respelled(mut self, path: ZkPath, spelling: Rebase) -> Self {
+    /// The same watch on `path`, with the paths of its events mapped by `rebase`.
+    pub(crate) fn rebased(mut self, path: ZkPath, rebase: Rebase) -> Self {
         self.path = path;
-        self.spelling.push(spelling);
+        self.rebases.push(rebase);
         self
     }
 
@@ -289,13 +290,13 @@ impl TreeWatch {
             Poll::Pending => return Poll::Pending,
         };
         self.ended = event == TreeEvent::SessionEnded;
-        Poll::Ready(Some(spell(&self.spelling, event)))
+        Poll::Ready(Some(rebase_event(&self.rebases, event)))
     }
 }
 
-fn spell(spelling: &[Rebase], event: TreeEvent) -> TreeEvent {
+fn rebase_event(rebases: &[Rebase], event: TreeEvent) -> TreeEvent {
     let TreeEvent::Changed(mut event) = event else { return event };
-    for rebase in spelling {
+    for rebase in rebases {
         if let Some(path) = rebase.apply(&event.path) {
             event.path = path;
         }
@@ -352,7 +353,7 @@ impl TreeSender {
     }
 
     fn send(&self, event: TreeEvent) {
-        // Locked until the event is in its place, so that a new receiver finds it.
+        // The lock is held until the event is in the channel, so that `deliver_to` cannot miss it.
         let mut direct = self.overflow.receiver();
         if let Some(receiver) = &mut *direct {
             return receiver(event);

@@ -23,7 +23,8 @@ pub(crate) use self::foreign::Foreign;
 pub(crate) use self::systems::Holder;
 
 /// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
-const CANDIDATES: [&str; 5] = ["candidates", "latch", "leader/latch", "leader_election", "leader"];
+const CANDIDATE_DIRS: [&str; 5] =
+    ["candidates", "latch", "leader/latch", "leader_election", "leader"];
 
 /// The recipe found at a path, with its participants.
 #[derive(Debug)]
@@ -41,7 +42,7 @@ pub(crate) enum Found {
 pub(crate) struct Queue {
     pub(crate) is_election: bool,
     pub(crate) contenders: Vec<Contender>,
-    /// The processes that other nodes describe, by session.
+    /// Descriptions of processes by session id, for contenders whose nodes have no data (Flink, Zuul).
     processes: HashMap<i64, String>,
 }
 
@@ -108,12 +109,12 @@ pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Found, Error>
     let (barrier, workers, elections) = tokio::join!(
         BarrierState::find(conn, path),
         shard_contenders(conn, path),
-        try_join_all(CANDIDATES.map(|name| candidates(conn, path, name))),
+        try_join_all(CANDIDATE_DIRS.map(|name| candidates(conn, path, name))),
     );
     if let Some(barrier) = barrier? {
         return Ok(Found::Barrier(barrier));
     }
-    // `zk shards` reports errors such as missing permissions.
+    // Errors such as missing permissions are ignored here; `zk shards` reports them.
     let workers = workers.unwrap_or_default();
     if !workers.is_empty() {
         return Ok(Found::Shards(workers));

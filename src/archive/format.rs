@@ -19,9 +19,9 @@ use crate::path::ZkPath;
 use crate::tree::{Entry, Scope, depth_first};
 
 const VERSION: u64 = 1;
-const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// The size limit of a line in bytes. It exceeds the Base64 size of the largest possible node.
-const LONGEST_LINE: u64 = 400 << 20;
+const MAX_LINE_BYTES: u64 = 400 << 20;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -140,14 +140,16 @@ pub(super) struct Reader<'a> {
     text: Box<dyn BufRead + Send + 'a>,
     header: Header,
     previous: Option<ZkPath>,
+    /// The number of nodes read so far.
     nodes: usize,
+    /// How many of the header's roots have been read so far.
     roots: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(file: &'a File) -> io::Result<Self> {
         let mut text: Box<dyn BufRead + Send> = Box::new(BufReader::new(Cursor(file, 0)));
-        if text.fill_buf()?.starts_with(&ZSTD) {
+        if text.fill_buf()?.starts_with(&ZSTD_MAGIC) {
             text = Box::new(BufReader::new(zstd::Decoder::with_buffer(text)?));
         }
         let first = match text.fill_buf()? {
@@ -189,7 +191,7 @@ impl<'a> Reader<'a> {
             }
         };
         let path = ZkPath::new(&line.path).map_err(io::Error::other)?;
-        self.check_place(&path)?;
+        self.check_order(&path)?;
         let entry = match line.unreadable.take() {
             None => Ok(line.into_entry(path.clone(), &self.header)?),
             Some(why) => Err(Error::new("restore", &path, ErrorKind::NoAuth).with_detail(format!(
@@ -200,7 +202,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Checks the order of nodes. A comparison with unsorted nodes would delete the wrong ones.
-    fn check_place(&mut self, path: &ZkPath) -> io::Result<()> {
+    fn check_order(&mut self, path: &ZkPath) -> io::Result<()> {
         let previous = self.previous.replace(path.clone());
         let root = self.roots.checked_sub(1).and_then(|last| self.header.roots.get(last));
         let has_parent = if root.is_some_and(|root| path.is_in(root)) {
@@ -234,5 +236,5 @@ impl<'a> Reader<'a> {
 
 fn read_line(text: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
-    text.take(LONGEST_LINE).read_until(b'\n', &mut line).map(|_| line)
+    text.take(MAX_LINE_BYTES).read_until(b'\n', &mut line).map(|_| line)
 }

@@ -29,8 +29,8 @@ impl Address {
     pub(super) fn read(value: Json, directory: &Path) -> Result<Address, String> {
         match value {
             Json::Text(text) => Address::parse(&text, directory),
-            Json::Array(servers) => Address::parse(&joined(servers)?, directory),
-            other => Err(format!("found {}; {EXPECTED}", other.shown())),
+            Json::Array(servers) => Address::parse(&join_servers(servers)?, directory),
+            other => Err(format!("found {}; {EXPECTED}", other.describe())),
         }
     }
 
@@ -50,18 +50,18 @@ impl Address {
 
 /// Joins the servers of one quorum to a connect string.
 ///
-/// Entries that are whole quorums are refused, because `replicas` may be meant.
-fn joined(servers: Vec<Json>) -> Result<String, String> {
+/// Entries that are whole quorums are refused, because the user probably meant `replicas`.
+fn join_servers(servers: Vec<Json>) -> Result<String, String> {
     let expected = "expected the servers of one quorum: [\"host:port\", \"host:port\"]";
     let mut found = Vec::with_capacity(servers.len());
     for (index, server) in servers.into_iter().enumerate() {
-        let place = index + 1;
+        let number = index + 1;
         let Json::Text(text) = server else {
-            return Err(format!("server {place}: found {}; {expected}", server.shown()));
+            return Err(format!("server {number}: found {}; {expected}", server.describe()));
         };
         if text.contains(',') || text.trim().starts_with("memory:") {
             return Err(format!(
-                "server {place}: {text:?} is a whole quorum, but a list has single servers; for a \
+                "server {number}: {text:?} is a whole quorum, but a list has single servers; for a \
                  replicated cell write {{\"replicas\": [\"a1:2181,a2:2181\", \"b1:2181\"]}}"
             ));
         }
@@ -85,7 +85,7 @@ impl fmt::Display for Address {
 }
 
 /// Checks the address of a read server: hosts with ports, without a chroot.
-pub(super) fn read_server(text: &str) -> Result<String, String> {
+pub(super) fn parse_read_server(text: &str) -> Result<String, String> {
     hosts_and_ports(text.trim(), None)
         .map(|hosts| hosts.join(","))
         .map_err(|why| format!("{why} in {text:?}; expected \"host:port,host:port\""))

@@ -20,8 +20,8 @@ use super::{Cells, Snapshot};
 
 pub(super) const FILE_VARIABLE: &str = "ZK_CLIENT_CONFIG";
 
-/// A larger file is not a list of cells.
-const MAX_FILE: u64 = 1 << 20;
+/// The maximum size of a configuration file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Builds a [`Cells`], for tests and for tools with flags.
 ///
@@ -95,7 +95,7 @@ impl CellsBuilder {
         self
     }
 
-    /// Adds a replicated cell, or replaces the one in the file. The first quorum is the primary.
+    /// Adds a replicated cell, or replaces the one in the file. The first quorum is the initial primary.
     ///
     /// All quorums must confirm a write.
     ///
@@ -178,26 +178,26 @@ impl CellsBuilder {
 
     pub(super) fn build_with(self, embedded: Embedded) -> Result<Cells, Error> {
         let (mut entries, file) = self.read()?;
-        let here = Context { directory: Path::new(""), environment: &self.environment };
+        let context = Context { directory: Path::new(""), environment: &self.environment };
         for (name, addrs) in &self.cells {
-            entries.insert(name, addrs.clone(), &here).map_err(|why| refused("", why))?;
+            entries.insert(name, addrs.clone(), &context).map_err(|why| config_error("", why))?;
         }
         let global_addrs = match &self.global_addrs {
             None => None,
             Some(addrs) => Some(
-                Address::parse(addrs, here.directory)
-                    .map_err(|why| refused("", format!("global addrs: {why}")))?,
+                Address::parse(addrs, context.directory)
+                    .map_err(|why| config_error("", format!("global addrs: {why}")))?,
             ),
         };
         if let Some(timeout) = self.session_timeout {
-            check_timeout(timeout).map_err(|why| refused("", why))?;
+            check_timeout(timeout).map_err(|why| config_error("", why))?;
         }
         if let Some(bytes) = self.max_request {
-            check_max_request(bytes).map_err(|why| refused("", why))?;
+            check_max_request(bytes).map_err(|why| config_error("", why))?;
         }
         let local = Local::find(self.local_cell.as_deref(), &self.environment);
         if let (Some(_), Err(err)) = (&self.local_cell, &local.cell) {
-            return Err(refused("", err.detail().unwrap_or_default()));
+            return Err(config_error("", err.detail().unwrap_or_default()));
         }
         let settings = self;
         Ok(Cells(Arc::new(Snapshot { entries, file, global_addrs, local, settings, embedded })))
@@ -209,7 +209,7 @@ impl CellsBuilder {
             Source::Text(text) => {
                 let context = Context { directory: Path::new(""), environment: &self.environment };
                 let entries = Entries::parse(text.as_bytes(), &context)
-                    .map_err(|why| refused("(text)", why))?;
+                    .map_err(|why| config_error("(text)", why))?;
                 return Ok((entries, None));
             }
             Source::Default if !self.cells.is_empty() => return Ok((Entries::default(), None)),
@@ -228,7 +228,7 @@ impl CellsBuilder {
                     _ => String::new(),
                 };
                 let why = format!("cannot be read: {err}{hint}");
-                return Err(refused(&file.to_string_lossy(), why));
+                return Err(config_error(&file.to_string_lossy(), why));
             }
         };
         Ok((self.parse(&text, &file)?, Some(file)))
@@ -242,21 +242,21 @@ impl CellsBuilder {
             Err(err) if err.kind() == IoKind::NotFound && self.global_addrs.is_some() => {
                 Ok((Entries::default(), None))
             }
-            Err(err) if err.kind() == IoKind::NotFound => Err(refused(
+            Err(err) if err.kind() == IoKind::NotFound => Err(config_error(
                 "",
                 format!(
                     "{FILE_VARIABLE} is not set, and {name} does not exist; write your cells to a \
                      file, such as {{\"nyc\": \"host:2181\"}}, and set {FILE_VARIABLE} to its name"
                 ),
             )),
-            Err(err) => Err(refused(&name, format!("cannot be read: {err}"))),
+            Err(err) => Err(config_error(&name, format!("cannot be read: {err}"))),
         }
     }
 
     fn parse(&self, text: &[u8], file: &Path) -> Result<Entries, Error> {
         let directory = file.parent().unwrap_or(Path::new(""));
         let context = Context { directory, environment: &self.environment };
-        Entries::parse(text, &context).map_err(|why| refused(&file.to_string_lossy(), why))
+        Entries::parse(text, &context).map_err(|why| config_error(&file.to_string_lossy(), why))
     }
 
     /// The absolute path of the file that was set with [`config_file`](Self::config_file).
@@ -271,15 +271,15 @@ impl CellsBuilder {
     }
 }
 
-fn refused(place: &str, why: impl Into<String>) -> Error {
-    let shown: String = place.escape_debug().collect();
-    Error::new("config", shown, ErrorKind::Config).with_detail(why)
+fn config_error(place: &str, why: impl Into<String>) -> Error {
+    let escaped: String = place.escape_debug().collect();
+    Error::new("config", escaped, ErrorKind::Config).with_detail(why)
 }
 
 fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
     let mut text = Vec::new();
-    File::open(file)?.take(MAX_FILE + 1).read_to_end(&mut text)?;
-    if text.len() as u64 > MAX_FILE {
+    File::open(file)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)?;
+    if text.len() as u64 > MAX_FILE_BYTES {
         return Err(std::io::Error::other("it is larger than 1 MiB"));
     }
     Ok(text)

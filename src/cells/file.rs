@@ -15,7 +15,7 @@ use super::CellConfig;
 use super::address::{self, Address};
 use super::environment::Environment;
 use super::json::Json;
-use super::local::VARIABLE;
+use super::local::LOCAL_CELL_VARIABLE;
 use super::replicas::{self, Replicas};
 use super::secret;
 
@@ -29,18 +29,20 @@ pub(super) struct Entries {
 }
 
 // What was expected, for error messages.
-const CELL: &str = "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout or max_request, or for a replicated cell \
+const EXPECTED_CELL: &str =
+    "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout or max_request, or for a replicated cell \
                       replicas, require and reads instead of addrs";
-const AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
+const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
 
-const ACL: &str =
+const EXPECTED_ACL: &str =
     "expected \"world\", \"creator\" or a list such as [\"auth::cdrwa\", \"world:anyone:r\"]";
-const TLS: &str = "expected true, or an object with ca, cert, key and server_name, each optional";
+const EXPECTED_TLS: &str =
+    "expected true, or an object with ca, cert, key and server_name, each optional";
 
 /// The longest session timeout. ZooKeeper's protocol has 31 bits for milliseconds.
-pub(crate) const LONGEST_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
+pub(crate) const MAX_SESSION_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
 
 /// Where to find the files and variables that a configuration names.
 pub(super) struct Context<'a> {
@@ -57,7 +59,7 @@ impl Entries {
             other => {
                 return Err(format!(
                     "found {}; expected an object {{\"<cell>\": \"host:port,host:port\"}}",
-                    other.shown()
+                    other.describe()
                 ));
             }
         };
@@ -75,11 +77,11 @@ impl Entries {
         value: Json,
         context: &Context<'_>,
     ) -> Result<(), String> {
-        self.insert_checked(key, value, context)
-            .map_err(|why| format!("key \"{}\": {why}", short(key)))
+        self.parse_and_insert(key, value, context)
+            .map_err(|why| format!("key \"{}\": {why}", display_key(key)))
     }
 
-    fn insert_checked(
+    fn parse_and_insert(
         &mut self,
         key: &str,
         value: Json,
@@ -88,9 +90,12 @@ impl Entries {
         if let Some(name) = key.strip_suffix(":_zkocc") {
             check_name(name)?;
             let Json::Text(text) = value else {
-                return Err(format!("found {}; expected \"host:port,host:port\"", value.shown()));
+                return Err(format!(
+                    "found {}; expected \"host:port,host:port\"",
+                    value.describe()
+                ));
             };
-            self.read_servers.insert(name.into(), address::read_server(&text)?);
+            self.read_servers.insert(name.into(), address::parse_read_server(&text)?);
             return Ok(());
         }
         let name = check_name(key)?;
@@ -98,25 +103,26 @@ impl Entries {
             Json::Text(_) | Json::Array(_) => {
                 CellConfig::new(name, Address::read(value, context.directory)?)
             }
-            Json::Object(fields) => object(name, fields, context)?,
-            other => return Err(format!("found {}; {CELL}", other.shown())),
+            Json::Object(fields) => read_cell(name, fields, context)?,
+            other => return Err(format!("found {}; {EXPECTED_CELL}", other.describe())),
         };
         self.cells.insert(key.into(), cell);
         Ok(())
     }
 }
 
-fn short(key: &str) -> String {
+/// Escapes and truncates `key` for an error message.
+fn display_key(key: &str) -> String {
     key.escape_debug().take(80).collect()
 }
 
-/// Checks the name of a key and returns its cell, that is `nyc` for `nyc-global`.
+/// Validates a key and returns its cell, such as `nyc` for both `nyc` and `nyc-global`.
 fn check_name(name: &str) -> Result<CellName, String> {
     let site = name.strip_suffix("-global").unwrap_or(name);
     if site == "local" {
         return Err(format!(
             "local is not a cell; use the cell's own name, and set the local cell with \
-             --local-cell or {VARIABLE}"
+             --local-cell or {LOCAL_CELL_VARIABLE}"
         ));
     }
     if site == "global" && site != name {
@@ -130,7 +136,8 @@ fn check_name(name: &str) -> Result<CellName, String> {
     })
 }
 
-fn object(
+/// Parses the settings of a cell that is given as a JSON object.
+fn read_cell(
     name: CellName,
     fields: Vec<(String, Json)>,
     context: &Context<'_>,
@@ -148,48 +155,55 @@ fn object(
             }
             "replicas" => {
                 let Json::Array(items) = value else {
-                    return Err(format!("replicas: found {}; expected a list", value.shown()));
+                    return Err(format!("replicas: found {}; expected a list", value.describe()));
                 };
                 let read = Replicas::parse(items, context.directory);
                 replicas = Some(read.map_err(|why| format!("replicas: {why}"))?);
             }
-            "require" => require = Some(replicas::require(value)?),
-            "reads" => reads = Some(replicas::reads(value)?),
+            "require" => require = Some(replicas::parse_require(value)?),
+            "reads" => reads = Some(replicas::parse_reads(value)?),
             "root" => {
-                let text = string("root", value, "a path such as \"/app\"")?;
+                let text = read_string("root", value, "a path such as \"/app\"")?;
                 root = Some(ZkPath::new(&text).map_err(|err| {
                     let why = err.detail().unwrap_or_default();
                     format!("root: found {text:?}, but {why}; expected a path such as \"/app\"")
                 })?);
             }
             "session_timeout" => {
-                let text = string("session_timeout", value, "a duration such as \"15s\"")?;
-                session_timeout = Some(timeout(&text)?);
+                let text = read_string("session_timeout", value, "a duration such as \"15s\"")?;
+                session_timeout = Some(parse_timeout(&text)?);
             }
             "max_request" => {
                 let bytes = match &value {
                     Json::Number(number) => number.parse().ok(),
                     _ => None,
                 };
-                let bytes = bytes.ok_or_else(|| not_a_limit(value.shown()))?;
+                let bytes = bytes.ok_or_else(|| bad_max_request(value.describe()))?;
                 max_request = Some(check_max_request(bytes)?);
             }
             "auth" => {
                 let Json::Array(items) = value else {
-                    return Err(format!("auth: found {}; expected a list: {AUTH}", value.kind()));
+                    return Err(format!(
+                        "auth: found {}; expected a list: {EXPECTED_AUTH}",
+                        value.kind()
+                    ));
                 };
                 for (index, item) in items.into_iter().enumerate() {
-                    let one = one_auth(item, context);
+                    let one = read_auth(item, context);
                     auth.push(one.map_err(|why| format!("auth[{index}]: {why}"))?);
                 }
             }
             "acl" => acl = Some(read_acl(value)?),
             "tls" => tls = read_tls(value, context.directory)?,
-            other => return Err(format!("unknown key \"{}\"; {FIELDS}", short(other))),
+            other => {
+                return Err(format!("unknown key \"{}\"; {EXPECTED_FIELDS}", display_key(other)));
+            }
         }
     }
     let address = match (address, replicas) {
-        (Some(_), Some(_)) => return Err(format!("addrs and replicas exclude each other; {CELL}")),
+        (Some(_), Some(_)) => {
+            return Err(format!("addrs and replicas exclude each other; {EXPECTED_CELL}"));
+        }
         (Some(_), None) if require.is_some() || reads.is_some() => {
             return Err(
                 "require and reads are for replicated cells; use replicas instead of addrs".into(),
@@ -201,7 +215,7 @@ fn object(
             reads: reads.unwrap_or_default(),
             ..replicas
         }),
-        (None, None) => return Err(format!("addrs is missing; {CELL}")),
+        (None, None) => return Err(format!("addrs is missing; {EXPECTED_CELL}")),
     };
     let cell = CellConfig::new(name, address);
     Ok(CellConfig { root, auth, tls, acl, session_timeout, max_request, ..cell })
@@ -212,14 +226,14 @@ fn read_acl(value: Json) -> Result<Vec<Acl>, String> {
         Json::Text(text) if text == "world" => return Ok(Acl::open()),
         Json::Text(text) if text == "creator" => return Ok(vec![Acl::creator(Perms::ALL)]),
         Json::Array(items) if !items.is_empty() => items,
-        other => return Err(format!("acl: found {}; {ACL}", other.shown())),
+        other => return Err(format!("acl: found {}; {EXPECTED_ACL}", other.describe())),
     };
     let parse = |item| match item {
         Json::Text(text) => {
             let parsed: Result<Acl, Error> = text.parse();
             parsed.map_err(|err| format!("acl: {text:?}: {}", err.detail().unwrap_or_default()))
         }
-        other => Err(format!("acl: found {}; {ACL}", other.shown())),
+        other => Err(format!("acl: found {}; {EXPECTED_ACL}", other.describe())),
     };
     items.into_iter().map(parse).collect()
 }
@@ -228,88 +242,98 @@ fn read_tls(value: Json, directory: &Path) -> Result<Option<Tls>, String> {
     let fields = match value {
         Json::Bool(on) => return Ok(on.then(Tls::default)),
         Json::Object(fields) => fields,
-        other => return Err(format!("tls: found {}; {TLS}", other.shown())),
+        other => return Err(format!("tls: found {}; {EXPECTED_TLS}", other.describe())),
     };
     let mut tls = Tls::default();
     for (name, value) in fields {
         let Json::Text(text) = value else {
-            return Err(format!("tls: {}: found {}; {TLS}", short(&name), value.shown()));
+            return Err(format!(
+                "tls: {}: found {}; {EXPECTED_TLS}",
+                display_key(&name),
+                value.describe()
+            ));
         };
         match name.as_str() {
             "ca" => tls.ca = Some(directory.join(text)),
             "cert" => tls.cert = Some(directory.join(text)),
             "key" => tls.key = Some(directory.join(text)),
             "server_name" => tls.server_name = Some(text),
-            other => return Err(format!("tls: unknown key \"{}\"; {TLS}", short(other))),
+            other => {
+                return Err(format!("tls: unknown key \"{}\"; {EXPECTED_TLS}", display_key(other)));
+            }
         }
     }
     Ok(Some(tls))
 }
 
-fn string(name: &str, value: Json, expected: &str) -> Result<String, String> {
+fn read_string(name: &str, value: Json, expected: &str) -> Result<String, String> {
     match value {
         Json::Text(text) => Ok(text),
-        other => Err(format!("{name}: found {}; expected {expected}", other.shown())),
+        other => Err(format!("{name}: found {}; expected {expected}", other.describe())),
     }
 }
 
-fn timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, String> {
     let expected = "expected a duration such as \"15s\" or \"500ms\"";
     match humantime::parse_duration(text) {
-        Ok(wait) => check_timeout(wait),
+        Ok(timeout) => check_timeout(timeout),
         Err(err) => Err(format!("session_timeout: found {text:?} ({err}); {expected}")),
     }
 }
 
-/// Checks that servers can grant the session timeout `wait`.
-pub(crate) fn check_timeout(wait: Duration) -> Result<Duration, String> {
-    if wait < Duration::from_millis(1) || wait > LONGEST_TIMEOUT {
+/// Checks that servers can grant the session timeout `timeout`.
+pub(crate) fn check_timeout(timeout: Duration) -> Result<Duration, String> {
+    if timeout < Duration::from_millis(1) || timeout > MAX_SESSION_TIMEOUT {
         return Err(format!(
             "session_timeout: found {}; expected between 1ms and 24days",
-            humantime::format_duration(wait)
+            humantime::format_duration(timeout)
         ));
     }
-    Ok(wait)
+    Ok(timeout)
 }
 
 /// Checks that servers can have `bytes` as their `jute.maxbuffer`.
 pub(super) fn check_max_request(bytes: usize) -> Result<usize, String> {
     let possible = 16 * 1024..=i32::MAX as usize;
-    possible.contains(&bytes).then_some(bytes).ok_or_else(|| not_a_limit(bytes))
+    possible.contains(&bytes).then_some(bytes).ok_or_else(|| bad_max_request(bytes))
 }
 
-fn not_a_limit(found: impl fmt::Display) -> String {
+fn bad_max_request(found: impl fmt::Display) -> String {
     format!(
         "max_request: found {found}; expected the jute.maxbuffer of the servers in bytes, such as \
          4194304"
     )
 }
 
-fn one_auth(item: Json, context: &Context<'_>) -> Result<Auth, String> {
+fn read_auth(item: Json, context: &Context<'_>) -> Result<Auth, String> {
     let Json::Object(fields) = item else {
         // The value may be the secret, so the message has only its type.
-        return Err(format!("found {}; {AUTH}", item.kind()));
+        return Err(format!("found {}; {EXPECTED_AUTH}", item.kind()));
     };
     let (mut scheme, mut file, mut env) = (None, None, None);
     for (name, value) in fields {
-        let place = match name.as_str() {
+        let slot = match name.as_str() {
             "scheme" => &mut scheme,
             "file" => &mut file,
             "env" => &mut env,
             // The value may be the secret, so the message has only the key.
-            other => return Err(format!("unknown key \"{}\"; {AUTH}", short(other))),
+            other => {
+                return Err(format!("unknown key \"{}\"; {EXPECTED_AUTH}", display_key(other)));
+            }
         };
         let Json::Text(text) = value else {
-            return Err(format!("{name} is not a string; {AUTH}"));
+            return Err(format!("{name} is not a string; {EXPECTED_AUTH}"));
         };
-        *place = Some(text);
+        *slot = Some(text);
     }
-    let scheme = scheme.ok_or_else(|| format!("scheme is missing; {AUTH}"))?;
+    let scheme = scheme.ok_or_else(|| format!("scheme is missing; {EXPECTED_AUTH}"))?;
     let secret = match (file, env) {
         (Some(file), None) => Secret::from_file(&context.directory.join(file))?,
         (None, Some(variable)) => secret::from_variable(&variable, context.environment)?,
-        (Some(_), Some(_)) => return Err(format!("file and env exclude each other; {AUTH}")),
-        (None, None) => return Err(format!("file or env is missing; {AUTH}")),
+        (Some(_), Some(_)) => {
+            return Err(format!("file and env exclude each other; {EXPECTED_AUTH}"));
+        }
+        (None, None) => return Err(format!("file or env is missing; {EXPECTED_AUTH}")),
     };
     Auth::with_secret(&scheme, secret)
 }

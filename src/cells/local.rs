@@ -5,7 +5,7 @@ use crate::path::CellName;
 
 use super::environment::Environment;
 
-pub(super) const VARIABLE: &str = "ZK_CLIENT_LOCAL_CELL";
+pub(super) const LOCAL_CELL_VARIABLE: &str = "ZK_CLIENT_LOCAL_CELL";
 const HOW_TO_SET: &str = "set the local cell (--local-cell, or ZK_CLIENT_LOCAL_CELL)";
 
 /// The local cell, and where its name came from.
@@ -19,18 +19,21 @@ pub(super) struct Local {
 impl Local {
     /// Finds the local cell. Errors are stored, because not every process needs it.
     pub(super) fn find(setting: Option<&str>, environment: &Environment) -> Local {
-        let variable = environment.variable(VARIABLE);
+        let variable = environment.variable(LOCAL_CELL_VARIABLE);
         if let Some(name) = setting {
             return Local { cell: parse_from(name, "the setting"), origin: "as set".into() };
         }
         if let Some(name) = variable.filter(|name| !name.is_empty()) {
             let name = name.to_string_lossy();
-            return Local { cell: parse_from(&name, VARIABLE), origin: format!("from {VARIABLE}") };
+            return Local {
+                cell: parse_from(&name, LOCAL_CELL_VARIABLE),
+                origin: format!("from {LOCAL_CELL_VARIABLE}"),
+            };
         }
         match environment.host_name() {
             Ok(host) => {
                 let host = host.to_string_lossy();
-                Local { cell: of_host(&host), origin: format!("from the host name {host}") }
+                Local { cell: cell_of_host(&host), origin: format!("from the host name {host}") }
             }
             Err(err) => {
                 let why = format!("the host name cannot be read: {err}; {HOW_TO_SET}");
@@ -44,10 +47,10 @@ fn unknown(why: impl Into<String>) -> Error {
     Error::new("cell", "local", ErrorKind::UnknownCell).with_detail(why)
 }
 
-fn parse_from(name: &str, place: &str) -> Result<CellName, Error> {
+fn parse_from(name: &str, source: &str) -> Result<CellName, Error> {
     match parse(name) {
         Ok(cell) => Ok(cell),
-        Err(why) => Err(unknown(format!("{place} is {name:?}, but {why}"))),
+        Err(why) => Err(unknown(format!("{source} is {name:?}, but {why}"))),
     }
 }
 
@@ -64,7 +67,7 @@ fn parse(name: &str) -> Result<CellName, String> {
 /// Returns the cell of a host name: the part before the first `-`, or the first two characters.
 ///
 /// This is the rule of Vitess. Only the part before the first dot counts, in lower case.
-fn of_host(host: &str) -> Result<CellName, Error> {
+fn cell_of_host(host: &str) -> Result<CellName, Error> {
     let lower = host.to_lowercase();
     let short = lower.split('.').next().unwrap_or_default();
     let guess: String = match short.split_once('-') {

@@ -7,7 +7,7 @@ use super::{Cells, unknown};
 
 impl Cells {
     /// Returns the error for the unknown cell `asked`. `name` is the same, with `local` resolved.
-    pub(super) fn not_here(&self, asked: &CellName, name: &CellName) -> Error {
+    pub(super) fn unknown_cell_error(&self, asked: &CellName, name: &CellName) -> Error {
         let mut why = String::new();
         if asked.is_local() {
             why = format!("the local cell is {name}, {}; ", self.0.local.origin);
@@ -19,19 +19,19 @@ impl Cells {
         if self.0.entries.read_servers.contains_key(name.as_str()) {
             why.push_str(&format!("{file} has only a read server for \"{name}\""));
         } else if name.is_global() {
-            let views = match self.local() {
+            let keys = match self.local() {
                 Ok(local) => format!("\"global\" or \"{local}-global\""),
                 Err(_) => "\"global\"".into(),
             };
-            why.push_str(&format!("{file} has no {views}"));
+            why.push_str(&format!("{file} has no {keys}"));
         } else {
             why.push_str(&format!("{file} has no \"{name}\""));
         }
-        why.push_str(&format!("; known: {}", listed(&self.names_for_error(name))));
+        why.push_str(&format!("; known: {}", format_names(&self.names_for_error(name))));
         unknown(asked.as_str(), why)
     }
 
-    /// As [`known`](Self::known), but without a lookup of `missing`, which would not end.
+    /// As [`known`](Self::known), but does not look up a missing `global`, which would recurse forever.
     fn names_for_error(&self, missing: &CellName) -> Vec<CellName> {
         if !missing.is_global() {
             return self.known();
@@ -42,13 +42,13 @@ impl Cells {
 }
 
 /// Lists the first names, so that the message stays short.
-fn listed(names: &[CellName]) -> String {
-    const SHOWN: usize = 10;
+fn format_names(names: &[CellName]) -> String {
+    const MAX_LISTED: usize = 10;
     if names.is_empty() {
         return "none".into();
     }
-    let start: Vec<&str> = names.iter().take(SHOWN).map(CellName::as_str).collect();
-    match names.len().saturating_sub(SHOWN) {
+    let start: Vec<&str> = names.iter().take(MAX_LISTED).map(CellName::as_str).collect();
+    match names.len().saturating_sub(MAX_LISTED) {
         0 => start.join(", "),
         more => format!("{} and {more} more", start.join(", ")),
     }

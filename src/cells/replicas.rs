@@ -49,12 +49,12 @@ impl Replicas {
     pub(super) fn parse(items: Vec<Json>, directory: &Path) -> Result<Replicas, String> {
         let mut quorums = Vec::with_capacity(items.len());
         for (index, item) in items.into_iter().enumerate() {
-            let place = index + 1;
+            let number = index + 1;
             let address = Address::read(item, directory);
-            let address = address.map_err(|why| format!("quorum {place}: {why}"))?;
-            // Each `memory:` is another quorum.
+            let address = address.map_err(|why| format!("quorum {number}: {why}"))?;
+            // Each `memory:` address is a separate quorum, so it may be repeated.
             if !matches!(address, Address::Memory(_)) && quorums.contains(&address) {
-                return Err(format!("quorum {place}: {address} is listed twice; {EXPECTED}"));
+                return Err(format!("quorum {number}: {address} is listed twice; {EXPECTED}"));
             }
             quorums.push(address);
         }
@@ -70,7 +70,7 @@ impl Replicas {
     }
 }
 
-pub(super) fn require(value: Json) -> Result<Require, String> {
+pub(super) fn parse_require(value: Json) -> Result<Require, String> {
     match &value {
         Json::Text(text) if text == "all" => return Ok(Require::All),
         Json::Number(number) => {
@@ -82,15 +82,15 @@ pub(super) fn require(value: Json) -> Result<Require, String> {
     }
     Err(format!(
         "require: found {}; expected \"all\" or a number of replicas, such as 1",
-        value.shown()
+        value.describe()
     ))
 }
 
-pub(super) fn reads(value: Json) -> Result<Reads, String> {
+pub(super) fn parse_reads(value: Json) -> Result<Reads, String> {
     match &value {
         Json::Text(text) if text == "primary" || text == "first" => Ok(Reads::Primary),
         Json::Text(text) if text == "compare" => Ok(Reads::Compare),
-        _ => Err(format!("reads: found {}; expected \"primary\" or \"compare\"", value.shown())),
+        _ => Err(format!("reads: found {}; expected \"primary\" or \"compare\"", value.describe())),
     }
 }
 

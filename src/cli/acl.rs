@@ -21,7 +21,7 @@ use crate::tree;
 
 use super::args::{self, AclAction, AclChange, AclNodes};
 use super::context::Context;
-use super::names::{self, shown};
+use super::names::{self, display_name};
 use super::observed::ObservedConn;
 use super::output::Stop;
 use super::progress::Progress;
@@ -29,9 +29,9 @@ use super::target::{self, Target};
 use crate::item::Item;
 
 /// How many lists are read or written at the same time.
-const AT_ONCE: usize = 256;
-/// How often a change is tried again after another client has changed the same list.
-const ATTEMPTS: usize = 10;
+const MAX_CONCURRENT_UPDATES: usize = 256;
+/// How often a change is tried if other clients change the same list at the same time.
+const MAX_ATTEMPTS: usize = 10;
 
 /// The requested change to the ACL of each node.
 enum Change {
@@ -47,7 +47,7 @@ enum Change {
 struct Update {
     change: Change,
     dry_run: bool,
-    /// Whether a list may become one that no client can change again.
+    /// Whether the new list may lack the permission `a`, so that no client can change it again.
     no_admin: bool,
 }
 
@@ -75,8 +75,8 @@ pub(super) async fn run(context: &mut Context, args: args::Acl) -> Result<(), St
 }
 
 async fn update_all(context: &mut Context, nodes: AclNodes, update: Update) -> Result<(), Stop> {
-    let targets = nodes_below(context, &nodes).await;
-    let has_names = nodes.recursive || targets.len() > 1;
+    let targets = resolve_nodes(context, &nodes).await;
+    let shows_paths = nodes.recursive || targets.len() > 1;
     let (conn, update) = (context.conn.clone(), &update);
     let lists = targets.into_iter().map(|target| {
         let conn = conn.clone();
@@ -87,7 +87,7 @@ async fn update_all(context: &mut Context, nodes: AclNodes, update: Update) -> R
     });
     let progress = Progress::new("access lists");
     progress.add_total(lists.len());
-    let mut lists = stream::iter(lists).buffered(AT_ONCE);
+    let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_UPDATES);
     while let Some((target, list)) = lists.next().await {
         progress.add(1);
         let Some(list) = context.check(target.missing, list) else { continue };
@@ -96,8 +96,8 @@ async fn update_all(context: &mut Context, nodes: AclNodes, update: Update) -> R
             let list: Vec<String> = list.iter().map(Acl::notation).collect();
             // Servers may allow control characters in user names.
             let list = list.join(",").replace(char::is_control, "\u{fffd}");
-            match has_names {
-                true => context.out.line(format_args!("{}  {list}", shown(&target.path)))?,
+            match shows_paths {
+                true => context.out.line(format_args!("{}  {list}", display_name(&target.path)))?,
                 false => context.out.line(list)?,
             }
         }
@@ -121,13 +121,13 @@ fn update(change: Change, args: AclChange) -> (AclNodes, Update) {
 }
 
 /// Returns the nodes that `args` names, with their descendants if wanted.
-async fn nodes_below(context: &mut Context, args: &AclNodes) -> Vec<Target> {
+async fn resolve_nodes(context: &mut Context, args: &AclNodes) -> Vec<Target> {
     let mut nodes = Vec::new();
     let conn = ObservedConn::listing(context.conn.clone());
     for target in target::resolve(context, &args.nodes).await {
         if args.recursive {
             let walked = tree::walk_partial(&conn, &target.path).await;
-            // The change may give the right to list it, so the node itself is not left out.
+            // An unlistable node is still changed, because the change may make it listable.
             let walked = walked.or_else(|err| match err.kind() {
                 ErrorKind::NoAuth => Ok(tree::Walked { failed: vec![err], paths: Vec::new() }),
                 _ => Err(err),
@@ -146,13 +146,13 @@ async fn nodes_below(context: &mut Context, args: &AclNodes) -> Vec<Target> {
 impl Update {
     /// Changes the list of one node, and returns the new list. With `dry_run`, writes nothing.
     async fn apply(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>, Error> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let (list, version) = match &self.change {
                 // Works without the permission to read the old list.
                 Change::Set(list) if !self.dry_run => (list.clone(), Version::Any),
                 change => {
                     let (list, stat) = conn.acl(path).await?;
-                    (change.of(path, list)?, Version::Exact(stat.aversion))
+                    (change.apply_to(path, list)?, Version::Exact(stat.aversion))
                 }
             };
             if !self.no_admin && !list.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
@@ -175,13 +175,13 @@ impl Update {
 
 impl Change {
     /// Returns `list` with the change applied.
-    fn of(&self, path: &ZkPath, mut list: Vec<Acl>) -> Result<Vec<Acl>, Error> {
+    fn apply_to(&self, path: &ZkPath, mut list: Vec<Acl>) -> Result<Vec<Acl>, Error> {
         match self {
             Change::Nothing => return Ok(list),
             Change::Set(new) => return Ok(new.clone()),
             Change::Add(_) | Change::Remove(_) | Change::Perms(_) => {}
         }
-        // Written back, it would lock this user out.
+        // Writing back an entry without its hash would lock that user out.
         if let Some(hidden) = list.iter().find(|entry| entry.is_hidden()) {
             return Err(Error::new("", path, ErrorKind::NoAuth).with_detail(format!(
                 "the permission `a` is missing, so the server hides the password hash of {}; give \
@@ -198,7 +198,7 @@ impl Change {
             }
             Change::Remove(users) => {
                 let before = list.len();
-                list.retain(|entry| !users.iter().any(|user| is_of(entry, user)));
+                list.retain(|entry| !users.iter().any(|user| is_for_user(entry, user)));
                 if list.len() == before {
                     let err = Error::new("", path, ErrorKind::BadArguments);
                     return Err(err.with_detail("no entry is of these users"));
@@ -218,7 +218,7 @@ impl Change {
 }
 
 /// Whether `entry` names `user`, such as `world:anyone`, or `digest:alice` without the hash.
-fn is_of(entry: &Acl, user: &str) -> bool {
+fn is_for_user(entry: &Acl, user: &str) -> bool {
     let id = match entry.scheme.as_str() {
         "digest" if user.matches(':').count() == 1 => {
             entry.id.split(':').next().unwrap_or_default()
@@ -249,12 +249,12 @@ pub(super) fn parse(entries: &str, password_file: Option<&Path>) -> Result<Vec<A
                 return Err(failed("--password-file has the password of one user only".into()));
             }
             Some(file) => Secret::from_file(file).map_err(failed)?,
-            None => ask(&entry.id).map_err(|err| {
+            None => prompt_password(&entry.id).map_err(|err| {
                 failed(format!("the password cannot be read: {err}; use --password-file"))
             })?,
         };
         has_read_file = true;
-        // A file for --auth has the user, too.
+        // Also accepts `user:password`, the format of the files for --auth.
         let text = password.expose();
         let text = text.strip_prefix(&format!("{}:", entry.id)).unwrap_or(text);
         *entry = Acl::digest(entry.perms, &entry.id, text);
@@ -263,16 +263,17 @@ pub(super) fn parse(entries: &str, password_file: Option<&Path>) -> Result<Vec<A
 }
 
 /// Reads a password twice from the terminal, without showing it.
-fn ask(user: &str) -> io::Result<Secret> {
+fn prompt_password(user: &str) -> io::Result<Secret> {
     let mut terminal = File::options().read(true).write(true).open("/dev/tty")?;
     let before = tcgetattr(&terminal)?;
     let mut silent = before.clone();
     silent.local_modes.remove(LocalModes::ECHO);
-    // These keys would leave the terminal as it is.
+    // Disables Ctrl-\ and Ctrl-Z, which would leave the terminal without echo.
     silent.special_codes[SpecialCodeIndex::VQUIT] = 0;
     silent.special_codes[SpecialCodeIndex::VSUSP] = 0;
     tcsetattr(&terminal, OptionalActions::Flush, &silent)?;
-    *SILENT.lock().unwrap_or_else(PoisonError::into_inner) = Some((terminal.try_clone()?, before));
+    *SAVED_TERMINAL.lock().unwrap_or_else(PoisonError::into_inner) =
+        Some((terminal.try_clone()?, before));
     let mut lines = BufReader::new(terminal.try_clone()?).lines();
     let mut read = |prompt: String| {
         write!(terminal, "{prompt}: ")?;
@@ -291,11 +292,11 @@ fn ask(user: &str) -> io::Result<Secret> {
 }
 
 /// The terminal whose echo is off for a password prompt, and its previous settings.
-static SILENT: Mutex<Option<(File, Termios)>> = Mutex::new(None);
+static SAVED_TERMINAL: Mutex<Option<(File, Termios)>> = Mutex::new(None);
 
 /// Turns terminal echo back on, in case a signal interrupted a password prompt.
 pub(super) fn restore_terminal() {
-    let silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let silent = SAVED_TERMINAL.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some((terminal, before)) = silent {
         // Without the terminal, there is nothing to restore.
         let _ = tcsetattr(&terminal, OptionalActions::Flush, &before);

@@ -15,11 +15,11 @@ use crate::auth::{Auth, Secret};
 use crate::error::{Error, ErrorKind};
 use crate::tls::Tls;
 
-use super::output::Form;
+use super::output::OutputFormat;
 
 pub(super) use locks::{Elect, Elock, Lock, Qlock, Run, Supervise};
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Paths:
   /zk/nyc/app       the node `app` in the cell `nyc`
   /zk/local/app     the same node in the cell of this host
@@ -46,40 +46,40 @@ Exit codes:
   4  a lock, a leadership or a node was lost
   5  a lock, a leadership or a node was not acquired within --timeout";
 
-/// How global options are titled in help texts.
-const GLOBAL: &str = "Global options";
+/// The heading of the global options in help texts.
+const GLOBAL_HEADING: &str = "Global options";
 
 /// Read and write one tree over many ZooKeeper quorums.
 #[derive(Debug, Parser)]
-#[command(name = "zk", version, after_help = AFTER, arg_required_else_help = true)]
+#[command(name = "zk", version, after_help = AFTER_HELP, arg_required_else_help = true)]
 pub(super) struct Args {
-    /// Use only this quorum, without a configuration. Paths are its own, such as /brokers/ids
+    /// Use only this quorum, without a configuration. Paths have no /zk/CELL prefix
     /// [env: ZK_SERVER]
-    #[arg(long, global = true, help_heading = GLOBAL, value_name = "HOST:PORT[/CHROOT]")]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, value_name = "HOST:PORT[/CHROOT]")]
     pub(super) server: Option<String>,
 
     /// The file that lists the cells [env: ZK_CLIENT_CONFIG]
-    #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
 
     /// The cell that `local` stands for [env: ZK_CLIENT_LOCAL_CELL]
-    #[arg(long, global = true, help_heading = GLOBAL, value_name = "CELL")]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, value_name = "CELL")]
     pub(super) local_cell: Option<String>,
 
     /// The servers of the cell `global`
-    #[arg(long, env = "ZK_GLOBAL_ADDRS", hide_env_values = true, global = true, help_heading = GLOBAL, value_name = "ADDRS")]
+    #[arg(long, env = "ZK_GLOBAL_ADDRS", hide_env_values = true, global = true, help_heading = GLOBAL_HEADING, value_name = "ADDRS")]
     pub(super) global_addrs: Option<String>,
 
-    /// How long servers keep a silent session [default: 30s]
+    /// The session timeout to request from the servers [default: 30s]
     #[arg(
-        long, global = true, help_heading = GLOBAL, value_name = "DURATION",
+        long, global = true, help_heading = GLOBAL_HEADING, value_name = "DURATION",
         env = "ZK_SESSION_TIMEOUT", hide_env_values = true, value_parser = humantime::parse_duration
     )]
     pub(super) session_timeout: Option<Duration>,
 
     /// Time limit of each operation [default: 10s]
     #[arg(
-        long, global = true, help_heading = GLOBAL, value_name = "DURATION",
+        long, global = true, help_heading = GLOBAL_HEADING, value_name = "DURATION",
         env = "ZK_TIMEOUT", hide_env_values = true, value_parser = humantime::parse_duration
     )]
     pub(super) timeout: Option<Duration>,
@@ -88,22 +88,22 @@ pub(super) struct Args {
     pub(super) access: Access,
 
     /// Print a JSON array with one object per node
-    #[arg(long, env = "ZK_JSON", hide_env_values = true, value_parser = FalseyValueParser::new(), global = true, help_heading = GLOBAL)]
+    #[arg(long, env = "ZK_JSON", hide_env_values = true, value_parser = FalseyValueParser::new(), global = true, help_heading = GLOBAL_HEADING)]
     pub(super) json: bool,
 
     /// End each line with a null byte, for xargs -0
-    #[arg(short = '0', long = "print0", global = true, help_heading = GLOBAL)]
+    #[arg(short = '0', long = "print0", global = true, help_heading = GLOBAL_HEADING)]
     pub(super) print0: bool,
 
     /// Read and print names as plain text: no wildcards, no escapes
-    #[arg(long, env = "ZK_LITERAL", hide_env_values = true, value_parser = FalseyValueParser::new(), global = true, help_heading = GLOBAL)]
+    #[arg(long, env = "ZK_LITERAL", hide_env_values = true, value_parser = FalseyValueParser::new(), global = true, help_heading = GLOBAL_HEADING)]
     pub(super) literal: bool,
 
     #[command(subcommand)]
     pub(super) verb: Verb,
 }
 
-/// How to get access to the servers.
+/// The options for TLS and authentication.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Access to secured servers")]
 pub(super) struct Access {
@@ -133,7 +133,7 @@ pub(super) struct Access {
     )]
     tls_server_name: Option<String>,
 
-    /// Credentials for all cells, such as digest:FILE. The file has user:password
+    /// Credentials for all cells, such as digest:FILE. FILE contains user:password
     #[arg(
         long,
         env = "ZK_AUTH",
@@ -212,7 +212,7 @@ pub(super) enum Verb {
     Diff(super::diff::Diff),
     /// Save the data of subtrees to a zip archive, as Vitess does
     Zip(super::zip::Zip),
-    /// Write the nodes of a zip archive
+    /// Write the files of a zip archive to nodes
     Unzip(super::zip::Unzip),
     /// Run a command while holding a lock
     Lock(Lock),
@@ -230,7 +230,7 @@ pub(super) enum Verb {
     Wait(super::wait::WaitFor),
     /// Close a barrier, open it, or wait until it is open
     Barrier(super::barrier::Barrier),
-    /// Serve all cells to any ZooKeeper client, or a tree for tests
+    /// Run a gateway to all cells, or an in-memory server for tests
     #[cfg(feature = "serve")]
     Serve(Box<super::serve::Serve>),
     /// Generate load, and measure throughput and latency
@@ -238,13 +238,13 @@ pub(super) enum Verb {
     /// Show and change the DNS records of services
     #[command(subcommand)]
     Dns(super::dns::Dns),
-    /// Answer the questions of PowerDNS for names of services
+    /// Answer PowerDNS queries for the names of services
     Pdns(super::pdns::Pdns),
     /// Print the script that completes verbs, flags and paths in a shell
     Completion(super::completion::Completion),
     /// Write manual pages
     Man(super::man::Man),
-    /// The first process of the group that `lock` and `elect` start
+    /// Supervise the command of `lock` or `elect` (internal)
     #[command(hide = true)]
     Supervise(Supervise),
     /// Show the ranges of a shard lock and their holders
@@ -261,21 +261,21 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
 impl Args {
     /// The address of the only quorum, if there is no configuration of cells.
     ///
-    /// `--server` comes before `--config`, and both before the variable.
+    /// `--server` overrides `--config`, and both override `$ZK_SERVER`.
     pub(super) fn only_server(&self) -> Option<String> {
-        let variable = || match self.config {
+        let from_env = || match self.config {
             Some(_) => None,
             None => std::env::var("ZK_SERVER").ok().filter(|server| !server.is_empty()),
         };
-        self.server.clone().or_else(variable)
+        self.server.clone().or_else(from_env)
     }
 
     /// How long a cell that has never answered may refuse connections; `None` for the whole
     /// timeout.
     pub(super) fn give_up_after(&self) -> Option<Duration> {
-        let is_patient =
+        let uses_whole_timeout =
             self.timeout.is_some() || self.verb.waits() || matches!(self.verb, Verb::Watch(_));
-        (!is_patient).then_some(GIVE_UP_AFTER)
+        (!uses_whole_timeout).then_some(GIVE_UP_AFTER)
     }
 }
 
@@ -291,7 +291,7 @@ impl Verb {
         }
     }
 
-    /// Whether the verb's session has nothing to finish: no own node, no write to replicas.
+    /// Whether the verb only reads, so that closing its session has no ephemeral nodes or writes to wait for.
     pub(super) fn only_reads(&self) -> bool {
         matches!(
             self,
@@ -305,15 +305,15 @@ impl Verb {
         )
     }
 
-    /// Whether the verb must tell null data from empty data.
-    pub(super) fn copies(&self) -> bool {
+    /// Whether the verb must distinguish null data from empty data.
+    pub(super) fn needs_null_data(&self) -> bool {
         matches!(
             self,
             Verb::Cp(_) | Verb::Backup(_) | Verb::Restore(_) | Verb::Sync(_) | Verb::Diff(_)
         )
     }
 
-    /// Whether all trees of the verb are files or name their servers.
+    /// Whether the verb needs no configuration, because each of its trees is a file or a `zk://` address.
     pub(super) fn needs_no_cells(&self) -> bool {
         let trees = match self {
             Verb::Backup(args) => args.paths.iter().collect(),
@@ -326,13 +326,13 @@ impl Verb {
     }
 
     /// Returns the output format of the verb under `--json`.
-    pub(super) fn json_form(&self) -> Form {
+    pub(super) fn json_format(&self) -> OutputFormat {
         match self {
-            Verb::Watch(_) | Verb::Wait(_) => Form::Objects,
-            Verb::Create(args) if args.ephemeral => Form::Objects,
-            Verb::Barrier(_) => Form::Text,
-            verb if verb.waits() => Form::Text,
-            _ => Form::Array,
+            Verb::Watch(_) | Verb::Wait(_) => OutputFormat::Objects,
+            Verb::Create(args) if args.ephemeral => OutputFormat::Objects,
+            Verb::Barrier(_) => OutputFormat::Text,
+            verb if verb.waits() => OutputFormat::Text,
+            _ => OutputFormat::Array,
         }
     }
 }
@@ -373,7 +373,7 @@ pub(super) struct Ls {
     /// Also print kind, size and modification time; on a terminal, the start of the data too
     #[arg(short)]
     pub(super) long: bool,
-    /// With -l: print the start of the decoded data also into pipes and files
+    /// With -l: print the start of the decoded data even if the output is not a terminal
     #[arg(long, requires = "long")]
     pub(super) decode: bool,
     /// List the nodes themselves instead of their children, one full path per line
@@ -397,7 +397,7 @@ Examples:
   zk cat /zk/nyc/hbase/master
   zk cat --decode /zk/nyc/pinot/IDEALSTATES/events | jq .id")]
 pub(super) struct Cat {
-    /// Decode the data also for pipes and files; with --json, add the field `text`
+    /// Decode the data even if the output is not a terminal; with --json, add the field `text`
     #[arg(short = 'p', long, conflicts_with = "raw")]
     pub(super) decode: bool,
     /// Do not decode the data for a terminal; only escape control characters
@@ -556,7 +556,7 @@ pub(super) struct Rm {
     /// Print the nodes, and delete nothing
     #[arg(short = 'n', long)]
     pub(super) dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub(super) yes: bool,
     /// Also delete all descendants
@@ -574,19 +574,19 @@ pub(super) struct Rm {
 #[command(after_help = "\
 PATH may be a lock, an election or a barrier, also one of another library:
   locks        Vitess, Curator, Kazoo, zksync
-  elections    the same, Spark, Flink, Zuul and Tooz
+  elections    these libraries, Spark, Flink, Zuul and Tooz
   leaders      the top node of Kafka, HBase, Solr or Mesos; a cluster of Patroni,
                HDFS, YARN or Helix; a collection of Solr; a table of ClickHouse;
                the jobs of TaskFlow
 
 Holders come first, then waiters in the order of their turns. Columns: state,
 host, process, creation time (clock of the server), fencing token, library,
-node. Instead of the host there may be the node's data or session.
+node. If the host is unknown, its column shows the node's data or session.
 
-Barriers have a line with their state before their members.
+For a barrier, the first line shows its state, and its members follow.
 
-`no session` marks a node that does not end with its client: others wait until
-it is deleted.")]
+`no session` marks a node that is not ephemeral: it outlives its client, and
+blocks the waiters behind it until it is deleted.")]
 pub(super) struct Who {
     #[command(flatten)]
     pub(super) nodes: Nodes,

@@ -13,8 +13,8 @@ use crate::item::Item;
 
 use super::args::Nodes;
 use super::context::{Context, FAILED};
+use super::location::Location;
 use super::output::{Stop, print_message};
-use super::place::Place;
 use super::progress::Progress;
 use super::target;
 
@@ -31,8 +31,8 @@ lost. ZooKeeper shows containers and nodes with a time to live as persistent
 nodes; see zk restore --container.
 
 An existing file is replaced only by a complete backup. If a subtree cannot be
-read, it is named, and the exit code is 3. If FILE exists, such a backup goes to
-FILE.partial.")]
+read, it is named on stderr, and the exit code is 3. If FILE exists, such a
+partial backup is written to FILE.partial.")]
 pub(super) struct Backup {
     /// The file to write, or - for standard output
     #[arg(short, long, value_name = "FILE")]
@@ -63,16 +63,16 @@ pub(super) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
         ));
     }
     let mut source = match &args.paths[..] {
-        [only] if only.starts_with("zk://") => Place::open(context, only)?,
+        [only] if only.starts_with("zk://") => Location::open(context, only)?,
         _ => {
             let found = target::resolve(context, &Nodes { force: false, paths: args.paths }).await;
-            // The file could not say which matches are missing.
-            if context.code() != 0 {
+            // A backup can mark unreadable subtrees, but not the unknown matches of a pattern.
+            if context.exit_code() != 0 {
                 context.exit_with(FAILED);
                 print_message("no backup was written");
                 return Ok(());
             }
-            Place::nodes(context, found.into_iter().map(|target| target.path).collect())
+            Location::nodes(context, found.into_iter().map(|target| target.path).collect())
         }
     };
     source.exclude(&args.exclude)?;
@@ -84,12 +84,12 @@ pub(super) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
         Ok(entry) if entry.stat.is_ephemeral() => ephemerals += 1,
         Ok(_) => progress.add(1),
         Err(err) => {
-            context.differs();
+            context.count_difference();
             context.print(err.clone());
         }
     });
     saved.await?;
-    let (nodes, is_partial) = (progress.count(), context.code() != 0);
+    let (nodes, is_partial) = (progress.count(), context.exit_code() != 0);
     if nodes == 0 {
         return Err(output
             .error(io::Error::other("no persistent node could be read, so it was not written"))
@@ -105,8 +105,8 @@ pub(super) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
     }
     output.finish()?;
     let state = if is_partial { "partial backup" } else { "backup" };
-    let fate = if args.ephemerals { "listed" } else { "left out" };
-    print_message(format!("{state}: {nodes} saved, {ephemerals} ephemeral {fate}"));
+    let treatment = if args.ephemerals { "listed" } else { "left out" };
+    print_message(format!("{state}: {nodes} saved, {ephemerals} ephemeral {treatment}"));
     let item = Item::default().with("nodes", nodes).with("ephemerals", ephemerals);
     context.out.item(|| item.with("partial", is_partial))
 }
@@ -132,7 +132,7 @@ impl NewFile {
             }
             let directory = resolved(name)?.with_file_name("");
             directory.metadata()?;
-            // The name of the temporary file would only confuse.
+            // Keeps only the kind of the error, whose text would name the temporary file.
             let created = tempfile::NamedTempFile::new_in(directory).map_err(|err| err.kind());
             let (file, path) = created?.into_parts();
             Ok((file, Some(path)))

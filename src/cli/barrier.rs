@@ -8,7 +8,7 @@ use crate::error::ErrorKind;
 use crate::recipes;
 
 use super::context::Context;
-use super::lock::limited;
+use super::lock::with_timeout;
 use super::output::Stop;
 use super::target;
 
@@ -22,39 +22,39 @@ Exit codes of `wait`: 0 the barrier is open; 5 it was not open within --timeout;
 1 no server answered, or another error.")]
 pub(super) struct Barrier {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 /// The verbs of `zk barrier`.
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// Close the barrier; it is an error if it is already closed
-    Set(At),
+    Set(BarrierPath),
     /// Open the barrier; it is an error if it is already open
-    Unset(At),
+    Unset(BarrierPath),
     /// Wait until the barrier is open, or was open for a moment
     Wait {
         #[command(flatten)]
-        at: At,
+        node: BarrierPath,
         /// How long to wait; 0s checks once [default: no limit]
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         timeout: Option<Duration>,
     },
 }
 
-impl What {
+impl Action {
     /// The name in errors.
     fn verb(&self) -> &'static str {
         match self {
-            What::Set(_) => "barrier set",
-            What::Unset(_) => "barrier unset",
-            What::Wait { .. } => "barrier wait",
+            Action::Set(_) => "barrier set",
+            Action::Unset(_) => "barrier unset",
+            Action::Wait { .. } => "barrier wait",
         }
     }
 }
 
 #[derive(Debug, Args)]
-struct At {
+struct BarrierPath {
     /// The node of the barrier, without wildcards
     #[arg(value_name = "PATH")]
     path: String,
@@ -63,22 +63,22 @@ struct At {
 impl Barrier {
     /// Whether `--timeout` limits the wait for the barrier.
     pub(super) fn waits(&self) -> bool {
-        matches!(self.what, What::Wait { .. })
+        matches!(self.action, Action::Wait { .. })
     }
 }
 
 pub(super) async fn run(context: &mut Context, args: Barrier) -> Result<(), Stop> {
-    context.named(args.what.verb());
-    let (What::Set(at) | What::Unset(at) | What::Wait { at, .. }) = &args.what;
-    let barrier = recipes::Barrier::new(context.conn.clone(), target::literal(&at.path)?);
-    let done = match &args.what {
-        What::Set(_) => barrier.set().await,
-        What::Unset(_) => barrier.unset().await,
-        What::Wait { timeout, .. } => limited(barrier.wait(), *timeout).await,
+    context.named(args.action.verb());
+    let (Action::Set(node) | Action::Unset(node) | Action::Wait { node, .. }) = &args.action;
+    let barrier = recipes::Barrier::new(context.conn.clone(), target::literal(&node.path)?);
+    let done = match &args.action {
+        Action::Set(_) => barrier.set().await,
+        Action::Unset(_) => barrier.unset().await,
+        Action::Wait { timeout, .. } => with_timeout(barrier.wait(), *timeout).await,
     };
-    done.map_err(|err| match (&args.what, err.kind()) {
-        (What::Set(_), ErrorKind::NodeExists) => err.with_detail("it is already closed"),
-        (What::Unset(_), ErrorKind::NoNode) => err.with_detail("it is already open"),
+    done.map_err(|err| match (&args.action, err.kind()) {
+        (Action::Set(_), ErrorKind::NodeExists) => err.with_detail("it is already closed"),
+        (Action::Unset(_), ErrorKind::NoNode) => err.with_detail("it is already open"),
         _ => err,
     })?;
     Ok(())

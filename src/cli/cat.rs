@@ -2,7 +2,7 @@
 
 use super::args::Cat;
 use super::context::Context;
-use super::names::shown;
+use super::names::display_name;
 use super::output::Stop;
 use super::read_ahead::ReadAhead;
 use super::target;
@@ -13,8 +13,8 @@ pub(super) async fn run(context: &mut Context, args: Cat) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let paths = targets.iter().map(|target| target.path.clone());
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);
-    let is_for_people = context.out.is_terminal() && !context.out.is_json();
-    let decodes = args.decode || (is_for_people && !args.raw);
+    let is_interactive = context.out.is_terminal() && !context.out.is_json();
+    let decodes = args.decode || (is_interactive && !args.raw);
     for target in &targets {
         // There is a reply for each path.
         let Some(reply) = ahead.next().await else { break };
@@ -28,7 +28,7 @@ pub(super) async fn run(context: &mut Context, args: Cat) -> Result<(), Stop> {
                 .with("stat", node.stat)
         })?;
         if args.long {
-            out.line(format_args!("{}:", shown(&target.path)))?;
+            out.line(format_args!("{}:", display_name(&target.path)))?;
         }
         let data = text.as_ref().map_or(&*node.data, String::as_bytes);
         out.data(data)?;

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::args::Run;
 use super::context::{Context, LOST};
 use super::group::{Group, Scope};
-use super::names::shown;
+use super::names::display_name;
 use super::output::{Stop, print_message};
 use super::signals::{Owner, Signals};
 use super::who;
@@ -23,19 +23,19 @@ use crate::lease::Loss;
 use crate::path::ZkPath;
 use crate::recipes::{Guard, Released};
 
-/// How long before the end of an unconfirmed lease the command gets TERM.
-const GRACE: Duration = Duration::from_secs(2);
+/// How long before the end of an unrenewed lease the command gets TERM, unless the session timeout is short.
+const MAX_GRACE: Duration = Duration::from_secs(2);
 
 /// How long a command may continue after servers have reported the loss.
 const GRACE_AFTER_LOSS: Duration = Duration::from_secs(1);
 
-/// How long before the deadline the supervisor kills the group. It also gives the terminal back.
-const SUPERVISOR_TIME: Duration = Duration::from_millis(200);
+/// How long before the deadline the supervisor starts to return the terminal and kill the group.
+const SUPERVISOR_MARGIN: Duration = Duration::from_millis(200);
 
 /// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
-const TICK: Duration = Duration::from_millis(250);
+const MAX_TICK: Duration = Duration::from_millis(250);
 /// The shortest time between two checks of the clock.
-const SHORTEST_TICK: Duration = Duration::from_millis(10);
+const MIN_TICK: Duration = Duration::from_millis(10);
 
 /// How long to wait before the holder is shown on the terminal.
 const SHOW_HOLDER_AFTER: Duration = Duration::from_millis(500);
@@ -49,7 +49,7 @@ pub(super) async fn run(
     args: &Run,
     acquire: impl Future<Output = Result<Guard, Error>>,
 ) -> Result<(), Stop> {
-    let guard = match showing_holder(context, path, acquire).await {
+    let guard = match wait_showing_holder(context, path, acquire).await {
         // With a timeout of zero, the error does not name the holder.
         Err(err) if err.kind() == ErrorKind::Timeout && err.detail().is_none() => {
             let holder = who::holder(&*context.conn, path).await;
@@ -57,11 +57,11 @@ pub(super) async fn run(
         }
         acquired => acquired?,
     };
-    let failed = |err| {
+    let start_error = |err| {
         let err = Error::new("", path, ErrorKind::Unexpected).with_cause(err);
         err.with_detail("the command cannot be started")
     };
-    let mut signals = Signals::new().map_err(failed)?;
+    let mut signals = Signals::new().map_err(start_error)?;
     if !context.signal_owner.claim(Owner::Verb) {
         // The process is already ending, and drops this future.
         std::future::pending().await
@@ -69,19 +69,20 @@ pub(super) async fn run(
     let environment = [
         ("ZK_TOKEN", guard.token().to_string()),
         ("ZK_TOKEN_ZXID", guard.token().zxid().to_string()),
-        ("ZK_LOCK_PATH", shown(path)),
+        ("ZK_LOCK_PATH", display_name(path)),
     ];
-    let until = guard.valid_until();
-    let group =
-        Group::start(&args.command, &environment, until, args.kill_after).map_err(failed)?;
-    let end = Deadline::after(Duration::MAX);
-    let mut watch = Watch { context, path, guard: &guard, group, until, end, lost: None };
-    watch.supervise(&mut signals, args.kill_after).await;
+    let lease_end = guard.valid_until();
+    let group = Group::start(&args.command, &environment, lease_end, args.kill_after)
+        .map_err(start_error)?;
+    let kill_at = Deadline::after(Duration::MAX);
+    let mut monitor =
+        Monitor { context, path, guard: &guard, group, lease_end, kill_at, lost: None };
+    monitor.supervise(&mut signals, args.kill_after).await;
     // The lock may have been lost at the moment at which the command ended.
-    if watch.lost.is_none() && !guard.is_valid() {
-        watch.lose(guard.lost().await);
+    if monitor.lost.is_none() && !guard.is_valid() {
+        monitor.handle_loss(guard.lost().await);
     }
-    let Watch { group, lost, .. } = watch;
+    let Monitor { group, lost, .. } = monitor;
     // Daemons that left the group may continue, unless the lock is lost.
     let scope = if lost.is_some() { Scope::AllDescendants } else { Scope::Group };
     let (code, has_ended) = group.end(scope).await;
@@ -99,7 +100,7 @@ pub(super) async fn run(
 }
 
 /// Waits for `acquire`. If that takes long, the current holder is shown on the terminal.
-async fn showing_holder<T>(
+async fn wait_showing_holder<T>(
     context: &Context,
     path: &ZkPath,
     acquire: impl Future<Output = T>,
@@ -116,47 +117,47 @@ async fn showing_holder<T>(
         biased;
         acquired = &mut acquire => return acquired,
         holder = holder => if let Some(holder) = holder {
-            print_message(format_args!("{} {}: waiting, {holder}", context.verb(), shown(path)));
+            print_message(format_args!("{} {}: waiting, {holder}", context.verb(), display_name(path)));
         }
     }
     acquire.await
 }
 
-/// Monitors the command's process group against the lease of `guard`. This is not a ZooKeeper watch.
-struct Watch<'a> {
+/// Monitors the command's process group against the lease of `guard`.
+struct Monitor<'a> {
     context: &'a Context,
     path: &'a ZkPath,
     guard: &'a Guard,
     group: Group,
     /// The end of the last confirmed lease.
-    until: Deadline,
-    /// When the group is killed, if it has been asked to end.
-    end: Deadline,
+    lease_end: Deadline,
+    /// When the group gets KILL; in the far future until a signal arrives or the lock is lost.
+    kill_at: Deadline,
     lost: Option<Loss>,
 }
 
-impl Watch<'_> {
+impl Monitor<'_> {
     /// Waits until the group has ended, and ends it if the lock is lost or a signal arrives.
     async fn supervise(&mut self, signals: &mut Signals, kill_after: Duration) {
-        let late = GRACE.min(self.guard.session().timeout() / 6);
-        let margin = SUPERVISOR_TIME.min(late / 2);
+        let grace = MAX_GRACE.min(self.guard.session().timeout() / 6);
+        let margin = SUPERVISOR_MARGIN.min(grace / 2);
         // If servers do not confirm the lease, the loss is assumed. Servers may still report its real cause.
         let mut is_reported = false;
         loop {
-            let until = self.guard.valid_until();
+            let lease_end = self.guard.valid_until();
             if self.lost.is_none() && self.guard.is_valid() {
-                self.until = until;
-                if until.remaining() <= late {
-                    self.lose(Loss::Unproven);
+                self.lease_end = lease_end;
+                if lease_end.remaining() <= grace {
+                    self.handle_loss(Loss::Unproven);
                 }
             }
-            self.group.may_run_until(self.until.min(self.end).minus(margin));
-            let left = self.end.remaining();
+            self.group.set_deadline(self.lease_end.min(self.kill_at).minus(margin));
+            let left = self.kill_at.remaining();
             if left.is_zero() {
                 self.group.kill();
             }
             let next = match self.lost {
-                None => left.min(self.until.remaining().saturating_sub(late)),
+                None => left.min(self.lease_end.remaining().saturating_sub(grace)),
                 Some(_) => left,
             };
             tokio::select! {
@@ -164,23 +165,23 @@ impl Watch<'_> {
                 () = self.group.ended() => return,
                 loss = self.guard.lost(), if !is_reported => {
                     is_reported = true;
-                    self.lose(loss);
+                    self.handle_loss(loss);
                 }
                 received = signals.recv() => {
                     self.group.signal(received);
-                    self.end = self.end.min(Deadline::after(kill_after));
+                    self.kill_at = self.kill_at.min(Deadline::after(kill_after));
                 }
-                () = sleep(next.clamp(SHORTEST_TICK, TICK)) => {}
+                () = sleep(next.clamp(MIN_TICK, MAX_TICK)) => {}
             }
         }
     }
 
     /// Reports the loss, sends TERM to the group and sets the time of KILL.
-    fn lose(&mut self, loss: Loss) {
-        self.end = self.end.min(match loss {
-            Loss::Unproven => self.until,
+    fn handle_loss(&mut self, loss: Loss) {
+        self.kill_at = self.kill_at.min(match loss {
+            Loss::Unproven => self.lease_end,
             Loss::Deleted | Loss::SessionEnded | Loss::Released => {
-                self.until.min(Deadline::after(GRACE_AFTER_LOSS))
+                self.lease_end.min(Deadline::after(GRACE_AFTER_LOSS))
             }
         });
         if self.lost.is_none() {
@@ -191,12 +192,12 @@ impl Watch<'_> {
     }
 }
 
-/// The error for a lost lock. `then` says what happens now.
-pub(super) fn lost_error(path: &ZkPath, loss: Loss, then: &str) -> Error {
+/// Returns the error for a lost lock or node. `consequence` ends its message.
+pub(super) fn lost_error(path: &ZkPath, loss: Loss, consequence: &str) -> Error {
     let (kind, why) = match loss {
         Loss::Deleted | Loss::Released => (ErrorKind::Revoked, ""),
         Loss::SessionEnded => (ErrorKind::SessionExpired, ""),
         Loss::Unproven => (ErrorKind::SessionExpired, "no server confirms the session; "),
     };
-    Error::new("", path, kind).with_detail(format!("{why}{then}"))
+    Error::new("", path, kind).with_detail(format!("{why}{consequence}"))
 }

@@ -22,9 +22,9 @@ use super::args::Args;
 use super::{lifecycle, names, target, usage};
 
 /// How long a key press waits for servers, unless `--timeout` is given.
-const LIMIT: Duration = Duration::from_secs(1);
-/// With more matches, nodes with children get no slash, which saves a read for each.
-const MARKED: usize = 200;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Up to this many matches, each is read so that a slash can mark those with children.
+const MAX_MARKED_MATCHES: usize = 200;
 
 /// The arguments of `zk completion`.
 #[derive(Debug, clap::Args)]
@@ -61,7 +61,7 @@ pub(super) fn run(args: &Completion) -> Result<(), Error> {
         Shell::Fish => include_str!("completion/zk.fish"),
     };
     let text = match &args.line {
-        Some(line) => answer(args, line).unwrap_or_default(),
+        Some(line) => complete_line(args, line).unwrap_or_default(),
         None => script.replace("PROGRAM", usage::program()),
     };
     let written = std::io::stdout().write_all(text.as_bytes());
@@ -69,7 +69,7 @@ pub(super) fn run(args: &Completion) -> Result<(), Error> {
 }
 
 /// Returns the completions of the last word of `line`, one on each line.
-fn answer(args: &Completion, line: &str) -> Option<String> {
+fn complete_line(args: &Completion, line: &str) -> Option<String> {
     let (words, _) = split(line)?;
     let kept = split(line.strip_suffix(&args.replaced)?)?;
     let (kept, quote) = (kept.0.last()?, kept.1);
@@ -78,8 +78,12 @@ fn answer(args: &Completion, line: &str) -> Option<String> {
     let (index, directory) = (words.len() - 1, std::env::current_dir().ok());
     let is_flag = words.last()?.starts_with('-');
     let words = words.into_iter().map(OsString::from).collect();
-    let found =
-        engine::complete(&mut with_nodes(command, &options), words, index, directory.as_deref());
+    let found = engine::complete(
+        &mut with_node_completers(command, &options),
+        words,
+        index,
+        directory.as_deref(),
+    );
     let line = |found: CompletionCandidate| {
         let value = found.get_value().to_str()?;
         if value.contains(char::is_control) || (value.starts_with('-') && !is_flag) {
@@ -141,8 +145,8 @@ fn global_options(command: &Command, words: &[String]) -> Vec<OsString> {
 }
 
 /// Lets arguments named PATH complete nodes, and other free text both nodes and files.
-fn with_nodes(command: Command, options: &[OsString]) -> Command {
-    command.mut_subcommands(|verb| with_nodes(verb, options)).mut_args(|arg| {
+fn with_node_completers(command: Command, options: &[OsString]) -> Command {
+    command.mut_subcommands(|verb| with_node_completers(verb, options)).mut_args(|arg| {
         let is_text =
             arg.get_value_hint() == ValueHint::Unknown && arg.get_possible_values().is_empty();
         if !arg.is_positional() || !is_text {
@@ -153,7 +157,8 @@ fn with_nodes(command: Command, options: &[OsString]) -> Command {
         arg.add(ArgValueCompleter::new(move |word: &OsStr| {
             let text = word.to_string_lossy();
             let is_node = text.starts_with('/') || (is_path && text.is_empty());
-            let nodes = is_node.then(|| nodes(&options, &text)).flatten().unwrap_or_default();
+            let nodes =
+                is_node.then(|| complete_nodes(&options, &text)).flatten().unwrap_or_default();
             let mut found: Vec<_> = nodes.into_iter().map(CompletionCandidate::new).collect();
             if !is_path && !names::is_node(&text) {
                 found.extend(PathCompleter::any().complete(word));
@@ -163,48 +168,52 @@ fn with_nodes(command: Command, options: &[OsString]) -> Command {
     })
 }
 
-/// Returns the paths that begin with `start`. Errors would disturb the line, so they return `None`.
-fn nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
+/// Returns the paths that begin with `start`. Returns `None` on errors, which would garble the prompt.
+fn complete_nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     let args = usage::parse(options.to_vec()).ok()?;
     let is_single_quorum = args.only_server().is_some();
     names::set(args.literal, is_single_quorum);
     let cells = lifecycle::cells(&args).ok()?;
     if !is_single_quorum && start.matches('/').count() <= 2 {
         let paths =
-            names::of_cells(&cells).into_iter().map(|name| format!("{}/{name}/", Cells::PREFIX));
+            names::cell_names(&cells).into_iter().map(|name| format!("{}/{name}/", Cells::PREFIX));
         return Some(paths.filter(|path| path.starts_with(start)).collect());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     // For verbs that wait, `--timeout` may be hours.
-    let limit = args.timeout.unwrap_or(LIMIT).min(10 * LIMIT);
+    let limit = args.timeout.unwrap_or(DEFAULT_TIMEOUT).min(10 * DEFAULT_TIMEOUT);
     let found = runtime.block_on(async {
         let conn = lifecycle::connect(cells, is_single_quorum, None).ok()?;
-        let found = timeout(limit, children(&*conn, start)).await;
+        let found = timeout(limit, complete_children(&*conn, start)).await;
         // A session that cannot be closed expires.
-        let _ = timeout(lifecycle::CLOSE_AFTER_READS, conn.close()).await;
+        let _ = timeout(lifecycle::CLOSE_TIMEOUT_AFTER_READS, conn.close()).await;
         found.ok()?
     });
     runtime.shutdown_background();
     found
 }
 
-async fn children(conn: &dyn Conn, start: &str) -> Option<Vec<String>> {
+async fn complete_children(conn: &dyn Conn, start: &str) -> Option<Vec<String>> {
     let (typed, start) = start.rsplit_once('/').unwrap_or_default();
     let parent = target::literal(&format!("{typed}/")).ok()?;
     let mut names = conn.children(&parent).await.ok()?.names;
     // The shell quotes spaces itself. Only wildcards need the escapes of `zk`.
-    let shown = |name: &String| {
-        if name.contains(['*', '?', '[', '{', '\\']) { names::shown(name) } else { name.clone() }
+    let escape = |name: &String| {
+        if name.contains(['*', '?', '[', '{', '\\']) {
+            names::display_name(name)
+        } else {
+            name.clone()
+        }
     };
-    names.retain(|name| shown(name).starts_with(start));
-    let marked = names.iter().filter(|_| names.len() <= MARKED);
+    names.retain(|name| escape(name).starts_with(start));
+    let marked = names.iter().filter(|_| names.len() <= MAX_MARKED_MATCHES);
     let stats = conn.read_many(marked.map(|name| Read::Exists(parent.child(name)))).await;
     let mut stats = stats.unwrap_or_default().into_iter();
     let path = |name| match stats.next() {
         Some(Ok(ReadReply::Exists(Some(stat)))) if stat.num_children > 0 => {
-            format!("{typed}/{}/", shown(name))
+            format!("{typed}/{}/", escape(name))
         }
-        _ => format!("{typed}/{}", shown(name)),
+        _ => format!("{typed}/{}", escape(name)),
     };
     Some(names.iter().map(path).collect())
 }

@@ -15,14 +15,14 @@ use crate::request::{MAX_REQUEST, Read, ReadReply, largest_request};
 
 use super::args::Args;
 use super::names::is_cell_list;
-use super::output::{Form, Output, Stop, print_error, print_error_as_typed};
+use super::output::{Output, OutputFormat, Stop, print_error, print_error_as_typed};
 use super::progress::Progress;
 use super::signals::SignalOwner;
 
 /// How many reads one request contains.
-const READS: usize = 250;
-/// How many requests are sent before the first reply.
-const REQUESTS: usize = 16;
+const READS_PER_REQUEST: usize = 250;
+/// How many requests may wait for their replies at the same time.
+const MAX_IN_FLIGHT: usize = 16;
 
 /// Whether a missing node is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,8 +51,8 @@ pub(super) struct Context {
     /// Whether the verb waits, as for a lock. A timeout then gives the exit code `NOT_ACQUIRED`.
     waits: bool,
     tally: Tally,
-    /// Connections to quorums given on the command line, keyed by their server list.
-    pub(super) quorums: Arc<Mutex<HashMap<String, Arc<dyn Conn>>>>,
+    /// The connections to close at the end besides `conn`, keyed by server list or replicated cell.
+    pub(super) extra_conns: Arc<Mutex<HashMap<String, Arc<dyn Conn>>>>,
     /// Overrides the exit code that follows from `tally`.
     code: Option<u8>,
 }
@@ -73,7 +73,9 @@ const NOT_ACQUIRED: u8 = 5;
 struct Tally {
     done: usize,
     failed: usize,
-    unavailable_cells: usize,
+    /// Cells and subtrees that could not be read.
+    unavailable: usize,
+    /// Differences between trees, skipped subtrees, and problems of replicated cells.
     differences: usize,
 }
 
@@ -89,9 +91,9 @@ impl Context {
             conn,
             cells,
             out: Output::new(match (args.json, args.print0) {
-                (true, _) => args.verb.json_form(),
-                (false, true) => Form::NullEnded,
-                (false, false) => Form::Text,
+                (true, _) => args.verb.json_format(),
+                (false, true) => OutputFormat::NullTerminated,
+                (false, false) => OutputFormat::Text,
             }),
             timeout,
             give_up_after: args.give_up_after(),
@@ -101,13 +103,13 @@ impl Context {
             verb: "",
             waits: args.verb.waits(),
             tally: Tally::default(),
-            quorums: Arc::default(),
+            extra_conns: Arc::default(),
             code: None,
         }
     }
 
-    /// Another connection like `conn`, with sessions of its own.
-    pub(super) fn another_conn(&self) -> Result<Arc<dyn Conn>, Error> {
+    /// Returns a new connection like `conn`, with separate sessions.
+    pub(super) fn new_conn(&self) -> Result<Arc<dyn Conn>, Error> {
         let tree = super::lifecycle::connect(
             self.cells.clone(),
             self.is_single_quorum,
@@ -117,8 +119,9 @@ impl Context {
     }
 
     /// Returns a connection to `servers`, with the credentials of the command line.
-    pub(super) fn quorum(&mut self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
-        let cells = super::lifecycle::only_quorum(self.cells.settings(), servers)?.build()?;
+    pub(super) fn connect_quorum(&mut self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
+        let cells =
+            super::lifecycle::with_single_quorum(self.cells.settings(), servers)?.build()?;
         let address = |cells: &Cells| cells.cell(&CellName::local()).map(|cell| cell.address).ok();
         if self.is_single_quorum && address(&cells) == address(&self.cells) {
             return Ok(self.conn.clone());
@@ -130,10 +133,12 @@ impl Context {
         Ok(self.close_at_end(servers, Arc::new(conn)))
     }
 
-    /// Closes `conn` at the end of the command. Returns the first connection with this `name`.
+    /// Registers `conn` to be closed at the end of the command, and returns it.
+    ///
+    /// If `name` is already registered, returns that earlier connection instead.
     pub(super) fn close_at_end(&self, name: &str, conn: Arc<dyn Conn>) -> Arc<dyn Conn> {
-        let mut quorums = self.quorums.lock().unwrap_or_else(PoisonError::into_inner);
-        quorums.entry(name.into()).or_insert(conn).clone()
+        let mut extra_conns = self.extra_conns.lock().unwrap_or_else(PoisonError::into_inner);
+        extra_conns.entry(name.into()).or_insert(conn).clone()
     }
 
     /// Sets the name of the verb in errors.
@@ -153,17 +158,19 @@ impl Context {
     }
 
     /// Counts a success.
-    pub(super) fn done(&mut self) {
+    pub(super) fn count_success(&mut self) {
         self.tally.done += 1;
     }
 
-    /// Counts a cell that did not answer.
-    pub(super) fn cell_unavailable(&mut self) {
-        self.tally.unavailable_cells += 1;
+    /// Counts a cell or subtree that could not be read. The exit code becomes 3, or 1 if nothing succeeded.
+    pub(super) fn count_unavailable(&mut self) {
+        self.tally.unavailable += 1;
     }
 
-    /// Counts a difference between the quorums of a replicated cell.
-    pub(super) fn differs(&mut self) {
+    /// Counts a difference between trees, a skipped subtree, or a problem of a replicated cell.
+    ///
+    /// The exit code becomes 3, unless an error is also reported.
+    pub(super) fn count_difference(&mut self) {
         self.tally.differences += 1;
     }
 
@@ -190,7 +197,7 @@ impl Context {
             _ => err,
         };
         match err.is_unavailable() {
-            true => self.tally.unavailable_cells += 1,
+            true => self.tally.unavailable += 1,
             false => self.tally.failed += 1,
         }
         self.print(err);
@@ -208,7 +215,7 @@ impl Context {
         if missing == Missing::Report || err.kind() != ErrorKind::NoNode {
             self.report(err);
         } else {
-            self.done();
+            self.count_success();
         }
     }
 
@@ -216,7 +223,7 @@ impl Context {
     pub(super) fn check<T>(&mut self, missing: Missing, result: Result<T, Error>) -> Option<T> {
         match result {
             Ok(value) => {
-                self.done();
+                self.count_success();
                 Some(value)
             }
             Err(err) => {
@@ -227,12 +234,12 @@ impl Context {
     }
 
     /// Returns the exit code of a verb that was not ended by an error.
-    pub(super) fn code(&self) -> u8 {
+    pub(super) fn exit_code(&self) -> u8 {
         if let Some(code) = self.code {
             return code;
         }
         match self.tally {
-            Tally { failed: 0, unavailable_cells: 0, differences: 0, .. } => 0,
+            Tally { failed: 0, unavailable: 0, differences: 0, .. } => 0,
             Tally { failed: 0, done: 1.., .. } | Tally { failed: 0, differences: 1.., .. } => {
                 PARTIAL
             }
@@ -247,11 +254,13 @@ impl Context {
             _ => done.and(self.out.finish()),
         };
         match done {
-            Ok(()) => self.code(),
-            Err(Stop::Output(err)) if err.kind() == std::io::ErrorKind::BrokenPipe => self.code(),
+            Ok(()) => self.exit_code(),
+            Err(Stop::Output(err)) if err.kind() == std::io::ErrorKind::BrokenPipe => {
+                self.exit_code()
+            }
             Err(Stop::Output(err)) => {
-                let full = Error::new("write", "standard output", ErrorKind::Input);
-                print_error(&full.with_cause(err));
+                let write_error = Error::new("write", "standard output", ErrorKind::Input);
+                print_error(&write_error.with_cause(err));
                 FAILED
             }
             Err(Stop::Usage(err)) => {
@@ -259,45 +268,48 @@ impl Context {
                 USAGE
             }
             Err(Stop::Failed(err)) => {
-                let is_late = matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists);
+                let is_not_acquired =
+                    matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists);
                 self.print(err);
-                if self.waits && is_late { NOT_ACQUIRED } else { FAILED }
+                if self.waits && is_not_acquired { NOT_ACQUIRED } else { FAILED }
             }
         }
     }
 
     /// The size limit of nodes in bytes, in the cell with the highest limit.
-    pub(super) fn largest_node(&self) -> usize {
+    pub(super) fn max_node_size(&self) -> usize {
         let cells = self.cells.known();
         let cells = cells.iter().filter_map(|name| self.cells.cell(name).ok());
         cells.map(|cell| largest_request(cell.max_request)).max().unwrap_or(MAX_REQUEST)
     }
 
-    /// Performs many small reads in a few round trips. `open` extracts the value from each reply.
+    /// Performs many small reads in a few round trips. `extract` extracts the value from each reply.
     ///
     /// For the data of nodes use [`ReadAhead`](super::read_ahead::ReadAhead).
     pub(super) async fn read_all<T>(
         &self,
         reads: Vec<Read>,
-        open: fn(ReadReply) -> Option<T>,
+        extract: fn(ReadReply) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
-        let requests: Vec<_> = reads.chunks(READS).map(|reads| read(&*self.conn, reads)).collect();
-        let progress = (requests.len() > REQUESTS).then(|| Progress::new("nodes read"));
+        let requests: Vec<_> =
+            reads.chunks(READS_PER_REQUEST).map(|reads| read_batch(&*self.conn, reads)).collect();
+        let progress = (requests.len() > MAX_IN_FLIGHT).then(|| Progress::new("nodes read"));
         progress.iter().for_each(|progress| progress.add_total(reads.len()));
-        let (mut requests, mut replies) = (stream::iter(requests).buffered(REQUESTS), Vec::new());
+        let (mut requests, mut replies) =
+            (stream::iter(requests).buffered(MAX_IN_FLIGHT), Vec::new());
         while let Some(more) = requests.next().await {
             progress.iter().for_each(|progress| progress.add(more.len()));
             replies.extend(more);
         }
         let replies = reads.iter().zip(replies);
-        let opened = replies.map(|(read, reply)| {
-            open(reply?).ok_or_else(|| Error::unexpected_reply(read.name(), read.path()))
+        let values = replies.map(|(read, reply)| {
+            extract(reply?).ok_or_else(|| Error::unexpected_reply(read.name(), read.path()))
         });
-        opened.collect()
+        values.collect()
     }
 }
 
-async fn read(conn: &dyn Conn, reads: &[Read]) -> Vec<Result<ReadReply, Error>> {
+async fn read_batch(conn: &dyn Conn, reads: &[Read]) -> Vec<Result<ReadReply, Error>> {
     let replies = conn.read_many(reads.to_vec()).await;
     replies
         .unwrap_or_else(|err| reads.iter().map(|read| Err(err.clone().at(read.path()))).collect())

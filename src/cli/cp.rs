@@ -12,20 +12,20 @@ use crate::tree::{self, Aspects, SyncOptions};
 use super::args::{Cp, Nodes};
 use super::context::{Context, Missing};
 use super::endpoint::Endpoint;
+use super::location::Location;
 use super::names::is_node;
 use super::output::Stop;
-use super::place::Place;
 use super::read_ahead::ReadAhead;
 use super::{sync, target};
 use crate::item::Item;
 
 /// The largest number of copies in one batch.
-const NODES: usize = 4000;
+const MAX_BATCH_NODES: usize = 4000;
 /// A batch is also written when its data has this many bytes.
-const BYTES: usize = 8 << 20;
+const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// How many copies are written at the same time if they cannot be batched.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_WRITES: usize = 64;
 
 /// A copy whose data has been read, but not written yet.
 struct Copy {
@@ -37,15 +37,15 @@ struct Copy {
 pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
     let to = Endpoint::new(&args.destination)?;
     if to == Endpoint::Stream && context.out.is_json() {
-        return Err(usage("-", "raw data would break the JSON output; use zk cat --json"));
+        return Err(usage_error("-", "raw data would break the JSON output; use zk cat --json"));
     }
     if to.path().is_none() && !args.sources.iter().any(|source| is_node(source)) {
-        return Err(usage("", "source or destination must be a node, such as /zk/<cell>/…"));
+        return Err(usage_error("", "source or destination must be a node, such as /zk/<cell>/…"));
     }
     if let Some(address) =
         args.sources.iter().chain([&args.destination]).find(|it| it.starts_with("zk://"))
     {
-        return Err(usage(address, "use zk sync to copy between quorums"));
+        return Err(usage_error(address, "use zk sync to copy between quorums"));
     }
     let is_pattern = |text: &String| {
         is_node(text) && target::pattern(target::trimmed(text)).is_ok_and(|it| !it.is_literal())
@@ -62,17 +62,17 @@ pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
         Endpoint::File(file) if file.is_dir() => true,
         Endpoint::File(_) if several => {
             let why = "several sources need a directory as destination; create it first";
-            return Err(usage(&args.destination, why));
+            return Err(usage_error(&args.destination, why));
         }
         Endpoint::File(_) => false,
     };
     let mut copies = Vec::new();
-    let mut taken = HashSet::new();
+    let mut destinations = HashSet::new();
     for (from, missing) in sources {
-        match if is_directory { to.inside(&from) } else { Ok(to.clone()) } {
-            Ok(to) if to != Endpoint::Stream && !taken.insert(to.clone()) => {
+        match if is_directory { to.child_for(&from) } else { Ok(to.clone()) } {
+            Ok(to) if to != Endpoint::Stream && !destinations.insert(to.clone()) => {
                 let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
-                let why = format!("another source is copied to {}, too", to.shown());
+                let why = format!("another source is copied to {}, too", to.display_name());
                 context.report(err.with_detail(why));
             }
             Ok(to) => copies.push((from, missing, to)),
@@ -89,15 +89,15 @@ pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
         };
         for (from, _, to) in copies {
             let (Endpoint::Node(from), Endpoint::Node(to)) = (from, to) else {
-                return Err(usage("", "-r copies nodes to nodes; use zk backup for a file"));
+                return Err(usage_error("", "-r copies nodes to nodes; use zk backup for a file"));
             };
-            let [from, to] = [from, to].map(|path| Place::nodes(context, vec![path]));
+            let [from, to] = [from, to].map(|path| Location::nodes(context, vec![path]));
             sync::apply(context, &from, &to, &options).await?;
         }
         return Ok(());
     }
     let paths: Vec<_> = copies.iter().filter_map(|(from, ..)| from.path().cloned()).collect();
-    let most = context.largest_node();
+    let max_bytes = context.max_node_size();
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for (from, missing, to) in copies {
@@ -107,12 +107,16 @@ pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
                 // Cannot happen: there is a reply for each path.
                 None => break,
             },
-            _ => from.read(most).await,
+            _ => from.read(max_bytes).await,
         };
         match data {
             Ok(data) if args.dry_run => {
-                context.done();
-                context.out.line(format!("copy {} to {}", from.shown(), to.shown()))?;
+                context.count_success();
+                context.out.line(format!(
+                    "copy {} to {}",
+                    from.display_name(),
+                    to.display_name()
+                ))?;
                 context.out.item(|| item(&from, &to, &data))?;
             }
             Ok(data) => {
@@ -121,7 +125,7 @@ pub(super) async fn run(context: &mut Context, args: Cp) -> Result<(), Stop> {
             }
             Err(err) => context.report_unless(missing, err),
         }
-        if batch.len() >= NODES || bytes >= BYTES {
+        if batch.len() >= MAX_BATCH_NODES || bytes >= MAX_BATCH_BYTES {
             write(context, std::mem::take(&mut batch)).await?;
             bytes = 0;
         }
@@ -145,7 +149,7 @@ async fn write(context: &mut Context, batch: Vec<Copy>) -> Result<(), Stop> {
         }
     });
     let writes: Vec<_> = writes.collect();
-    let written: Vec<_> = stream::iter(writes).buffered(AT_ONCE).collect().await;
+    let written: Vec<_> = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES).collect().await;
     for (Copy { from, to, data }, written) in batch.iter().zip(written) {
         if context.check(Missing::Report, written).is_none() {
             continue;
@@ -181,6 +185,6 @@ async fn expand(
     Ok(sources)
 }
 
-fn usage(place: &str, why: &str) -> Stop {
+fn usage_error(place: &str, why: &str) -> Stop {
     Stop::Usage(Error::new("", place, ErrorKind::BadArguments).with_detail(why))
 }

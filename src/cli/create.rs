@@ -15,7 +15,7 @@ use crate::tree;
 use super::command::lost_error;
 use super::context::{Context, LOST};
 use super::endpoint::Endpoint;
-use super::names::{missing_parent, shown};
+use super::names::{display_name, with_parent_hint};
 use super::output::{Stop, print_message};
 use super::{acl, target};
 
@@ -33,17 +33,17 @@ pub(super) struct Create {
     /// Create missing parents
     #[arg(short)]
     parents: bool,
-    /// Keep running; the node ends with this process
+    /// Create an ephemeral node, and keep running: the node is deleted when zk exits
     #[arg(short, long, conflicts_with_all = ["container", "ttl"])]
     pub(super) ephemeral: bool,
     #[command(flatten)]
     node: NewNode,
 }
 
-/// A node that outlives this process, also in `zk multi`.
+/// The arguments of a new node that `zk create` and `zk multi` have in common.
 #[derive(Debug, clap::Args)]
 pub(super) struct NewNode {
-    /// Append the next number of the parent to the name
+    /// Append the parent's next sequence number to the name
     #[arg(short, long)]
     sequential: bool,
     /// Servers delete the node after its last child is deleted
@@ -76,10 +76,10 @@ pub(super) struct Data {
 }
 
 impl Data {
-    /// Returns the value, or the content of the file up to `most` bytes.
-    pub(super) async fn read(self, most: usize) -> Result<Bytes, Error> {
+    /// Returns the value, or the content of the file up to `max_bytes` bytes.
+    pub(super) async fn read(self, max_bytes: usize) -> Result<Bytes, Error> {
         match self.file {
-            Some(file) => Endpoint::File(file).read(most).await,
+            Some(file) => Endpoint::File(file).read(max_bytes).await,
             None => Ok(self.value.unwrap_or_default().into()),
         }
     }
@@ -117,8 +117,8 @@ pub(super) async fn run(context: &mut Context, args: Create) -> Result<(), Stop>
         options.mode = if node.sequential { Mode::EphemeralSequential } else { Mode::Ephemeral };
     }
     let data = match node.data.value.as_deref() {
-        Some("-") => Endpoint::Stream.read(context.largest_node()).await?,
-        _ => node.data.read(context.largest_node()).await?,
+        Some("-") => Endpoint::Stream.read(context.max_node_size()).await?,
+        _ => node.data.read(context.max_node_size()).await?,
     };
     let created = match parents {
         true => tree::create_all(&*context.conn, &path, data, options).await,
@@ -126,11 +126,11 @@ pub(super) async fn run(context: &mut Context, args: Create) -> Result<(), Stop>
     };
     let (path, stat) = created.map_err(|err| match err.kind() {
         ErrorKind::NodeExists => err.with_detail("zk set changes its data"),
-        _ => missing_parent(err, &path),
+        _ => with_parent_hint(err, &path),
     })?;
     let lease = if ephemeral { Some(context.conn.lease_seen(&path, &stat).await?) } else { None };
     context.out.item(|| Item::new(&path).with("stat", stat))?;
-    context.out.line(shown(&path))?;
+    context.out.line(display_name(&path))?;
     if let Some(lease) = lease {
         context.out.flush()?;
         if context.out.is_terminal() {

@@ -10,7 +10,7 @@ use crate::path::ZkPath;
 use crate::recipes::Owner;
 
 /// How many characters of text from another client are printed.
-const SHOWN: usize = 60;
+const MAX_TEXT_CHARS: usize = 60;
 
 /// A line of `ls -l`, in the format of Vitess.
 pub(super) fn long_line(stat: &Stat, name: &str) -> String {
@@ -37,12 +37,12 @@ pub(super) fn coloured(out: &Output, stat: &Stat, name: &str) -> String {
 pub(super) fn preview(path: &ZkPath, data: &[u8]) -> String {
     let decoded = Decoded::new(path, data);
     match decoded.formats.is_empty() {
-        true => decoded.line(SHOWN),
-        false => format!("({}) {}", decoded.formats.join(", "), decoded.line(SHOWN)),
+        true => decoded.line(MAX_TEXT_CHARS),
+        false => format!("({}) {}", decoded.formats.join(", "), decoded.line(MAX_TEXT_CHARS)),
     }
 }
 
-/// A line of `ls -l` for a cell whose own node is not known.
+/// A line of `ls -l` for a cell whose top node is missing or could not be read.
 pub(super) fn missing_line(name: &str) -> String {
     format!("d????????? zk zk {:>8} {:>20} {name}", "?", "?")
 }
@@ -70,25 +70,25 @@ pub(super) fn counted(number: usize, noun: &str) -> String {
 /// Returns the columns for host and process.
 pub(super) fn owner_columns(owner: Option<&Owner>) -> [String; 2] {
     match owner {
-        Some(owner) => [plain(&owner.hostname), owner.pid.to_string()],
+        Some(owner) => [short_text(&owner.hostname), owner.pid.to_string()],
         None => ["-".into(), "-".into()],
     }
 }
 
 /// Shortens text of other clients and replaces control characters. Returns `-` if there is none.
-pub(super) fn plain(text: &str) -> String {
+pub(super) fn short_text(text: &str) -> String {
     let text = printable(text.trim());
-    let mut plain: String = text.chars().take(SHOWN).collect();
-    if text.chars().nth(SHOWN).is_some() {
-        plain.push('…');
+    let mut short: String = text.chars().take(MAX_TEXT_CHARS).collect();
+    if text.chars().nth(MAX_TEXT_CHARS).is_some() {
+        short.push('…');
     }
-    if plain.is_empty() { "-".into() } else { plain }
+    if short.is_empty() { "-".into() } else { short }
 }
 
 /// Replaces control characters in text of other clients, which could change the terminal.
 pub(super) fn printable(text: &str) -> String {
-    let is_odd = |c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER;
-    text.replace(is_odd, "?")
+    let is_unprintable = |c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER;
+    text.replace(is_unprintable, "?")
 }
 
 #[cfg(test)]

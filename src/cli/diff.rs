@@ -13,9 +13,9 @@ use crate::null;
 use crate::tree::{self, Aspects, Entry, Pair};
 
 use super::context::Context;
-use super::names::shown;
+use super::location::{Filter, Location};
+use super::names::display_name;
 use super::output::{Colour, Output, Stop};
-use super::place::{Filter, Place};
 use super::progress::Progress;
 
 /// The arguments of `zk diff`.
@@ -28,7 +28,7 @@ Examples:
 
   - PATH    only in A
   + PATH    only in B
-  ~ PATH    other data, another access list, or a lower sequence counter in B
+  ~ PATH    different data or access list, or a lower sequence counter in B
 
 Ephemeral nodes, versions and times are not compared. The exit code is 0 if the
 trees are equal, and 3 if they differ or a subtree cannot be read.")]
@@ -47,18 +47,18 @@ pub(super) struct Diff {
 }
 
 pub(super) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
-    let mut source = Place::open(context, &args.source)?;
-    let target = Place::open(context, &args.target)?;
+    let mut source = Location::open(context, &args.source)?;
+    let target = Location::open(context, &args.target)?;
     let aspects = args.filter.apply(&mut source)?;
     let progress = Progress::new("nodes compared");
-    progress.add_total(source.total().max(target.total()));
+    progress.add_total(source.node_count().max(target.node_count()));
     let mut pairs = tree::pairs(&source, &target, aspects);
     while let Some(pair) = pairs.next().await {
         progress.add(1);
         match pair.map(|pair| pair.into_difference(aspects)) {
             Ok(None) => {}
             Ok(Some(pair)) => {
-                context.differs();
+                context.count_difference();
                 context.out.item(|| item(&pair, aspects))?;
                 print_line(&mut context.out, &pair, aspects)?;
                 if !args.brief {
@@ -66,7 +66,7 @@ pub(super) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
                 }
             }
             Err(err) if err.kind() == ErrorKind::NoAuth => {
-                context.differs();
+                context.count_difference();
                 context.print(err);
             }
             Err(err) => return Err(err.into()),
@@ -92,9 +92,9 @@ pub(super) fn item(pair: &Pair, aspects: Aspects) -> Item {
 }
 
 fn print_line(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
-    let path = shown(&pair.path);
+    let path = display_name(&pair.path);
     out.line(match (&pair.source, &pair.target) {
-        (Some(source), None) => out.paint(Colour::Red, format!("- {}", shown(&source.path))),
+        (Some(source), None) => out.paint(Colour::Red, format!("- {}", display_name(&source.path))),
         (None, _) => out.paint(Colour::Green, format!("+ {path}")),
         _ => out.paint(Colour::Yellow, format!("~ {path}: {}", kinds(pair, aspects).join(", "))),
     })

@@ -15,10 +15,10 @@ use crate::path::ZkPath;
 
 use super::args::Nodes;
 use super::context::{Context, FAILED, Missing};
-use super::names::shown;
+use super::names::display_name;
 use super::output::{Stop, table};
 use super::signals::{Owner, Signals};
-use super::supervise::not_started;
+use super::supervise::report_spawn_error;
 use super::target;
 
 /// The verbs of `zk dns`.
@@ -30,7 +30,7 @@ An ENTRY is a host or an address, with ports and other properties after commas:
   web1.example,_http=8080,_admin=9090
   web2.example,_http=8080,priority=1,weight=5,ttl=60,txt=spare
 
-`zk serve --dns` and `zk pdns` answer for these names.")]
+`zk serve --dns` and `zk pdns` answer DNS queries for these names.")]
 pub(super) enum Dns {
     /// Print the names below nodes, with their entries
     Ls(Nodes),
@@ -41,8 +41,8 @@ pub(super) enum Dns {
         /// The node of the name
         #[arg(value_name = "PATH")]
         path: String,
-        /// Its entries
-        #[arg(value_name = "ENTRY", required = true, value_parser = entry)]
+        /// The new entries
+        #[arg(value_name = "ENTRY", required = true, value_parser = parse_entry)]
         entries: Vec<Entry>,
     },
     /// Delete names
@@ -63,7 +63,7 @@ pub(super) struct Register {
     /// The node of the name
     path: String,
     /// The entry
-    #[arg(value_parser = entry)]
+    #[arg(value_parser = parse_entry)]
     entry: Entry,
     /// The command and its arguments
     #[arg(last = true, required = true)]
@@ -71,7 +71,7 @@ pub(super) struct Register {
 }
 
 /// Parses an ENTRY argument. The values are validated later, when the entry is written.
-fn entry(text: &str) -> Result<Entry, String> {
+fn parse_entry(text: &str) -> Result<Entry, String> {
     let mut parts = text.split(',');
     let host = parts.next().unwrap_or_default();
     let mut entry = match host.parse() {
@@ -103,14 +103,14 @@ pub(super) async fn run(context: &mut Context, verb: Dns) -> Result<(), Stop> {
                 let below = crate::tree::walk(&*context.conn, &target.path).await;
                 let Some(below) = context.check(target.missing, below) else { continue };
                 for path in below.into_iter().skip(1) {
-                    get(context, &path, true).await?;
+                    print_entries(context, &path, true).await?;
                 }
             }
             Ok(())
         }
         Dns::Get(nodes) => {
             for target in target::resolve(context, &nodes).await {
-                get(context, &target.path, false).await?;
+                print_entries(context, &target.path, false).await?;
             }
             Ok(())
         }
@@ -147,8 +147,8 @@ pub(super) async fn run(context: &mut Context, verb: Dns) -> Result<(), Stop> {
     }
 }
 
-/// Prints the entries of a name. In a list, nodes without entries are left out.
-async fn get(context: &mut Context, path: &ZkPath, is_list: bool) -> Result<(), Stop> {
+/// Prints the entries of a name. With `shows_path`, each row starts with `path`.
+async fn print_entries(context: &mut Context, path: &ZkPath, shows_path: bool) -> Result<(), Stop> {
     let read = context.conn.get(path).await;
     let Some(node) = context.check(Missing::Report, read) else { return Ok(()) };
     let (service, bad) = Service::parse(&node.data);
@@ -176,7 +176,7 @@ async fn get(context: &mut Context, path: &ZkPath, is_list: bool) -> Result<(), 
         ];
         let addresses: Vec<String> = addresses.into_iter().flatten().collect();
         let ports = entry.ports.iter().map(|(name, port)| format!("{name}={port}"));
-        let mut row = if is_list { vec![shown(path)] } else { Vec::new() };
+        let mut row = if shows_path { vec![display_name(path)] } else { Vec::new() };
         row.extend([addresses.join(" "), ports.collect::<Vec<_>>().join(" ")]);
         rows.push(row);
     }
@@ -192,10 +192,10 @@ async fn register(context: &mut Context, args: Register) -> Result<(), Stop> {
         // The process is already ending, and drops this future.
         std::future::pending::<()>().await;
     }
-    // Required by the parser.
+    // Invariant: clap requires at least one value.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
     let code = match Command::new(program).args(arguments).spawn() {
-        Err(err) => not_started(program, err),
+        Err(err) => report_spawn_error(program, err),
         Ok(mut child) => loop {
             let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
             tokio::select! {
@@ -203,7 +203,7 @@ async fn register(context: &mut Context, args: Register) -> Result<(), Stop> {
                     break status.ok().and_then(|status| status.code()).map_or(FAILED, |code| code as u8);
                 }
                 signal = signals.recv() => if let Some(id) = id {
-                    // It may have ended at this moment.
+                    // Fails if the command has just ended.
                     let _ = kill_process(id, signal);
                 }
             }

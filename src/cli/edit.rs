@@ -23,8 +23,8 @@ use super::output::{Stop, print_message};
 use super::signals::{self, Owner, Signals};
 use super::target;
 
-/// How often the write is tried while other clients write the old data again.
-const ATTEMPTS: usize = 10;
+/// How often the write is tried if other clients change the version but not the data.
+const MAX_ATTEMPTS: usize = 10;
 
 /// The arguments of `zk edit`.
 #[derive(Debug, clap::Args)]
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &mut Context, args: Edit) -> Result<(), Stop> {
     let node = context.conn.get(&path).await;
     let Some(node) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
-    let mut signals = Signals::new().map_err(|err| unusable(&draft.file, err))?;
+    let mut signals = Signals::new().map_err(|err| file_error(&draft.file, err))?;
     if !context.signal_owner.claim(Owner::Verb) {
         // The process is already ending.
         return Ok(());
@@ -84,7 +84,7 @@ pub(super) async fn run(context: &mut Context, args: Edit) -> Result<(), Stop> {
             let item = Item::new(&draft.path).with("changed", written.is_some());
             context.out.item(|| item.with("stat", written))?;
         }
-        // Before `draft` says where the edits are.
+        // Printed here, so that it precedes the hint that dropping `draft` prints.
         Ok(Err(err)) => {
             context.print(err);
             context.exit_with(super::context::FAILED);
@@ -94,10 +94,10 @@ pub(super) async fn run(context: &mut Context, args: Edit) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Waits for the editor, or returns a signal that ends this process.
+/// Runs the editor on `file`. Returns the signal if HUP or TERM arrives before the editor exits.
 async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>, Error> {
-    let set = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
-    let editor = set("VISUAL").or_else(|| set("EDITOR")).unwrap_or("vi".into());
+    let from_env = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
+    let editor = from_env("VISUAL").or_else(|| from_env("EDITOR")).unwrap_or("vi".into());
     let failed = |why: String| {
         let why = format!("the editor `{editor}` failed ({why}), so nothing was written");
         Error::from(ErrorKind::Cancelled).with_detail(why)
@@ -140,21 +140,23 @@ impl Draft {
         }
         let (compression, content) = Compression::unpack(&node.data).unzip();
         let content = content.unwrap_or_else(|| node.data.to_vec());
-        let is_odd = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
-        if !args.binary && !str::from_utf8(&content).is_ok_and(|text| !text.contains(is_odd)) {
+        let is_binary_char = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
+        if !args.binary
+            && !str::from_utf8(&content).is_ok_and(|text| !text.contains(is_binary_char))
+        {
             let why = "its data is not text, and an editor may damage it; --binary allows that";
             return Err(Error::new("", &path, ErrorKind::BadArguments).with_detail(why));
         }
-        let start = match &args.from {
+        let initial = match &args.from {
             Some(file) => Endpoint::File(file.clone()).read(MAX_UNPACKED).await?,
             None => content.clone().into(),
         };
-        // Editors choose their syntax by the end of the name.
+        // The file name ends with the node's name, because editors choose the syntax by extension.
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
         let name: String = path.name().chars().filter(is_plain).take(100).collect();
         let file = std::env::temp_dir().join(format!("zk-edit-{:08x}-{name}", fastrand::u32(..)));
         let created = File::options().write(true).create_new(true).mode(0o600).open(&file);
-        created.and_then(|mut to| to.write_all(&start)).map_err(|err| unusable(&file, err))?;
+        created.and_then(|mut to| to.write_all(&initial)).map_err(|err| file_error(&file, err))?;
         Ok(Draft {
             file,
             path,
@@ -177,17 +179,17 @@ impl Draft {
             return Ok(None);
         }
         let data = match self.compression {
-            Some(format) => format.pack(edited).map_err(|err| unusable(&self.file, err))?,
+            Some(format) => format.pack(edited).map_err(|err| file_error(&self.file, err))?,
             None => edited.to_vec(),
         };
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             // Versions are not enough: a node that was created again may have the same one.
             conn.sync(&self.path).await?;
-            let now = conn.get(&self.path).await?;
-            if now.data != self.node.data {
-                return Err(self.conflict(&now));
+            let current = conn.get(&self.path).await?;
+            if current.data != self.node.data {
+                return Err(self.report_conflict(&current));
             }
-            match conn.set(&self.path, &data, Version::Exact(now.stat.version)).await {
+            match conn.set(&self.path, &data, Version::Exact(current.stat.version)).await {
                 Err(err) if err.kind() == ErrorKind::BadVersion => {}
                 written => return written.map(Some),
             }
@@ -196,14 +198,14 @@ impl Draft {
     }
 
     /// Shows the change of another client, and returns the error for it.
-    fn conflict(&mut self, now: &Node) -> Error {
-        let [old, new] = [&self.node, now].map(|node| decode::text(&self.path, &node.data));
-        let [from, to] = [&self.node, now].map(|node| format!("version {}", node.stat.version));
+    fn report_conflict(&mut self, current: &Node) -> Error {
+        let [old, new] = [&self.node, current].map(|node| decode::text(&self.path, &node.data));
+        let [from, to] = [&self.node, current].map(|node| format!("version {}", node.stat.version));
         let diff = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
         let diff = diff.unified_diff().missing_newline_hint(false).header(&from, &to).to_string();
         // If stderr is closed, there is no place for the change.
         let _ = io::stderr().write_all(diff.as_bytes());
-        self.node.stat = now.stat;
+        self.node.stat = current.stat;
         let why = "another client has changed the data, so nothing was written";
         Error::new("", &self.path, ErrorKind::BadVersion).with_detail(why)
     }
@@ -215,7 +217,7 @@ impl Drop for Draft {
         let is_unchanged = file.len() == self.content.len() as u64
             && fs::read(&self.file).is_ok_and(|content| content == self.content);
         if self.is_saved || is_unchanged {
-            // The system deletes what is left.
+            // If this fails, the file only stays in the temporary directory.
             let _ = fs::remove_file(&self.file);
             return;
         }
@@ -228,6 +230,6 @@ impl Drop for Draft {
     }
 }
 
-fn unusable(file: &Path, err: io::Error) -> Error {
+fn file_error(file: &Path, err: io::Error) -> Error {
     Error::new("", file.display().to_string(), ErrorKind::Input).with_cause(err)
 }

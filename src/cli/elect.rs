@@ -5,7 +5,7 @@ use crate::recipes::Election;
 use super::args;
 use super::command;
 use super::context::Context;
-use super::lock::limited;
+use super::lock::with_timeout;
 use super::output::Stop;
 use super::target;
 
@@ -19,5 +19,5 @@ pub(super) async fn run(context: &mut Context, args: args::Elect) -> Result<(), 
     if let Some(names) = names {
         election = election.with_names(names);
     }
-    command::run(context, &path, &run, limited(election.campaign(), timeout)).await
+    command::run(context, &path, &run, with_timeout(election.campaign(), timeout)).await
 }

@@ -16,7 +16,7 @@ use crate::recipes::{Json, Owner};
 use super::args;
 use super::command::lost_error;
 use super::context::{Context, LOST};
-use super::names::{missing_parent, shown};
+use super::names::{display_name, with_parent_hint};
 use super::output::{Stop, print_message};
 use super::signals::{self, Signals};
 use super::target;
@@ -30,7 +30,7 @@ pub(super) async fn run(context: &mut Context, args: args::Elock) -> Result<(), 
         // The process is already ending, and drops this future.
         std::future::pending::<()>().await;
     }
-    context.out.line(format_args!("elock: locked {}", shown(&path)))?;
+    context.out.line(format_args!("elock: locked {}", display_name(&path)))?;
     context.out.flush()?;
     let loss = tokio::select! {
         biased;
@@ -38,7 +38,7 @@ pub(super) async fn run(context: &mut Context, args: args::Elock) -> Result<(), 
             Err(err) if err.kind() == ErrorKind::NoNode => Loss::Deleted,
             deleted => {
                 deleted?;
-                return context.out.line(format_args!("elock: released {}", shown(&path)));
+                return context.out.line(format_args!("elock: released {}", display_name(&path)));
             }
         },
         loss = lease.lost() => loss,
@@ -50,8 +50,8 @@ pub(super) async fn run(context: &mut Context, args: args::Elock) -> Result<(), 
 
 /// Creates the node. If another process holds it, waits up to `wait`.
 ///
-/// If that process ran on this host and has ended, its node is always waited for: servers delete it when
-/// the old session ends. So a restarted service succeeds.
+/// If that process ran on this host and has ended, waits up to two session timeouts instead. Servers delete
+/// the node when the old session expires, so a restarted service succeeds.
 ///
 /// # Errors
 ///
@@ -62,20 +62,20 @@ async fn create(
     wait: Option<Duration>,
 ) -> Result<(BoundConn<Arc<dyn Conn>>, Lease), Error> {
     let deadline = Deadline::after(wait.unwrap_or_default());
-    let mut end_of_old = None;
+    let mut old_session_deadline = None;
     let data = Owner::here("").to_json();
     let mut is_reported = false;
     loop {
         let session = context.conn.session(path).await?;
         // After an expiry, a node at this path could belong to another process.
         let conn = BoundConn::new(context.conn.clone(), &session);
-        let taken = match conn.create(path, &data, Mode::Ephemeral).await {
+        let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
             Ok((_, stat)) => {
                 let lease = conn.lease_seen(path, &stat).await?;
                 return Ok((conn, lease));
             }
             Err(err) if err.kind() == ErrorKind::NodeExists => err,
-            Err(err) => return Err(missing_parent(err, path)),
+            Err(err) => return Err(with_parent_hint(err, path)),
         };
         let (node, changed) = match conn.get_watch(path).await {
             Err(err) if err.kind() == ErrorKind::NoNode => continue,
@@ -86,7 +86,8 @@ async fn create(
             node.stat.is_ephemeral() && owner.as_ref().and_then(Owner::is_running) == Some(false);
         let (deadline, what) = match has_ended {
             true => {
-                let end = end_of_old.get_or_insert(Deadline::after(session.timeout() * 2));
+                let end =
+                    old_session_deadline.get_or_insert(Deadline::after(session.timeout() * 2));
                 (*end, "servers end the session of an old process")
             }
             false => (deadline, "the node is deleted"),
@@ -94,16 +95,16 @@ async fn create(
         if deadline.is_past() {
             return Err(match owner {
                 Some(Owner { pid, hostname, .. }) => {
-                    taken.with_detail(format!("held by process {pid} on {hostname}"))
+                    exists_error.with_detail(format!("held by process {pid} on {hostname}"))
                 }
                 None if wait.is_none() => {
-                    taken.with_detail("use --timeout to wait until it is deleted")
+                    exists_error.with_detail("use --timeout to wait until it is deleted")
                 }
-                None => taken,
+                None => exists_error,
             });
         }
         if !std::mem::replace(&mut is_reported, true) {
-            print_message(format_args!("elock {}: waiting until {what}", shown(path)));
+            print_message(format_args!("elock {}: waiting until {what}", display_name(path)));
         }
         tokio::select! {
             _ = changed => {}

@@ -15,7 +15,7 @@ use crate::node::Mode;
 use crate::path::ZkPath;
 use crate::tree;
 
-use super::names::{is_node, shown};
+use super::names::{display_name, is_node};
 use super::target;
 
 /// A source or destination of data.
@@ -44,12 +44,12 @@ impl Endpoint {
     }
 
     /// The name in messages.
-    pub(super) fn shown(&self) -> String {
-        self.path().map_or_else(|| self.to_string(), shown)
+    pub(super) fn display_name(&self) -> String {
+        self.path().map_or_else(|| self.to_string(), display_name)
     }
 
     /// Returns where `from` is copied to if this is a directory.
-    pub(super) fn inside(&self, from: &Endpoint) -> Result<Endpoint, Error> {
+    pub(super) fn child_for(&self, from: &Endpoint) -> Result<Endpoint, Error> {
         let name = match from {
             Endpoint::Node(path) => path.name().to_string(),
             Endpoint::File(file) => {
@@ -60,7 +60,7 @@ impl Endpoint {
         if name.is_empty() {
             let why = format!(
                 "the source has no name; add one to the destination, such as {}/NAME",
-                self.shown()
+                self.display_name()
             );
             let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
             return Err(err.with_detail(why));
@@ -72,17 +72,19 @@ impl Endpoint {
         })
     }
 
-    /// Reads a file or standard input, up to `most` bytes.
+    /// Reads a file or standard input, up to `max_bytes` bytes.
     ///
     /// # Errors
     ///
-    /// `TooLarge` for more than `most` bytes.
-    pub(super) async fn read(&self, most: usize) -> Result<Bytes, Error> {
+    /// `TooLarge` for more than `max_bytes` bytes.
+    pub(super) async fn read(&self, max_bytes: usize) -> Result<Bytes, Error> {
         match self {
             // Nodes are read through `ReadAhead`.
             Endpoint::Node(path) => Err(Error::unexpected_reply("get", path)),
-            Endpoint::File(file) => read(&self.to_string(), File::open(file).await, most).await,
-            Endpoint::Stream => read("standard input", Ok(tokio::io::stdin()), most).await,
+            Endpoint::File(file) => {
+                read(&self.to_string(), File::open(file).await, max_bytes).await
+            }
+            Endpoint::Stream => read("standard input", Ok(tokio::io::stdin()), max_bytes).await,
         }
     }
 
@@ -92,7 +94,7 @@ impl Endpoint {
             Endpoint::Node(path) => tree::put(conn, path, data, Mode::Persistent).await.map(drop),
             Endpoint::File(file) => {
                 let written = tokio::fs::write(file, data).await;
-                written.map_err(|err| unusable(&self.to_string(), err))
+                written.map_err(|err| io_error(&self.to_string(), err))
             }
             // The caller writes standard output itself, in order.
             Endpoint::Stream => Ok(()),
@@ -113,19 +115,23 @@ impl std::fmt::Display for Endpoint {
 async fn read<R: AsyncRead + Unpin>(
     name: &str,
     from: io::Result<R>,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Bytes, Error> {
-    let failed = |err| unusable(name, err);
+    let failed = |err| io_error(name, err);
     let mut data = Vec::new();
-    from.map_err(failed)?.take(most as u64 + 1).read_to_end(&mut data).await.map_err(failed)?;
-    if data.len() > most {
+    from.map_err(failed)?
+        .take(max_bytes as u64 + 1)
+        .read_to_end(&mut data)
+        .await
+        .map_err(failed)?;
+    if data.len() > max_bytes {
         let err = Error::new("", name, ErrorKind::TooLarge);
-        return Err(err.with_detail(format!("a node holds less than {most} bytes")));
+        return Err(err.with_detail(format!("a node holds less than {max_bytes} bytes")));
     }
     Ok(data.into())
 }
 
-fn unusable(name: &str, err: io::Error) -> Error {
+fn io_error(name: &str, err: io::Error) -> Error {
     Error::new("", name, ErrorKind::Input).with_cause(err)
 }
 

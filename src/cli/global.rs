@@ -11,7 +11,7 @@ use crate::path::{CellName, Rebase};
 use crate::tree::{Aspects, Pair};
 
 use super::context::{Context, Missing};
-use super::names::shown;
+use super::names::display_name;
 use super::output::{Stop, print_message, table};
 use super::{diff, target};
 
@@ -36,22 +36,22 @@ pub(super) enum Global {
     Status(Cell),
     /// Copy changes to the replicas until this process gets a signal
     #[command(after_help = "\
-Without it, one of the running clients does this work. Use it if only other
-tools write, or with --auth if clients may not read and write all nodes.")]
+Without this command, one of the running zkcells clients copies the changes. Run
+it if only other tools write, or with --auth if clients lack access to some nodes.")]
     Follow(Cell),
     /// Make a replica the primary
     #[command(after_help = "\
-Clients follow by themselves, in new sessions: locks and elections start again.
-A working primary becomes a replica. After an interruption, run it again.")]
+Clients switch automatically, in new sessions: locks and elections start again.
+A working primary becomes a replica. After an interruption, repeat the command.")]
     Promote {
         /// The cell, such as global or /zk/global
         cell: String,
-        /// The number in `zk global status` [default: the replica with the newest writes]
+        /// The new primary, by its number in `zk global status` [default: the replica with the newest writes]
         quorum: Option<usize>,
         /// Confirm that no client reaches the old primary, if it does not answer
         #[arg(long, alias = "old-first-is-gone")]
         old_primary_is_off: bool,
-        /// Go on although confirmed writes may be lost
+        /// Continue although confirmed writes may be lost
         #[arg(long)]
         accept_loss: bool,
     },
@@ -86,25 +86,25 @@ pub(super) async fn run(context: &mut Context, verb: Global) -> Result<(), Stop>
         Global::Init { cell: Cell { cell }, take_over } => {
             let (conn, config) = connect(context.named("global init"), &cell, Replicate::IfNeeded)?;
             conn.init_with(if take_over { Existing::Overwrite } else { Existing::Refuse }).await?;
-            status(context, &conn, &config).await
+            print_status(context, &conn, &config).await
         }
         Global::Status(Cell { cell }) => {
             let (conn, config) = connect(context.named("global status"), &cell, Replicate::Never)?;
-            status(context, &conn, &config).await
+            print_status(context, &conn, &config).await
         }
         Global::Follow(Cell { cell }) => {
             let (conn, _) = connect(context.named("global follow"), &cell, Replicate::Preferred)?;
-            // The first call starts the work, which also waits for quorums that are away.
+            // The first call starts replication in the background, which retries unreachable quorums.
             drop(conn.session("/"));
-            let mut before = None;
+            let mut last_problems = None;
             loop {
                 let problems: Vec<_> = conn
                     .status()
                     .await
                     .iter()
-                    .filter_map(|it| it.problem.as_ref().map(reason))
+                    .filter_map(|it| it.problem.as_ref().map(problem_text))
                     .collect();
-                if before.replace(problems.clone()).as_ref() != Some(&problems) {
+                if last_problems.replace(problems.clone()).as_ref() != Some(&problems) {
                     print_message(if problems.is_empty() {
                         "all quorums are ok".into()
                     } else {
@@ -149,11 +149,15 @@ fn connect(
     Ok((conn, config))
 }
 
-fn reason(err: &Error) -> String {
+fn problem_text(err: &Error) -> String {
     err.detail().unwrap_or_default().into()
 }
 
-async fn status(context: &mut Context, conn: &GlobalConn, config: &CellConfig) -> Result<(), Stop> {
+async fn print_status(
+    context: &mut Context,
+    conn: &GlobalConn,
+    config: &CellConfig,
+) -> Result<(), Stop> {
     let Address::Replicated(replicas) = &config.address else { return Ok(()) };
     let mut rows = vec![
         ["QUORUM", "ADDRESS", "ROLE", "EPOCH", "LAG", "CHANGES", "REPLICATOR", "STATE"]
@@ -177,9 +181,9 @@ async fn status(context: &mut Context, conn: &GlobalConn, config: &CellConfig) -
         let problem = status
             .problem
             .as_ref()
-            .map(reason)
+            .map(problem_text)
             .or((!status.is_complete).then(|| "its copy is not complete yet".into()))
-            .inspect(|_| context.differs());
+            .inspect(|_| context.count_difference());
         let item = Item::default().with("quorum", number).with("address", address.to_string());
         let item = item
             .with("role", role)
@@ -189,18 +193,18 @@ async fn status(context: &mut Context, conn: &GlobalConn, config: &CellConfig) -
         context
             .out
             .item(|| item.with("replicator", &status.replicator).with("problem", &problem))?;
-        let known = [
+        let columns = [
             role.map(String::from),
             epoch.map(|it| it.to_string()),
             seconds.map(|it| format!("{it:.1}s")),
             changes.map(|it| it.to_string()),
             status.replicator,
         ];
-        let known = known.map(|text| text.unwrap_or("-".into()));
+        let columns = columns.map(|text| text.unwrap_or("-".into()));
         rows.push(
             [
                 &[number.to_string(), address.to_string()][..],
-                &known,
+                &columns,
                 &[problem.unwrap_or("ok".into())],
             ]
             .concat(),
@@ -209,14 +213,14 @@ async fn status(context: &mut Context, conn: &GlobalConn, config: &CellConfig) -
     table(&mut context.out, &rows)
 }
 
-/// Lists differences, and repairs them if this process may replicate.
+/// Lists differences, and also repairs them unless `replicate` is `Never`.
 async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> Result<(), Stop> {
     for text in trees.paths {
         let path = target::literal(&text)?;
         let (conn, config) = connect(context, &text, replicate)?;
         let mount =
             Rebase::new(Cells::path_of(&Cells::cell_of(&path)?), config.mount().to().clone());
-        let (path, back) = (mount.apply(&path).unwrap_or(path), mount.inverse());
+        let (path, unmount) = (mount.apply(&path).unwrap_or(path), mount.inverse());
         for (number, status) in (1..).zip(conn.status().await) {
             if matches!(status.role, Some((Role::Primary, _))) && status.problem.is_none() {
                 continue;
@@ -228,12 +232,13 @@ async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> R
             let (mut printed, mut count) = (Ok(()), 0);
             let print = |mut pair: Pair| {
                 count += 1;
-                pair.path = back.apply(&pair.path).unwrap_or(pair.path);
+                pair.path = unmount.apply(&pair.path).unwrap_or(pair.path);
                 if replicate == Replicate::Never {
-                    context.differs();
+                    context.count_difference();
                 }
                 let kinds = diff::kinds(&pair, Aspects::default()).join(",");
-                let line = context.out.line(format!("{kinds:8} {number}  {}", shown(&pair.path)));
+                let line =
+                    context.out.line(format!("{kinds:8} {number}  {}", display_name(&pair.path)));
                 printed = line.and(
                     context
                         .out

@@ -44,7 +44,7 @@ pub(super) struct Group {
     /// Receives SIGCHLD.
     children: unix::Signal,
     reaped: bool,
-    /// Children that this process had before, from the time before an `exec`.
+    /// Children that this process inherited through `exec`. They are not the command's, so they are spared.
     earlier_children: Vec<Pid>,
 }
 
@@ -107,12 +107,12 @@ impl Group {
             let _ = tcsetpgrp(io::stdin(), leader);
         }
         // The supervisor waits for this message before it starts the command.
-        group.may_run_until(until);
+        group.set_deadline(until);
         Ok(group)
     }
 
     /// Lets the group run until `until`.
-    pub(super) fn may_run_until(&self, until: Deadline) {
+    pub(super) fn set_deadline(&self, until: Deadline) {
         let (now, left) = (Deadline::since_boot(), until.remaining());
         let nanos = now.saturating_add(left).as_nanos().try_into().unwrap_or(u64::MAX);
         // Fails if a stopped supervisor has not read the pipe. It gets the next message.
@@ -169,8 +169,8 @@ impl Group {
                     code = exit_code(status);
                 }
             }
-            let outside = if scope == Scope::AllDescendants { self.kill_outside() } else { 0 };
-            let has_ended = outside == 0 && test_kill_process_group(self.leader).is_err();
+            let escaped = if scope == Scope::AllDescendants { self.kill_escaped() } else { 0 };
+            let has_ended = escaped == 0 && test_kill_process_group(self.leader).is_err();
             if has_ended || deadline.is_past() {
                 return (code.unwrap_or(FAILED), has_ended);
             }
@@ -181,10 +181,10 @@ impl Group {
     /// Kills descendants that left the group, and returns their number.
     ///
     /// They became our children when the supervisor ended.
-    fn kill_outside(&self) -> usize {
+    fn kill_escaped(&self) -> usize {
         let children = self::children().into_iter();
-        let outside = children.filter(|child| !self.earlier_children.contains(child));
-        let killed = outside.map(|child| {
+        let escaped = children.filter(|child| !self.earlier_children.contains(child));
+        let killed = escaped.map(|child| {
             // Fails without permission. The caller then reports that a process is left.
             let _ = kill_process(child, Signal::KILL);
             let _ = waitpid(Some(child), WaitOptions::NOHANG);
@@ -201,8 +201,8 @@ impl Drop for Group {
 
 /// The process group of `zk`, if it may give the terminal to the command.
 ///
-/// That is so if this process is in the foreground, and standard output is not another program, such
-/// as `less`.
+/// It may if it is in the foreground, and standard input and output are both a terminal. In a pipeline,
+/// another program such as `less` may need the terminal.
 fn foreground() -> Option<Pid> {
     let terminal = io::stdin();
     if !terminal.is_terminal() || !io::stdout().is_terminal() {

@@ -31,17 +31,17 @@ use super::supervise;
 use super::warnings;
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
-const CLOSE_EARLY: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
 
 /// How long a session that only read may take to close. The request has been sent by then, and waiting for
 /// a distant cell would double the time of a short command.
-pub(super) const CLOSE_AFTER_READS: Duration = Duration::from_millis(50);
+pub(super) const CLOSE_TIMEOUT_AFTER_READS: Duration = Duration::from_millis(50);
 
 /// The name of the only cell, if there is no configuration.
 const ONLY_CELL: &str = "server";
 
 /// How long a verb may still print after a signal.
-const LAST_OUTPUT: Duration = Duration::from_millis(500);
+const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the command line, and returns the exit code.
 pub(super) fn run(args: Args) -> Result<u8, Error> {
@@ -70,12 +70,13 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     code
 }
 
+/// Builds the configuration from the global options.
 pub(super) fn cells(args: &Args) -> Result<Cells, Error> {
     let mut builder = Cells::builder();
     if let Some(addrs) = args.only_server() {
-        builder = only_quorum(builder, &addrs)?;
+        builder = with_single_quorum(builder, &addrs)?;
     } else if args.verb.needs_no_cells() {
-        builder = only_quorum(builder, "memory:")?;
+        builder = with_single_quorum(builder, "memory:")?;
     } else if let Some(file) = &args.config {
         builder = builder.config_file(file);
     }
@@ -88,7 +89,7 @@ pub(super) fn cells(args: &Args) -> Result<Cells, Error> {
     if let Some(timeout) = args.session_timeout {
         builder = builder.session_timeout(timeout);
     }
-    if args.verb.copies() {
+    if args.verb.needs_null_data() {
         builder = builder.null_data();
     }
     if let Some(tls) = args.access.tls() {
@@ -98,7 +99,10 @@ pub(super) fn cells(args: &Args) -> Result<Cells, Error> {
 }
 
 /// Configures the whole tree of the servers `addrs` as the local cell.
-pub(super) fn only_quorum(builder: CellsBuilder, addrs: &str) -> Result<CellsBuilder, Error> {
+pub(super) fn with_single_quorum(
+    builder: CellsBuilder,
+    addrs: &str,
+) -> Result<CellsBuilder, Error> {
     if !addrs.starts_with("memory:") {
         addrs.parse::<Hosts>().map_err(|err| err.with_op("--server"))?;
     }
@@ -116,7 +120,7 @@ pub(super) fn connect(
     is_single_quorum: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
-    let dialers = dialer::all(give_up_after);
+    let dialers = dialer::defaults(give_up_after);
     match is_single_quorum {
         false => Ok(Arc::new(MetaConn::with_dialers(cells, dialers))),
         true => ConnCache::with_dialers(cells, dialers).conn(&CellName::local()),
@@ -126,7 +130,7 @@ pub(super) fn connect(
 async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     let mut signals = Signals::new().map_err(start_error)?;
     let (give_up_after, is_single_quorum) = (args.give_up_after(), args.only_server().is_some());
-    warnings::warn(if give_up_after.is_none() { LevelFilter::WARN } else { LevelFilter::OFF });
+    warnings::install(if give_up_after.is_none() { LevelFilter::WARN } else { LevelFilter::OFF });
     let tree = connect(cells.clone(), is_single_quorum, give_up_after)?;
     let (conn, timeout): (Arc<dyn Conn>, Duration) = match args.timeout {
         // The verb applies `--timeout` itself, to its whole wait.
@@ -138,8 +142,8 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     };
     let owner = SignalOwner::default();
     let mut context = Context::new(conn.clone(), cells, timeout, owner.clone(), &args);
-    let close_time = if args.verb.only_reads() { CLOSE_AFTER_READS } else { timeout };
-    let quorums = context.quorums.clone();
+    let close_timeout = if args.verb.only_reads() { CLOSE_TIMEOUT_AFTER_READS } else { timeout };
+    let extra_conns = context.extra_conns.clone();
     // In a task of its own, because a verb may block on a full pipe, and signals must still work.
     let mut verb = tokio::spawn(async move {
         let done = dispatch(&mut context, args.verb).await;
@@ -151,11 +155,11 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
         }
         code
     });
-    let (code, close_time) = tokio::select! {
+    let (code, close_timeout) = tokio::select! {
         ended = &mut verb => match ended {
             // The caller should learn soon that a lock was lost. The cell is probably unreachable, too.
-            Ok(LOST) => (LOST, close_time.min(CLOSE_EARLY)),
-            Ok(code) => (code, close_time),
+            Ok(LOST) => (LOST, close_timeout.min(CLOSE_TIMEOUT_ON_ABORT)),
+            Ok(code) => (code, close_timeout),
             Err(err) if err.is_panic() => std::panic::resume_unwind(err.into_panic()),
             // Cannot happen: only the branch below aborts the task.
             Err(_) => (FAILED, timeout),
@@ -163,18 +167,19 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
         signal = signal_for_process(&mut signals, &owner) => {
             verb.abort();
             // Lets the verb print what its destructors have to report, unless it blocks.
-            let _ = tokio::time::timeout(LAST_OUTPUT, &mut verb).await;
-            (signals::exit_code(signal), timeout.min(CLOSE_EARLY))
+            let _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut verb).await;
+            (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }
     };
     // Forgets signals that the verb has handled.
     let fresh = if owner.claim(Owner::Process) { None } else { Signals::new().ok() };
     let mut signals = fresh.unwrap_or(signals);
-    let quorums = std::mem::take(&mut *quorums.lock().unwrap_or_else(PoisonError::into_inner));
-    let closed = futures::future::join_all(quorums.values().chain([&conn]).map(Conn::close));
+    let extra_conns =
+        std::mem::take(&mut *extra_conns.lock().unwrap_or_else(PoisonError::into_inner));
+    let closed = futures::future::join_all(extra_conns.values().chain([&conn]).map(Conn::close));
     tokio::select! {
         // If a session cannot be closed, the servers end it. The exit code does not change.
-        _ = tokio::time::timeout(close_time, closed) => Ok(code),
+        _ = tokio::time::timeout(close_timeout, closed) => Ok(code),
         signal = signals.recv() => Ok(signals::exit_code(signal)),
     }
 }

@@ -20,8 +20,8 @@ use super::context::{Context, FAILED, Missing};
 use super::output::{Stop, table};
 use super::target;
 
-/// The longest time that is measured, in microseconds. The time limit of an operation is shorter.
-const LONGEST: u64 = 3_600_000_000;
+/// The upper bound of the latency histogram: one hour. Longer latencies are recorded as this value.
+const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 
 /// The arguments of `zk load`.
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ pub(super) struct Load {
     /// How long to send requests
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// The share of writes. They use temporary nodes below the first path
+    /// The percentage of requests that are writes. They go to temporary nodes below the first path
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=100))]
     sets: u8,
     /// The data size of each write
@@ -52,31 +52,31 @@ pub(super) struct Load {
     nodes: Nodes,
 }
 
-/// The replies to one kind of request.
-struct Replies {
+/// The latencies and error counts of one kind of request.
+struct Stats {
     micros: Histogram<u32>,
     errors: BTreeMap<String, u64>,
 }
 
-impl Replies {
-    fn new() -> Mutex<Replies> {
-        let histogram = Histogram::new_with_bounds(1, LONGEST, 2);
+impl Stats {
+    fn new() -> Mutex<Stats> {
+        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 2);
         // Invariant: these are valid bounds.
         let micros = histogram.unwrap_or_else(|_| unreachable!("invalid bounds"));
-        Mutex::new(Replies { micros, errors: BTreeMap::new() })
+        Mutex::new(Stats { micros, errors: BTreeMap::new() })
     }
 
-    fn note(&mut self, start: Instant, reply: Result<(), Error>) {
+    fn record(&mut self, start: Instant, reply: Result<(), Error>) {
         match reply {
             Ok(()) => {
-                let micros = start.elapsed().as_micros().try_into().unwrap_or(LONGEST);
+                let micros = start.elapsed().as_micros().try_into().unwrap_or(MAX_LATENCY_MICROS);
                 self.micros.saturating_record(micros);
             }
             Err(err) => *self.errors.entry(err.kind().to_string()).or_default() += 1,
         }
     }
 
-    fn add(&mut self, other: Replies) {
+    fn add(&mut self, other: Stats) {
         // Cannot fail: all have the same bounds.
         let _ = self.micros.add(other.micros);
         for (error, count) in other.errors {
@@ -84,93 +84,95 @@ impl Replies {
         }
     }
 
-    fn millis(&self, part: f64) -> f64 {
-        self.micros.value_at_quantile(part) as f64 / 1e3
+    fn quantile_millis(&self, quantile: f64) -> f64 {
+        self.micros.value_at_quantile(quantile) as f64 / 1e3
     }
 }
 
-fn locked(replies: &Mutex<Replies>) -> std::sync::MutexGuard<'_, Replies> {
-    replies.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked(stats: &Mutex<Stats>) -> std::sync::MutexGuard<'_, Stats> {
+    stats.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Generates the load of one session: keeps `window` requests in flight until `is_over`.
-async fn client(
+///
+/// Reads go to `paths`, and writes to `write_path`. Returns the statistics of both, in this order.
+async fn run_client(
     conn: Arc<dyn Conn>,
     paths: Arc<[ZkPath]>,
-    own: Option<ZkPath>,
+    write_path: Option<ZkPath>,
     args: Arc<Load>,
     is_over: Arc<AtomicBool>,
-) -> [Replies; 2] {
-    let (gets, sets, number) = (Replies::new(), Replies::new(), AtomicUsize::new(0));
+) -> [Stats; 2] {
+    let (gets, sets, number) = (Stats::new(), Stats::new(), AtomicUsize::new(0));
     let data = vec![b'x'; args.size];
     let requests = (0..args.window).map(async |_| {
         while !is_over.load(Ordering::Relaxed) {
-            // A cell in memory answers at once, so the end would never come.
+            // A cell in memory answers at once. Without a yield, this loop would starve the timer.
             tokio::task::yield_now().await;
             let number = number.fetch_add(1, Ordering::Relaxed);
             let start = Instant::now();
-            match &own {
-                Some(own) if number % 100 < args.sets.into() => {
-                    let reply = conn.set(own, data.clone(), Version::Any).await;
-                    locked(&sets).note(start, reply.map(drop));
+            match &write_path {
+                Some(write_path) if number % 100 < args.sets.into() => {
+                    let reply = conn.set(write_path, data.clone(), Version::Any).await;
+                    locked(&sets).record(start, reply.map(drop));
                 }
                 _ => {
                     let reply = conn.get(&paths[number % paths.len()]).await;
-                    locked(&gets).note(start, reply.map(drop));
+                    locked(&gets).record(start, reply.map(drop));
                 }
             }
         }
     });
     join_all(requests).await;
-    [gets, sets].map(|replies| replies.into_inner().unwrap_or_else(PoisonError::into_inner))
+    [gets, sets].map(|stats| stats.into_inner().unwrap_or_else(PoisonError::into_inner))
 }
 
 pub(super) async fn run(context: &mut Context, args: Load) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let paths: Arc<[ZkPath]> = targets.into_iter().map(|target| target.path).collect();
     let Some(first) = paths.first().cloned() else { return Ok(()) };
-    let conns: Vec<_> =
-        (0..args.clients).map(|_| context.another_conn()).collect::<Result<_, _>>()?;
+    let conns: Vec<_> = (0..args.clients).map(|_| context.new_conn()).collect::<Result<_, _>>()?;
     // Opens the sessions, and finds missing nodes before the clock starts.
     try_join_all(conns.iter().flat_map(|conn| paths.iter().map(|path| conn.get(path)))).await?;
-    let mut own = vec![None; conns.len()];
+    let mut write_paths = vec![None; conns.len()];
     if args.sets > 0 {
-        let made = conns
+        let creates = conns
             .iter()
             .map(|conn| conn.create(first.child("load-"), "", Mode::PersistentSequential));
-        own = try_join_all(made).await?.into_iter().map(|(path, _)| Some(path)).collect();
+        write_paths =
+            try_join_all(creates).await?.into_iter().map(|(path, _)| Some(path)).collect();
     }
     let (args, is_over) = (Arc::new(args), Arc::new(AtomicBool::new(false)));
     let start = Instant::now();
-    let clients = conns.iter().zip(&own).map(|(conn, own)| {
-        let (conn, paths, own) = (conn.clone(), paths.clone(), own.clone());
-        tokio::spawn(client(conn, paths, own, args.clone(), is_over.clone()))
+    let clients = conns.iter().zip(&write_paths).map(|(conn, write_path)| {
+        let (conn, paths, write_path) = (conn.clone(), paths.clone(), write_path.clone());
+        tokio::spawn(run_client(conn, paths, write_path, args.clone(), is_over.clone()))
     });
     let clients: Vec<_> = clients.collect();
     tokio::time::sleep(args.duration).await;
     is_over.store(true, Ordering::Relaxed);
-    let mut all = [Replies::new(), Replies::new()]
-        .map(|replies| replies.into_inner().unwrap_or_else(PoisonError::into_inner));
+    let mut all = [Stats::new(), Stats::new()]
+        .map(|stats| stats.into_inner().unwrap_or_else(PoisonError::into_inner));
     for client in clients {
         // Clients do not panic.
-        let Ok(replies) = client.await else { continue };
-        all.iter_mut().zip(replies).for_each(|(all, one)| all.add(one));
+        let Ok(stats) = client.await else { continue };
+        all.iter_mut().zip(stats).for_each(|(all, one)| all.add(one));
     }
     let seconds = start.elapsed().as_secs_f64();
     let deleted =
-        join_all(own.iter().flatten().map(|path| context.conn.delete(path, Version::Any)));
+        join_all(write_paths.iter().flatten().map(|path| context.conn.delete(path, Version::Any)));
     for result in deleted.await {
         context.check(Missing::Ignore, result);
     }
     join_all(conns.iter().map(|conn| conn.close())).await;
     let mut rows = Vec::new();
-    for (op, replies) in ["get", "set"].into_iter().zip(&all) {
-        let (done, failed) = (replies.micros.len(), replies.errors.values().sum::<u64>());
+    for (op, stats) in ["get", "set"].into_iter().zip(&all) {
+        let (done, failed) = (stats.micros.len(), stats.errors.values().sum::<u64>());
         if done + failed == 0 {
             continue;
         }
         let rate = done as f64 / seconds;
-        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|part| replies.millis(part));
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| stats.quantile_millis(quantile));
         context.out.item(|| {
             Item::default()
                 .with("op", op)
@@ -178,9 +180,9 @@ pub(super) async fn run(context: &mut Context, args: Load) -> Result<(), Stop> {
                 .with("p50_ms", p50)
                 .with("p99_ms", p99)
                 .with("max_ms", max)
-                .with("errors", &replies.errors)
+                .with("errors", &stats.errors)
         })?;
-        let errors = match replies.errors.iter().max_by_key(|(_, count)| **count) {
+        let errors = match stats.errors.iter().max_by_key(|(_, count)| **count) {
             None => "0 errors".to_string(),
             Some((error, _)) => format!("{failed} errors, most: {error}"),
         };

@@ -23,17 +23,20 @@ pub(super) async fn run(context: &mut Context, args: args::Lock) -> Result<(), S
 async fn acquire(conn: Arc<dyn Conn>, path: &ZkPath, args: &args::Lock) -> Result<Guard, Error> {
     if !args.shared && !args.write {
         let lock = Lock::new(conn, path).with_names(args.names.unwrap_or(LockNames::Vitess));
-        return limited(lock.acquire(), args.timeout).await;
+        return with_timeout(lock.acquire(), args.timeout).await;
     }
     let lock = RwLock::new(conn, path).with_names(args.names.unwrap_or(LockNames::Zksync));
     match args.shared {
-        true => limited(lock.read(), args.timeout).await,
-        false => limited(lock.write(), args.timeout).await.map(Guard::from),
+        true => with_timeout(lock.read(), args.timeout).await,
+        false => with_timeout(lock.write(), args.timeout).await.map(Guard::from),
     }
 }
 
 /// Limits `wait` to the time of `--timeout`, if it was given.
-pub(super) fn limited<'a, T: Send + 'a>(wait: Wait<'a, T>, limit: Option<Duration>) -> Wait<'a, T> {
+pub(super) fn with_timeout<'a, T: Send + 'a>(
+    wait: Wait<'a, T>,
+    limit: Option<Duration>,
+) -> Wait<'a, T> {
     match limit {
         Some(limit) => wait.within(limit),
         None => wait,

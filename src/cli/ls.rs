@@ -12,7 +12,7 @@ use crate::tree::{self, Walked};
 use super::args::Ls;
 use super::context::Context;
 use super::describe::{coloured, long_line, missing_line, preview};
-use super::names::{is_cell_list, shown};
+use super::names::{display_name, is_cell_list};
 use super::observed::ObservedConn;
 use super::output::Stop;
 use super::read_ahead::ReadAhead;
@@ -20,7 +20,7 @@ use super::target::{self, Target};
 use crate::item::Item;
 
 /// How many subtrees are listed at the same time. Several dead cells then cost one timeout together.
-const WALKS_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_WALKS: usize = 16;
 
 /// Nodes that are printed together.
 struct List {
@@ -42,8 +42,8 @@ pub(super) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
     let unknown = lists.iter().flat_map(|list| &list.nodes).filter(|node| needs_stat(&args, node));
     let reads = unknown.map(|node| Read::Exists(node.path.clone())).collect();
     let mut stats = context.read_all(reads, stat).await.into_iter();
-    let is_for_people = context.out.is_terminal() && !context.out.is_json();
-    let decodes = args.long && (args.decode || is_for_people);
+    let is_interactive = context.out.is_terminal() && !context.out.is_json();
+    let decodes = args.long && (args.decode || is_interactive);
     let has_preview = |stat: &Result<Option<Stat>, Error>| {
         decodes && matches!(stat, Ok(Some(stat)) if stat.data_length > 0)
     };
@@ -53,11 +53,11 @@ pub(super) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);
     for List { parent, nodes } in lists {
         // The reader of `-0` is a program, which needs full paths.
-        let parent = parent.filter(|_| !context.out.is_null_ended());
+        let parent = parent.filter(|_| !context.out.is_null_terminated());
         context.out.block()?;
         if let Some(parent) = &parent {
             if several {
-                context.out.line(format_args!("{}:", shown(parent)))?;
+                context.out.line(format_args!("{}:", display_name(parent)))?;
             }
             if args.long {
                 context.out.line(format_args!("total: {}", nodes.len()))?;
@@ -72,7 +72,7 @@ pub(super) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
                 Ok(read) => preview(&node.path, &read.data),
                 Err(err) => format!("({})", err.kind()),
             });
-            show(context, &args, &node, &shown(name), stat, text)?;
+            show(context, &args, &node, &display_name(name), stat, text)?;
         }
     }
     Ok(())
@@ -118,7 +118,7 @@ async fn descendants(context: &mut Context, targets: Vec<Target>) -> Vec<Target>
     }
     let conn = ObservedConn::listing(context.conn.clone());
     let walks: Vec<_> = tops.iter().map(|(top, _)| tree::walk_partial(&conn, &top.path)).collect();
-    let walks: Vec<_> = stream::iter(walks).buffered(WALKS_AT_ONCE).collect().await;
+    let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_WALKS).collect().await;
     let mut nodes = Vec::new();
     for ((top, is_cell), walked) in tops.into_iter().zip(walks) {
         let walked = match walked {
@@ -160,7 +160,7 @@ fn show(
             stat
         }
     };
-    context.done();
+    context.count_success();
     let stat = stat.filter(|_| args.long);
     context.out.item(|| Item::new(path).with("stat", stat).with("preview", &preview))?;
     let preview = preview.map(|text| format!("  {text}")).unwrap_or_default();

@@ -13,7 +13,7 @@ use crate::request::{MultiOp, MultiReply};
 use super::context::Context;
 use super::create::{Data, NewNode};
 use super::endpoint::Endpoint;
-use super::names::shown;
+use super::names::display_name;
 use super::output::{Stop, with_causes};
 use super::{prompt, target};
 
@@ -52,17 +52,17 @@ enum Line {
     #[command(mut_group("Data", |data| data.required(true)))]
     Set {
         #[command(flatten)]
-        node: OldNode,
+        node: ExistingNode,
         #[command(flatten)]
         data: Data,
     },
     #[command(alias = "delete")]
-    Rm(OldNode),
-    Check(OldNode),
+    Rm(ExistingNode),
+    Check(ExistingNode),
 }
 
 #[derive(Debug, clap::Args)]
-struct OldNode {
+struct ExistingNode {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     version: Option<i32>,
     path: String,
@@ -71,7 +71,7 @@ struct OldNode {
 pub(super) async fn run(context: &mut Context, args: Multi) -> Result<(), Stop> {
     let is_stream = args.file.as_os_str() == "-";
     let file = if is_stream { Endpoint::Stream } else { Endpoint::File(args.file) };
-    let (numbers, ops) = read(&file, context.largest_node()).await?;
+    let (numbers, ops) = read(&file, context.max_node_size()).await?;
     let mut replies = Vec::new();
     if !args.dry_run && !ops.is_empty() {
         if !args.yes {
@@ -93,19 +93,19 @@ pub(super) async fn run(context: &mut Context, args: Multi) -> Result<(), Stop> 
             _ => (op.path(), None),
         };
         context.out.item(|| Item::new(path).with("op", op.name()).with("stat", stat))?;
-        context.out.line(format_args!("{:8}{}", op.name(), shown(path)))?;
+        context.out.line(format_args!("{:8}{}", op.name(), display_name(path)))?;
     }
     Ok(())
 }
 
-/// Returns line numbers and operations, which fit into a request of about `most` bytes.
-async fn read(file: &Endpoint, most: usize) -> Result<(Vec<usize>, Vec<MultiOp>), Stop> {
+/// Parses `file` into line numbers and operations. Fails if the operations exceed `max_bytes`.
+async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<MultiOp>), Stop> {
     let too_large = || {
         let err = Error::new("", file.to_string(), ErrorKind::TooLarge);
-        err.with_detail(format!("a transaction holds less than {most} bytes; split it"))
+        err.with_detail(format!("a transaction holds less than {max_bytes} bytes; split it"))
     };
     // Quotes and comments need room, too.
-    let text = file.read(most.saturating_mul(4)).await;
+    let text = file.read(max_bytes.saturating_mul(4)).await;
     let text =
         text.map_err(|err| if err.kind() == ErrorKind::TooLarge { too_large() } else { err })?;
     let (mut numbers, mut ops, mut size) = (Vec::new(), Vec::new(), 0);
@@ -115,14 +115,14 @@ async fn read(file: &Endpoint, most: usize) -> Result<(Vec<usize>, Vec<MultiOp>)
             Stop::Usage(err.with_detail(why))
         };
         let Some(line) = parse(line).map_err(bad)? else { continue };
-        let op = operation(line, most).await.map_err(|stop| match stop {
+        let op = operation(line, max_bytes).await.map_err(|stop| match stop {
             Stop::Failed(err) | Stop::Usage(err) => {
                 bad(with_causes(&err.with_op("")).trim().into())
             }
             stop => stop,
         })?;
         size += op.wire_size();
-        if size > most {
+        if size > max_bytes {
             return Err(too_large().into());
         }
         numbers.push(number);
@@ -146,16 +146,16 @@ fn parse(line: &[u8]) -> Result<Option<Line>, String> {
     })
 }
 
-async fn operation(line: Line, most: usize) -> Result<MultiOp, Stop> {
-    let path = |node: &OldNode| target::literal(&node.path);
-    let version = |node: &OldNode| node.version.map_or(Version::Any, Version::Exact);
+async fn operation(line: Line, max_bytes: usize) -> Result<MultiOp, Stop> {
+    let path = |node: &ExistingNode| target::literal(&node.path);
+    let version = |node: &ExistingNode| node.version.map_or(Version::Any, Version::Exact);
     Ok(match line {
         Line::Create(node) => {
             let (path, options) = (node.path()?, node.options()?);
-            MultiOp::Create { path, options, data: node.data.read(most).await? }
+            MultiOp::Create { path, options, data: node.data.read(max_bytes).await? }
         }
         Line::Set { node, data } => {
-            let data = data.read(most).await?;
+            let data = data.read(max_bytes).await?;
             MultiOp::Set { path: path(&node)?, version: version(&node), data }
         }
         Line::Rm(node) => MultiOp::Delete { path: path(&node)?, version: version(&node) },

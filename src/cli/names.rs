@@ -1,6 +1,6 @@
 //! How `zk` prints and recognizes node paths, depending on `--literal` and `--server`.
 //!
-//! `shown` escapes wildcard characters, so that a printed path can be passed back to `zk`. `is_node`
+//! `display_name` escapes wildcard characters, so that a printed path can be passed back to `zk`. `is_node`
 //! distinguishes node paths from file names.
 
 use std::sync::OnceLock;
@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorKind};
 use crate::path::ZkPath;
 use crate::wildcard;
 
-/// The options of the command line that affect names. They belong to the whole process.
+/// The options of the command line that affect names. They apply to the whole process.
 static NAMES: OnceLock<Names> = OnceLock::new();
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,7 +58,7 @@ pub(super) fn is_node(text: &str) -> bool {
 }
 
 /// Returns a path or a name as the command line accepts it.
-pub(super) fn shown(name: impl AsRef<str>) -> String {
+pub(super) fn display_name(name: impl AsRef<str>) -> String {
     match are_literal() {
         // Valid names have no control characters. A line end would break the output.
         true => name.as_ref().replace(char::is_control, "\u{fffd}"),
@@ -68,7 +68,7 @@ pub(super) fn shown(name: impl AsRef<str>) -> String {
 
 /// Returns a path quoted for a shell, for commands in messages.
 pub(super) fn shell_quoted(path: impl AsRef<str>) -> String {
-    let text = shown(path);
+    let text = display_name(path);
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.,:@%+=".contains(c);
     match text.chars().all(is_plain) {
         true => text,
@@ -77,13 +77,13 @@ pub(super) fn shell_quoted(path: impl AsRef<str>) -> String {
 }
 
 /// Adds a `zk touch -p` hint to `err` if creating `path` failed because its parent is missing.
-pub(super) fn missing_parent(err: Error, path: &ZkPath) -> Error {
+pub(super) fn with_parent_hint(err: Error, path: &ZkPath) -> Error {
     // The error of a missing chroot has a better detail.
     let is_parent = err.detail().is_none_or(|why| why.starts_with("its parent "));
     match path.parent() {
         Some(parent) if err.kind() == ErrorKind::NoNode && is_parent => err.with_detail(format!(
             "its parent {} is missing; zk touch -p {} creates it",
-            shown(&parent),
+            display_name(&parent),
             shell_quoted(&parent)
         )),
         _ => err,
@@ -91,6 +91,6 @@ pub(super) fn missing_parent(err: Error, path: &ZkPath) -> Error {
 }
 
 /// Returns the names that can follow `/zk/`.
-pub(super) fn of_cells(cells: &Cells) -> Vec<String> {
+pub(super) fn cell_names(cells: &Cells) -> Vec<String> {
     cells.known().iter().map(ToString::to_string).chain(["local".into()]).collect()
 }

@@ -22,12 +22,16 @@ impl ObservedConn {
     /// Wraps `inner` with a progress line that counts listed nodes.
     pub(super) fn listing(inner: Arc<dyn Conn>) -> Self {
         let progress = Progress::new("nodes found");
-        ObservedConn { inner, progress, count: |progress, reply| progress.add(listed(reply)) }
+        ObservedConn {
+            inner,
+            progress,
+            count: |progress, reply| progress.add(count_children(reply)),
+        }
     }
 }
 
 /// Returns how many children `reply` names.
-pub(super) fn listed(reply: &Reply) -> usize {
+pub(super) fn count_children(reply: &Reply) -> usize {
     let names = |reply: &ReadReply| match reply {
         ReadReply::Children(names) => names.len(),
         _ => 0,

@@ -15,7 +15,7 @@ use tokio::net::unix::pipe;
 
 use crate::error::{Error, ErrorKind};
 
-use super::names::{is_node, shown};
+use super::names::{display_name, is_node};
 use super::progress;
 use crate::item::Item;
 
@@ -36,12 +36,12 @@ impl From<Error> for Stop {
     }
 }
 
-/// The form of standard output.
+/// The format of standard output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum OutputFormat {
     Text,
     /// Text whose lines end with a null byte.
-    NullEnded,
+    NullTerminated,
     /// A JSON array with one object per line.
     Array,
     /// One JSON object per line.
@@ -51,7 +51,7 @@ pub(super) enum Form {
 /// A colour of text on a terminal.
 pub(super) type Colour = AnsiColor;
 
-/// Standard output, which shares the screen with the line of progress.
+/// The kind of standard output. Writes through it keep the progress line from overwriting them.
 #[derive(Debug, PartialEq, Eq)]
 enum Stdout {
     Terminal,
@@ -92,25 +92,25 @@ impl Write for Stdout {
 
 /// Standard output: text or JSON.
 ///
-/// A verb prints both. Only the one that the user wants appears.
+/// A verb calls both `line` and `item` for each result. Only the selected format is printed.
 #[derive(Debug)]
 pub(super) struct Output {
-    to: BufWriter<Stdout>,
-    form: Form,
+    writer: BufWriter<Stdout>,
+    format: OutputFormat,
     has_colours: bool,
     /// How many JSON objects or blocks of text have been printed.
     count: usize,
 }
 
 impl Output {
-    pub(super) fn new(form: Form) -> Self {
-        let to = Stdout::new();
+    pub(super) fn new(format: OutputFormat) -> Self {
+        let writer = Stdout::new();
         let variable = |name| std::env::var_os(name).unwrap_or_default();
-        let has_colours = to == Stdout::Terminal
-            && form == Form::Text
+        let has_colours = writer == Stdout::Terminal
+            && format == OutputFormat::Text
             && variable("NO_COLOR").is_empty()
             && variable("TERM") != "dumb";
-        Output { to: BufWriter::new(to), form, has_colours, count: 0 }
+        Output { writer: BufWriter::new(writer), format, has_colours, count: 0 }
     }
 
     /// Returns `text` in `colour` for a terminal without `NO_COLOR`, and otherwise unchanged.
@@ -120,43 +120,45 @@ impl Output {
     }
 
     /// Whether lines end with a null byte. Such output should have no headings.
-    pub(super) fn is_null_ended(&self) -> bool {
-        self.form == Form::NullEnded
+    pub(super) fn is_null_terminated(&self) -> bool {
+        self.format == OutputFormat::NullTerminated
     }
 
     pub(super) fn is_json(&self) -> bool {
-        matches!(self.form, Form::Array | Form::Objects)
+        matches!(self.format, OutputFormat::Array | OutputFormat::Objects)
     }
 
     pub(super) fn is_terminal(&self) -> bool {
-        *self.to.get_ref() == Stdout::Terminal
+        *self.writer.get_ref() == Stdout::Terminal
     }
 
-    /// Prints a JSON object. Prints nothing as text.
+    /// Prints a JSON object. Does nothing if the format is text.
     pub(super) fn item(&mut self, item: impl FnOnce() -> Item) -> Result<(), Stop> {
-        let (before, after) = match self.form {
-            Form::Text | Form::NullEnded => return Ok(()),
-            Form::Array if self.count == 0 => ("[\n", ""),
-            Form::Array => (",\n", ""),
-            Form::Objects => ("", "\n"),
+        let (before, after) = match self.format {
+            OutputFormat::Text | OutputFormat::NullTerminated => return Ok(()),
+            OutputFormat::Array if self.count == 0 => ("[\n", ""),
+            OutputFormat::Array => (",\n", ""),
+            OutputFormat::Objects => ("", "\n"),
         };
         self.count += 1;
-        write!(self.to, "{before}{}{after}", item()).map_err(Stop::Output)
+        write!(self.writer, "{before}{}{after}", item()).map_err(Stop::Output)
     }
 
-    /// Prints a line of text. Prints nothing as JSON.
+    /// Prints a line of text. Does nothing if the format is JSON.
     pub(super) fn line(&mut self, text: impl Display) -> Result<(), Stop> {
-        match self.form {
-            Form::Text => writeln!(self.to, "{text}").map_err(Stop::Output)?,
-            Form::NullEnded => write!(self.to, "{text}\0").map_err(Stop::Output)?,
-            Form::Array | Form::Objects => return Ok(()),
+        match self.format {
+            OutputFormat::Text => writeln!(self.writer, "{text}").map_err(Stop::Output)?,
+            OutputFormat::NullTerminated => {
+                write!(self.writer, "{text}\0").map_err(Stop::Output)?
+            }
+            OutputFormat::Array | OutputFormat::Objects => return Ok(()),
         }
         if self.is_terminal() { self.flush() } else { Ok(()) }
     }
 
     /// Starts a block of text. A blank line separates it from the block before.
     pub(super) fn block(&mut self) -> Result<(), Stop> {
-        if self.form != Form::Text {
+        if self.format != OutputFormat::Text {
             return Ok(());
         }
         self.count += 1;
@@ -167,8 +169,8 @@ impl Output {
     pub(super) fn data(&mut self, data: &[u8]) -> Result<(), Stop> {
         match self.is_terminal() {
             _ if self.is_json() => Ok(()),
-            true => self.to.write_all(escape_controls(data).as_bytes()),
-            false => self.to.write_all(data),
+            true => self.writer.write_all(escape_controls(data).as_bytes()),
+            false => self.writer.write_all(data),
         }
         .map_err(Stop::Output)
     }
@@ -179,29 +181,29 @@ impl Output {
             return Ok(());
         }
         self.count = 0;
-        self.to.write_all(b"\x1b[H\x1b[2J").map_err(Stop::Output)
+        self.writer.write_all(b"\x1b[H\x1b[2J").map_err(Stop::Output)
     }
 
     /// Writes the buffer to standard output.
     pub(super) fn flush(&mut self) -> Result<(), Stop> {
-        self.to.flush().map_err(Stop::Output)
+        self.writer.flush().map_err(Stop::Output)
     }
 
-    /// Ends the line, also after a JSON object, and writes the buffer.
+    /// As `flush`, but first ends the open line of a JSON array.
     pub(super) fn flush_line(&mut self) -> Result<(), Stop> {
-        let end = if self.form == Form::Array { "\n" } else { "" };
-        write!(self.to, "{end}").map_err(Stop::Output)?;
+        let end = if self.format == OutputFormat::Array { "\n" } else { "" };
+        write!(self.writer, "{end}").map_err(Stop::Output)?;
         self.flush()
     }
 
     /// Ends the JSON array and writes the buffer.
     pub(super) fn finish(&mut self) -> Result<(), Stop> {
         let end = match self.count {
-            _ if self.form != Form::Array => "",
+            _ if self.format != OutputFormat::Array => "",
             0 => "[]\n",
             _ => "\n]\n",
         };
-        write!(self.to, "{end}").map_err(Stop::Output)?;
+        write!(self.writer, "{end}").map_err(Stop::Output)?;
         self.flush()
     }
 }
@@ -256,7 +258,7 @@ pub(super) fn print_error(err: &Error) {
     // Errors about bad paths contain the text from the command line, which is not escaped.
     let is_path = !matches!(err.kind(), ErrorKind::BadPath | ErrorKind::BadPattern);
     match is_path && is_node(err.path()) {
-        true => print_error_as_typed(&err.clone().at(shown(err.path()))),
+        true => print_error_as_typed(&err.clone().at(display_name(err.path()))),
         false => print_error_as_typed(err),
     }
 }

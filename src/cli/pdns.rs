@@ -11,13 +11,13 @@ use crate::naming::{Answer, Kind, RecordData, Zone, ZoneOptions};
 use super::context::Context;
 use super::output::Stop;
 
-/// The longest line. PowerDNS sends shorter ones.
+/// The maximum length of an input line in bytes. PowerDNS sends shorter ones.
 const MAX_LINE: u64 = 4096;
 
 /// The arguments of `zk pdns`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-PowerDNS starts it. In pdns.conf:
+PowerDNS starts this command as its pipe backend. In pdns.conf:
 
   launch=pipe
   pipe-command=/usr/local/bin/zk pdns --zone zk.example=/zk/*/zkns
@@ -25,13 +25,13 @@ PowerDNS starts it. In pdns.conf:
 
 etc/pdns.conf has all settings. `zk serve --dns` needs no PowerDNS.")]
 pub(super) struct Pdns {
-    /// A domain, and where its names are: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
-    #[arg(long, value_name = "DOMAIN=PATH", required = true, value_parser = zone)]
+    /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
+    #[arg(long, value_name = "DOMAIN=PATH", required = true, value_parser = parse_zone)]
     zone: Vec<(String, String)>,
 }
 
 /// Splits `DOMAIN=PATH`.
-pub(super) fn zone(text: &str) -> Result<(String, String), String> {
+pub(super) fn parse_zone(text: &str) -> Result<(String, String), String> {
     let (domain, path) = text.split_once('=').ok_or("expected DOMAIN=PATH")?;
     Ok((domain.to_string(), path.to_string()))
 }
@@ -41,13 +41,13 @@ pub(super) async fn run(context: &mut Context, args: Pdns) -> Result<(), Stop> {
         Zone::new(context.conn.clone(), &context.cells, domain, root, ZoneOptions::default())
     });
     let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
-    let answering = tokio::task::spawn_blocking(move || converse(&zones));
+    let answering = tokio::task::spawn_blocking(move || serve_stdin(&zones));
     let ended = answering.await.unwrap_or_else(|err| Err(io::Error::other(err)));
     ended.map_err(Stop::Output)
 }
 
 /// Answers each line until the end of the input.
-fn converse(zones: &[Zone]) -> io::Result<()> {
+fn serve_stdin(zones: &[Zone]) -> io::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
     let (mut version, mut line) = (None, Vec::new());
     loop {
@@ -102,10 +102,10 @@ fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
         _ => Kind::Other,
     };
     let answers = zones.iter().map(|zone| (zone, zone.answer(name, kind)));
-    let here = answers.filter(|(_, answer)| *answer != Answer::NotHere);
-    let records = match here.max_by_key(|(zone, _)| zone.domain().len()) {
+    let responsible = answers.filter(|(_, answer)| *answer != Answer::NotHere);
+    let records = match responsible.max_by_key(|(zone, _)| zone.domain().len()) {
         Some((_, Answer::Records(records))) => records,
-        // PowerDNS takes a failure of this question for one of the whole program.
+        // SOA queries never fail: PowerDNS would treat that as a failure of the whole backend.
         Some((_, Answer::Unknown)) if kind != Kind::Soa => return "FAIL\n".into(),
         _ => return "END\n".into(),
     };

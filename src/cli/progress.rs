@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, HumanDuration, ProgressBar, ProgressStyle};
 
-/// Shorter work shows no progress.
-const DELAY: Duration = Duration::from_secs(1);
+/// How long work runs before its progress is shown.
+const SHOW_AFTER: Duration = Duration::from_secs(1);
 /// The time between two updates of the line.
-const INTERVAL: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A count of finished work. Clones share it, and the line disappears with the last of them.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ impl Progress {
         let counts = Arc::new(Counts::default());
         if io::stderr().is_terminal() {
             let counts = Arc::downgrade(&counts);
-            // The work can be done without its progress.
+            // If the thread cannot start, the work runs without a progress line.
             let _ = thread::Builder::new().spawn(move || draw(&counts, unit));
         }
         Progress(counts)
@@ -101,14 +101,14 @@ fn draw(counts: &Weak<Counts>, unit: &str) {
         if done == 0 {
             estimate.reset_eta();
         }
-        let is_due = start.elapsed() >= DELAY && !line.is_hidden();
+        let is_due = start.elapsed() >= SHOW_AFTER && !line.is_hidden();
         let mut screen = screen();
         if is_due && !screen.is_taken && counts.strong_count() > 0 {
             line.set_message(text(&estimate, unit));
             screen.has_progress = true;
         }
         drop(screen);
-        thread::sleep(INTERVAL);
+        thread::sleep(REDRAW_INTERVAL);
     }
     // Otherwise the destructor would erase a line that has other text by now.
     line.set_draw_target(indicatif::ProgressDrawTarget::hidden());

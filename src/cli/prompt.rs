@@ -6,8 +6,8 @@ use crate::error::{Error, ErrorKind};
 
 use super::progress;
 
-/// How many nodes are deleted without a question.
-const FEW: usize = 100;
+/// How many nodes may be deleted without confirmation.
+const MAX_UNCONFIRMED_DELETES: usize = 100;
 
 /// Whether a user can see a question and answer it.
 pub(super) fn is_possible() -> bool {
@@ -20,7 +20,10 @@ pub(super) fn is_possible() -> bool {
 ///
 /// `Cancelled` unless the answer is yes.
 pub(super) async fn confirm_deletes(count: usize) -> Result<(), Error> {
-    if count <= FEW || !is_possible() || ask(&format!("delete {count} nodes?")).await {
+    if count <= MAX_UNCONFIRMED_DELETES
+        || !is_possible()
+        || ask(&format!("delete {count} nodes?")).await
+    {
         return Ok(());
     }
     Err(Error::from(ErrorKind::Cancelled).with_detail("nothing was deleted"))

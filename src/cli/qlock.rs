@@ -4,7 +4,7 @@ use crate::recipes::QueueLock;
 
 use super::args;
 use super::context::Context;
-use super::names::shown;
+use super::names::display_name;
 use super::output::Stop;
 use super::target;
 
@@ -12,5 +12,5 @@ pub(super) async fn run(context: &mut Context, args: args::Qlock) -> Result<(), 
     let path = target::literal(&args.path)?;
     let queue = QueueLock::new(context.conn.clone(), &path);
     queue.turn().within(args.timeout.unwrap_or_default()).await?;
-    context.out.line(format_args!("qlock: locked {}", shown(&path)))
+    context.out.line(format_args!("qlock: locked {}", display_name(&path)))
 }

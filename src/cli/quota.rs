@@ -22,16 +22,16 @@ use crate::tree;
 
 use super::args::Nodes;
 use super::context::Context;
-use super::names::{self, shown};
+use super::names::{self, display_name};
 use super::output::{Stop, table};
 use super::target;
 
-const LIMITS: &str = "zookeeper_limits";
-const USAGE: &str = "zookeeper_stats";
+const LIMITS_NODE: &str = "zookeeper_limits";
+const STATS_NODE: &str = "zookeeper_stats";
 /// The number that servers store for no limit.
-const NONE: i64 = -1;
+const NO_LIMIT: i64 = -1;
 /// How many quotas are read at the same time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_READS: usize = 64;
 
 /// The actions of `zk quota`.
 #[derive(Debug, clap::Subcommand)]
@@ -63,30 +63,30 @@ pub(super) enum Quota {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 pub(super) struct Limits {
-    /// Servers refuse more nodes; a number, or none
-    #[arg(long, value_name = "N", value_parser = |text: &str| limit(text, &[]))]
+    /// The hard limit of nodes: a number, or none
+    #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
     nodes: Option<i64>,
-    /// Servers refuse more data; a number with K, M or G for powers of 1024, or none
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| limit(text, UNITS))]
+    /// The hard limit of data: bytes, with K, M or G for powers of 1024, or none
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
     bytes: Option<i64>,
-    /// Servers log a warning about more nodes
-    #[arg(long, value_name = "N", value_parser = |text: &str| limit(text, &[]))]
+    /// The number of nodes above which servers log a warning
+    #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
     warn_nodes: Option<i64>,
-    /// Servers log a warning about more data
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| limit(text, UNITS))]
+    /// The size of data above which servers log a warning
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
     warn_bytes: Option<i64>,
 }
 
 const UNITS: &[(char, i64)] = &[('K', 1 << 10), ('M', 1 << 20), ('G', 1 << 30)];
 
-fn limit(text: &str, units: &[(char, i64)]) -> Result<i64, &'static str> {
+fn parse_limit(text: &str, units: &[(char, i64)]) -> Result<i64, &'static str> {
     let text = text.to_ascii_uppercase();
     let scaled = units.iter().find_map(|(unit, size)| Some((text.strip_suffix(*unit)?, *size)));
     let (digits, size) = scaled.unwrap_or((&text, 1));
     // ZooKeeper 3.6 reads counts as 32 bits.
     match digits.parse::<i32>() {
         Ok(number @ 0..) => Ok(i64::from(number) * size),
-        _ if text == "NONE" => Ok(NONE),
+        _ if text == "NONE" => Ok(NO_LIMIT),
         _ => Err("expected a number from 0 to 2147483647, or none"),
     }
 }
@@ -109,8 +109,9 @@ impl Fields {
 
     /// Returns these limits after `change`, as zkCli writes them.
     fn changed(&self, change: &Limits) -> String {
-        let field =
-            |name, new: Option<i64>| format!("{name}={}", new.or(self.get(name)).unwrap_or(NONE));
+        let field = |name, new: Option<i64>| {
+            format!("{name}={}", new.or(self.get(name)).unwrap_or(NO_LIMIT))
+        };
         // Servers without hard limits stop reading at the extra `=`.
         format!(
             "{},{}=;{};{}",
@@ -140,7 +141,7 @@ pub(super) async fn run(context: &mut Context, action: Quota) -> Result<(), Stop
         let fields = COLUMNS.iter().zip(numbers);
         context.out.item(|| fields.fold(Item::new(&path), |item, (name, n)| item.with(name, n)))?;
         let numbers = numbers.map(|number| number.map_or("-".into(), |number| number.to_string()));
-        rows.push(numbers.into_iter().chain([shown(&path)]).collect());
+        rows.push(numbers.into_iter().chain([display_name(&path)]).collect());
     }
     if matches!(action, Quota::Get(_)) && rows.len() > 1 {
         table(&mut context.out, &rows)?;
@@ -164,32 +165,34 @@ async fn apply(
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(new) => new.insert(Quorum::open(context, &name)?),
     };
-    let home = quorum.homes.apply(path).ok_or(ErrorKind::BadPath)?;
+    let quota_dir = quorum.to_quota_dir.apply(path).ok_or(ErrorKind::BadPath)?;
     let exists = async || context.conn.exists(path).await?.ok_or(Error::from(ErrorKind::NoNode));
     match action {
         Quota::Get(_) => {
-            let homes = quorum.related(&home).await?;
+            let quota_dirs = quorum.related(&quota_dir).await?;
             // A quota outlives its node.
-            if homes.is_empty() && path != quorum.homes.from() {
+            if quota_dirs.is_empty() && path != quorum.to_quota_dir.from() {
                 exists().await?;
             }
-            let rows: Vec<_> = homes.iter().map(|home| quorum.row(home)).collect();
-            stream::iter(rows).buffered(AT_ONCE).try_collect().await
+            let rows: Vec<_> = quota_dirs.iter().map(|quota_dir| quorum.row(quota_dir)).collect();
+            stream::iter(rows).buffered(MAX_CONCURRENT_READS).try_collect().await
         }
         Quota::Set { limits, .. } => {
             exists().await?;
-            quorum.set(&home, limits).await?;
-            Ok(vec![quorum.row(&home).await?])
+            quorum.set(&quota_dir, limits).await?;
+            Ok(vec![quorum.row(&quota_dir).await?])
         }
-        Quota::Remove(_) => quorum.remove(&home).await.map(|()| vec![(path.clone(), [None; 6])]),
+        Quota::Remove(_) => {
+            quorum.remove(&quota_dir).await.map(|()| vec![(path.clone(), [None; 6])])
+        }
     }
 }
 
-/// The quotas of a cell.
+/// Access to the quotas of a cell, through a connection without a chroot.
 struct Quorum {
     conn: WithTimeout<Arc<dyn Conn>>,
-    /// Maps a path as typed to its home: the parent of the two nodes of its quota.
-    homes: Rebase,
+    /// Maps a path as typed to its quota directory: the parent of its limits node and its stats node.
+    to_quota_dir: Rebase,
 }
 
 fn quota_root() -> ZkPath {
@@ -200,27 +203,33 @@ impl Quorum {
     fn open(context: &Context, name: &CellName) -> Result<Self, Error> {
         let (conn, top) = dialer::whole_quorum(&context.cells.cell(name)?, context.give_up_after)?;
         let typed = if names::cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(name) };
-        let home = top.components().fold(quota_root(), |home, name| home.child(name));
+        let quota_dir =
+            top.components().fold(quota_root(), |quota_dir, name| quota_dir.child(name));
         Ok(Quorum {
             conn: WithTimeout::new(conn, context.timeout),
-            homes: Rebase::new(typed, home),
+            to_quota_dir: Rebase::new(typed, quota_dir),
         })
     }
 
-    /// Returns the node that `home` limits; for a quota above the cell, the top of the cell.
-    fn node(&self, home: &ZkPath) -> ZkPath {
-        self.homes.inverse().apply(home).unwrap_or_else(|| self.homes.from().clone())
+    /// Returns the node whose quota is in `quota_dir`. A quota above the cell maps to the top of the cell.
+    fn node(&self, quota_dir: &ZkPath) -> ZkPath {
+        self.to_quota_dir
+            .inverse()
+            .apply(quota_dir)
+            .unwrap_or_else(|| self.to_quota_dir.from().clone())
     }
 
-    /// Returns the homes of the quotas at, above and below `home`.
-    async fn related(&self, home: &ZkPath) -> Result<Vec<ZkPath>, Error> {
+    /// Returns the directories of the quotas at, above and below `quota_dir`.
+    async fn related(&self, quota_dir: &ZkPath) -> Result<Vec<ZkPath>, Error> {
         let nodes = if_exists(tree::walk(&self.conn, quota_root()).await)?.unwrap_or_default();
-        let homes = nodes.iter().filter(|node| node.name() == LIMITS).filter_map(ZkPath::parent);
-        Ok(homes.filter(|other| other.is_in(home) || home.is_in(other)).collect())
+        let quota_dirs =
+            nodes.iter().filter(|node| node.name() == LIMITS_NODE).filter_map(ZkPath::parent);
+        Ok(quota_dirs.filter(|other| other.is_in(quota_dir) || quota_dir.is_in(other)).collect())
     }
 
-    async fn row(&self, home: &ZkPath) -> Result<Row, Error> {
-        let [limits, usage] = [LIMITS, USAGE].map(|name| self.conn.get(home.child(name)));
+    async fn row(&self, quota_dir: &ZkPath) -> Result<Row, Error> {
+        let [limits, usage] =
+            [LIMITS_NODE, STATS_NODE].map(|name| self.conn.get(quota_dir.child(name)));
         let limits = Fields::parse(&if_exists(limits.await)?.unwrap_or_default().data);
         let usage = Fields::parse(&if_exists(usage.await)?.unwrap_or_default().data);
         let numbers = [
@@ -231,45 +240,46 @@ impl Quorum {
             limits.get("bytes"),
             limits.get("byteHardLimit"),
         ];
-        Ok((self.node(home), numbers))
+        Ok((self.node(quota_dir), numbers))
     }
 
-    async fn set(&self, home: &ZkPath, change: &Limits) -> Result<(), Error> {
+    async fn set(&self, quota_dir: &ZkPath, change: &Limits) -> Result<(), Error> {
         let refused = |why: &str| Err(Error::from(ErrorKind::BadArguments).with_detail(why));
-        let is_reserved = home.components().any(|name| [LIMITS, USAGE].contains(&name));
-        if is_reserved || matches!(home.components().nth(2), None | Some("zookeeper")) {
+        let is_reserved =
+            quota_dir.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));
+        if is_reserved || matches!(quota_dir.components().nth(2), None | Some("zookeeper")) {
             return refused("servers allow no quota on their root and their own nodes");
         }
-        let limits = home.child(LIMITS);
+        let limits = quota_dir.child(LIMITS_NODE);
         if let Some(old) = if_exists(self.conn.get(&limits).await)? {
             let new = Fields::parse(&old.data).changed(change);
             return self.conn.set(limits, new, Version::Exact(old.stat.version)).await.map(drop);
         }
-        if let Some(other) = self.related(home).await?.first() {
-            let other = shown(self.node(other));
+        if let Some(other) = self.related(quota_dir).await?.first() {
+            let other = display_name(self.node(other));
             return refused(&format!("quotas cannot be nested; remove that of {other} first"));
         }
-        match tree::create_all(&self.conn, home, "", Mode::Persistent).await {
+        match tree::create_all(&self.conn, quota_dir, "", Mode::Persistent).await {
             Err(err) if err.kind() != ErrorKind::NodeExists => return Err(err),
             _ => {}
         }
-        let both = Multi::new()
+        let multi = Multi::new()
             .create(limits, Fields::parse(b"").changed(change), Mode::Persistent)
-            .create(home.child(USAGE), "count=0,bytes=0", Mode::Persistent);
-        self.conn.multi(both).await.map(drop).map_err(|err| err.at_index(None))
+            .create(quota_dir.child(STATS_NODE), "count=0,bytes=0", Mode::Persistent);
+        self.conn.multi(multi).await.map(drop).map_err(|err| err.at_index(None))
     }
 
-    async fn remove(&self, home: &ZkPath) -> Result<(), Error> {
-        let names = if_exists(self.conn.children(home).await)?.unwrap_or_default().into_iter();
-        let own = names.filter(|name| [LIMITS, USAGE].contains(&name.as_str()));
-        let both =
-            own.fold(Multi::new(), |both, name| both.delete(home.child(&name), Version::Any));
-        if both.is_empty() {
+    async fn remove(&self, quota_dir: &ZkPath) -> Result<(), Error> {
+        let names = if_exists(self.conn.children(quota_dir).await)?.unwrap_or_default().into_iter();
+        let own = names.filter(|name| [LIMITS_NODE, STATS_NODE].contains(&name.as_str()));
+        let multi = own
+            .fold(Multi::new(), |multi, name| multi.delete(quota_dir.child(&name), Version::Any));
+        if multi.is_empty() {
             let why = "it has no quota of its own; zk quota get lists those above and below it";
             return Err(Error::from(ErrorKind::NoNode).with_detail(why));
         }
-        self.conn.multi(both).await.map_err(|err| err.at_index(None))?;
-        let ancestors = std::iter::successors(Some(home.clone()), ZkPath::parent);
+        self.conn.multi(multi).await.map_err(|err| err.at_index(None))?;
+        let ancestors = std::iter::successors(Some(quota_dir.clone()), ZkPath::parent);
         for node in ancestors.take_while(|node| *node != quota_root()) {
             // Other quotas may need the node, and an empty one does no harm.
             if self.conn.delete(node, Version::Any).await.is_err() {

@@ -14,20 +14,20 @@ use crate::node::Node;
 use crate::path::ZkPath;
 use crate::request::{Read, ReadReply};
 
-/// How many nodes one request reads.
-const NODES: usize = 32;
+/// The maximum number of nodes that one request reads.
+const MAX_NODES_PER_REQUEST: usize = 32;
 /// How many requests may be pending.
-const REQUESTS: usize = 128;
+const MAX_IN_FLIGHT: usize = 128;
 
 /// How many requests may be pending while the size of the nodes is unknown.
-const FIRST_REQUESTS: usize = 2;
+const INITIAL_IN_FLIGHT: usize = 2;
 
 /// How many bytes may be requested at once, estimated from the nodes so far. A slow network must deliver
 /// them within the deadline of a request.
-const PENDING_BYTES: usize = 4 << 20;
+const MAX_PENDING_BYTES: usize = 4 << 20;
 
 /// How many bytes may wait for the output. A reply beyond that is dropped and requested again.
-const BUFFERED_BYTES: usize = 64 << 20;
+const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
 type Replies = Vec<Result<Node, Error>>;
 
@@ -39,9 +39,10 @@ pub(super) struct ReadAhead {
     /// Paths that are not requested yet.
     paths: VecDeque<ZkPath>,
     pending: VecDeque<(Vec<ZkPath>, Task)>,
+    /// The bytes of the replies that finished tasks in `pending` hold.
     buffered: Arc<AtomicUsize>,
-    /// The number and the total size of the nodes so far.
-    read: (usize, usize),
+    /// The number and the total size of the nodes read so far.
+    totals: (usize, usize),
 }
 
 /// A pending request. Its result is the replies and their size, or `None` if the buffer was full.
@@ -61,7 +62,7 @@ impl ReadAhead {
             paths: paths.into_iter().collect(),
             pending: VecDeque::new(),
             buffered: Arc::default(),
-            read: (0, 0),
+            totals: (0, 0),
         }
     }
 
@@ -93,18 +94,18 @@ impl ReadAhead {
                 (replies, bytes)
             }
         };
-        self.read = (self.read.0 + replies.len(), self.read.1 + bytes);
+        self.totals = (self.totals.0 + replies.len(), self.totals.1 + bytes);
         Some(replies)
     }
 
     /// Returns how many nodes a request reads, and how many requests may be pending.
     fn bounds(&self) -> (usize, usize) {
-        let (nodes, bytes) = self.read;
+        let (nodes, bytes) = self.totals;
         if nodes == 0 {
-            return (NODES, FIRST_REQUESTS);
+            return (MAX_NODES_PER_REQUEST, INITIAL_IN_FLIGHT);
         }
-        let fit = PENDING_BYTES / (bytes / nodes + 1);
-        (fit.clamp(1, NODES), (fit / NODES).clamp(1, REQUESTS))
+        let fit = MAX_PENDING_BYTES / (bytes / nodes + 1);
+        (fit.clamp(1, MAX_NODES_PER_REQUEST), (fit / MAX_NODES_PER_REQUEST).clamp(1, MAX_IN_FLIGHT))
     }
 
     fn start(&self, paths: Vec<ZkPath>) -> Task {
@@ -113,7 +114,7 @@ impl ReadAhead {
         Task(tokio::spawn(async move {
             let replies = replies.await;
             let bytes = size(&replies);
-            if buffered.fetch_add(bytes, Ordering::Relaxed) + bytes > BUFFERED_BYTES {
+            if buffered.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_BUFFERED_BYTES {
                 buffered.fetch_sub(bytes, Ordering::Relaxed);
                 return None;
             }
@@ -130,12 +131,12 @@ fn size(replies: &Replies) -> usize {
 fn read(conn: &dyn Conn, paths: Vec<ZkPath>) -> impl Future<Output = Replies> + Send + use<> {
     let replies = conn.read_many(paths.iter().cloned().map(Read::Get));
     async move {
-        let odd = |path| Err(Error::unexpected_reply("get", path));
+        let unexpected = |path| Err(Error::unexpected_reply("get", path));
         match replies.await {
             Ok(replies) => std::iter::zip(replies, &paths)
                 .map(|(answer, path)| match answer? {
                     ReadReply::Node(node) => Ok(node),
-                    _ => odd(path),
+                    _ => unexpected(path),
                 })
                 .collect(),
             Err(err) => paths.iter().map(|path| Err(err.clone().at(path))).collect(),

@@ -15,7 +15,7 @@ use super::args::Rm;
 use super::context::Context;
 use super::describe::counted;
 use super::names;
-use super::observed::{ObservedConn, listed};
+use super::observed::{ObservedConn, count_children};
 use super::output::{Stop, print_message};
 use super::progress::Progress;
 use super::prompt;
@@ -23,11 +23,11 @@ use super::target::{self, Target};
 use crate::item::Item;
 
 /// How many nodes are deleted at the same time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_DELETES: usize = 64;
 /// How many subtrees are deleted at the same time.
-const TREES_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_TREES: usize = 4;
 
-const USE_R: &str = "use -r to delete them, too";
+const RECURSIVE_HINT: &str = "use -r to delete them, too";
 
 pub(super) async fn run(context: &mut Context, args: Rm) -> Result<(), Stop> {
     if args.recursive
@@ -80,7 +80,7 @@ async fn walk(
 ) -> Vec<(Target, Result<tree::Walked, Error>)> {
     let conn = ObservedConn::listing(context.conn.clone());
     let walks: Vec<_> = targets.iter().map(|top| tree::walk_partial(&conn, &top.path)).collect();
-    let walks: Vec<_> = stream::iter(walks).buffered(TREES_AT_ONCE).collect().await;
+    let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_TREES).collect().await;
     targets.into_iter().zip(walks).collect()
 }
 
@@ -102,7 +102,9 @@ async fn dry_run(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Resu
             let gone = deleted_children.get(&path).copied().unwrap_or(0);
             let result = stat.and_then(|stat| match stat {
                 Some(stat) if stat.num_children <= gone => Ok(()),
-                Some(_) => Err(Error::new("", &path, ErrorKind::NotEmpty).with_detail(USE_R)),
+                Some(_) => {
+                    Err(Error::new("", &path, ErrorKind::NotEmpty).with_detail(RECURSIVE_HINT))
+                }
                 None => Err(Error::new("", &path, ErrorKind::NoNode)),
             });
             if let (Some(()), Some(parent)) = (context.check(missing, result), path.parent()) {
@@ -114,17 +116,17 @@ async fn dry_run(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Resu
     let mut seen = HashSet::new();
     for path in paths.iter().filter(|path| seen.insert(*path)) {
         context.out.item(|| Item::new(path))?;
-        context.out.line(names::shown(path))?;
+        context.out.line(names::display_name(path))?;
     }
     Ok(())
 }
 
 async fn delete(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Result<(), Stop> {
     let progress = Progress::new("nodes deleted");
-    let tops = targets.len();
-    progress.add_total(tops);
-    let mut unfinished = Unfinished(Some(progress.clone()));
-    let conn = &ObservedConn { inner: context.conn.clone(), progress, count };
+    let target_count = targets.len();
+    progress.add_total(target_count);
+    let mut notice = InterruptNotice(Some(progress.clone()));
+    let conn = &ObservedConn { inner: context.conn.clone(), progress, count: count_reply };
     let deletes = targets.into_iter().map(|target| async move {
         let done = match args.recursive {
             true => tree::remove_all(conn, &target.path).await.map(drop),
@@ -133,13 +135,13 @@ async fn delete(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Resul
         (target, done)
     });
     let deletes: Vec<_> = deletes.collect();
-    let at_once = if args.recursive { TREES_AT_ONCE } else { AT_ONCE };
-    let mut results = stream::iter(deletes).buffered(at_once);
+    let concurrency = if args.recursive { MAX_CONCURRENT_TREES } else { MAX_CONCURRENT_DELETES };
+    let mut results = stream::iter(deletes).buffered(concurrency);
     let mut has_failed = false;
     while let Some((target, done)) = results.next().await {
         has_failed |= done.as_ref().is_err_and(|err| err.kind() != ErrorKind::NoNode);
         let done = done.map_err(|err| match err.kind() {
-            ErrorKind::NotEmpty if !args.recursive => err.with_detail(USE_R),
+            ErrorKind::NotEmpty if !args.recursive => err.with_detail(RECURSIVE_HINT),
             _ => err,
         });
         if context.check(target.missing, done).is_some() {
@@ -147,25 +149,26 @@ async fn delete(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Resul
         }
     }
     // Without -r, the errors name each node that is left.
-    let has_begun = conn.progress.count() > 0 || conn.progress.total() > tops;
+    let has_begun = conn.progress.count() > 0 || conn.progress.total() > target_count;
     if !(has_failed && args.recursive && has_begun) {
-        unfinished.0 = None;
+        notice.0 = None;
     }
     Ok(())
 }
 
-fn count(progress: &Progress, reply: &Reply) {
+/// Counts deleted nodes as done, and adds listed nodes to the total.
+fn count_reply(progress: &Progress, reply: &Reply) {
     match reply {
         Reply::Done => progress.add(1),
         Reply::Multi(deletes) => progress.add(deletes.len()),
-        reply => progress.add_total(listed(reply)),
+        reply => progress.add_total(count_children(reply)),
     }
 }
 
 /// Prints the number of deleted nodes on drop if `rm` stops early, for example on a signal.
-struct Unfinished(Option<Progress>);
+struct InterruptNotice(Option<Progress>);
 
-impl Drop for Unfinished {
+impl Drop for InterruptNotice {
     fn drop(&mut self) {
         if let Some(progress) = &self.0 {
             // Deletes without a reply may have been applied.
@@ -177,7 +180,9 @@ impl Drop for Unfinished {
     }
 }
 
-/// Returns why `rm -r` is refused, if one of the paths is a whole cell or a node directly below one.
+/// Returns why `rm -r` is refused: a path is all cells, one cell, or a node directly below a cell.
+///
+/// `forced` allows the last two.
 fn refused_top(texts: &[impl AsRef<str>], forced: bool) -> Option<Error> {
     for path in texts.iter().map(|text| target::trimmed(text.as_ref())) {
         let why = match (names::cell_depth(), target::depth(path)) {
@@ -191,8 +196,8 @@ fn refused_top(texts: &[impl AsRef<str>], forced: bool) -> Option<Error> {
             (0, 1) => "refusing to delete a node directly below /; use --force-top to allow it",
             _ => continue,
         };
-        let shown = path.escape_debug().to_string();
-        let err = Error::new("", shown, ErrorKind::BadArguments);
+        let escaped = path.escape_debug().to_string();
+        let err = Error::new("", escaped, ErrorKind::BadArguments);
         return Some(err.with_detail(why));
     }
     None

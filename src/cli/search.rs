@@ -25,7 +25,7 @@ use super::progress::Progress;
 use super::target::{self, Target};
 
 /// How many subtrees are started together. Several dead cells then cost one timeout.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_SCANS: usize = 16;
 
 /// The verbs that search.
 #[derive(Debug, clap::Subcommand)]
@@ -55,7 +55,7 @@ pub(super) async fn run(context: &mut Context, verb: Verb) -> Result<(), Stop> {
     }
 }
 
-/// A node of a search.
+/// One node that a search has reached.
 struct Visit {
     path: ZkPath,
     /// The level below the path of the command line.
@@ -69,7 +69,7 @@ struct Search<'a> {
     conn: &'a dyn Conn,
     options: ScanOptions,
     waiting: std::vec::IntoIter<Target>,
-    /// The current subtree is the last one.
+    /// The running scans, in reverse order: the current one is last.
     started: Vec<(Target, Entries<'a>)>,
     progress: Progress,
 }
@@ -111,7 +111,7 @@ impl<'a> Search<'a> {
                     continue;
                 }
                 Some(Ok(entry)) => {
-                    context.done();
+                    context.count_success();
                     self.progress.add(1);
                     (entry.path.clone(), Some(entry))
                 }
@@ -136,7 +136,7 @@ impl<'a> Search<'a> {
 
     async fn start_subtrees(&mut self) {
         let mut starts = Vec::new();
-        for top in self.waiting.by_ref().take(AT_ONCE) {
+        for top in self.waiting.by_ref().take(MAX_CONCURRENT_SCANS) {
             let mut entries = scan(self.conn, top.path.clone(), self.options.clone());
             starts.push(async { (top, stream::iter(entries.next().await).chain(entries).boxed()) });
         }
@@ -148,10 +148,10 @@ impl<'a> Search<'a> {
 /// Reports a node that could not be read, and marks the result as partial.
 fn report_partial(context: &mut Context, err: Error) {
     context.print(err);
-    context.cell_unavailable();
+    context.count_unavailable();
 }
 
 /// Returns the usage error for the invalid argument `text`.
-fn usage(text: &str, why: impl Into<String>) -> Stop {
+fn usage_error(text: &str, why: impl Into<String>) -> Stop {
     Stop::Usage(Error::new("", format!("'{text}'"), ErrorKind::BadPattern).with_detail(why.into()))
 }

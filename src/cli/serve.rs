@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::context::FAILED;
 use super::output::print_error;
-use super::supervise::not_started;
+use super::supervise::report_spawn_error;
 use crate::auth::Secret;
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
@@ -30,115 +30,124 @@ use crate::serve::Dns;
 use crate::serve::{Gateway, GatewayOptions, Limits, Server, ServerOptions};
 
 /// The environment variable that passes the handover state to a new gateway process.
-const PREDECESSOR: &str = "ZK_PREDECESSOR";
+const PREDECESSOR_VARIABLE: &str = "ZK_PREDECESSOR";
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
-const PARENT: Duration = Duration::from_millis(100);
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+// The headings of the option groups in `zk serve --help`.
+const MEMORY_HEADING: &str = "In-memory server";
+const GATEWAY_HEADING: &str = "Gateway";
+const LIMITS_HEADING: &str = "Limits";
 
 /// The arguments of `zk serve`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without --memory, any ZooKeeper client at this address sees all cells: /zk/nyc/…, /zk/sjc/…
-Clients share sessions, and reads are answered from memory.
+This gateway answers reads from a cache. Clients with the same credentials share its sessions
+with the cells; a client that creates ephemeral nodes gets a separate one.
 
-SIGHUP reads the configuration again. SIGUSR2 starts the program again, for example after an
-update: clients keep their sessions, and this process ends when it has no more client with
-ephemeral nodes.
+On SIGHUP, the gateway reloads the configuration. On SIGUSR2, it hands its clients over to a new
+process, for example after an update. Clients keep their sessions. The old process runs until its
+last client with ephemeral nodes has left.
 
 The first line of the output ends in the address: `listening on 127.0.0.1:2181`.
-With --control, the second line ends in the address for commands:
+With --control, the second line ends in the address of the control API:
 
-  curl -X POST http://127.0.0.1:PORT/reset            the tree of the start again
+  curl -X POST http://127.0.0.1:PORT/reset            restore the initial tree
   curl -X POST http://127.0.0.1:PORT/expire?session=0x1234
-  curl -X POST http://127.0.0.1:PORT/drop             all connections break once
-  curl -X POST http://127.0.0.1:PORT/delay?ms=100     each reply is late
+  curl -X POST http://127.0.0.1:PORT/drop             close all connections once
+  curl -X POST http://127.0.0.1:PORT/delay?ms=100     delay each reply
 
-With a COMMAND, the server ends with it. $ZK_SERVER has the address for clients, and
-$ZK_CONTROL the one for commands.
+With a COMMAND, zk starts the server, runs the command, and stops the server when the command
+exits. The command gets the address in $ZK_SERVER, and that of --control in $ZK_CONTROL.
 
 Examples:
   zk serve --port 2181 --port nyc=2182      all cells, and nyc alone with / as its root
   zk serve --memory --port 0 --exit-with-parent --tree tree.json
   zk serve --memory -- make test")]
 pub(super) struct Serve {
-    /// Serve a tree in memory, not the cells. It is lost at the end
-    #[arg(long)]
+    /// Serve a tree in memory instead of the cells. The tree is lost on exit
+    #[arg(long, help_heading = MEMORY_HEADING)]
     memory: bool,
-    /// The port; 0 takes a free one. A further CELL=PORT shows this cell alone, with / as its root
-    #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = port)]
+    /// The port; 0 picks a free one. Each additional CELL=PORT serves only CELL, with / as its root
+    #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
     port: Vec<Port>,
-    /// The address to listen at. There is no encryption: use others than this one with care
+    /// The IP address to listen on. Traffic is not encrypted, so expose it only to trusted networks
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
     /// Start with these nodes: a JSON object such as {"/app/motd": "hello"}
-    #[arg(long, value_name = "FILE", requires = "memory")]
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "FILE", requires = "memory")]
     tree: Option<PathBuf>,
-    /// Listen for commands of tests at this address
-    #[arg(long, value_name = "IP:PORT", requires = "memory")]
+    /// Serve the control API for tests at this address; see below
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "IP:PORT", requires = "memory")]
     control: Option<SocketAddr>,
-    /// End when the process that has started this one ends
+    /// Exit when the parent process exits
     #[arg(long)]
     exit_with_parent: bool,
-    /// Session timeouts are between 2 and 20 ticks
+    /// The tickTime of ZooKeeper: session timeouts are between 2 and 20 ticks
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     tick: Duration,
-    /// The version of ZooKeeper to report, and to follow where versions differ
-    #[arg(long, value_name = "VERSION", default_value = "3.9.5", value_parser = version)]
+    /// The version of ZooKeeper to report, and with --memory to imitate
+    #[arg(long, value_name = "VERSION", default_value = "3.9.5", value_parser = parse_version)]
     version_as: [u32; 3],
-    /// The digest identity that may do everything, such as super:D/InIHSb7yEEbrWz8b9l71RjZJU=
-    #[arg(long, value_name = "USER:HASH", requires = "memory")]
+    /// The digest identity of the superuser, such as super:D/InIHSb7yEEbrWz8b9l71RjZJU=
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "USER:HASH", requires = "memory")]
     super_digest: Option<String>,
     /// Users who may sign in by SASL with DIGEST-MD5: a file with lines such as alice:password
-    #[arg(long, value_name = "FILE", requires = "memory")]
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "FILE", requires = "memory")]
     sasl_users: Option<PathBuf>,
-    /// Show all cells in a browser at this address, and as JSON: /v1/zk/nyc/path, /metrics
-    #[arg(long, value_name = "IP:PORT", conflicts_with = "memory")]
+    /// Serve HTTP at this address: a web page, nodes as JSON (/v1/zk/nyc/path), and /metrics
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", conflicts_with = "memory")]
     http: Option<SocketAddr>,
-    /// Let HTTP requests and the page write
-    #[arg(long, requires = "http")]
+    /// Allow writes through --http, for anyone who can connect to it
+    #[arg(long, help_heading = GATEWAY_HEADING, requires = "http")]
     write: bool,
-    /// Answer DNS questions at this address, by UDP and TCP
+    /// Answer DNS queries at this address, over UDP and TCP
     #[cfg(feature = "dns")]
-    #[arg(long, value_name = "IP:PORT", requires = "dns_zone", conflicts_with = "memory")]
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", requires = "dns_zone", conflicts_with = "memory")]
     dns: Option<SocketAddr>,
-    /// A domain, and where its names are: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
+    /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
     #[cfg(feature = "dns")]
-    #[arg(long, value_name = "DOMAIN=PATH", requires = "dns", value_parser = super::pdns::zone)]
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DOMAIN=PATH", requires = "dns",
+          value_parser = super::pdns::parse_zone)]
     dns_zone: Vec<(String, String)>,
-    /// How long reads are answered from memory while a cell is unreachable
-    #[arg(long, value_name = "DURATION", default_value = "10m", conflicts_with = "memory",
-          value_parser = humantime::parse_duration)]
+    /// How long reads are answered from the cache while a cell is unreachable
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "10m",
+          conflicts_with = "memory", value_parser = humantime::parse_duration)]
     max_stale: Duration,
-    /// How long a change of an access list may take to have effect
-    #[arg(long, value_name = "DURATION", default_value = "5s", conflicts_with = "memory",
-          value_parser = humantime::parse_duration)]
+    /// The maximum time until a changed access list applies to cached reads
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "5s",
+          conflicts_with = "memory", value_parser = humantime::parse_duration)]
     acl_bound: Duration,
-    /// The bytes of all replies in memory
-    #[arg(long, value_name = "BYTES", default_value_t = 64 << 20, conflicts_with = "memory")]
+    /// The maximum size of the cache
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "BYTES", default_value_t = 64 << 20,
+          conflicts_with = "memory")]
     cache_bytes: u64,
-    /// Do not look for access lists that give rights to the address of this machine, and so to all
-    /// clients
-    #[arg(long, conflicts_with = "memory")]
+    /// Skip the scan of all access lists before the start. Otherwise the gateway refuses to start if
+    /// a list grants rights to this machine's address or certificate, as all clients would get them
+    #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     no_acl_check: bool,
-    /// The longest request in bytes, as jute.maxbuffer
-    #[arg(long, value_name = "BYTES", default_value_t = 0xf_ffff)]
+    /// The maximum size of a request, like jute.maxbuffer
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 0xf_ffff)]
     max_frame: usize,
-    /// The number of connections
-    #[arg(long, value_name = "N", default_value_t = 100_000)]
+    /// The maximum number of client connections
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 100_000)]
     max_connections: usize,
-    /// The bytes of replies that a client has not read. Above it, its further requests wait
-    #[arg(long, value_name = "BYTES", default_value_t = 1 << 20)]
+    /// The maximum size of unread replies per client; above it, the client's requests wait
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 1 << 20)]
     max_unsent: usize,
-    /// The paths that one client may watch
-    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    /// The maximum number of watched paths per client
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 1_000_000)]
     max_watches: usize,
-    /// The bytes of all paths and data
-    #[arg(long, value_name = "BYTES", default_value_t = 4 << 30, requires = "memory")]
+    /// With --memory: the maximum total size of all paths and data
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 4 << 30,
+          requires = "memory")]
     max_bytes: usize,
-    /// Only check the configuration, the cells and their access lists
-    #[arg(long, conflicts_with = "memory")]
+    /// Check the configuration, the cells and their access lists, and exit
+    #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     check: bool,
-    /// A command that needs the server
+    /// A command to run against the server
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -150,7 +159,7 @@ struct Port {
     number: u16,
 }
 
-fn port(text: &str) -> Result<Port, String> {
+fn parse_port(text: &str) -> Result<Port, String> {
     let (cell, number) = match text.split_once('=') {
         None => (None, text),
         Some((cell, number)) => (Some(CellName::new(cell).map_err(|err| err.to_string())?), number),
@@ -160,7 +169,7 @@ fn port(text: &str) -> Result<Port, String> {
 }
 
 impl Serve {
-    /// Whether the arguments select the gateway instead of the in-memory server.
+    /// Whether this process runs the gateway. With a COMMAND, a child process runs the server instead.
     pub(super) fn is_gateway(&self) -> bool {
         !self.memory && self.command.is_empty()
     }
@@ -170,14 +179,14 @@ impl Serve {
     }
 }
 
-fn version(text: &str) -> Result<[u32; 3], String> {
+fn parse_version(text: &str) -> Result<[u32; 3], String> {
     let numbers: Option<Vec<u32>> = text.split('.').map(|number| number.parse().ok()).collect();
     let numbers = numbers.and_then(|numbers| numbers.try_into().ok());
     numbers.ok_or_else(|| "expected three numbers, such as 3.8.0".into())
 }
 
 /// Reads the `user:password` lines of `--sasl-users`.
-fn sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
+fn read_sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
     let text = Secret::from_file(file)?;
     let lines = text.expose().lines().enumerate();
     let users = lines.map(|(index, line)| match line.contains(':') && line.is_ascii() {
@@ -190,7 +199,7 @@ fn sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
 }
 
 /// Starts the server as a child process, then calls `exec` on `program`. Returns only on failure.
-fn become_command(program: &OsString, args: &Serve) -> io::Result<u8> {
+fn exec_with_server(program: &OsString, args: &Serve) -> io::Result<u8> {
     let mut server = Command::new(std::env::current_exe()?);
     server.args(std::env::args_os().skip(1).take_while(|argument| argument != "--"));
     if !args.exit_with_parent {
@@ -209,7 +218,7 @@ fn become_command(program: &OsString, args: &Serve) -> io::Result<u8> {
             command.env(name, line.rsplit(' ').next().unwrap_or_default());
         }
     }
-    Ok(not_started(program, command.exec()))
+    Ok(report_spawn_error(program, command.exec()))
 }
 
 /// Serves until a signal ends this process. Without `cells`, it serves a tree in memory.
@@ -221,14 +230,14 @@ pub(super) async fn run(
     root: Option<CellName>,
 ) -> Result<u8, Error> {
     if let Some(program) = args.command.first() {
-        return become_command(program, &args)
+        return exec_with_server(program, &args)
             .map_err(|err| Error::new("serve", "", ErrorKind::Unexpected).with_cause(err));
     }
     // Before anything else: the parent may end at any time.
     let parent = getppid();
-    let ended = async {
+    let parent_exited = async {
         while !args.exit_with_parent || getppid() == parent {
-            tokio::time::sleep(PARENT).await;
+            tokio::time::sleep(PARENT_POLL_INTERVAL).await;
         }
     };
     let served = async {
@@ -239,7 +248,7 @@ pub(super) async fn run(
     };
     tokio::select! {
         served = served => served.map_err(|err: Error| err.with_op("serve")),
-        () = ended => Ok(0),
+        () = parent_exited => Ok(0),
     }
 }
 
@@ -275,28 +284,28 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
         print(&format!("{cells} cells can be served\n"))?;
         return Ok(0);
     }
-    let successor = std::env::var(PREDECESSOR).ok();
-    if let Some(successor) = &successor {
-        options = options.with_predecessor(successor)?;
+    let handover = std::env::var(PREDECESSOR_VARIABLE).ok();
+    if let Some(handover) = &handover {
+        options = options.with_predecessor(handover)?;
     }
     if !args.no_acl_check {
         for err in options.check().await {
             match err.kind() {
                 ErrorKind::NoAuth => return Err(err),
-                // It may come later, and is checked at the next start.
+                // An unreachable cell does not prevent the start. It stays unchecked until the next one.
                 _ => print_error(&err.with_op("serve")),
             }
         }
     }
-    let mut all = args.port.iter().filter(|port| port.cell.is_none());
-    let main = all.next().map_or(2181, |port| port.number);
-    if all.next().is_some() {
+    let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
+    let main_port = main_ports.next().map_or(2181, |port| port.number);
+    if main_ports.next().is_some() {
         let err = Error::new("serve", "--port", ErrorKind::Input);
         return Err(
             err.with_detail("there is one port for all cells; others need a cell: nyc=2182")
         );
     }
-    let mut gateway = options.bind((args.address, main)).await?;
+    let mut gateway = options.bind((args.address, main_port)).await?;
     let mut lines = format!("listening on {}\n", gateway.address());
     for port in &args.port {
         if let Some(cell) = &port.cell {
@@ -317,7 +326,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
                 Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
             });
             let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
-            let dns = match successor {
+            let dns = match handover {
                 None => Dns::bind(address, zones).await?,
                 Some(_) => Dns::take_over(address, zones).await?,
             };
@@ -331,7 +340,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
     let (mut hangups, mut replacements) =
         (signals(SignalKind::hangup())?, signals(SignalKind::user_defined2())?);
     print(&lines)?;
-    tell_systemd(NotifyState::Ready);
+    notify_systemd(NotifyState::Ready);
     loop {
         tokio::select! {
             _ = hangups.recv() => {
@@ -341,7 +350,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
             }
             _ = replacements.recv() => match start_successor(&mut gateway, args).await {
                 Ok(successor) => {
-                    tell_systemd(NotifyState::MainPid(successor));
+                    notify_systemd(NotifyState::MainPid(successor));
                     #[cfg(feature = "dns")]
                     drop(dns.take());
                     gateway.hand_over().await;
@@ -354,7 +363,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
 }
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
-fn tell_systemd(state: NotifyState<'_>) {
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(err) = sd_notify::notify(&[state]) {
         print_error(&Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err));
     }
@@ -371,7 +380,7 @@ async fn start_successor(gateway: &mut Gateway, args: &Serve) -> Result<u32, Err
     let program = program.to_string_lossy().trim_end_matches(" (deleted)").to_string();
     let mut successor = tokio::process::Command::new(program)
         .args(std::env::args_os().skip(1))
-        .env(PREDECESSOR, gateway.successor().await?)
+        .env(PREDECESSOR_VARIABLE, gateway.successor().await?)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -397,7 +406,7 @@ async fn run_memory(args: &Serve) -> Result<u8, Error> {
     let options =
         Server::memory().with_tree(tree)?.with_version(args.version_as).with_tick(args.tick);
     let options = args.super_digest.iter().fold(options, ServerOptions::with_super_digest);
-    let users = args.sasl_users.as_deref().map(sasl_users).transpose();
+    let users = args.sasl_users.as_deref().map(read_sasl_users).transpose();
     let users = users
         .map_err(|why| Error::new("serve", "--sasl-users", ErrorKind::Input).with_detail(why))?;
     let port = match &args.port[..] {

@@ -15,7 +15,7 @@ use crate::item::Item;
 pub(super) async fn run(context: &mut Context, args: Set) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let data = match args.value {
-        value if value == "-" => Endpoint::Stream.read(context.largest_node()).await?,
+        value if value == "-" => Endpoint::Stream.read(context.max_node_size()).await?,
         value => value.into(),
     };
     let version = args.version.map_or(Version::Any, Version::Exact);

@@ -20,12 +20,12 @@ use self::changes::changes;
 use super::args::Nodes;
 use super::context::Context;
 use super::describe::owner_columns;
-use super::names::shown;
+use super::names::display_name;
 use super::output::{Stop, reader_gone, table};
 use super::target::{self, Target};
 
 /// Changes within this time are shown together.
-const TOGETHER: Duration = Duration::from_millis(50);
+const REDRAW_DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// The arguments of `zk shards`.
 #[derive(Debug, Args)]
@@ -52,14 +52,14 @@ pub(super) async fn run(context: &mut Context, args: Shards) -> Result<(), Stop>
     }
     let conn = context.conn.clone();
     for target in &targets {
-        let workers = existing(&*conn, &target.path).await;
+        let workers = read_workers(&*conn, &target.path).await;
         draw(context, target, workers, targets.len() > 1)?;
     }
     Ok(())
 }
 
-/// Returns the workers at `path`, which must exist.
-async fn existing(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<ShardContender>, Error> {
+/// Returns the workers at `path`, or `NoNode` if `path` does not exist.
+async fn read_workers(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<ShardContender>, Error> {
     let workers = shard_contenders(conn, path).await?;
     match workers.is_empty() && conn.exists(path).await?.is_none() {
         true => Err(Error::new("", path, ErrorKind::NoNode)),
@@ -76,7 +76,7 @@ async fn watch(context: &mut Context, targets: &[Target]) -> Result<(), Stop> {
         changes(conn.clone(), target.path.clone()).map(move |answer| (number, answer)).boxed()
     });
     let mut changes = select_all(each);
-    // The newest answer of each cell; `None` while it has not answered.
+    // The newest state of each target's watch; `None` until its cell answers or fails.
     let mut answers: Vec<Option<Result<(), Error>>> = vec![None; targets.len()];
     let mut is_first = true;
     let mut reader_gone = pin!(reader_gone());
@@ -90,16 +90,16 @@ async fn watch(context: &mut Context, targets: &[Target]) -> Result<(), Stop> {
                 None => return Ok(()),
             },
         };
-        let mut news = vec![change];
-        let mut end = pin!(tokio::time::sleep(TOGETHER));
+        let mut batch = vec![change];
+        let mut end = pin!(tokio::time::sleep(REDRAW_DEBOUNCE));
         loop {
             tokio::select! {
                 () = &mut end => break,
-                Some(more) = changes.next() => news.push(more),
+                Some(more) = changes.next() => batch.push(more),
             }
         }
         let mut is_changed = false;
-        for (number, answer) in news {
+        for (number, answer) in batch {
             // Invariant: `number` is an index of `targets`, and so of `answers`.
             let before = answers[number].replace(answer);
             // A second failure changes nothing.
@@ -139,7 +139,7 @@ fn draw(
     out.item(|| shards_item(&target.path, &workers))?;
     out.block()?;
     if several {
-        out.line(format_args!("{}:", shown(&target.path)))?;
+        out.line(format_args!("{}:", display_name(&target.path)))?;
     }
     let (holders, waiters): (Vec<_>, Vec<_>) = workers.iter().partition(|one| one.holds());
     // Workers that use the Node.js package `shard-lock` may cause a second generation at the same time.
@@ -160,37 +160,37 @@ fn draw(
 
 /// Returns the bar of a generation, and one row per range.
 fn generation(holders: &[&ShardContender]) -> (String, Vec<Vec<String>>) {
-    let of = holders.iter().find_map(|one| one.of).unwrap_or(0);
+    let range_count = holders.iter().find_map(|one| one.of).unwrap_or(0);
     let mut rows = Vec::new();
-    for index in 0..of {
+    for index in 0..range_count {
         let held = rows.len();
         rows.extend(holders.iter().filter(|one| one.index == Some(index)).map(|one| row(one)));
         if rows.len() == held {
-            let (number, range) = (index.to_string(), range(index, of));
+            let (number, range) = (index.to_string(), range(index, range_count));
             rows.push(vec![number, range, "-".into(), "-".into(), "free".into()]);
         }
     }
     let held: Vec<usize> = holders.iter().filter_map(|one| one.index).collect();
-    (bar(of, &held), rows)
+    (bar(range_count, &held), rows)
 }
 
 fn row(one: &ShardContender) -> Vec<String> {
     let [host, pid] = owner_columns(one.owner.as_ref());
     let (number, range) = match (one.index, one.of) {
-        (Some(index), Some(of)) => (index.to_string(), range(index, of)),
+        (Some(index), Some(range_count)) => (index.to_string(), range(index, range_count)),
         _ => ("-".into(), "waits".into()),
     };
-    let node = format!("{}/{}", shown(one.group.name()), shown(one.path.name()));
+    let node = format!("{}/{}", display_name(one.group.name()), display_name(one.path.name()));
     vec![number, range, host, pid, node]
 }
 
-fn range(index: usize, of: usize) -> String {
-    let edge = |number: usize| short(number as f64 / of as f64);
+fn range(index: usize, range_count: usize) -> String {
+    let edge = |number: usize| format_bound(number as f64 / range_count as f64);
     format!("[{}, {})", edge(index), edge(index + 1))
 }
 
 /// Formats a number without trailing zeros.
-fn short(edge: f64) -> String {
+fn format_bound(edge: f64) -> String {
     let text = format!("{edge:.4}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

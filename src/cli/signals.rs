@@ -26,8 +26,8 @@ pub(super) struct Signals {
 impl Signals {
     pub(super) fn new() -> std::io::Result<Self> {
         Ok(Signals {
-            hangup: unless_ignored(SignalKind::hangup())?,
-            // Shells start background jobs with INT ignored. Then it only comes from `kill`, and counts.
+            hangup: listen_unless_ignored(SignalKind::hangup())?,
+            // Shells start background jobs with INT ignored. It is handled anyway: only `kill` sends it then.
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
         })
@@ -44,7 +44,7 @@ impl Signals {
 }
 
 /// Receives signals of `kind`. `None` if this process was started with them ignored, as by `nohup`.
-pub(super) fn unless_ignored(kind: SignalKind) -> std::io::Result<Option<unix::Signal>> {
+pub(super) fn listen_unless_ignored(kind: SignalKind) -> std::io::Result<Option<unix::Signal>> {
     if is_ignored(kind) { Ok(None) } else { signal(kind).map(Some) }
 }
 
@@ -70,6 +70,7 @@ fn is_ignored(kind: SignalKind) -> bool {
 #[derive(Clone, Debug, Default)]
 pub(super) struct SignalOwner(Arc<OnceLock<Owner>>);
 
+/// The part of the program that handles signals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
     Verb,
@@ -77,7 +78,7 @@ pub(super) enum Owner {
 }
 
 impl SignalOwner {
-    /// Lets `owner` handle signals. Returns `false` if the other one does.
+    /// Lets `owner` handle signals. Returns `false` if the other owner has claimed them first.
     pub(super) fn claim(&self, owner: Owner) -> bool {
         *self.0.get_or_init(|| owner) == owner
     }

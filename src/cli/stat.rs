@@ -9,13 +9,13 @@ use crate::path::ZkPath;
 use super::args;
 use super::context::Context;
 use super::describe::time;
-use super::names::shown;
+use super::names::display_name;
 use super::output::Stop;
 use super::target;
 use crate::item::Item;
 
 /// How many access lists are read at the same time. ZooKeeper has no request for several.
-const AT_ONCE: usize = 1024;
+const MAX_CONCURRENT_READS: usize = 1024;
 
 pub(super) async fn run(context: &mut Context, args: args::Stat) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
@@ -24,7 +24,7 @@ pub(super) async fn run(context: &mut Context, args: args::Stat) -> Result<(), S
         let reply = conn.acl(&target.path);
         async move { (target, reply.await) }
     });
-    let mut replies = stream::iter(requests).buffered(AT_ONCE);
+    let mut replies = stream::iter(requests).buffered(MAX_CONCURRENT_READS);
     while let Some((target, reply)) = replies.next().await {
         let Some((acl, stat)) = context.check(target.missing, reply) else { continue };
         let path = &target.path;
@@ -37,7 +37,7 @@ pub(super) async fn run(context: &mut Context, args: args::Stat) -> Result<(), S
 
 /// Formats a node as `zk stat` of Vitess does.
 fn text(path: &ZkPath, stat: &Stat, acl: &[Acl]) -> String {
-    let moment = |millis| time(millis, "%F %T%.6f");
+    let format_time = |millis| time(millis, "%F %T%.6f");
     // In hexadecimal, as in the logs of servers and in the JSON output.
     let owner = match stat.ephemeral_owner {
         0 => "0".to_string(),
@@ -46,9 +46,9 @@ fn text(path: &ZkPath, stat: &Stat, acl: &[Acl]) -> String {
     let mut text = format!(
         "Path: {}\nCreated: {}\nModified: {}\nSize: {}\nChildren: {}\nVersion: {}\n\
          Ephemeral: {}\nACL:",
-        shown(path),
-        moment(stat.ctime),
-        moment(stat.mtime),
+        display_name(path),
+        format_time(stat.ctime),
+        format_time(stat.mtime),
         stat.data_length,
         stat.num_children,
         stat.version,

@@ -1,7 +1,7 @@
 //! `zk supervise`: the first process in the group of a command that `zk lock` or `zk elect` runs.
 //!
-//! It starts the command. It kills the group when the process that holds the lock has ended, or has not
-//! extended the deadline in time.
+//! The supervisor starts the command. It kills the group when its parent, which holds the lock, has ended or
+//! has not extended the deadline in time.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -22,15 +22,15 @@ use super::args;
 use super::context::FAILED;
 use super::group::{Scope, children, exit_code};
 use super::output::print_error;
-use super::signals::unless_ignored;
+use super::signals::listen_unless_ignored;
 use crate::deadline::Deadline;
 use crate::error::{Error, ErrorKind};
 
-const NOT_RUN: u8 = 126;
+const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
 /// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
-const TICK: Duration = Duration::from_millis(250);
+const MAX_TICK: Duration = Duration::from_millis(250);
 
 /// How long child processes may continue after the command has ended, before they get TERM. The last
 /// process of a pipeline may still write, and a daemon needs time to leave the group.
@@ -53,7 +53,7 @@ pub(super) fn run(args: args::Supervise) -> u8 {
 
 async fn supervise(args: args::Supervise) -> io::Result<u8> {
     // Signals to the group are for the command. This process ignores them and ends last.
-    let mut ignored = vec![unless_ignored(SignalKind::hangup())?];
+    let mut ignored = vec![listen_unless_ignored(SignalKind::hangup())?];
     for kind in [
         SignalKind::interrupt(),
         SignalKind::quit(),
@@ -70,23 +70,23 @@ async fn supervise(args: args::Supervise) -> io::Result<u8> {
     set_child_subreaper(Some(getpid()))?;
     let feed = format!("/proc/{}/fd/{}", args.parent, args.feed);
     let feed = pipe::OpenOptions::new().open_receiver(feed)?;
-    let ours = getppid().map(Pid::as_raw_pid) == Some(args.parent);
-    let until = if ours { next_deadline(&feed).await } else { None };
+    let is_parent_alive = getppid().map(Pid::as_raw_pid) == Some(args.parent);
+    let until = if is_parent_alive { next_deadline(&feed).await } else { None };
     let until =
         until.ok_or_else(|| io::Error::other("the process that holds the lock has ended"))?;
     let code = match start(&args.command) {
         Ok(command) => {
             let mut supervisor = Supervisor { feed, until, children, command, status: None };
-            if let Some(scope) = supervisor.watch(&mut stops, args.kill_after).await {
-                // Only a process of the foreground group may do that, so it comes before the kill.
-                give_back(args.terminal);
+            if let Some(scope) = supervisor.monitor(&mut stops, args.kill_after).await {
+                // Only a process of the foreground group may hand over the terminal, so do it before the kill.
+                return_terminal(args.terminal);
                 supervisor.kill(scope).await;
             }
             supervisor.status.and_then(exit_code).unwrap_or(FAILED)
         }
         Err(code) => code,
     };
-    give_back(args.terminal);
+    return_terminal(args.terminal);
     Ok(code)
 }
 
@@ -96,23 +96,23 @@ fn start(command: &[OsString]) -> Result<Pid, u8> {
     let Some((program, arguments)) = command.split_first() else { return Err(NOT_FOUND) };
     match Command::new(program).args(arguments).spawn() {
         Ok(child) => Ok(Pid::from_child(&child)),
-        Err(err) => Err(not_started(program, err)),
+        Err(err) => Err(report_spawn_error(program, err)),
     }
 }
 
 /// Reports that `program` could not be started. Returns the exit code that shells use.
-pub(super) fn not_started(program: &OsStr, err: io::Error) -> u8 {
+pub(super) fn report_spawn_error(program: &OsStr, err: io::Error) -> u8 {
     let code = match err.kind() {
         io::ErrorKind::NotFound => NOT_FOUND,
-        _ => NOT_RUN,
+        _ => NOT_EXECUTABLE,
     };
     let program = program.to_string_lossy().into_owned();
     print_error(&Error::new("run", program, ErrorKind::Input).with_cause(err));
     code
 }
 
-/// Gives the terminal back to `terminal`, if this group has it.
-fn give_back(terminal: Option<i32>) {
+/// Makes the process group `terminal` the foreground group again, if this group is in the foreground.
+fn return_terminal(terminal: Option<i32>) {
     let Some(group) = terminal.and_then(Pid::from_raw) else { return };
     let stdin = io::stdin();
     if tcgetpgrp(&stdin).is_ok_and(|foreground| foreground == getpgrp()) {
@@ -159,18 +159,18 @@ struct Supervisor {
 impl Supervisor {
     /// Waits until all other processes of the group have ended.
     ///
-    /// Returns which processes to kill if a deadline has passed before.
-    async fn watch(&mut self, stops: &mut unix::Signal, kill_after: Duration) -> Option<Scope> {
+    /// Returns which processes to kill if a deadline passes or the parent ends first.
+    async fn monitor(&mut self, stops: &mut unix::Signal, kill_after: Duration) -> Option<Scope> {
         // When processes that the command has left behind get TERM, and KILL.
         let (mut term_at, mut kill_at) = (Duration::MAX, Duration::MAX);
-        while self.are_left(Scope::Group) {
+        while self.has_processes(Scope::Group) {
             let now = Deadline::since_boot();
             if self.status.is_some() && kill_at == Duration::MAX {
                 term_at = term_at.min(now.saturating_add(CHILDREN_GRACE));
                 if term_at <= now {
                     kill_at = now.saturating_add(kill_after);
-                    to_group(Signal::TERM);
-                    to_group(Signal::CONT);
+                    signal_group(Signal::TERM);
+                    signal_group(Signal::CONT);
                 }
             }
             if self.until <= now {
@@ -188,8 +188,8 @@ impl Supervisor {
                 },
                 _ = self.children.recv() => {}
                 // Undoes Ctrl-Z: a suspended command would keep the lock without working.
-                _ = stops.recv() => to_group(Signal::CONT),
-                () = sleep(left.min(TICK)) => {}
+                _ = stops.recv() => signal_group(Signal::CONT),
+                () = sleep(left.min(MAX_TICK)) => {}
             }
         }
         None
@@ -198,7 +198,7 @@ impl Supervisor {
     /// Kills our children until none is left. A process whose ancestors have ended becomes our child.
     async fn kill(&mut self, scope: Scope) {
         for _ in 0..KILL_ROUNDS {
-            if !self.are_left(scope) {
+            if !self.has_processes(scope) {
                 return;
             }
             for child in children() {
@@ -210,11 +210,11 @@ impl Supervisor {
             sleep(KILL_PAUSE).await;
         }
         // Kills the processes that are not visible as children, and this process.
-        to_group(Signal::KILL);
+        signal_group(Signal::KILL);
     }
 
     /// Whether other processes are running. Reaps those that have ended.
-    fn are_left(&mut self, scope: Scope) -> bool {
+    fn has_processes(&mut self, scope: Scope) -> bool {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.command => self.status = Some(status),
@@ -231,7 +231,7 @@ impl Supervisor {
     }
 }
 
-fn to_group(signal: Signal) {
+fn signal_group(signal: Signal) {
     // Cannot fail: this process is in the group.
     let _ = kill_process_group(getpgrp(), signal);
 }

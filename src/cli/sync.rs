@@ -6,9 +6,9 @@ use crate::path::ZkPath;
 use crate::tree::{self, Source as _, Step, SyncOptions};
 
 use super::context::Context;
-use super::names::{is_node, shown};
+use super::location::{Filter, Location};
+use super::names::{display_name, is_node};
 use super::output::{Stop, print_message};
-use super::place::{Filter, Place};
 use super::progress::Progress;
 
 /// The arguments of `zk sync`.
@@ -21,12 +21,13 @@ Examples:
 
 Copies data, access lists and sequence counters, and leaves ephemeral nodes
 alone. Nodes that only the target has are deleted at the end. If a subtree
-cannot be read, nothing is deleted, and the exit code is 3.
+cannot be read, nothing is deleted, and the exit code is 3. With --no-acl, new
+nodes get the default access list of their cell.
 
 After an interruption, run the same command again.")]
 pub(super) struct SyncTrees {
     #[command(flatten)]
-    how: How,
+    flags: SyncFlags,
     /// A node, zk://HOST:PORT/PATH, or a backup; with --server, write file:/PATH for /PATH
     pub(super) source: String,
     /// The node or zk://HOST:PORT/PATH to change
@@ -43,13 +44,14 @@ Examples:
 
 If the backup has one subtree, its top becomes PATH. If it has several, their
 whole paths go below PATH. Nodes in these subtrees that the backup lacks are
-deleted, unless the backup is partial.
+deleted, unless the backup is partial. With --no-acl, new nodes get the default
+access list of their cell.
 
 The whole file is checked first. After an interruption, run the same command
 again.")]
 pub(super) struct Restore {
     #[command(flatten)]
-    how: How,
+    flags: SyncFlags,
     /// Restore only this subtree of the backup
     #[arg(long, value_name = "SAVED_PATH")]
     only: Option<String>,
@@ -59,8 +61,9 @@ pub(super) struct Restore {
     pub(super) path: Option<String>,
 }
 
+/// The options that `zk sync` and `zk restore` have in common.
 #[derive(Debug, clap::Args)]
-struct How {
+struct SyncFlags {
     /// Make the changes, instead of showing them
     #[arg(short, long)]
     yes: bool,
@@ -79,22 +82,22 @@ struct How {
 
 pub(super) async fn run(context: &mut Context, args: SyncTrees) -> Result<(), Stop> {
     let target = open_target(context, &args.target)?;
-    let source = Place::open(context, &args.source)?;
-    start(context, source, target, args.how).await
+    let source = Location::open(context, &args.source)?;
+    check_and_apply(context, source, target, args.flags).await
 }
 
 pub(super) async fn restore(context: &mut Context, args: Restore) -> Result<(), Stop> {
-    let source = Place::file(&args.file, args.only.as_deref())?;
+    let source = Location::file(&args.file, args.only.as_deref())?;
     let target = match args.path {
         Some(path) => open_target(context, &path)?,
-        None => Place::nodes(context, vec![source.scope().top()]),
+        None => Location::nodes(context, vec![source.scope().top()]),
     };
-    start(context, source, target, args.how).await
+    check_and_apply(context, source, target, args.flags).await
 }
 
-fn open_target(context: &mut Context, text: &str) -> Result<Place, Stop> {
+fn open_target(context: &mut Context, text: &str) -> Result<Location, Stop> {
     match is_node(text) || text == "/" || text.starts_with("zk://") {
-        true => Ok(Place::open(context, text)?),
+        true => Ok(Location::open(context, text)?),
         false => Err(not_a_node(text)),
     }
 }
@@ -104,29 +107,29 @@ fn not_a_node(text: &str) -> Stop {
     Stop::Usage(err.with_detail("the target must be a node; use zk backup to write a file"))
 }
 
-async fn start(
+async fn check_and_apply(
     context: &mut Context,
-    mut source: Place,
-    target: Place,
-    how: How,
+    mut source: Location,
+    target: Location,
+    flags: SyncFlags,
 ) -> Result<(), Stop> {
     let (from, to) = (source.scope().top(), target.scope().top());
     let is_same_level = is_top(&from) && from.components().count() == to.components().count();
-    if is_top(&to) && !is_same_level && !how.keep && !how.force_top {
+    if is_top(&to) && !is_same_level && !flags.keep && !flags.force_top {
         let why = format!(
             "{} would replace all of it; name a node below it, or use --keep or --force-top",
-            shown(from)
+            display_name(from)
         );
         return Err(Stop::Usage(Error::new("", to, ErrorKind::BadArguments).with_detail(why)));
     }
     let options = SyncOptions {
-        aspects: how.filter.apply(&mut source)?,
-        keep_extra: how.keep,
-        dry_run: !how.yes,
-        containers: how.container,
+        aspects: flags.filter.apply(&mut source)?,
+        keep_extra: flags.keep,
+        dry_run: !flags.yes,
+        containers: flags.container,
         acl: Vec::new(),
     };
-    if apply(context, &source, &target, &options).await? > 0 && !how.yes {
+    if apply(context, &source, &target, &options).await? > 0 && !flags.yes {
         print_message("nothing was changed; add --yes to do it");
     }
     Ok(())
@@ -140,15 +143,15 @@ fn is_top(path: &ZkPath) -> bool {
 /// Syncs, and prints the plan or a summary. Returns the number of changes.
 pub(super) async fn apply(
     context: &mut Context,
-    source: &Place,
-    target: &Place,
+    source: &Location,
+    target: &Location,
     options: &SyncOptions,
 ) -> Result<usize, Stop> {
     let target = target.subtree().ok_or_else(|| not_a_node(""))?;
     let mut summary =
         Summary { is_plan: options.dry_run, is_finished: false, counts: Counts::default() };
     let progress = Progress::new("nodes");
-    progress.add_total(source.total());
+    progress.add_total(source.node_count());
     let mut printed = Ok(());
     let synced = tree::sync(source, &target, options, |step| {
         let (count, action, path) = match &step {
@@ -160,7 +163,7 @@ pub(super) async fn apply(
             Step::Deleted(path) => (&mut summary.counts.deleted, "delete", path),
             Step::Ephemeral(_) => return summary.counts.ephemerals += 1,
             Step::Skipped(err) => {
-                context.differs();
+                context.count_difference();
                 context.print(err.clone());
                 return summary.counts.skipped += 1;
             }
@@ -172,18 +175,18 @@ pub(super) async fn apply(
         }
         if printed.is_ok() && options.dry_run {
             let by = by.map(|by| format!(" +{by}")).unwrap_or_default();
-            printed = context.out.line(format!("{action:8}{}{by}", shown(path)));
+            printed = context.out.line(format!("{action:8}{}{by}", display_name(path)));
         }
     });
     let synced = synced.await;
     let printed = printed.and(context.out.flush());
     if synced.is_err() && summary.counts.changes() == 0 {
-        // The error says it all.
+        // Nothing has changed, so only the error is printed: an unfinished plan has no summary.
         summary.is_plan = true;
     }
     synced?;
     summary.is_finished = true;
-    context.done();
+    context.count_success();
     printed.map(|()| summary.counts.changes())
 }
 

@@ -13,7 +13,7 @@ use super::context::{Context, Missing};
 use super::names;
 
 /// How many patterns are resolved at the same time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_PATTERNS: usize = 16;
 
 /// A node that the command line names or matches.
 #[derive(Clone, Debug)]
@@ -97,7 +97,7 @@ pub(super) async fn resolve(context: &mut Context, nodes: &Nodes) -> Vec<Target>
     let conn = context.conn.clone();
     let searches: Vec<_> =
         patterns.iter().map(|pattern| wildcard::resolve(&*conn, [pattern])).collect();
-    let results: Vec<_> = stream::iter(searches).buffered(AT_ONCE).collect().await;
+    let results: Vec<_> = stream::iter(searches).buffered(MAX_CONCURRENT_PATTERNS).collect().await;
 
     let mut targets = Vec::new();
     let mut reported = HashSet::new();
@@ -114,10 +114,10 @@ pub(super) async fn resolve(context: &mut Context, nodes: &Nodes) -> Vec<Target>
             context.report_as_typed(err.with_detail(nothing_matches(pattern)));
         }
         if found.searched > 0 {
-            context.done();
+            context.count_success();
         }
         for failed in found.failed {
-            // A cell that does not answer fails for every pattern.
+            // An unreachable cell fails for every pattern, but is reported only once.
             if reported.insert(failed.prefix.clone()) {
                 context.report(failed.error.at(&failed.prefix));
             }

@@ -33,7 +33,7 @@ async fn code(line: &str) -> u8 {
     let owner = signals::SignalOwner::default();
     let mut context = Context::new(Arc::new(spy), cells, Duration::from_secs(10), owner, &args);
     dispatch(&mut context, args.verb).await.unwrap();
-    context.code()
+    context.exit_code()
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use crate::tree;
 
 use super::args::Touch;
 use super::context::{Context, Missing};
-use super::names::missing_parent;
+use super::names::with_parent_hint;
 use super::output::Stop;
 use super::target;
 use crate::item::Item;
@@ -69,7 +69,7 @@ async fn create(conn: &dyn Conn, path: &ZkPath, parents: bool) -> Result<Stat, E
         true => tree::create_all(conn, path, "", Mode::Persistent).await,
         false => conn.create(path, "", Mode::Persistent).await,
     };
-    created.map(|(_, stat)| stat).map_err(|err| missing_parent(err, path))
+    created.map(|(_, stat)| stat).map_err(|err| with_parent_hint(err, path))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ const GROUPS: [(&str, &str); 6] = [
 ];
 
 /// The flags of Vitess's `zk` that have other names here.
-const GO_FLAGS: [(&str, &str); 8] = [
+const VITESS_FLAGS: [(&str, &str); 8] = [
     ("-server", "--server"),
     ("-zk.addrs", "--server"),
     ("-zk.zkocc-addr", "--server"),
@@ -58,7 +58,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     for word in words.iter_mut().take_while(|word| *word != "--") {
         let Some(text) = word.to_str() else { continue };
         let (flag, value) = text.split_at(text.find('=').unwrap_or(text.len()));
-        if let Some((_, ours)) = GO_FLAGS.iter().find(|(go, _)| *go == flag) {
+        if let Some((_, ours)) = VITESS_FLAGS.iter().find(|(vitess, _)| *vitess == flag) {
             *word = format!("{ours}{value}").into();
         }
     }
@@ -99,6 +99,7 @@ fn grouped(command: Command) -> Command {
         .mut_subcommands(|verb| verb.hide(true))
 }
 
+/// Adds a tip to `err` if the unknown verb is in `FOREIGN_VERBS`.
 fn suggest(mut err: clap::Error) -> clap::Error {
     let text = |kind| err.get(kind).map(ToString::to_string).unwrap_or_default();
     let is_verb = text(ContextKind::Usage).contains(&format!("{} [OPTIONS]", program()));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Args;
 
 use super::context::Context;
-use super::lock::limited;
-use super::names::shown;
+use super::lock::with_timeout;
+use super::names::display_name;
 use super::output::Stop;
 use super::target;
 use crate::conn::{Conn, ConnExt as _};
@@ -20,7 +20,7 @@ use crate::watch::EventKind;
 /// The arguments of `zk wait`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Exit codes: 0 it is so; 5 it was not so within --timeout; 1 an error.
+Exit codes: 0 the condition is met; 5 it was not met within --timeout; 1 an error.
 
 Examples:
   zk wait --children /zk/local/app/jobs
@@ -54,13 +54,13 @@ pub(super) async fn run(context: &mut Context, args: WaitFor) -> Result<(), Stop
     if args.change || args.children {
         let change = next_change(&*context.conn, &path, &args).await?;
         context.out.item(|| Item::new(&path).with("change", change))?;
-        return context.out.line(format_args!("{change} {}", shown(&path)));
+        return context.out.line(format_args!("{change} {}", display_name(&path)));
     }
     let is_met = |node: Option<&Node>| match (&args.value, node) {
         (Some(value), node) => node.is_some_and(|node| node.data == value.as_bytes()),
         (None, node) => node.is_some() != args.gone,
     };
-    limited(wait_for(context.conn.clone(), path, is_met), args.timeout).await?;
+    with_timeout(wait_for(context.conn.clone(), path, is_met), args.timeout).await?;
     Ok(())
 }
 

@@ -12,11 +12,12 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use super::output::print_message;
 
-/// From now on, prints a line for each cell whose first connection attempt fails, if `level` has warnings.
+/// Installs the subscriber that prints a line for each cell whose first connection attempt fails.
 ///
-/// Without a subscriber, connections would start a thread for events that nothing prints.
-pub(super) fn warn(level: LevelFilter) {
-    // If the process has another subscriber, that one reports it.
+/// With `level` set to `OFF`, it prints nothing. It is installed anyway: without a subscriber, connections
+/// would start a thread for events that nothing prints.
+pub(super) fn install(level: LevelFilter) {
+    // If the process has another subscriber, that subscriber gets the warnings.
     let _ = tracing::subscriber::set_global_default(EarlyWarnings(level));
 }
 

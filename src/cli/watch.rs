@@ -16,9 +16,9 @@ use tokio::process::Command;
 use tokio::time::{Instant, timeout_at};
 
 use super::context::Context;
-use super::names::shown;
+use super::names::display_name;
 use super::output::{Stop, print_message, reader_gone};
-use super::supervise::not_started;
+use super::supervise::report_spawn_error;
 use super::target;
 use crate::error::Error;
 use crate::item::Item;
@@ -27,7 +27,7 @@ use crate::path::ZkPath;
 use crate::view::{self, Change, State, ViewOptions};
 
 /// If changes do not stop, the command runs after this many times `--debounce`.
-const LONGEST: u32 = 10;
+const MAX_DEBOUNCE_FACTOR: u32 = 10;
 
 /// The arguments of `zk watch`.
 #[derive(Debug, Args)]
@@ -40,9 +40,9 @@ Each line has a change and a path:
   reset     forget the nodes at and below this path; those that exist follow
 With --json, each line is an object, with the data of the node.
 
-With a COMMAND, zk prints nothing. It runs the command when it has read all nodes,
-and again after changes. $ZK_CHANGE and $ZK_PATH have the last change, and standard
-input has all lines since the last run.
+With a COMMAND, zk prints nothing. It runs the command for the initial state, and
+again after changes. $ZK_CHANGE and $ZK_PATH contain the last change, and standard
+input contains all lines since the last run.
 
 Examples:
   zk watch '/zk/*/vt/tablets/*'
@@ -90,19 +90,21 @@ struct Line {
     path: ZkPath,
     node: Option<Node>,
     /// Whether the command must run.
-    matters: bool,
+    triggers_command: bool,
 }
 
-/// Returns the line of a change, if it needs one. `subtrees` says which subtrees are being read.
+/// Returns the line of a change, if it needs one.
+///
+/// `subtrees` maps the root of each known subtree to whether its nodes are still loading.
 fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<Line, Error>> {
     let path = change.path().clone();
-    let (change, node, matters) = match change {
+    let (change, node, triggers_command) = match change {
         Change::Reset(root) => match subtrees.insert(root, true) {
             None => return None,
             Some(_) => ("reset", None, false),
         },
         Change::Created(_, node) => {
-            let is_new = !subtrees.iter().any(|(root, is_read)| *is_read && path.is_in(root));
+            let is_new = !subtrees.iter().any(|(root, is_loading)| *is_loading && path.is_in(root));
             (if is_new { "created" } else { "exists" }, Some(node), true)
         }
         Change::Updated(_, node) => ("updated", Some(node), true),
@@ -114,12 +116,12 @@ fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<L
         Change::State(_, State::Reading) => return None,
         Change::State(_, State::Ended(err)) => return Some(Err(err)),
     };
-    Some(Ok(Line { change, path, node, matters }))
+    Some(Ok(Line { change, path, node, triggers_command }))
 }
 
 impl Line {
     fn text(&self) -> String {
-        format!("{:8}{}", self.change, shown(&self.path))
+        format!("{:8}{}", self.change, display_name(&self.path))
     }
 
     fn item(&self) -> Item {
@@ -171,11 +173,11 @@ async fn run_after_changes(
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
     loop {
         let (mut input, mut last) = (String::new(), None);
-        // When to run the command.
-        let (mut settled, mut latest) = (None, None);
+        // The command runs at `run_at`. Each change postpones that time, but not beyond `deadline`.
+        let (mut run_at, mut deadline) = (None, None);
         loop {
-            let next = match settled {
-                Some(settled) => match timeout_at(settled, lines.next()).await {
+            let next = match run_at {
+                Some(run_at) => match timeout_at(run_at, lines.next()).await {
                     Ok(next) => next,
                     Err(_) => break,
                 },
@@ -195,10 +197,10 @@ async fn run_after_changes(
                 false => writeln!(input, "{}", line.text()),
             }
             .map_err(|_| Stop::Output(std::io::ErrorKind::OutOfMemory.into()))?;
-            if line.matters {
+            if line.triggers_command {
                 let now = Instant::now();
-                let latest = *latest.get_or_insert(now + args.debounce * LONGEST);
-                settled = Some(latest.min(now + args.debounce));
+                let deadline = *deadline.get_or_insert(now + args.debounce * MAX_DEBOUNCE_FACTOR);
+                run_at = Some(deadline.min(now + args.debounce));
                 last = Some(line);
             }
         }
@@ -209,7 +211,7 @@ async fn run_after_changes(
         let mut child = match command.spawn() {
             Ok(child) => child,
             Err(err) => {
-                context.exit_with(not_started(program, err));
+                context.exit_with(report_spawn_error(program, err));
                 return Ok(());
             }
         };

@@ -13,13 +13,13 @@ use crate::who::{Found, Queue, find};
 
 use super::args::Who;
 use super::context::Context;
-use super::describe::{counted, owner_columns, plain, since};
-use super::names::shown;
+use super::describe::{counted, owner_columns, short_text, since};
+use super::names::display_name;
 use super::output::{Output, Stop, table};
 use super::target;
 
 /// How many paths are read at the same time.
-const AT_ONCE: usize = 128;
+const MAX_CONCURRENT_READS: usize = 128;
 
 pub(super) async fn run(context: &mut Context, args: Who) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
@@ -33,12 +33,12 @@ pub(super) async fn run(context: &mut Context, args: Who) -> Result<(), Stop> {
         }
     });
     let searches: Vec<_> = searches.collect();
-    let mut all = stream::iter(searches).buffered(AT_ONCE);
+    let mut all = stream::iter(searches).buffered(MAX_CONCURRENT_READS);
     while let Some((target, found)) = all.next().await {
         let Some(found) = context.check(target.missing, found) else { continue };
         if several {
             context.out.block()?;
-            context.out.line(format_args!("{}:", shown(&target.path)))?;
+            context.out.line(format_args!("{}:", display_name(&target.path)))?;
         }
         found.show(&target.path, &mut context.out)?;
     }
@@ -53,7 +53,10 @@ impl Found {
                 let workers = workers.len();
                 out.item(|| Item::new(path).with("kind", "shards").with("workers", workers))?;
                 let workers = counted(workers, "worker");
-                out.line(format_args!("a shard lock with {workers}; see zk shards {}", shown(path)))
+                out.line(format_args!(
+                    "a shard lock with {workers}; see zk shards {}",
+                    display_name(path)
+                ))
             }
             Found::Barrier(barrier) => barrier.show(path, out),
             Found::Other(foreign) => foreign.show(path, out),
@@ -89,7 +92,7 @@ impl Queue {
     }
 
     fn row(&self, contender: &Contender) -> Vec<String> {
-        let part = match (contender.holds, self.is_election) {
+        let state = match (contender.holds, self.is_election) {
             (true, true) => "leads",
             (true, false) => "holds",
             (false, _) => "waits",
@@ -100,19 +103,19 @@ impl Queue {
         if contender.owner.is_none() {
             host = match contender.data.is_empty() && is_ephemeral {
                 true => format!("session {}", session(&contender.stat)),
-                false => plain(&String::from_utf8_lossy(&contender.data)),
+                false => short_text(&String::from_utf8_lossy(&contender.data)),
             };
         }
         let mut row = vec![
-            format!("{part}{mode}"),
+            format!("{state}{mode}"),
             host,
             pid,
             since(&contender.stat),
             if contender.holds { contender.token.to_string() } else { "-".into() },
             contender.names.name().to_owned(),
-            shown(contender.path.name()),
+            display_name(contender.path.name()),
         ];
-        // For example, it was created by hand. Others wait until it is deleted.
+        // A persistent contender, such as one created by hand, blocks the queue until it is deleted.
         row.extend((!is_ephemeral).then(|| "no session".to_owned()));
         row
     }
@@ -131,7 +134,7 @@ pub(super) async fn holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
 /// Describes the owner of a node in one line: host and process, or the node's data.
 fn owner_text(owner: Option<&Owner>, data: &[u8]) -> Option<String> {
     match owner {
-        Some(owner) => Some(format!("{} pid {}", plain(&owner.hostname), owner.pid)),
-        None => Some(plain(&String::from_utf8_lossy(data))).filter(|text| text != "-"),
+        Some(owner) => Some(format!("{} pid {}", short_text(&owner.hostname), owner.pid)),
+        None => Some(short_text(&String::from_utf8_lossy(data))).filter(|text| text != "-"),
     }
 }

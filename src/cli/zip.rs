@@ -17,14 +17,14 @@ use crate::tree::{self, Entry, ScanOptions, Scope, Source as _};
 use super::args::Nodes;
 use super::backup::{NewFile, file_error};
 use super::context::{Context, FAILED};
-use super::names::shown;
+use super::location::Location;
+use super::names::display_name;
 use super::output::{Stop, print_message};
-use super::place::Place;
 use super::progress::Progress;
 use super::target;
 
 /// `unzip` writes when it has read this many bytes of paths and data.
-const BYTES: usize = 256 << 10;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// The arguments of `zk zip`.
 #[derive(Debug, clap::Args)]
@@ -39,7 +39,7 @@ pub(super) struct Zip {
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
     /// The file to write; its name ends with .zip
-    #[arg(value_parser = zip_name)]
+    #[arg(value_parser = parse_zip_name)]
     file: PathBuf,
 }
 
@@ -47,8 +47,8 @@ pub(super) struct Zip {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  zk unzip vt.zip /               to the saved paths
-  zk unzip vt.zip /zk/sjc/old     the whole saved paths below this node
+  zk unzip vt.zip /               write to the saved paths
+  zk unzip vt.zip /zk/sjc/old     write to /zk/sjc/old/SAVED_PATH
 
 Existing data is overwritten, and nothing is deleted.")]
 pub(super) struct Unzip {
@@ -57,20 +57,20 @@ pub(super) struct Unzip {
     dry_run: bool,
     /// A zip archive
     file: PathBuf,
-    /// The node below which the saved paths go
+    /// The prefix for the saved paths
     path: String,
 }
 
-fn zip_name(name: &str) -> Result<PathBuf, &'static str> {
+fn parse_zip_name(name: &str) -> Result<PathBuf, &'static str> {
     name.ends_with(".zip").then(|| name.into()).ok_or("the name must end with .zip")
 }
 
 pub(super) async fn zip(context: &mut Context, args: Zip) -> Result<(), Stop> {
     let found = target::resolve(context, &Nodes { force: false, paths: args.paths }).await;
-    if context.code() == FAILED {
+    if context.exit_code() == FAILED {
         return Ok(());
     }
-    let source = Place::nodes(context, found.into_iter().map(|target| target.path).collect());
+    let source = Location::nodes(context, found.into_iter().map(|target| target.path).collect());
     let Scope { roots, excluded } = source.scope().clone();
     let mut entries =
         source.entries(roots.clone(), ScanOptions { excluded, ..ScanOptions::default() });
@@ -90,7 +90,7 @@ pub(super) async fn zip(context: &mut Context, args: Zip) -> Result<(), Stop> {
                 progress.add(1);
             }
             Err(err) if err.kind() == ErrorKind::NoAuth => {
-                context.differs();
+                context.count_difference();
                 context.print(err);
             }
             Err(err) => return Err(err.into()),
@@ -111,33 +111,37 @@ fn modified(entry: &Entry) -> Option<zip::DateTime> {
 }
 
 pub(super) async fn unzip(context: &mut Context, args: Unzip) -> Result<(), Stop> {
-    let (top, largest) = (target::literal(&args.path)?, context.largest_node());
+    let (top, max_bytes) = (target::literal(&args.path)?, context.max_node_size());
     let failed = |err| file_error(&args.file, err);
     let file = BufReader::new(File::open(&args.file).map_err(failed)?);
     let mut archive = ZipArchive::new(file).map_err(|err| failed(err.into()))?;
     let count = archive.len();
-    // A damaged archive must write nothing.
+    // Reads the whole archive first, so that nothing is written if it is damaged.
     for index in 0..count {
-        let Some((path, _)) = read(&mut archive, index, &top, largest).map_err(failed)? else {
+        let Some((path, _)) = read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
+        else {
             continue;
         };
         if args.dry_run {
-            context.out.line(shown(&path))?;
+            context.out.line(display_name(&path))?;
             context.out.item(|| Item::new(&path))?;
         }
     }
     if args.dry_run {
         return Ok(());
     }
-    let mut written = Written { progress: Progress::new("nodes written"), is_finished: false };
+    let mut written =
+        UnzipProgress { progress: Progress::new("nodes written"), is_finished: false };
     written.progress.add_total(count);
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for index in 0..count {
-        if let Some((path, data)) = read(&mut archive, index, &top, largest).map_err(failed)? {
+        if let Some((path, data)) =
+            read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
+        {
             bytes += path.as_str().len() + data.len();
             batch.push((path, data));
         }
-        if bytes >= BYTES || index + 1 == count {
+        if bytes >= MAX_BATCH_BYTES || index + 1 == count {
             tree::put_many(&*context.conn, batch.clone(), Mode::Persistent).await?;
             written.progress.add(batch.len());
             batch.drain(..).try_for_each(|(path, _)| context.out.item(|| Item::new(&path)))?;
@@ -149,11 +153,11 @@ pub(super) async fn unzip(context: &mut Context, args: Unzip) -> Result<(), Stop
 }
 
 /// Returns the path and the data of a file in `archive`, or `None` for a directory.
-fn read(
+fn read_entry(
     archive: &mut ZipArchive<BufReader<File>>,
     index: usize,
     top: &ZkPath,
-    largest: usize,
+    max_bytes: usize,
 ) -> io::Result<Option<(ZkPath, Vec<u8>)>> {
     let file = archive.by_index(index)?;
     if file.name_raw().ends_with(b"/") {
@@ -163,27 +167,27 @@ fn read(
     let name = std::str::from_utf8(file.name_raw()).map_err(io::Error::other)?;
     let path = top.join(name.trim_start_matches('/')).map_err(io::Error::other)?;
     let mut data = Vec::new();
-    if file.take(largest as u64 + 1).read_to_end(&mut data)? > largest {
+    if file.take(max_bytes as u64 + 1).read_to_end(&mut data)? > max_bytes {
         return Err(io::Error::other(format!(
-            "{path} is too large: a node holds less than {largest} bytes"
+            "{path} is too large: a node holds less than {max_bytes} bytes"
         )));
     }
     Ok(Some((path, data)))
 }
 
 /// Prints the number of written nodes on drop, unless `unzip` has finished.
-struct Written {
+struct UnzipProgress {
     progress: Progress,
     is_finished: bool,
 }
 
-impl Written {
+impl UnzipProgress {
     fn finish(&mut self) {
         self.is_finished = true;
     }
 }
 
-impl Drop for Written {
+impl Drop for UnzipProgress {
     fn drop(&mut self) {
         if !self.is_finished {
             let count = self.progress.count();

@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind};
 use crate::path::{CellName, Rebase};
 use crate::request::{Reply, Request};
 
-/// The connections of a process: one per cell, however the cell is spelled.
+/// The connections of a process: one per cell, shared by aliases such as `local`.
 ///
 /// Cells on the same servers share a session if they have the same credentials and none contains
 /// another. Closing the connection of one cell ends what that cell has in the session, and nothing
@@ -51,7 +51,7 @@ struct State {
     routes: HashMap<Box<str>, Arc<Route>>,
 }
 
-/// The connection to a cell, for paths as callers spell them.
+/// The connection to a cell under one of its names, with the path mapping for that name.
 pub(super) struct Route {
     /// The name in the configuration.
     pub(super) cell: CellName,
@@ -70,7 +70,7 @@ impl ConnCache {
     /// A cache for `cells` with the default dialers. Does no I/O.
     #[doc(alias = "NewConnCache")]
     pub fn new(cells: Cells) -> Self {
-        Self::with_dialers(cells, dialer::all(None))
+        Self::with_dialers(cells, dialer::defaults(None))
     }
 
     /// A cache that uses the first of `dialers` that supports the address of a cell.
@@ -84,19 +84,19 @@ impl ConnCache {
         self.0.state().cells.clone()
     }
 
-    /// Returns the route to the cell that callers call `name`.
+    /// Returns the route for `name`, the cell name or alias in a path.
     pub(super) fn route(&self, name: &str) -> Result<Arc<Route>, Error> {
         let state = &mut *self.0.state();
         if let Some(route) = state.routes.get(name) {
             return Ok(route.clone());
         }
-        let called = CellName::new(name)?;
-        let config = state.cells.cell(&called)?;
-        let rebase = Rebase::new(Cells::path_of(&called), config.mount().to().clone());
+        let cell_name = CellName::new(name)?;
+        let config = state.cells.cell(&cell_name)?;
+        let rebase = Rebase::new(Cells::path_of(&cell_name), config.mount().to().clone());
         let cell = config.name.clone();
         let cells = state.cells.clone();
         let conn = self.0.conn(state, config.clone())?;
-        let conn = read_server::reads(conn, &config, cells.read_server_of(&called)?)?;
+        let conn = read_server::wrap(conn, &config, cells.read_server_of(&cell_name)?)?;
         let route = Arc::new(Route { cell, conn, rebase });
         state.routes.insert(name.into(), route.clone());
         Ok(route)
@@ -129,7 +129,7 @@ impl ConnCache {
         let Some(slots) = state.slots.as_mut() else { return };
         let before: Vec<CellConfig> = slots.values().map(|slot| slot.cell.clone()).collect();
         // Cells that share a session can only move together.
-        let moves_as_one = |from: &CellConfig, to: &CellConfig| {
+        let may_move_together = |from: &CellConfig, to: &CellConfig| {
             let mut others = before.iter().filter(|other| dialer::share_session(other, from));
             others.all(|other| {
                 // A removed cell is closed, so it does not matter.
@@ -137,7 +137,8 @@ impl ConnCache {
             })
         };
         slots.retain(|name, slot| {
-            let stays = cells.cell(name).is_ok_and(|cell| slot.change_address(cell, moves_as_one));
+            let stays =
+                cells.cell(name).is_ok_and(|cell| slot.change_address(cell, may_move_together));
             if !stays {
                 // Closing continues in the background.
                 drop(slot.dialled.conn().close());
@@ -164,20 +165,21 @@ impl ConnCache {
 impl Slot {
     /// Changes the configuration. Returns whether the connection can still be used.
     ///
-    /// `try_switch_servers` says whether the session may move from one address to another.
+    /// `may_move` says whether the session may move from one address to another.
     fn change_address(
         &mut self,
         cell: CellConfig,
-        try_switch_servers: impl Fn(&CellConfig, &CellConfig) -> bool,
+        may_move: impl Fn(&CellConfig, &CellConfig) -> bool,
     ) -> bool {
         if self.cell == cell {
             return true;
         }
-        let moved = CellConfig { address: cell.address.clone(), ..self.cell.clone() } == cell;
-        let follows =
-            moved && try_switch_servers(&self.cell, &cell) && self.dialled.change_address(&cell);
+        let is_only_address =
+            CellConfig { address: cell.address.clone(), ..self.cell.clone() } == cell;
+        let has_moved =
+            is_only_address && may_move(&self.cell, &cell) && self.dialled.change_address(&cell);
         self.cell = cell;
-        follows
+        has_moved
     }
 }
 
@@ -200,7 +202,7 @@ impl Inner {
             }
         };
         let conn = slot.dialled.conn().clone();
-        Ok(Arc::new(Cached { cache: Arc::downgrade(self), cell: name, conn }))
+        Ok(Arc::new(PooledConn { cache: Arc::downgrade(self), cell: name, conn }))
     }
 
     fn dial(&self, config: &CellConfig) -> Result<CellConnection, Error> {
@@ -230,13 +232,13 @@ impl fmt::Debug for ConnCache {
 
 /// A connection of a cache. Closing it also removes it from the cache.
 #[derive(Debug)]
-struct Cached {
+struct PooledConn {
     cache: Weak<Inner>,
     cell: CellName,
     conn: Arc<dyn Conn>,
 }
 
-impl Conn for Cached {
+impl Conn for PooledConn {
     fn call(&self, request: Request) -> Pending<Reply> {
         self.conn.call(request)
     }
@@ -257,7 +259,7 @@ impl Conn for Cached {
     }
 }
 
-impl fmt::Display for Cached {
+impl fmt::Display for PooledConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.conn.fmt(f)
     }

@@ -4,15 +4,16 @@
 //! later reply, so an entry is invalid before its caller can have seen anything newer. That keeps the
 //! guarantees of a ZooKeeper session: callers see their own writes, and never read backwards.
 //!
-//! Nothing depends on what `moka` keeps. Each entry has the [stamp](stamps) of its path from before it
-//! was read, and counts only while that is the current one. So a late reply cannot hide a change.
+//! Correctness does not depend on which entries `moka` keeps. Each entry has the [stamp](stamps) that its
+//! path had before the read, and is valid only while that stamp is current. So a late reply cannot hide a
+//! change.
 
-mod barrier;
 mod entry;
 mod options;
 mod preload;
 mod stamps;
 mod subtree;
+mod sync_queue;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -23,11 +24,11 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, WeakShared};
 
 pub use self::options::CacheOptions;
-pub(crate) use self::subtree::{Listener, News};
+pub(crate) use self::subtree::{Listener, Notification};
 
-use self::barrier::Barriers;
 use self::entry::{Entry, Key, Kind, Value};
 use self::subtree::{Subtrees, Ticket};
+use self::sync_queue::SyncQueues;
 use super::{Conn, ConnExt as _, Pending};
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -76,15 +77,15 @@ struct Cache {
     options: CacheOptions,
     entries: moka::sync::Cache<Key, Arc<Entry>>,
     subtrees: Subtrees,
-    /// Reads that are under way. Others for the same path wait for their reply.
+    /// Reads in flight. Later reads with the same key share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
-    barriers: Arc<Barriers>,
+    sync_queues: Arc<SyncQueues>,
 }
 
 /// The reply to a read that may have several callers.
 type Answer = BoxFuture<'static, Result<Value, Error>>;
 
-/// A read that is under way.
+/// A read in flight whose reply will be cached.
 struct Fill {
     id: u64,
     ticket: Ticket,
@@ -92,8 +93,8 @@ struct Fill {
     answer: WeakShared<Answer>,
 }
 
-/// The longest time that `moka` accepts, almost.
-const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The cap on the lifetime of entries, because `moka` panics on extreme durations.
+const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The reply to [`CachedConn::read`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,17 +129,18 @@ impl CachedConn {
             .max_capacity(options.max_bytes)
             .weigher(|key: &Key, entry: &Arc<Entry>| entry.size(key))
             .eviction_policy(moka::policy::EvictionPolicy::lru())
-            .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(YEAR))
+            .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
             .build();
         let subtrees = Subtrees::new(conn.clone(), listener);
-        let (fills, barriers) = (Mutex::default(), Arc::default());
-        let cache = Arc::new(Cache { conn, options, entries, subtrees, fills, barriers });
+        let (fills, sync_queues) = (Mutex::default(), Arc::default());
+        let cache = Arc::new(Cache { conn, options, entries, subtrees, fills, sync_queues });
         preload::start(&cache);
         CachedConn(cache)
     }
 
-    /// Waits until reads of `path` can be cached: its cell is watched. That starts with the first read,
-    /// and needs no call of this method.
+    /// Waits until the cell of `path` is watched, so that its reads can be cached.
+    ///
+    /// The first read also starts the watch, so calling this is optional.
     ///
     /// Returns at once if the cell cannot be watched.
     ///
@@ -192,7 +194,7 @@ impl CachedConn {
 }
 
 /// A reply from memory.
-struct Found {
+struct Hit {
     reply: Result<Reply, Error>,
     age: Duration,
     is_reachable: bool,
@@ -201,7 +203,7 @@ struct Found {
 impl Cache {
     fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
         let kind = match &request.op {
-            // It names the session that must answer.
+            // A read for a specific session must reach that session.
             _ if request.session.is_some() && !request.op.is_write() => None,
             Op::Get(LeaveWatch::No) => Some(Kind::Node),
             Op::Exists(LeaveWatch::No) => Some(Kind::Stat),
@@ -211,7 +213,7 @@ impl Cache {
             }
             Op::Sync => {
                 return match self.subtrees.root(&request.path) {
-                    Some(root) => self.barriers.wait(&self.conn, &root, request),
+                    Some(root) => self.sync_queues.wait(&self.conn, &root, request),
                     None => self.conn.call(request),
                 };
             }
@@ -219,7 +221,7 @@ impl Cache {
         };
         let Some(kind) = kind else {
             if request.op.is_write() {
-                self.subtrees.written(&request);
+                self.subtrees.invalidate_written(&request);
             }
             return self.conn.call(request);
         };
@@ -229,16 +231,17 @@ impl Cache {
         }
     }
 
-    /// Returns the reply to `request` if it is cached and not older than `oldest`.
-    fn find(&self, request: &Request, kind: Kind, oldest: Duration) -> Option<Found> {
+    /// Returns the reply to `request` if it is cached and not older than `max_age`.
+    fn find(&self, request: &Request, kind: Kind, max_age: Duration) -> Option<Hit> {
         kind.sources().iter().find_map(|source| {
             let entry = self.entries.get(&Key { path: request.path.clone(), kind: *source })?;
-            let age = entry.read.elapsed();
+            let age = entry.sent.elapsed();
             let is_reachable = match entry.ticket.outage()? {
-                None if age <= oldest => true,
-                // If the reply was too old before the outage, its reader may have lost the right to it by then.
+                None if age <= max_age => true,
+                // During an outage, use only entries that were fresh when it began: the ACL of an older one
+                // may have changed.
                 Some(outage)
-                    if outage < self.options.max_stale && age.saturating_sub(outage) <= oldest =>
+                    if outage < self.options.max_stale && age.saturating_sub(outage) <= max_age =>
                 {
                     false
                 }
@@ -247,7 +250,7 @@ impl Cache {
             if !self.subtrees.is_current(&entry.ticket) {
                 return None;
             }
-            Some(Found { reply: entry.value.reply(kind, request)?, age, is_reachable })
+            Some(Hit { reply: entry.value.reply(kind, request)?, age, is_reachable })
         })
     }
 
@@ -259,18 +262,18 @@ impl Cache {
         let key = Key { path: request.path.clone(), kind };
         let mut fills = self.fills();
         let joined = fills.get(&key).and_then(|fill| {
-            // It must see all that this one would see, and end in time.
-            let is_equal =
+            // The read in flight must have missed no change, and must end by the deadline of this one.
+            let can_join =
                 self.subtrees.is_current(&fill.ticket) && fill.deadline <= request.deadline;
-            if is_equal { fill.answer.upgrade() } else { None }
+            if can_join { fill.answer.upgrade() } else { None }
         });
         let is_joined = joined.is_some();
         let answer = joined.unwrap_or_else(|| {
             let (id, deadline) = (fastrand::u64(..), request.deadline);
-            let filling = Filling { cache: self.clone(), key: key.clone(), id };
+            let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let (stored, sent) = (ticket.clone(), Deadline::now());
             let read = self.conn.call(request.clone());
-            let answer = async move { filling.end(read.await, stored, sent) }.boxed().shared();
+            let answer = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             if let Some(answer) = answer.downgrade() {
                 fills.insert(key, Fill { id, ticket, deadline, answer });
             }
@@ -285,7 +288,7 @@ impl Cache {
                         || Err(Error::unexpected_reply(request.op.name(), &request.path));
                     value.reply(kind, &request).unwrap_or_else(unexpected)
                 }
-                // Its deadline was earlier.
+                // The shared read may have had an earlier deadline, so try again.
                 Err(_) if is_joined => conn.call(request).await,
                 Err(err) => Err(err),
             }
@@ -297,13 +300,13 @@ impl Cache {
         self: &Arc<Self>,
         request: &Request,
         reads: Vec<Read>,
-        oldest: Duration,
+        max_age: Duration,
     ) -> Pending<Reply> {
         let mut replies = Vec::with_capacity(reads.len());
         let mut missing = Vec::new();
         for (index, read) in reads.into_iter().enumerate() {
             let one = request.subrequest(read.op(), read.path().clone());
-            match self.find(&one, Kind::of(&read), oldest).filter(|_| request.session.is_none()) {
+            match self.find(&one, Kind::of(&read), max_age).filter(|_| request.session.is_none()) {
                 Some(found) => replies.push(found.reply.and_then(|reply| read.reply(reply))),
                 None => {
                     replies.push(Err(Error::unexpected_reply(read.name(), read.path())));
@@ -330,10 +333,10 @@ impl Cache {
     }
 
     /// Caches `value` for `path`, unless a change has invalidated `ticket`.
-    fn store(&self, path: &ZkPath, value: Value, ticket: Ticket, read: Deadline) {
+    fn store(&self, path: &ZkPath, value: Value, ticket: Ticket, sent: Deadline) {
         if self.subtrees.is_current(&ticket) {
             let key = Key { path: path.clone(), kind: value.kind() };
-            self.entries.insert(key, Arc::new(Entry { value, ticket, read }));
+            self.entries.insert(key, Arc::new(Entry { value, ticket, sent }));
         }
     }
 
@@ -343,14 +346,14 @@ impl Cache {
 }
 
 /// Removes a read from [`Cache::fills`] when it has ended or is no longer needed.
-struct Filling {
+struct FillGuard {
     cache: Arc<Cache>,
     key: Key,
     id: u64,
 }
 
-impl Filling {
-    fn end(
+impl FillGuard {
+    fn finish(
         self,
         reply: Result<Reply, Error>,
         ticket: Ticket,
@@ -362,7 +365,7 @@ impl Filling {
     }
 }
 
-impl Drop for Filling {
+impl Drop for FillGuard {
     fn drop(&mut self) {
         let mut fills = self.cache.fills();
         if fills.get(&self.key).is_some_and(|fill| fill.id == self.id) {

@@ -26,12 +26,12 @@ pub trait Dialer: Debug + Send + Sync + 'static {
 }
 
 /// Moves a connection to the new address of its cell. Returns `false` if that is not possible.
-type Moves = Box<dyn Fn(&CellConfig) -> bool + Send + Sync>;
+type MoveFn = Box<dyn Fn(&CellConfig) -> bool + Send + Sync>;
 
 /// A connection to a cell, which may be able to move to another address.
 pub struct CellConnection {
     conn: Arc<dyn Conn>,
-    moves: Option<Moves>,
+    moves: Option<MoveFn>,
 }
 
 impl CellConnection {
@@ -68,8 +68,8 @@ impl fmt::Debug for CellConnection {
     }
 }
 
-/// The default dialer. `give_up_after` is that of [`SessionOptions`].
-pub(crate) fn all(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
+/// The default list of dialers. For `give_up_after`, see [`SessionOptions`].
+pub(crate) fn defaults(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
     vec![Arc::new(CellDialer { sessions: Sessions::default(), give_up_after })]
 }
 
@@ -89,7 +89,7 @@ impl Dialer for CellDialer {
                 .map(movable),
             Address::Memory(file) => in_memory(cell, file.as_deref()),
             Address::Replicated(set) => replicated(cell, self.give_up_after, |_| {})
-                .map(|(conn, quorums)| movable_set(conn, quorums, set.clone())),
+                .map(|(conn, quorums)| movable_replicated(conn, quorums, set.clone())),
         })
     }
 }
@@ -106,7 +106,7 @@ fn quorum(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConn
     }
 }
 
-/// Connects to the servers of `cell` without a chroot. Also returns the top of the cell on them.
+/// Connects to the servers of `cell` without a chroot. Also returns the root of the cell on those servers.
 #[cfg(feature = "cli")]
 pub(crate) fn whole_quorum(
     cell: &CellConfig,
@@ -141,19 +141,23 @@ fn movable(conn: ZkConn) -> CellConnection {
     })
 }
 
-fn movable_set(conn: GlobalConn, quorums: Vec<CellConnection>, set: Replicas) -> CellConnection {
+fn movable_replicated(
+    conn: GlobalConn,
+    quorums: Vec<CellConnection>,
+    set: Replicas,
+) -> CellConnection {
     let before = Mutex::new(set);
     CellConnection::new(conn).on_address_change(move |cell| {
         let mut before = before.lock().unwrap_or_else(PoisonError::into_inner);
         let Address::Replicated(after) = &cell.address else { return false };
         let addresses = before.quorums.iter().zip(&after.quorums);
-        let follows = moves_in_place(&before, after)
+        let has_moved = differs_only_in_addresses(&before, after)
             && quorums.iter().zip(addresses).all(|(quorum, (old, new))| {
                 let moved = CellConfig { address: new.clone(), ..cell.clone() };
                 old == new || quorum.change_address(&moved)
             });
         *before = after.clone();
-        follows
+        has_moved
     })
 }
 
@@ -162,9 +166,10 @@ fn home(cell: &CellConfig) -> ZkPath {
     ZkPath::root().child("zkcells").child(cell.name.as_str())
 }
 
-/// Whether quorums only changed their addresses. If two had swapped places, a session would be
-/// looked for on the wrong quorum.
-fn moves_in_place(before: &Replicas, after: &Replicas) -> bool {
+/// Whether only the addresses of quorums have changed, not their order.
+///
+/// If two quorums had swapped places, their sessions would be resumed on the wrong servers.
+fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
     let same = Replicas { quorums: before.quorums.clone(), ..after.clone() } == *before;
     same && before.quorums.len() == after.quorums.len()
         && before.quorums.iter().zip(&after.quorums).all(|(old, new)| {
@@ -206,7 +211,7 @@ pub(crate) fn replicated(
         top: cell.mount().to().clone(),
         max_request: cell.max_request,
         acl: cell.acl.clone().unwrap_or_default(),
-        inits_itself: set.is_memory(),
+        auto_init: set.is_memory(),
         ..GlobalOptions::default()
     };
     adjust(&mut options);

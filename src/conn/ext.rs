@@ -366,9 +366,9 @@ impl<C: Conn + ?Sized> ConnExt for C {}
 
 /// Explains that the parent is missing, if a create failed with `NoNode`.
 fn missing_parent(err: Error, is_create: impl FnOnce(Option<usize>) -> bool) -> Error {
-    let is_told = err.kind() != ErrorKind::NoNode || err.detail().is_some();
+    let lacks_detail = err.kind() == ErrorKind::NoNode && err.detail().is_none();
     match ZkPath::sequence_prefix(err.path()).ok().and_then(|path| path.parent()) {
-        Some(parent) if !is_told && is_create(err.index()) => err.with_detail(format!(
+        Some(parent) if lacks_detail && is_create(err.index()) => err.with_detail(format!(
             "its parent {parent} is missing; tree::create_all creates parents too"
         )),
         _ => err,
@@ -379,7 +379,7 @@ fn send<C: Conn + ?Sized, T: Send + 'static>(
     conn: &C,
     op: Op,
     path: Result<ZkPath, Error>,
-    open: impl FnOnce(Reply) -> Option<T> + Send + 'static,
+    extract: impl FnOnce(Reply) -> Option<T> + Send + 'static,
 ) -> Pending<T> {
     let name = op.name();
     let path = match path {
@@ -388,7 +388,7 @@ fn send<C: Conn + ?Sized, T: Send + 'static>(
     };
     let shown = path.clone();
     conn.call(Request::new(op, path))
-        .and_then(move |reply| open(reply).ok_or_else(|| Error::unexpected_reply(name, &shown)))
+        .and_then(move |reply| extract(reply).ok_or_else(|| Error::unexpected_reply(name, &shown)))
 }
 
 #[cfg(test)]

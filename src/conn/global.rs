@@ -69,7 +69,7 @@ struct Shared {
     quorums: Vec<Arc<dyn Conn>>,
     options: GlobalOptions,
     gate: Mutex<Gate>,
-    /// Signals that a call has begun to wait at the gate.
+    /// Signals that a call has been queued in the `Gate`.
     queued: Notify,
     /// The verified primary.
     route: watch::Sender<Option<Arc<Route>>>,
@@ -81,9 +81,9 @@ struct Shared {
 }
 
 impl GlobalConn {
-    /// Joins `quorums`, which are numbered from 1. The first is the primary until another is promoted.
+    /// Connects `quorums`, which are numbered from 1. The first is the primary until another is promoted.
     ///
-    /// Each needs a session of its own, which should keep [null data](crate::null).
+    /// Each quorum needs a session of its own, which should keep [null data](crate::null).
     pub fn new(quorums: impl IntoIterator<Item = Arc<dyn Conn>>, options: GlobalOptions) -> Self {
         let quorums: Vec<_> = quorums.into_iter().collect();
         GlobalConn(Arc::new(Shared {
@@ -127,7 +127,7 @@ impl Shared {
         &self.quorums[index]
     }
 
-    /// Returns an error about the whole cell.
+    /// Returns an error about the whole cell. The name of the cell replaces `CELL` in `why`.
     fn error(&self, kind: ErrorKind, why: impl AsRef<str>) -> Error {
         let why = why.as_ref().replace("CELL", self.options.home.name());
         Error::new("cell", self.options.home.name(), kind).with_detail(why)
@@ -174,7 +174,7 @@ impl Conn for GlobalConn {
         let shared = self.0.clone();
         shared.close_gate();
         spawn(async move {
-            // This process may be the only replicator. Otherwise the next one copies the rest.
+            // This process may be the only replicator, so its last writes are copied before it stops.
             shared.finish_writes().await;
             shared.is_stopped.send_replace(true);
             join_all(shared.quorums.iter().map(Conn::close)).await.into_iter().collect()

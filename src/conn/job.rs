@@ -17,12 +17,12 @@ pub(super) struct Job<S = ()> {
     pub(super) request: Arc<Request>,
     pub(super) state: S,
     /// The highest zxid that the connection had seen when the request was sent.
-    pub(super) before: i64,
-    /// Counts the reply, with the time since the call.
+    pub(super) zxid_before: i64,
+    /// The meters that count the reply, and the time of the call.
     pub(super) meter: Option<(Arc<Meters>, Instant)>,
     /// `None` after the reply. A call that timed out is answered before the server does.
     responder: Option<Responder<Reply>>,
-    /// Deletes the nodes of a request whose reply is not claimed.
+    /// Sends the deletes if the reply is not claimed. `None` unless the request deletes abandoned nodes.
     abandon: Option<Call>,
     /// Whether an earlier attempt may have been applied, and undone by another client.
     may_be_applied: bool,
@@ -32,12 +32,12 @@ impl<S: Default> Job<S> {
     /// A call and its future reply.
     pub(super) fn new(request: Request, abandon: Option<Call>) -> (Self, Pending<Reply>) {
         let request = Arc::new(request);
-        let asked = request.clone();
-        let (responder, pending) = Pending::channel(move || asked.error(ErrorKind::Closed));
+        let for_error = request.clone();
+        let (responder, pending) = Pending::channel(move || for_error.error(ErrorKind::Closed));
         let job = Job {
             request,
             state: S::default(),
-            before: 0,
+            zxid_before: 0,
             meter: None,
             responder: Some(responder),
             abandon,
@@ -100,12 +100,12 @@ impl<S> Job<S> {
         None
     }
 
-    /// Whether the caller has dropped the reply.
+    /// Whether no caller waits for the reply: it was dropped, or the call was answered already.
     pub(super) fn is_withdrawn(&self) -> bool {
         self.responder.as_ref().is_none_or(Responder::is_withdrawn)
     }
 
-    /// Whether its outcome matters: to the caller, or to delete its nodes.
+    /// Whether the outcome is needed: by the caller, or to delete abandoned nodes.
     pub(super) fn is_needed(&self) -> bool {
         !self.is_withdrawn() || self.abandon.is_some()
     }

@@ -17,15 +17,15 @@ mod clock;
 mod conn;
 mod disconnected;
 mod events;
+mod expiry;
+mod faults;
 mod json;
 mod link;
-mod lives;
-mod opening;
 mod quorum;
 #[cfg(any(test, feature = "serve"))]
 pub(crate) mod served;
+mod session_params;
 mod state;
-mod switches;
 #[cfg(test)]
 mod tests;
 mod transaction;

@@ -18,12 +18,12 @@ pub(super) struct Meters {
     pub(super) opened: Counter,
     pub(super) watches: WatchGauge,
     /// Keyed by operation, created with the first reply.
-    by_op: Mutex<BTreeMap<&'static str, OfOp>>,
+    by_op: Mutex<BTreeMap<&'static str, OpMeters>>,
 }
 
 /// The meters of one kind of operation.
 #[derive(Clone)]
-struct OfOp {
+struct OpMeters {
     ok: Counter,
     refused: Counter,
     not_sent: Counter,
@@ -48,7 +48,7 @@ impl Meters {
 
     /// Counts a reply that came `took` after the call.
     pub(super) fn answered<T>(&self, op: &'static str, took: Duration, answer: &Result<T, Error>) {
-        self.of(op, |meters| {
+        self.update_op(op, |meters| {
             let outcome = match answer {
                 Ok(_) => &meters.ok,
                 Err(err) => match err.kind() {
@@ -70,21 +70,21 @@ impl Meters {
 
     /// Counts a retry.
     pub(super) fn retried(&self, op: &'static str) {
-        self.of(op, |meters| meters.retries.increment(1));
+        self.update_op(op, |meters| meters.retries.increment(1));
     }
 
-    fn of(&self, op: &'static str, moves: impl FnOnce(&OfOp)) {
+    fn update_op(&self, op: &'static str, update: impl FnOnce(&OpMeters)) {
         // Mostly called on one thread, so the lock is rarely contended.
         let mut by_op = self.by_op.lock().unwrap_or_else(PoisonError::into_inner);
-        moves(by_op.entry(op).or_insert_with(|| OfOp::new(&self.cell, op)));
+        update(by_op.entry(op).or_insert_with(|| OpMeters::new(&self.cell, op)));
     }
 }
 
-impl OfOp {
+impl OpMeters {
     fn new(cell: &str, op: &'static str) -> Self {
         let counter =
             |name: &'static str| metrics::counter!(name, "cell" => cell.to_string(), "op" => op);
-        OfOp {
+        OpMeters {
             ok: counter("zkcells_operations_ok_total"),
             refused: counter("zkcells_operations_refused_total"),
             not_sent: counter("zkcells_operations_not_sent_total"),
@@ -105,7 +105,7 @@ pub(super) struct WatchGauge(Gauge);
 pub(super) struct ActiveWatch(Gauge);
 
 impl WatchGauge {
-    pub(super) fn one(&self) -> ActiveWatch {
+    pub(super) fn track(&self) -> ActiveWatch {
         self.0.increment(1.0);
         ActiveWatch(self.0.clone())
     }

@@ -21,7 +21,7 @@ use crate::tls::Tls;
 pub struct SessionOptions {
     /// The requested session timeout; servers grant 2 to 20 of their ticks.
     ///
-    /// A quorum in memory grants it unchanged, and never ends a session for silence.
+    /// A quorum in memory grants it unchanged, and never expires an idle session.
     ///
     /// A request must reach its server within two fifths of this time: at 100 kB a second, a write
     /// of 1 MB needs 30 s. Replies may take any time.

@@ -3,10 +3,11 @@
 //! `ZkConn` and `MemoryConn` call `resolve` after a reconnect. It reads the affected nodes and returns an
 //! `Outcome`.
 //!
-//! The check runs after the quorum has committed something newer. So nothing that an earlier
-//! connection of the session sent can still be applied. Transactions are numbered in order. A node
-//! last set before the write was sent was not set by it, and a directory last changed before got no
-//! child by it.
+//! The check runs after the quorum has committed something newer. So nothing that an earlier connection of
+//! the session sent can still be applied.
+//!
+//! The proofs compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
+//! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
 
 use bytes::Bytes;
 
@@ -32,17 +33,18 @@ pub(crate) enum Outcome<T = Reply> {
 }
 
 impl Outcome {
-    /// The latest transaction that it shows to the caller, as [`latest`] for a reply.
-    pub(crate) fn latest(&self) -> i64 {
-        if let Outcome::Applied(reply) = self { latest(reply) } else { 0 }
+    /// The highest zxid in the reply of an applied write; otherwise 0.
+    pub(crate) fn max_zxid(&self) -> i64 {
+        if let Outcome::Applied(reply) = self { max_zxid(reply) } else { 0 }
     }
 }
 
 /// The outcome of one operation. If it created a node, with its path and stat.
 type Step = Outcome<(ZkPath, Stat)>;
 
-/// Finds out whether `request` was applied. `before` is the latest transaction seen when it was
-/// sent. It reads through `conn`.
+/// Finds out whether `request` was applied, by reading through `conn`.
+///
+/// `zxid_before` is the highest zxid that was seen when the request was sent.
 ///
 /// # Errors
 ///
@@ -50,25 +52,26 @@ type Step = Outcome<(ZkPath, Stat)>;
 pub(crate) async fn resolve(
     conn: &dyn Conn,
     request: &Request,
-    before: i64,
+    zxid_before: i64,
 ) -> Result<Outcome, Error> {
-    let alone = match &request.op {
-        // Checks can be repeated, so a single write among checks counts as alone.
+    let is_single_write = match &request.op {
+        // Checks and the retryable prefix can be repeated, so they do not count.
         Op::Multi(ops) => {
             let asked = ops.iter().skip(request.retryable_prefix);
             asked.filter(|op| !matches!(op, MultiOp::Check { .. })).count() == 1
         }
         _ => true,
     };
-    let facts = Facts { conn, before, alone, retryable_prefix: request.retryable_prefix };
+    let resolver =
+        Resolver { conn, zxid_before, is_single_write, retryable_prefix: request.retryable_prefix };
     let path = &request.path;
     let step = match &request.op {
-        Op::Create { data, options } => facts.create(path, data, options).await?,
-        Op::Set { data, version } => facts.set(path, data, *version).await?,
-        Op::Delete { .. } => facts.delete(path).await?,
-        Op::SetAcl { version, .. } => facts.set_acl(path, *version).await?,
-        Op::Multi(ops) => return facts.multi(ops).await,
-        op => Step::Unknown(format!("nothing is known of {}", op.name())),
+        Op::Create { data, options } => resolver.create(path, data, options).await?,
+        Op::Set { data, version } => resolver.set(path, data, *version).await?,
+        Op::Delete { .. } => resolver.delete(path).await?,
+        Op::SetAcl { version, .. } => resolver.set_acl(path, *version).await?,
+        Op::Multi(ops) => return resolver.multi(ops).await,
+        op => Step::Unknown(format!("the outcome of {} cannot be checked", op.name())),
     };
     Ok(match step {
         Step::Applied((path, stat)) => Outcome::Applied(Reply::Created(path, stat)),
@@ -79,16 +82,16 @@ pub(crate) async fn resolve(
 }
 
 /// The context for resolving one write: the connection to read from, and the last zxid before the write.
-struct Facts<'a> {
+struct Resolver<'a> {
     conn: &'a dyn Conn,
-    before: i64,
+    zxid_before: i64,
     /// Whether the write has one operation only, so that repeating it cannot repeat another one.
-    alone: bool,
+    is_single_write: bool,
     /// How many operations at the start may be applied twice.
     retryable_prefix: usize,
 }
 
-impl Facts<'_> {
+impl Resolver<'_> {
     /// Data and stat of a node, if it exists and may be read.
     async fn data(&self, path: &ZkPath) -> Result<Option<(Bytes, Stat)>, Error> {
         match self.conn.get(path).await {
@@ -100,7 +103,11 @@ impl Facts<'_> {
 
     /// Whether the parent of `path` has neither got nor lost a child since the write was sent.
     async fn is_directory_unchanged(&self, path: &ZkPath) -> Result<bool, Error> {
-        Ok(self.conn.exists(directory(path)).await?.is_some_and(|stat| stat.pzxid <= self.before))
+        Ok(self
+            .conn
+            .exists(directory(path))
+            .await?
+            .is_some_and(|stat| stat.pzxid <= self.zxid_before))
     }
 
     async fn create(
@@ -117,12 +124,13 @@ impl Facts<'_> {
         }
         let Some(stat) = self.conn.exists(path).await? else {
             return Ok(match &options.id {
-                // Even if the node existed and was deleted: creating it is what the caller wants.
-                Some(_) if self.alone => Step::Absent,
+                // The node may have been created and deleted since. Sending again is still what the caller
+                // wants.
+                Some(_) if self.is_single_write => Step::Absent,
                 _ => Step::Unknown("there is no node now".into()),
             });
         };
-        if stat.czxid <= self.before {
+        if stat.czxid <= self.zxid_before {
             return Ok(Step::NotApplied);
         }
         if options.id.as_ref().is_some_and(|id| path.name().contains(&**id)) {
@@ -149,7 +157,7 @@ impl Facts<'_> {
         options: &CreateOptions,
     ) -> Result<Step, Error> {
         let Some(id) = &options.id else {
-            return Ok(Step::Unknown("its number is not known".into()));
+            return Ok(Step::Unknown("its sequence number is not known".into()));
         };
         let parent = directory(path);
         let names = match self.conn.children(&parent).await {
@@ -170,7 +178,7 @@ impl Facts<'_> {
                 return Ok(Step::Applied((found, at_creation(&stat, data))));
             }
         }
-        let mut perhaps = false;
+        let mut may_be_ours = false;
         for found in rest.into_iter().map(|name| parent.child(name)) {
             match self.data(&found).await? {
                 Some((text, stat)) if contains(&text, id) => {
@@ -178,20 +186,20 @@ impl Facts<'_> {
                 }
                 // The data may have had the id before it was changed.
                 Some((_, stat)) => {
-                    perhaps |= stat.czxid > self.before && stat.mzxid != stat.czxid;
+                    may_be_ours |= stat.czxid > self.zxid_before && stat.mzxid != stat.czxid;
                 }
                 None => {
                     let stat = self.conn.exists(&found).await?;
-                    perhaps |= stat.is_some_and(|stat| stat.czxid > self.before);
+                    may_be_ours |= stat.is_some_and(|stat| stat.czxid > self.zxid_before);
                 }
             }
         }
-        Ok(if perhaps {
+        Ok(if may_be_ours {
             Step::Unknown("a new node may be ours, but does not show its id".into())
-        } else if self.alone {
+        } else if self.is_single_write {
             Step::Absent
         } else {
-            Step::Unknown("no node carries its id now".into())
+            Step::Unknown("no node has its id now".into())
         })
     }
 
@@ -199,10 +207,10 @@ impl Facts<'_> {
         let Some((found, stat)) = self.data(path).await? else {
             return Ok(Step::Unknown("the node is gone, or cannot be read".into()));
         };
-        if stat.mzxid <= self.before {
+        if stat.mzxid <= self.zxid_before {
             return Ok(Step::NotApplied);
         }
-        let same_node = stat.czxid <= self.before;
+        let same_node = stat.czxid <= self.zxid_before;
         Ok(match version {
             Version::Exact(expected) if same_node && stat.version == expected => Step::NotApplied,
             // Only one write creates the next version of a node, and it was not ours.
@@ -220,7 +228,7 @@ impl Facts<'_> {
 
     async fn delete(&self, path: &ZkPath) -> Result<Step, Error> {
         Ok(match self.conn.exists(path).await? {
-            Some(stat) if stat.czxid <= self.before => Step::NotApplied,
+            Some(stat) if stat.czxid <= self.zxid_before => Step::NotApplied,
             Some(_) => Step::Unknown("there is another node now".into()),
             None if self.is_directory_unchanged(path).await? => Step::NotApplied,
             None => Step::Unknown("there is no node now".into()),
@@ -231,7 +239,7 @@ impl Facts<'_> {
         let stat = self.conn.exists(path).await?;
         Ok(match (stat, version) {
             (Some(stat), Version::Exact(expected))
-                if stat.czxid <= self.before && stat.aversion == expected =>
+                if stat.czxid <= self.zxid_before && stat.aversion == expected =>
             {
                 Step::NotApplied
             }
@@ -276,7 +284,7 @@ impl Facts<'_> {
                         }
                         _ if index < self.retryable_prefix => MultiReply::Checked,
                         _ if options.mode.is_sequential() => {
-                            let lost = "it was applied, but a number in it is not known";
+                            let lost = "it was applied, but a sequence number is not known";
                             return Ok(Outcome::Unknown(lost.into()));
                         }
                         _ => MultiReply::Created { path: path.clone(), stat: None },
@@ -290,7 +298,9 @@ impl Facts<'_> {
                     }
                     _ if index < self.retryable_prefix => MultiReply::Checked,
                     _ => {
-                        let lost = format!("it was applied, but what it made of {path} is gone");
+                        let lost = format!(
+                            "it was applied, but the resulting stat of {path} is not known"
+                        );
                         return Ok(Outcome::Unknown(lost));
                     }
                 },
@@ -333,7 +343,7 @@ fn contains(data: &[u8], id: &str) -> bool {
     data.windows(id.len().max(1)).any(|window| window == id.as_bytes())
 }
 
-/// The reply to a write that was [`Absent`](Outcome::Absent) and sent again.
+/// Turns any error into `OutcomeUnknown`, for a write that was [`Absent`](Outcome::Absent) and sent again.
 pub(crate) fn after_retry(request: &Request, answer: Result<Reply, Error>) -> Result<Reply, Error> {
     answer.map_err(|err| match err.kind() {
         ErrorKind::OutcomeUnknown => err,
@@ -343,8 +353,8 @@ pub(crate) fn after_retry(request: &Request, answer: Result<Reply, Error>) -> Re
     })
 }
 
-/// The latest transaction that a reply shows.
-pub(crate) fn latest(reply: &Reply) -> i64 {
+/// The highest zxid in the stats of `reply`; 0 if it has none.
+pub(crate) fn max_zxid(reply: &Reply) -> i64 {
     let of = |stat: &Stat| stat.czxid.max(stat.mzxid).max(stat.pzxid);
     match reply {
         Reply::Node(node, _) => of(&node.stat),

@@ -27,7 +27,7 @@ use crate::request::{Multi, MultiOp, MultiReply, Op, Reply, Request, Unclaimed};
 use crate::session::{Session, SessionState};
 
 /// The pauses between attempts to delete a node.
-const DELAYS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const DELETE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// A node that is deleted when this is dropped.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ struct Owned {
     stat: Stat,
     /// Reports the end of the node.
     lease: Option<Lease>,
-    /// Writes in the same transaction as the deletion. With a deadline, they are not sent after it.
+    /// Writes for the transaction that deletes the node. They are left out once their deadline has passed.
     release_write: Option<(Multi, Option<Deadline>)>,
     /// Notified when the deletion is refused.
     denied: Arc<Notify>,
@@ -58,11 +58,11 @@ struct Owned {
 /// How the deletion of an owned node ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removed {
-    /// Its owner deleted it.
+    /// The owner deleted the node.
     ByOwner,
-    /// It was deleted before.
+    /// The node was already gone.
     Absent,
-    /// Its session is over.
+    /// The session has ended, which deletes the node.
     WithSession,
 }
 
@@ -77,10 +77,10 @@ impl OwnedNode {
         options: &CreateOptions,
     ) -> Pending<Created> {
         let op = Op::Create { data: data.into(), options: options.clone() };
-        OwnedNode::create_by(conn, session, Request::new(op, path.clone()))
+        OwnedNode::send_create(conn, session, Request::new(op, path.clone()))
     }
 
-    /// As [`create`](Self::create), by the last step of `steps`.
+    /// Like [`create`](Self::create), for the node that the last operation of `steps` creates.
     pub(crate) fn create_last<C: Conn + Clone>(
         conn: &C,
         session: &Session,
@@ -94,7 +94,7 @@ impl OwnedNode {
         // After a lost reply, only the node matters.
         let retryable_prefix = steps.len().saturating_sub(1);
         let request = Request { retryable_prefix, ..Request::new(Op::Multi(steps), path) };
-        let created = OwnedNode::create_by(conn, session, request);
+        let created = OwnedNode::send_create(conn, session, request);
         let conn = conn.clone();
         Pending::new(async move {
             let (node, path, stat) = created.await?;
@@ -104,7 +104,7 @@ impl OwnedNode {
             // Servers before 3.8.2 do not return the stat for a multi. The node exists, so no error of this
             // read may look like a refusal.
             match conn.exists(&path).await {
-                Ok(Some(stat)) => Ok((node.seen_with(&stat), path, stat)),
+                Ok(Some(stat)) => Ok((node.with_stat(&stat), path, stat)),
                 Ok(None) => Err(Error::new("multi", &path, ErrorKind::Revoked)),
                 Err(err) if err.kind() == ErrorKind::SessionExpired => Err(err),
                 Err(err) => {
@@ -114,7 +114,7 @@ impl OwnedNode {
         })
     }
 
-    fn create_by<C: Conn + Clone>(
+    fn send_create<C: Conn + Clone>(
         conn: &C,
         session: &Session,
         mut request: Request,
@@ -132,17 +132,22 @@ impl OwnedNode {
                 _ => None,
             };
             let (path, stat) = created.ok_or(unexpected)?;
-            let stat = stat.unwrap_or_else(|| unknown(session.id()));
+            let stat = stat.unwrap_or_else(|| owner_only_stat(session.id()));
             Ok((OwnedNode::new(owner, &session, &path, &stat), path, stat))
         })
     }
 
-    /// The node at `path`, which was seen with `stat`.
+    /// Takes ownership of the existing node at `path`, which was seen with `stat`.
     pub(crate) fn new(conn: impl Conn, session: &Session, path: &ZkPath, stat: &Stat) -> Self {
-        OwnedNode::of(Arc::new(conn), Some(session.clone()), path, stat)
+        OwnedNode::from_parts(Arc::new(conn), Some(session.clone()), path, stat)
     }
 
-    fn of(conn: Arc<dyn Conn>, session: Option<Session>, path: &ZkPath, stat: &Stat) -> Self {
+    fn from_parts(
+        conn: Arc<dyn Conn>,
+        session: Option<Session>,
+        path: &ZkPath,
+        stat: &Stat,
+    ) -> Self {
         let (path, stat) = (path.clone(), *stat);
         let (lease, release_write, denied) = (None, None, Arc::default());
         OwnedNode(Some(Owned {
@@ -158,7 +163,7 @@ impl OwnedNode {
     }
 
     /// Records the `stat` of the node once it is known.
-    pub(crate) fn seen_with(mut self, stat: &Stat) -> Self {
+    pub(crate) fn with_stat(mut self, stat: &Stat) -> Self {
         if let Some(node) = &mut self.0 {
             node.stat = *stat;
         }
@@ -174,15 +179,16 @@ impl OwnedNode {
         node.lease.clone()
     }
 
-    /// Sets the lease that reports the end of the node, unless the node is watched already. After that end
-    /// it is not deleted: another client may have a node of the same name.
+    /// Sets the lease that reports the end of the node, unless there is one already.
+    ///
+    /// Once the lease reports a deletion, no delete is sent: another client may have reused the name.
     pub(crate) fn set_lease(&mut self, lease: &Lease) {
         if let Some(node) = &mut self.0 {
             node.lease.get_or_insert_with(|| lease.clone());
         }
     }
 
-    /// Adds writes to the transaction that deletes the node, unless that is sent after `by`.
+    /// Adds `write` to the transaction that deletes the node. It is left out once `by` has passed.
     pub(crate) fn on_release_write(&mut self, write: Multi, by: Option<Deadline>) {
         if let Some(node) = &mut self.0 {
             node.release_write = Some((write, by));
@@ -196,7 +202,7 @@ impl OwnedNode {
         }
     }
 
-    /// Deletes the node without other writes.
+    /// Removes the writes that `on_release_write` added.
     pub(crate) fn forget_release_write(&mut self) {
         if let Some(node) = &mut self.0 {
             node.release_write = None;
@@ -208,12 +214,12 @@ impl OwnedNode {
         OwnedNode(self.0.take())
     }
 
-    /// Leaves the node where it is.
+    /// Gives up ownership without deleting the node.
     pub(crate) fn disown(&mut self) {
         self.0 = None;
     }
 
-    /// Resolves when the deletion is refused. It is retried all the same.
+    /// Resolves when the deletion fails with `NoAuth`. The deletion is still retried.
     pub(crate) fn delete_denied(&self) -> impl Future<Output = ()> + use<> {
         let denied = self.0.as_ref().map(|node| node.denied.clone()).unwrap_or_default();
         async move { denied.notified().await }
@@ -261,7 +267,7 @@ impl Drop for OwnedNode {
 }
 
 /// The stat of an ephemeral node of which only the session is known.
-fn unknown(session: i64) -> Stat {
+fn owner_only_stat(session: i64) -> Stat {
     Stat { ephemeral_owner: session, ..Stat::default() }
 }
 
@@ -272,13 +278,13 @@ impl Owned {
             return None;
         }
         let is_connected = |session: &Session| session.state() == SessionState::Connected;
-        // While no server answers, another client may get the name: then the node is read first.
-        let is_sure = self.stat.czxid > 0 && self.session.as_ref().is_some_and(is_connected);
-        let asked = is_sure.then(|| self.ask());
-        Some(Box::pin(self.delete(asked)))
+        // Without a `czxid` or a connection, the node is read first: another client may have reused its name.
+        let may_skip_read = self.stat.czxid > 0 && self.session.as_ref().is_some_and(is_connected);
+        let pending_delete = may_skip_read.then(|| self.send_delete());
+        Some(Box::pin(self.delete(pending_delete)))
     }
 
-    fn ask(&self) -> Pending<()> {
+    fn send_delete(&self) -> Pending<()> {
         match &self.release_write {
             Some((write, by)) if !by.is_some_and(Deadline::is_past) => {
                 let delete = MultiOp::Delete { path: self.path.clone(), version: Version::Any };
@@ -291,7 +297,7 @@ impl Owned {
         }
     }
 
-    /// Reads the node after all that was sent before, even by an earlier connection of the session.
+    /// Reads the stat after all earlier requests of the session, even those of an earlier connection.
     async fn read(&self) -> Result<Option<Stat>, Error> {
         let synced = self.conn.sync(&self.path);
         let read = self.conn.exists(&self.path);
@@ -299,39 +305,39 @@ impl Owned {
         read.await
     }
 
-    fn is(&self, found: &Stat) -> bool {
+    fn is_same_node(&self, found: &Stat) -> bool {
         match self.stat.czxid {
-            // A request that is bound to no session does not know it.
+            // The request was not bound to a session, so the owner is not known either.
             0 if self.stat.ephemeral_owner == 0 => found.is_ephemeral(),
             0 => found.ephemeral_owner == self.stat.ephemeral_owner,
             czxid => found.czxid == czxid,
         }
     }
 
-    async fn delete(mut self, mut asked: Option<Pending<()>>) -> Removed {
-        let (mut delays, mut may_be_done, mut was_denied) = (DELAYS, false, false);
+    async fn delete(mut self, mut pending_delete: Option<Pending<()>>) -> Removed {
+        let (mut delays, mut may_have_deleted, mut was_denied) = (DELETE_BACKOFF, false, false);
         loop {
-            let is_attempt = asked.is_some();
-            let answer = match asked.take() {
-                Some(asked) => asked.await,
+            let is_attempt = pending_delete.is_some();
+            let answer = match pending_delete.take() {
+                Some(pending_delete) => pending_delete.await,
                 None => match self.read().await {
-                    Ok(Some(stat)) if self.is(&stat) => {
-                        asked = Some(self.ask());
+                    Ok(Some(stat)) if self.is_same_node(&stat) => {
+                        pending_delete = Some(self.send_delete());
                         continue;
                     }
                     // The reply to an earlier attempt was lost.
-                    Ok(_) if may_be_done => return Removed::ByOwner,
+                    Ok(_) if may_have_deleted => return Removed::ByOwner,
                     Ok(_) => return Removed::Absent,
                     Err(err) => Err(err),
                 },
             };
             let Err(err) = answer else { return Removed::ByOwner };
             match err.kind() {
-                // The other write is refused: the deletion does not wait for it.
+                // The release write was refused, so the node is deleted without it.
                 _ if err.index().is_some_and(|index| index > 0) => {
                     warn!(target: "zkcells::recipes", reason = %err, "released without its record");
                     self.release_write = None;
-                    asked = Some(self.ask());
+                    pending_delete = Some(self.send_delete());
                     continue;
                 }
                 ErrorKind::NoNode => return Removed::Absent,
@@ -345,7 +351,7 @@ impl Owned {
                             "an own node may not be deleted; it stays until its session ends");
                     }
                 }
-                _ => may_be_done |= is_attempt,
+                _ => may_have_deleted |= is_attempt,
             }
             tokio::select! {
                 () = sleep(delays.next_delay()) => {}
@@ -368,7 +374,7 @@ pub(crate) fn unclaimed(
 ) -> Result<Reply, Error> {
     let (Ok(reply), Some(call)) = (&answer, call) else { return answer };
     let stat_of =
-        |stat: Option<Stat>| stat.unwrap_or_else(|| unknown(request.session.unwrap_or(0)));
+        |stat: Option<Stat>| stat.unwrap_or_else(|| owner_only_stat(request.session.unwrap_or(0)));
     let created: Vec<(ZkPath, Stat)> = match (reply, &request.op) {
         (Reply::Created(path, stat), _) => vec![(path.clone(), *stat)],
         (Reply::Multi(replies), Op::Multi(ops)) => {
@@ -384,19 +390,19 @@ pub(crate) fn unclaimed(
         }
         _ => return answer,
     };
-    let conn: Arc<dyn Conn> = Arc::new(Caller(call.clone()));
+    let conn: Arc<dyn Conn> = Arc::new(CallbackConn(call.clone()));
     let abandon = move || {
         for (path, stat) in created {
-            drop(OwnedNode::of(conn.clone(), None, &path, &stat));
+            drop(OwnedNode::from_parts(conn.clone(), None, &path, &stat));
         }
     };
     answer.map(|reply| Reply::Unclaimed(Unclaimed::new(reply, abandon)))
 }
 
 /// An adapter that implements `Conn` with a `Call`.
-pub(crate) struct Caller(pub(crate) Call);
+pub(crate) struct CallbackConn(pub(crate) Call);
 
-impl Conn for Caller {
+impl Conn for CallbackConn {
     fn call(&self, request: Request) -> Pending<Reply> {
         (self.0)(request)
     }
@@ -406,13 +412,13 @@ impl Conn for Caller {
     }
 }
 
-impl fmt::Display for Caller {
+impl fmt::Display for CallbackConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("caller")
     }
 }
 
-impl fmt::Debug for Caller {
+impl fmt::Debug for CallbackConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Caller")
     }

@@ -7,13 +7,13 @@ use crate::error::{Error, ErrorKind};
 use crate::path::{Rebase, ZkPath};
 use crate::request::{MultiReply, Reply, Request};
 
-/// Sends `request` to `inner` with its paths moved by `rebase`, and moves those of the reply back.
+/// Sends `request` to `inner` with its paths mapped by `rebase`, and maps the paths of the reply back.
 pub(crate) fn call(
     rebase: &Rebase,
     request: Request,
     inner: impl FnOnce(Request) -> Pending<Reply>,
 ) -> Pending<Reply> {
-    let asked = request.path.clone();
+    let caller_path = request.path.clone();
     let op = request.op.name();
     let moved = match request.rebased(rebase) {
         Ok(moved) => moved,
@@ -22,35 +22,37 @@ pub(crate) fn call(
     let back = rebase.inverse();
     let back_err = back.clone();
     inner(moved)
-        .and_then(move |reply| Ok(respell(reply, &asked, &back)))
-        .map_err(move |err| respell_error(err, &back_err))
+        .and_then(move |reply| Ok(rebase_reply(reply, &caller_path, &back)))
+        .map_err(move |err| rebase_error(err, &back_err))
 }
 
-/// Moves the paths of `reply` back. `asked` is the path of the request, as the caller wrote it.
-pub(crate) fn respell(reply: Reply, asked: &ZkPath, back: &Rebase) -> Reply {
-    let spell = |path: ZkPath| back.apply(&path).unwrap_or(path);
-    let at = |watch: Option<crate::watch::Watch>| watch.map(|watch| watch.at(asked.clone()));
+/// Maps the paths of `reply` with `back`. `caller_path` is the path of the request, as the caller wrote it.
+pub(crate) fn rebase_reply(reply: Reply, caller_path: &ZkPath, back: &Rebase) -> Reply {
+    let map_back = |path: ZkPath| back.apply(&path).unwrap_or(path);
+    let at = |watch: Option<crate::watch::Watch>| watch.map(|watch| watch.at(caller_path.clone()));
     match reply {
         Reply::Node(node, watch) => Reply::Node(node, at(watch)),
         Reply::Children(children, watch) => Reply::Children(children, at(watch)),
         Reply::Exists(stat, watch) => Reply::Exists(stat, at(watch)),
-        Reply::Tree(tree) => Reply::Tree(tree.respelled(asked.clone(), back.clone())),
-        Reply::Lease(lease) => Reply::Lease(lease.at(asked.clone())),
-        Reply::Created(path, stat) => Reply::Created(spell(path), stat),
-        Reply::Paths(paths) => Reply::Paths(paths.into_iter().map(spell).collect()),
+        Reply::Tree(tree) => Reply::Tree(tree.rebased(caller_path.clone(), back.clone())),
+        Reply::Lease(lease) => Reply::Lease(lease.at(caller_path.clone())),
+        Reply::Created(path, stat) => Reply::Created(map_back(path), stat),
+        Reply::Paths(paths) => Reply::Paths(paths.into_iter().map(map_back).collect()),
         Reply::Many(found) => Reply::Many(
-            found.into_iter().map(|one| one.map_err(|err| respell_error(err, back))).collect(),
+            found.into_iter().map(|one| one.map_err(|err| rebase_error(err, back))).collect(),
         ),
         Reply::Multi(replies) => {
-            Reply::Multi(replies.into_iter().map(|reply| respell_multi(reply, back)).collect())
+            Reply::Multi(replies.into_iter().map(|reply| rebase_multi_reply(reply, back)).collect())
         }
-        Reply::Unclaimed(reply) => Reply::Unclaimed(reply.map(|reply| respell(reply, asked, back))),
+        Reply::Unclaimed(reply) => {
+            Reply::Unclaimed(reply.map(|reply| rebase_reply(reply, caller_path, back)))
+        }
         other => other,
     }
 }
 
-/// Moves the path of one reply of a `multi` back.
-pub(crate) fn respell_multi(reply: MultiReply, back: &Rebase) -> MultiReply {
+/// Maps the path in one result of a `multi` with `back`.
+pub(crate) fn rebase_multi_reply(reply: MultiReply, back: &Rebase) -> MultiReply {
     match reply {
         MultiReply::Created { path, stat } => {
             MultiReply::Created { path: back.apply(&path).unwrap_or(path), stat }
@@ -59,8 +61,8 @@ pub(crate) fn respell_multi(reply: MultiReply, back: &Rebase) -> MultiReply {
     }
 }
 
-/// Moves the path of `err`, if it has one.
-pub(crate) fn respell_error(err: Error, back: &Rebase) -> Error {
+/// Maps the path of `err` with `back`, if it has one.
+pub(crate) fn rebase_error(err: Error, back: &Rebase) -> Error {
     let path = ZkPath::sequence_prefix(err.path()).ok();
     match path.and_then(|path| back.apply(&path)) {
         Some(path) => err.at(path),

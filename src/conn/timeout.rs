@@ -1,4 +1,4 @@
-//! A connection with another timeout than the default of 10 s.
+//! `WithTimeout`: a wrapper that replaces the default request timeout of 10 s.
 
 use std::fmt;
 use std::time::Duration;

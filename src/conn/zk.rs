@@ -11,7 +11,7 @@
 //! | reconnects with delays that double without a limit | uses one client per connection and reconnects itself, within half a second of a server's return |
 //! | does not restore tree watches after a reconnect, and cannot reconnect with more than 128 KiB of watched paths | restores every watch; fails with `TooManyWatches` past 100 KiB |
 //! | reads and writes null data as empty data | keeps it on request, by a placeholder that a local tunnel replaces |
-//! | gives a session up after 7/5 of its timeout | only a server ends a session |
+//! | gives a session up after 7/5 of its timeout | keeps reconnecting until a server reports that the session has expired |
 //! | reports a broken connection by many different errors | treats the outcome of a write as unknown after any of them |
 //! | loses the connection if a request has more than 1 MiB | fails with `TooLarge` before sending |
 //! | tries only the first address of a name, and a silent one for 2/5 of a session timeout | probes all addresses at once, then tries one after the other |
@@ -78,11 +78,11 @@ pub struct ZkConn {
     hosts: Arc<Mutex<Arc<Hosts>>>,
     chroot: Option<Arc<Chroot>>,
     /// The largest request in bytes.
-    largest: usize,
+    max_request: usize,
     /// The ACL of created nodes without one of their own.
     acl: Arc<[Acl]>,
     queue: Queue,
-    /// The share of this cell in the session, if several cells use it.
+    /// This cell's membership in a shared session; `None` if the connection has its own session.
     member: Option<Arc<Member>>,
 }
 
@@ -111,7 +111,7 @@ impl ZkConn {
         check_timeout(options.session_timeout).map_err(|why| {
             Error::new("dial", hosts.to_string(), ErrorKind::Config).with_detail(why)
         })?;
-        let (shown, largest) = (hosts.to_string(), largest_request(options.max_request));
+        let (shown, max_request) = (hosts.to_string(), largest_request(options.max_request));
         let acl = options.acl.clone().into();
         let (chroot, hosts) = (Chroot::of(&hosts), Arc::new(hosts.without_chroot()));
         let cell = options.label.clone().unwrap_or_else(|| shown.clone());
@@ -124,7 +124,7 @@ impl ZkConn {
             .spawn(driver.run())
             .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?;
         let hosts = Arc::new(Mutex::new(hosts));
-        Ok(ZkConn { hosts, chroot, largest, acl, queue, member: None })
+        Ok(ZkConn { hosts, chroot, max_request, acl, queue, member: None })
     }
 
     /// A connection for one of the cells that share this session.
@@ -132,9 +132,9 @@ impl ZkConn {
         ZkConn {
             hosts: self.hosts.clone(),
             chroot: Chroot::of(hosts),
-            largest: largest_request(options.max_request),
+            max_request: largest_request(options.max_request),
             acl: options.acl.clone().into(),
-            queue: self.queue.counted_by(Arc::new(Meters::new(member.cell()))),
+            queue: self.queue.with_meters(Arc::new(Meters::new(member.cell()))),
             member: Some(Arc::new(member)),
         }
     }
@@ -168,7 +168,7 @@ impl ZkConn {
             if hosts.chroot() != self.address().chroot() {
                 return false;
             }
-            let mut current = self.current();
+            let mut current = self.servers();
             *current = Arc::new(hosts.without_chroot());
             self.queue.move_to(current.clone());
         }
@@ -178,12 +178,12 @@ impl ZkConn {
     /// The current servers, with the chroot.
     fn address(&self) -> Hosts {
         match &self.chroot {
-            None => Hosts::clone(&self.current()),
-            Some(chroot) => self.current().with_chroot(chroot.rebase().to()),
+            None => Hosts::clone(&self.servers()),
+            Some(chroot) => self.servers().with_chroot(chroot.rebase().to()),
         }
     }
 
-    fn current(&self) -> MutexGuard<'_, Arc<Hosts>> {
+    fn servers(&self) -> MutexGuard<'_, Arc<Hosts>> {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -195,11 +195,11 @@ impl Conn for ZkConn {
         }
         let shows_session = matches!(request.op, Op::Session | Op::Lease { .. });
         let answer = match &self.chroot {
-            None => self.queued(request),
-            Some(chroot) => self.below(chroot, request),
+            None => self.enqueue(request),
+            Some(chroot) => self.call_in_chroot(chroot, request),
         };
         match &self.member {
-            Some(member) if shows_session => member.sign(answer),
+            Some(member) if shows_session => member.bind_to_cell(answer),
             _ => answer,
         }
     }
@@ -213,14 +213,14 @@ impl Conn for ZkConn {
 }
 
 impl ZkConn {
-    fn queued(&self, mut request: Request) -> Pending<Reply> {
+    fn enqueue(&self, mut request: Request) -> Pending<Reply> {
         request.fill_acl(&self.acl);
-        if let Err(err) = request.check(self.largest) {
+        if let Err(err) = request.check(self.max_request) {
             return Pending::ready(Err(err));
         }
         match &request.op {
             Op::ReadMany(reads) => {
-                read_many::read_many(self.queue.clone(), reads.clone(), &request, self.largest)
+                read_many::read_many(self.queue.clone(), reads.clone(), &request, self.max_request)
             }
             _ => self.queue.push(request),
         }

@@ -34,12 +34,12 @@ impl Compression {
     /// more than [`MAX_UNPACKED`] bytes.
     pub fn unpack(mut data: &[u8]) -> Option<(Self, Vec<u8>)> {
         let unpacked = match data {
-            [0x1f, 0x8b, ..] => (Self::Gzip, bounded(MultiGzDecoder::new(&mut data))?),
+            [0x1f, 0x8b, ..] => (Self::Gzip, read_bounded(MultiGzDecoder::new(&mut data))?),
             [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => {
-                (Self::Zlib, bounded(ZlibDecoder::new(&mut data))?)
+                (Self::Zlib, read_bounded(ZlibDecoder::new(&mut data))?)
             }
             [0x28, 0xb5, 0x2f, 0xfd, ..] => {
-                (Self::Zstd, bounded(zstd::Decoder::with_buffer(&mut data).ok()?)?)
+                (Self::Zstd, read_bounded(zstd::Decoder::with_buffer(&mut data).ok()?)?)
             }
             _ => return None,
         };
@@ -57,7 +57,7 @@ impl Compression {
         match self {
             Self::Gzip => GzEncoder::new(content, level).read_to_end(&mut packed)?,
             Self::Zlib => ZlibEncoder::new(content, level).read_to_end(&mut packed)?,
-            // Unlike a stream, this frame has the size of the content. Some readers need it.
+            // Unlike the streaming encoder, this stores the content size in the frame. Some readers need it.
             Self::Zstd => return zstd::bulk::compress(content, 0),
         };
         Ok(packed)
@@ -73,7 +73,8 @@ impl Compression {
     }
 }
 
-fn bounded(decoder: impl Read) -> Option<Vec<u8>> {
+/// Reads `decoder` to its end. Returns `None` on an error, or above `MAX_UNPACKED` bytes.
+fn read_bounded(decoder: impl Read) -> Option<Vec<u8>> {
     let mut content = Vec::new();
     decoder.take(MAX_UNPACKED as u64 + 1).read_to_end(&mut content).ok()?;
     (content.len() <= MAX_UNPACKED).then_some(content)

@@ -9,10 +9,10 @@ use super::protobuf::{self, Fields};
 use super::{Compression, java};
 use crate::path::ZkPath;
 
-use Place::{Anywhere, Below, Named};
+use PathFilter::{Anywhere, Below, Named};
 
 /// The paths at which a format is tried.
-enum Place {
+enum PathFilter {
     Anywhere,
     /// The nodes with one of these names.
     Named(&'static [&'static str]),
@@ -23,10 +23,10 @@ enum Place {
 /// Returns the text for data, or `None` if the data has another format.
 type Decoder = fn(&[u8]) -> Option<String>;
 
-const HADOOP: Place = Named(&["ActiveStandbyElectorLock", "ActiveBreadCrumb"]);
+const HADOOP: PathFilter = Named(&["ActiveStandbyElectorLock", "ActiveBreadCrumb"]);
 
 /// The formats with their names. The first one that fits is used.
-const FORMATS: &[(&str, Place, Decoder)] = &[
+const FORMATS: &[(&str, PathFilter, Decoder)] = &[
     ("flink", Named(&["connection_info"]), java::flink_leader),
     ("flink", Named(&["checkpoint_id_counter"]), int32),
     ("java", Anywhere, java::strings),
@@ -34,7 +34,7 @@ const FORMATS: &[(&str, Place, Decoder)] = &[
     ("hbase", Named(&["master", "meta-region-server"]), |data| hbase(data, HBASE_SERVER)),
     ("hbase", Below("/backup-masters/"), |data| hbase(data, HBASE_SERVER)),
     ("hbase", Anywhere, |data| hbase(data, &[])),
-    // Only HDFS has a host. The names of the parents are settings.
+    // HDFS and YARN use the same node names below configurable parents. Only HDFS has a host field.
     ("hdfs", HADOOP, |data| protobuf::text(data, HDFS).filter(|text| text.contains("\nhost: "))),
     ("yarn", HADOOP, |data| protobuf::text(data, YARN)),
     ("vitess", Named(&["CellInfo"]), |data| protobuf::text(data, CELL_INFO)),
@@ -126,12 +126,12 @@ const CURSOR: Fields = &[
 /// Returns the name of the format of `data`, and its text.
 pub(super) fn decode(path: &ZkPath, data: &[u8]) -> Option<(&'static str, String)> {
     let name = path.name();
-    let mut possible = FORMATS.iter().filter(|(_, place, _)| match place {
+    let mut candidates = FORMATS.iter().filter(|(_, path_filter, _)| match path_filter {
         Anywhere => true,
         Named(names) => names.contains(&name),
         Below(part) => path.as_str().contains(part),
     });
-    possible.find_map(|(format, _, decoder)| Some((*format, decoder(data)?)))
+    candidates.find_map(|(format, _, decoder)| Some((*format, decoder(data)?)))
 }
 
 fn int32(data: &[u8]) -> Option<String> {
@@ -158,5 +158,5 @@ fn pulsar(data: &[u8]) -> Option<String> {
 /// Decodes BookKeeper's ledger metadata of version 3. Earlier versions are plain text.
 fn bookkeeper(data: &[u8]) -> Option<String> {
     let mut rest = data.strip_prefix(b"BookieMetadataFormatVersion\t3\n")?;
-    protobuf::text(protobuf::delimited(&mut rest)?, &[])
+    protobuf::text(protobuf::take_delimited(&mut rest)?, &[])
 }

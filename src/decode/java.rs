@@ -19,12 +19,12 @@ const MAX_CHECKED: usize = 1 << 30;
 /// The strings are found by their tags, because classes may write their fields in any form.
 pub(super) fn strings(data: &[u8]) -> Option<String> {
     let mut rest = data.strip_prefix(MAGIC)?;
-    let class = rest.strip_prefix(OBJECT).and_then(|mut rest| utf(&mut rest));
+    let class = rest.strip_prefix(OBJECT).and_then(|mut rest| take_utf(&mut rest));
     let mut text = class.map(|class| format!("class {class}\n")).unwrap_or_default();
     let mut budget = MAX_CHECKED;
     while !rest.is_empty() {
         let mut after = rest;
-        let Some(string) = tagged_string(&mut after) else {
+        let Some(string) = take_tagged_string(&mut after) else {
             // A letter can look like a tag, and cause a check of many bytes.
             budget = budget.checked_sub(rest.len() - after.len())?;
             rest.advance(1);
@@ -43,7 +43,7 @@ pub(super) fn strings(data: &[u8]) -> Option<String> {
 /// Decodes the address and the id of a leader of Flink.
 pub(super) fn flink_leader(data: &[u8]) -> Option<String> {
     let mut rest = data.strip_prefix(MAGIC)?;
-    let address = tagged_string(&mut rest)?;
+    let address = take_tagged_string(&mut rest)?;
     let mut id =
         rest.strip_prefix(b"\x73\x72\x00\x0ejava.util.UUID")?.last_chunk::<16>()?.as_slice();
     let (low, high) = (id.try_get_u64().ok()?, id.try_get_u64().ok()?);
@@ -56,7 +56,7 @@ pub(super) fn nifi_state(data: &[u8]) -> Option<String> {
     let count = rest.try_get_u32().ok()?;
     let mut next = || match rest.try_get_u8().ok()? {
         0 => Some("null".into()),
-        1 => utf(&mut rest).map(|text| format!("{text:?}")),
+        1 => take_utf(&mut rest).map(|text| format!("{text:?}")),
         _ => None,
     };
     let text: Option<String> =
@@ -65,26 +65,26 @@ pub(super) fn nifi_state(data: &[u8]) -> Option<String> {
 }
 
 /// Takes a string object from `data`, or the string at the start of a block.
-fn tagged_string<'a>(data: &mut &'a [u8]) -> Option<&'a str> {
+fn take_tagged_string<'a>(data: &mut &'a [u8]) -> Option<&'a str> {
     let length = match data.try_get_u8().ok()? {
-        STRING => return utf(data),
+        STRING => return take_utf(data),
         LONG_STRING => {
             let length = data.try_get_u64().ok()?;
-            return string(data, usize::try_from(length).ok()?);
+            return take_string(data, usize::try_from(length).ok()?);
         }
         BLOCK => data.try_get_u8().ok()?.into(),
         LONG_BLOCK => usize::try_from(data.try_get_u32().ok()?).ok()?,
         _ => return None,
     };
-    utf(data).filter(|text| !text.is_empty() && text.len() + 2 <= length)
+    take_utf(data).filter(|text| !text.is_empty() && text.len() + 2 <= length)
 }
 
 /// Takes a string of `writeUTF` from `data`.
-fn utf<'a>(data: &mut &'a [u8]) -> Option<&'a str> {
+fn take_utf<'a>(data: &mut &'a [u8]) -> Option<&'a str> {
     let length = data.try_get_u16().ok()?;
-    string(data, length.into())
+    take_string(data, length.into())
 }
 
-fn string<'a>(data: &mut &'a [u8], length: usize) -> Option<&'a str> {
+fn take_string<'a>(data: &mut &'a [u8], length: usize) -> Option<&'a str> {
     super::as_text(data.split_off(..length)?)
 }

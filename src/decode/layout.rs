@@ -5,7 +5,7 @@ use serde::de::IgnoredAny;
 use super::MAX_UNPACKED;
 
 /// How many bytes a dump shows.
-const DUMPED: usize = 4 << 20;
+const MAX_DUMP_BYTES: usize = 4 << 20;
 
 /// Indents a JSON object or array. Numbers, strings and the order of keys stay as they are.
 ///
@@ -61,9 +61,10 @@ pub(super) fn hex(data: &[u8]) -> String {
 /// Formats 16 bytes per line: offset, hexadecimal digits and ASCII.
 pub(super) fn hex_dump(data: &[u8]) -> String {
     let ascii = |byte: &u8| if matches!(byte, b' '..=b'~') { char::from(*byte) } else { '.' };
-    let lines = data.chunks(16).zip((0..DUMPED).step_by(16)).map(|(part, at)| {
+    let lines = data.chunks(16).zip((0..MAX_DUMP_BYTES).step_by(16)).map(|(part, at)| {
         format!("{at:06x}  {:47}  {}\n", hex(part), part.iter().map(ascii).collect::<String>())
     });
-    let more = (data.len() > DUMPED).then(|| format!("… {} more bytes\n", data.len() - DUMPED));
+    let more = (data.len() > MAX_DUMP_BYTES)
+        .then(|| format!("… {} more bytes\n", data.len() - MAX_DUMP_BYTES));
     lines.chain(more).collect()
 }

@@ -6,7 +6,7 @@ use super::MAX_UNPACKED;
 use super::layout::hex;
 
 /// How deep messages may be nested. Deeper ones are shown as bytes.
-const DEPTH: usize = 12;
+const MAX_DEPTH: usize = 12;
 
 /// The known fields of a message: number, name and type.
 pub(super) type Fields = &'static [(u64, &'static str, Type)];
@@ -17,7 +17,7 @@ pub(super) enum Type {
     Number,
     Text,
     Hex,
-    /// The names of the numbers from 0.
+    /// The names of the values, indexed by their number.
     Enum(&'static [&'static str]),
     Message(Fields),
 }
@@ -28,12 +28,14 @@ enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Returns one line per field. Returns `None` if `data` is no message with these `fields`.
+/// Returns one line per field. Returns `None` if `data` is not a message with these `fields`.
 pub(super) fn text(data: &[u8], fields: Fields) -> Option<String> {
     // Some short texts are valid messages. Real ones start with a known field, or with field 1,
     // whose tag is a line end.
     let is_known = |(number, _)| fields.iter().any(|field| field.0 == number);
-    if super::as_text(data).is_some() && !data.starts_with(b"\n") && !is_known(field(&mut &*data)?)
+    if super::as_text(data).is_some()
+        && !data.starts_with(b"\n")
+        && !is_known(take_field(&mut &*data)?)
     {
         return None;
     }
@@ -44,7 +46,7 @@ pub(super) fn text(data: &[u8], fields: Fields) -> Option<String> {
 fn write(text: &mut String, mut data: &[u8], fields: Fields, depth: usize) -> Option<()> {
     let indent = "  ".repeat(depth);
     while !data.is_empty() {
-        let (number, value) = field(&mut data)?;
+        let (number, value) = take_field(&mut data)?;
         let (name, kind) = match fields.iter().find(|field| field.0 == number) {
             Some((_, name, kind)) => (name.to_string(), *kind),
             None => (number.to_string(), guess(&value, depth)),
@@ -84,13 +86,13 @@ fn guess(value: &Value<'_>, depth: usize) -> Type {
     match *value {
         Value::Varint(_) => Type::Number,
         Value::Bytes(bytes) if is_text(bytes) => Type::Text,
-        Value::Bytes(bytes) if depth < DEPTH && is_message(bytes) => Type::Message(&[]),
+        Value::Bytes(bytes) if depth < MAX_DEPTH && is_message(bytes) => Type::Message(&[]),
         Value::Bytes(_) | Value::Fixed(_) => Type::Hex,
     }
 }
 
 fn is_message(mut data: &[u8]) -> bool {
-    while field(&mut data).is_some() {
+    while take_field(&mut data).is_some() {
         if data.is_empty() {
             return true;
         }
@@ -99,12 +101,12 @@ fn is_message(mut data: &[u8]) -> bool {
 }
 
 /// Takes the next field from `data`, and returns its number and value.
-fn field<'a>(data: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
-    let tag = varint(data).filter(|tag| tag >> 3 > 0)?;
+fn take_field<'a>(data: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+    let tag = take_varint(data).filter(|tag| tag >> 3 > 0)?;
     let value = match tag & 7 {
-        0 => Value::Varint(varint(data)?),
+        0 => Value::Varint(take_varint(data)?),
         1 => Value::Fixed(data.split_off(..8)?),
-        2 => Value::Bytes(delimited(data)?),
+        2 => Value::Bytes(take_delimited(data)?),
         5 => Value::Fixed(data.split_off(..4)?),
         _ => return None,
     };
@@ -112,12 +114,12 @@ fn field<'a>(data: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
 }
 
 /// Takes a length and that many bytes from `data`.
-pub(super) fn delimited<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(varint(data)?).ok()?;
+pub(super) fn take_delimited<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(take_varint(data)?).ok()?;
     data.split_off(..length)
 }
 
-fn varint(data: &mut &[u8]) -> Option<u64> {
+fn take_varint(data: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let byte = data.split_off_first()?;

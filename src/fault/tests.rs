@@ -4,13 +4,13 @@ use super::*;
 fn a_target_is_a_kind_and_a_tree() {
     let paths = |path: &str| vec![path.to_string()];
     let target = OpKind::Write.below("/app");
-    assert!(target.meets(OpKind::Create, &paths("/app/x")));
-    assert!(target.meets(OpKind::Multi, &["/other".into(), "/app".into()]));
-    assert!(!target.meets(OpKind::Create, &paths("/apple")));
-    assert!(!target.meets(OpKind::Read, &paths("/app")));
-    assert!(OpKind::Set.below("/").meets(OpKind::Set, &paths("/x")));
-    assert!(Target::from(OpKind::Any).meets(OpKind::Check, &[]));
-    assert!(!Target::from(OpKind::Any).meets(OpKind::Ping, &[]));
+    assert!(target.matches(OpKind::Create, &paths("/app/x")));
+    assert!(target.matches(OpKind::Multi, &["/other".into(), "/app".into()]));
+    assert!(!target.matches(OpKind::Create, &paths("/apple")));
+    assert!(!target.matches(OpKind::Read, &paths("/app")));
+    assert!(OpKind::Set.below("/").matches(OpKind::Set, &paths("/x")));
+    assert!(Target::from(OpKind::Any).matches(OpKind::Check, &[]));
+    assert!(!Target::from(OpKind::Any).matches(OpKind::Ping, &[]));
 }
 
 #[test]

@@ -9,11 +9,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use serde_json::{Map, Value, json};
 
 /// The length limits of a DNS name and of one label.
-const MAX_NAME: usize = 253;
-const MAX_LABEL: usize = 63;
+const MAX_NAME_LEN: usize = 253;
+const MAX_LABEL_LEN: usize = 63;
 
 /// The longest text in a TXT record.
-const MAX_TXT: usize = 255;
+const MAX_TXT_LEN: usize = 255;
 
 /// The entries of one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,15 +31,16 @@ pub struct Service {
 pub struct Entry {
     /// The name of the host, without a final dot. Empty if there are only addresses.
     pub host: String,
-    /// The address of the host.
+    /// The IPv4 address of the host.
     pub ipv4: Option<Ipv4Addr>,
-    /// The address of the host.
+    /// The IPv6 address of the host.
     pub ipv6: Option<Ipv6Addr>,
-    /// The ports by name, such as `_http`. A port with an empty name answers to every name.
+    /// The ports by name, such as `_http`. A port with an empty name is the fallback for every name.
     pub ports: BTreeMap<String, u16>,
     /// Clients use entries with the lowest priority first.
     pub priority: u16,
-    /// How often clients use this entry, compared to others of the same priority. 1 by default.
+    /// How often clients use this entry, compared to others of the same priority. Constructors and the parser
+    /// default to 1; `Entry::default()` has 0.
     pub weight: u16,
     /// How many seconds resolvers may keep the answer. `None` for the default of the zone.
     pub ttl: Option<u32>,
@@ -93,15 +94,15 @@ impl Entry {
 }
 
 impl Service {
-    /// Reads the data of a node: `zkns` of Vitess, an instance of Curator's service discovery, or a tablet of Vitess.
-    /// Returns the good entries, and for each bad one the reason.
+    /// Reads the data of a node: `zkns` of Vitess, an instance of Curator's service discovery, or a tablet of
+    /// Vitess. Returns the good entries, and for each bad one the reason.
     ///
     /// ```
     /// use zkcells::naming::Service;
     /// let text = br#"{"Entries": [{"ipv4": "10.0.0.1"}, {"ipv4": "10.0.0.1.2"}]}"#;
     /// let (service, bad) = Service::parse(text);
     /// assert_eq!(service.entries.len(), 1);
-    /// assert_eq!(bad, [r#"entry 2: ipv4: "10.0.0.1.2" is no address"#]);
+    /// assert_eq!(bad, [r#"entry 2: ipv4: "10.0.0.1.2" is not an IP address"#]);
     /// ```
     pub fn parse(data: &[u8]) -> (Service, Vec<String>) {
         let (mut service, mut bad) = (Service::default(), Vec::new());
@@ -114,13 +115,15 @@ impl Service {
             Err(err) => return (service, vec![format!("expected JSON: {err}")]),
         };
         let found: Vec<Result<Option<Entry>, String>> = match field(&value, "entries") {
-            Some(Value::Array(entries)) => entries.iter().map(|one| zkns(one).map(Some)).collect(),
+            Some(Value::Array(entries)) => {
+                entries.iter().map(|one| parse_zkns_entry(one).map(Some)).collect()
+            }
             Some(Value::Null) => Vec::new(),
             Some(_) => vec![Err("entries: expected a list".into())],
             None if field(&value, "portmap").or(field(&value, "port_map")).is_some() => {
-                vec![tablet(&value).map(Some)]
+                vec![parse_tablet(&value).map(Some)]
             }
-            None if is_instance(&value) => vec![instance(&value)],
+            None if is_curator_instance(&value) => vec![parse_curator_instance(&value)],
             None => vec![Err("expected the key entries".into())],
         };
         let count = found.len();
@@ -142,14 +145,14 @@ impl Service {
                 "named_port_map": entry.ports,
                 "ipv4": entry.ipv4.map(|ip| ip.to_string()).unwrap_or_default(),
             });
-            for (key, value, is_usual) in [
+            for (key, value, is_default) in [
                 ("ipv6", json!(entry.ipv6), entry.ipv6.is_none()),
                 ("priority", json!(entry.priority), entry.priority == 0),
                 ("weight", json!(entry.weight), entry.weight == 1),
                 ("ttl", json!(entry.ttl), entry.ttl.is_none()),
                 ("txt", json!(entry.txt), entry.txt.is_empty()),
             ] {
-                if !is_usual {
+                if !is_default {
                     object[key] = value;
                 }
             }
@@ -170,35 +173,37 @@ fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Result<&'a str, Strin
     match field(object, name) {
         None | Some(Value::Null) => Ok(""),
         Some(Value::String(text)) => Ok(text),
-        Some(_) => Err(format!("{name}: expected a text")),
+        Some(_) => Err(format!("{name}: expected a string")),
     }
 }
 
-/// A whole number up to `most`; `None` if it is missing.
-fn number(object: &Map<String, Value>, name: &str, most: u64) -> Result<Option<u64>, String> {
+/// A whole number up to `max`; `None` if it is missing.
+fn number(object: &Map<String, Value>, name: &str, max: u64) -> Result<Option<u64>, String> {
     match field(object, name) {
         None | Some(Value::Null) => Ok(None),
-        Some(value) => match value.as_u64().filter(|number| *number <= most) {
+        Some(value) => match value.as_u64().filter(|number| *number <= max) {
             Some(number) => Ok(Some(number)),
-            None => Err(format!("{name}: expected a number from 0 to {most}")),
+            None => Err(format!("{name}: expected a number from 0 to {max}")),
         },
     }
 }
 
-fn small(object: &Map<String, Value>, name: &str) -> Result<Option<u16>, String> {
+fn u16_field(object: &Map<String, Value>, name: &str) -> Result<Option<u16>, String> {
     Ok(number(object, name, u16::MAX.into())?.and_then(|number| u16::try_from(number).ok()))
 }
 
 fn ip<T: std::str::FromStr>(object: &Map<String, Value>, name: &str) -> Result<Option<T>, String> {
     match text(object, name)? {
         "" => Ok(None),
-        text => text.parse().map(Some).map_err(|_| format!("{name}: {text:?} is no address")),
+        text => {
+            text.parse().map(Some).map_err(|_| format!("{name}: {text:?} is not an IP address"))
+        }
     }
 }
 
 /// Whether `label` can stand between two dots of a name.
 pub(super) fn is_label(label: &str) -> bool {
-    (1..=MAX_LABEL).contains(&label.len())
+    (1..=MAX_LABEL_LEN).contains(&label.len())
         && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
@@ -206,13 +211,13 @@ pub(super) fn is_label(label: &str) -> bool {
 fn host(object: &Map<String, Value>, name: &str) -> Result<String, String> {
     let text = text(object, name)?;
     let host = text.strip_suffix('.').unwrap_or(text);
-    match host.is_empty() || host.len() <= MAX_NAME && host.split('.').all(is_label) {
+    match host.is_empty() || host.len() <= MAX_NAME_LEN && host.split('.').all(is_label) {
         true => Ok(host.to_string()),
-        false => Err(format!("{name}: {text:?} is no name of a host")),
+        false => Err(format!("{name}: {text:?} is not a host name")),
     }
 }
 
-/// Ports by name. `prefix` is put before names without it.
+/// Ports by name. `prefix` is put before each name that is not empty.
 fn ports(value: Option<&Value>, prefix: &str) -> Result<BTreeMap<String, u16>, String> {
     let map = match value {
         None | Some(Value::Null) => return Ok(BTreeMap::new()),
@@ -233,20 +238,20 @@ fn ports(value: Option<&Value>, prefix: &str) -> Result<BTreeMap<String, u16>, S
 }
 
 /// Parses one entry in the `zkns` format.
-fn zkns(value: &Value) -> Result<Entry, String> {
+fn parse_zkns_entry(value: &Value) -> Result<Entry, String> {
     let object = value.as_object().ok_or("expected an object")?;
     let mut entry = Entry {
         host: host(object, "host")?,
         ipv4: ip(object, "ipv4")?,
         ipv6: ip(object, "ipv6")?,
         ports: ports(field(object, "named_port_map"), "")?,
-        priority: small(object, "priority")?.unwrap_or(0),
-        weight: small(object, "weight")?.unwrap_or(1),
+        priority: u16_field(object, "priority")?.unwrap_or(0),
+        weight: u16_field(object, "weight")?.unwrap_or(1),
         ttl: number(object, "ttl", i32::MAX as u64)?.and_then(|ttl| u32::try_from(ttl).ok()),
         txt: txt(field(object, "txt"))?,
     };
     if let (Some(port), true) =
-        (small(object, "port")?.filter(|port| *port > 0), entry.ports.is_empty())
+        (u16_field(object, "port")?.filter(|port| *port > 0), entry.ports.is_empty())
     {
         entry.ports.insert(String::new(), port);
     }
@@ -267,23 +272,23 @@ fn txt(value: Option<&Value>) -> Result<Vec<String>, String> {
         Some(text) => vec![text],
     };
     let text = |text: &Value| match text.as_str() {
-        Some(text) if text.len() <= MAX_TXT && !text.chars().any(char::is_control) => {
+        Some(text) if text.len() <= MAX_TXT_LEN && !text.chars().any(char::is_control) => {
             Ok(text.to_string())
         }
-        _ => {
-            Err(format!("txt: expected texts of up to {MAX_TXT} bytes without control characters"))
-        }
+        _ => Err(format!(
+            "txt: expected texts of up to {MAX_TXT_LEN} bytes without control characters"
+        )),
     };
     texts.into_iter().map(text).collect()
 }
 
 /// Whether this is an instance of Curator's service discovery.
-pub(super) fn is_instance(object: &Map<String, Value>) -> bool {
+pub(super) fn is_curator_instance(object: &Map<String, Value>) -> bool {
     object.contains_key("serviceType") || object.contains_key("registrationTimeUTC")
 }
 
 /// Parses an instance of Curator's service discovery. Returns `None` if the instance is disabled.
-fn instance(object: &Map<String, Value>) -> Result<Option<Entry>, String> {
+fn parse_curator_instance(object: &Map<String, Value>) -> Result<Option<Entry>, String> {
     if field(object, "enabled") == Some(&Value::Bool(false)) {
         return Ok(None);
     }
@@ -292,7 +297,7 @@ fn instance(object: &Map<String, Value>) -> Result<Option<Entry>, String> {
         Err(_) => Entry::host(host(object, "address")?),
     };
     for (key, name) in [("port", ""), ("sslPort", "_https")] {
-        if let Some(port) = small(object, key)?.filter(|port| *port > 0) {
+        if let Some(port) = u16_field(object, key)?.filter(|port| *port > 0) {
             entry.ports.insert(name.into(), port);
         }
     }
@@ -303,7 +308,7 @@ fn instance(object: &Map<String, Value>) -> Result<Option<Entry>, String> {
 }
 
 /// Parses a Vitess tablet record.
-fn tablet(object: &Map<String, Value>) -> Result<Entry, String> {
+fn parse_tablet(object: &Map<String, Value>) -> Result<Entry, String> {
     let entry = Entry {
         host: host(object, "hostname")?,
         ipv4: ip(object, "ipaddr").or_else(|_| ip(object, "ip"))?,

@@ -47,8 +47,8 @@ fn parse(path: &ZkPath, node: &Node) -> Result<Service, Error> {
 ///
 /// # Errors
 ///
-/// `Input` if an entry is bad; then nothing is written. `BadVersion` if another client has written meanwhile. Otherwise
-/// as `set` and `create`.
+/// `Input` if an entry is bad; then nothing is written. `BadVersion` if another client has written meanwhile.
+/// Otherwise as `set` and `create`.
 #[doc(alias = "WriteAddrs")]
 pub async fn write(
     conn: &dyn Conn,
@@ -84,8 +84,8 @@ pub(super) fn is_member(node: &Node) -> bool {
     node.stat.is_ephemeral() || node.data.windows(KEY.len()).any(|part| part == KEY)
 }
 
-/// Finds a service with its members. `path` ends in the name of the port, such as `/zk/nyc/zkns/api:_http`, or has
-/// none.
+/// Finds the targets of a service and its members. `path` may end in the name of a port, as in
+/// `/zk/nyc/zkns/api:_http`.
 ///
 /// The first target is the one to use. The order follows priorities and weights as in
 /// [RFC 2782](https://www.rfc-editor.org/rfc/rfc2782), with a new random choice each time.
@@ -101,14 +101,14 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
     };
     let path = ZkPath::new(path).map_err(|err| err.with_op("name"))?;
     let own = conn.get(&path).await.map_err(|err| err.with_op("name"))?;
-    // Bad entries hide no good ones.
+    // Bad entries are skipped, so that the good ones are still found.
     let mut entries = Service::parse(&own.data).0.entries;
     if own.stat.num_children > 0 {
         let listed = if_exists(conn.children(&path).await)?;
         let names = listed.map(|children| children.names).unwrap_or_default();
         let reads = names.iter().map(|name| Read::Get(path.child(name)));
         for read in conn.read_many(reads).await? {
-            // One that has just gone, or may not be read, is no member.
+            // A child that was just deleted, or may not be read, is skipped.
             if let Ok(ReadReply::Node(node)) = read
                 && is_member(&node)
             {
@@ -135,35 +135,36 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
             None => "it has no entries".into(),
         }));
     }
-    Ok(in_order(targets))
+    Ok(order_targets(targets))
 }
 
 /// Puts targets into the order in which a client tries them.
-fn in_order(mut left: Vec<Target>) -> Vec<Target> {
+fn order_targets(mut remaining: Vec<Target>) -> Vec<Target> {
     // Those without weight first, so that they are chosen only by the number 0.
-    left.sort_by_key(|target| (target.priority, target.weight));
-    let mut chosen = Vec::with_capacity(left.len());
-    while let Some(first) = left.first() {
+    remaining.sort_by_key(|target| (target.priority, target.weight));
+    let mut chosen = Vec::with_capacity(remaining.len());
+    while let Some(first) = remaining.first() {
         let priority = first.priority;
-        let rivals = left.iter().take_while(|target| target.priority == priority);
-        let total: u32 = rivals.clone().map(|target| u32::from(target.weight)).sum();
-        // The number 0 is the small chance of a target without weight. It would favour any other one.
+        let same_priority = remaining.iter().take_while(|target| target.priority == priority);
+        let total: u32 = same_priority.clone().map(|target| u32::from(target.weight)).sum();
+        // 0 is drawn only if a target has weight 0, as its small chance. Otherwise 0 would favour the first
+        // target.
         let mut number = fastrand::u32(u32::from(first.weight > 0)..=total);
-        let mut place = 0;
-        for target in rivals {
+        let mut index = 0;
+        for target in same_priority {
             if number <= target.weight.into() {
                 break;
             }
             number -= u32::from(target.weight);
-            place += 1;
+            index += 1;
         }
-        chosen.push(left.remove(place));
+        chosen.push(remaining.remove(index));
     }
     chosen
 }
 
-/// Adds an entry to the service at `path` for as long as this process runs, or until the guard is released. The entry
-/// is an ephemeral child, created again after each session.
+/// Adds an entry to the service at `path` for as long as this process runs, or until the guard is released.
+/// The entry is an ephemeral child, created again after each session.
 ///
 /// # Errors
 ///
@@ -207,7 +208,7 @@ mod tests {
         let targets = || vec![target("b", 1, 3), target("c", 1, 1), target("a", 0, 0)];
         let mut first = 0;
         for _ in 0..4000 {
-            let ordered = in_order(targets());
+            let ordered = order_targets(targets());
             assert_eq!((ordered.len(), ordered[0].host.as_str()), (3, "a"));
             first += usize::from(ordered[1].host == "b");
         }

@@ -21,7 +21,8 @@ use crate::view::{Change, State, TreeView, ViewOptions};
 
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
 ///
-/// It follows its nodes in all cells, so a question needs no request to a server. Names are compared without case.
+/// The zone follows its nodes in all cells, so a query needs no request to a server. Names are
+/// case-insensitive.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -40,10 +41,10 @@ use crate::view::{Change, State, TreeView, ViewOptions};
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Zone(Arc<Following>);
+pub struct Zone(Arc<ZoneTasks>);
 
 /// Owns the views and update tasks of a zone. Dropping it aborts the tasks.
-struct Following {
+struct ZoneTasks {
     shared: Arc<Shared>,
     views: Vec<TreeView>,
     tasks: Vec<AbortHandle>,
@@ -129,7 +130,7 @@ pub enum Answer {
     Records(Vec<Record>),
     /// The name exists, without records of this type.
     NoRecords,
-    /// Neither the name exists nor one below it.
+    /// Neither the name nor any name below it exists.
     NoName,
     /// The name is not in this domain.
     NotHere,
@@ -177,7 +178,7 @@ struct Cell {
     seen: Option<Deadline>,
     is_live: bool,
     /// A generation number, increased by each reset. Older entries are served until the new read completes.
-    reading: u32,
+    generation: u32,
 }
 
 /// The entries of one name: from its own node in each cell, and from its member children.
@@ -190,7 +191,7 @@ struct Name {
 /// The entries of one node.
 struct Entries {
     cell: usize,
-    reading: u32,
+    generation: u32,
     entries: Box<[Entry]>,
 }
 
@@ -234,15 +235,15 @@ impl Zone {
         for (cell, root) in roots.into_iter().enumerate() {
             let view = TreeView::new(conn.clone(), &root, ViewOptions::default())?;
             let (mut changes, shared) = (view.changes(), shared.clone());
-            let following = async move {
+            let apply_changes = async move {
                 while let Some(change) = changes.next().await {
                     shared.apply(cell, &root, change);
                 }
             };
-            tasks.push(tokio::spawn(following).abort_handle());
+            tasks.push(tokio::spawn(apply_changes).abort_handle());
             views.push(view);
         }
-        Ok(Zone(Arc::new(Following { shared, views, tasks })))
+        Ok(Zone(Arc::new(ZoneTasks { shared, views, tasks })))
     }
 
     /// Its domain, in lower case.
@@ -253,7 +254,7 @@ impl Zone {
     /// Waits until the nodes of all cells have been read once. Unreachable cells can take forever.
     pub async fn ready(&self) {
         for (cell, view) in self.0.views.iter().enumerate() {
-            // A view is ahead of the names. One that has ended will add no more of them.
+            // The index lags behind its view, so wait for it, too. A view that has ended adds no more names.
             while view.ready().await.is_ok() && self.0.shared.names().cells[cell].seen.is_none() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -271,7 +272,7 @@ impl Zone {
     }
 }
 
-impl Drop for Following {
+impl Drop for ZoneTasks {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
     }
@@ -292,7 +293,7 @@ impl Shared {
         let names = &mut *self.names.write().unwrap_or_else(PoisonError::into_inner);
         names.serial = u32::try_from(wall_clock().as_secs()).unwrap_or_default();
         match change {
-            Change::Reset(_) => names.cells[cell].reading += 1,
+            Change::Reset(_) => names.cells[cell].generation += 1,
             Change::Created(path, node) | Change::Updated(path, node) => {
                 names.set(cell, root, &path, &node);
             }
@@ -301,7 +302,7 @@ impl Shared {
                 names.remove(cell, &key, name);
             }
             Change::State(_, State::Live) => {
-                names.forget_older(cell);
+                names.remove_old_generations(cell);
                 let cell = &mut names.cells[cell];
                 (cell.seen, cell.is_live) = (Some(Deadline::now()), true);
             }
@@ -340,18 +341,19 @@ impl Shared {
             return Answer::NoName;
         }
         // `_http.api` and `_http._tcp.api` ask for the same port.
-        let service = labels.iter().take(2).take_while(|label| label.starts_with('_')).count();
-        let asked: Vec<&str> = labels.drain(..service).collect();
-        let base = name[asked.iter().map(|label| label.len() + 1).sum::<usize>()..].to_string();
+        let service_len = labels.iter().take(2).take_while(|label| label.starts_with('_')).count();
+        let service_labels: Vec<&str> = labels.drain(..service_len).collect();
+        let base =
+            name[service_labels.iter().map(|label| label.len() + 1).sum::<usize>()..].to_string();
         labels.reverse();
-        let (is_top, key) = (labels.is_empty(), labels.join("/"));
+        let (is_apex, key) = (labels.is_empty(), labels.join("/"));
         let names = self.names();
         let max_stale = self.options.max_stale;
         let is_usable = |cell: &Cell| match cell.seen {
             Some(seen) => cell.is_live || seen.elapsed() <= max_stale,
             None => false,
         };
-        let unknown = match names.cells.iter().all(is_usable) {
+        let not_found = match names.cells.iter().all(is_usable) {
             true => Answer::NoName,
             false => Answer::Unknown,
         };
@@ -360,9 +362,9 @@ impl Shared {
         let own = found.iter().flat_map(|name| &name.own).filter(usable);
         let members = found.iter().flat_map(|name| &name.members);
         let members = members.filter(|(_, entries)| is_usable(&names.cells[entries.cell]));
-        let exists = is_top || own.clone().next().is_some();
+        let exists = is_apex || own.clone().next().is_some();
         if !exists {
-            return unknown;
+            return not_found;
         }
         let own = own.flat_map(|one| &one.entries).map(|entry| (None, entry));
         let members = members
@@ -370,10 +372,10 @@ impl Shared {
         let entries: Vec<(Option<&Box<str>>, &Entry)> = own.chain(members).collect();
         let ttl = |entry: &Entry| entry.ttl.unwrap_or_else(|| self.ttl());
         let mut records = Vec::new();
-        match asked[..] {
+        match service_labels[..] {
             [] => {
                 let has = |one| kind == one || kind == Kind::Any;
-                if is_top {
+                if is_apex {
                     if has(Kind::Ns) {
                         let data = RecordData::Ns(self.options.server.clone());
                         records.push(Record { ttl: self.ttl(), data });
@@ -383,7 +385,7 @@ impl Shared {
                     && entry.txt.is_empty()
                     && !matches!(kind, Kind::Soa | Kind::Ns)
                 {
-                    // A name with this record has no others.
+                    // DNS allows no other records beside a CNAME.
                     records.push(Record {
                         ttl: ttl(entry),
                         data: RecordData::Cname(entry.host.clone()),
@@ -399,7 +401,7 @@ impl Shared {
                     records.extend(all.map(|data| Record { ttl: ttl(entry), data }));
                 }
             }
-            // Only names below it have records.
+            // `_tcp.api` exists, but only names below it have records.
             ["_tcp" | "_udp"] if entries.iter().any(|(_, entry)| !entry.ports.is_empty()) => {}
             [port, ref protocol @ ..] if matches!(protocol, [] | ["_tcp" | "_udp"]) => {
                 let with_port = entries
@@ -407,7 +409,7 @@ impl Shared {
                     .filter_map(|(label, entry)| Some((label, entry, entry.port(port)?)));
                 let with_port: Vec<_> = with_port.collect();
                 if with_port.is_empty() {
-                    return unknown;
+                    return not_found;
                 }
                 for (label, entry, port) in with_port {
                     if !matches!(kind, Kind::Srv | Kind::Any) {
@@ -423,10 +425,10 @@ impl Shared {
                     records.push(Record { ttl: ttl(entry), data });
                 }
             }
-            _ => return unknown,
+            _ => return not_found,
         }
         drop(names);
-        if is_top && asked.is_empty() && matches!(kind, Kind::Soa | Kind::Any) {
+        if is_apex && service_labels.is_empty() && matches!(kind, Kind::Soa | Kind::Any) {
             records.insert(0, self.soa());
         }
         if records.is_empty() { Answer::NoRecords } else { Answer::Records(records) }
@@ -439,8 +441,8 @@ impl Names {
         for why in bad {
             tracing::warn!(path = path.as_str(), reason = why, "bad entry of a name");
         }
-        let reading = self.cells[cell].reading;
-        let entries = || Entries { cell, reading, entries: service.entries.clone().into() };
+        let generation = self.cells[cell].generation;
+        let entries = || Entries { cell, generation, entries: service.entries.clone().into() };
         let (key, name) = key(root, path);
         self.remove(cell, &key, name);
         if let (true, Some((parent, _))) = (is_member(node), parent_of(&key)) {
@@ -466,9 +468,9 @@ impl Names {
     }
 
     /// Removes the entries of `cell` that belong to an earlier generation.
-    fn forget_older(&mut self, cell: usize) {
-        let reading = self.cells[cell].reading;
-        let is_current = |one: &Entries| one.cell != cell || one.reading == reading;
+    fn remove_old_generations(&mut self, cell: usize) {
+        let generation = self.cells[cell].generation;
+        let is_current = |one: &Entries| one.cell != cell || one.generation == generation;
         self.names.retain(|_, name| {
             name.own.retain(is_current);
             name.members.retain(|(_, one)| is_current(one));

@@ -1,19 +1,17 @@
 //! `Barrier`: blocks waiters while a node exists. `set` closes the barrier, and `unset` opens it.
 //!
 //! ```text
-//! <path>      closed while it is there; who closed it as JSON, with the random id of one `set`
+//! <path>      exists while the barrier is closed; JSON: the process that closed it, and the id of its `set`
 //!
-//!            set                        set
-//!   open ─────────▶ closed (czxid 7) ◀───────▶ closed (czxid 9)
-//!        ◀─────────                      unset
-//!           unset
+//!          set                       unset           set
+//!   open ───────▶ closed (czxid 7) ─────────▶ open ───────▶ closed (czxid 9)
 //! ```
 //!
 //! If two clients close it at once, one succeeds and the other gets `NodeExists`. Any client may open it. It
 //! stays closed when its owner dies, unless its node is ephemeral.
 //!
-//! A waiter remembers the transaction that created the node. If there is no node, or another one, the barrier
-//! has been open in between: the waiter need not see that moment.
+//! A waiter remembers the node's czxid. If there is no node, or another one, the barrier has been open in
+//! between: the waiter need not see that moment.
 //!
 //! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this
 //! barrier, because only the node counts. Their waiters can miss an opening that is closed again at once.
@@ -23,13 +21,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use super::json::Json;
-use super::look::{self, Hint};
 use super::names;
 use super::owner::Owner;
 use super::primary_ack::PrimaryAckConn;
 use super::transient::{may_be_applied, pause_or_reopen, retry_pause};
 use super::wait::{Wait, WaitLimit};
 use super::waiting::session as session_of;
+use super::watched_read::{self, Hint};
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Acl, CreateOptions, Mode, Stat, Version};
@@ -62,15 +60,15 @@ pub struct Barrier {
     mode: Mode,
     acl: Vec<Acl>,
     /// The id of a `set` with an unknown outcome.
-    doubt: Arc<Mutex<Option<String>>>,
+    unresolved_id: Arc<Mutex<Option<String>>>,
 }
 
 /// The data of the node: the process that closed the barrier.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Closing {
+struct BarrierData {
     #[serde(flatten)]
     owner: Owner,
-    /// Distinguishes it from other nodes with an owner.
+    /// A constant marker that distinguishes a barrier from other nodes with an `Owner`.
     barrier: Closed,
 }
 
@@ -82,13 +80,13 @@ enum Closed {
 
 /// The process that closed the barrier with this data; `None` for other data.
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) fn closing(data: &[u8]) -> Option<Owner> {
-    Json::from_json(data).map(|Closing { owner, .. }| owner)
+pub(crate) fn parse_barrier_owner(data: &[u8]) -> Option<Owner> {
+    Json::from_json(data).map(|BarrierData { owner, .. }| owner)
 }
 
-impl Closing {
+impl BarrierData {
     fn here(id: &str) -> Self {
-        Closing { owner: Owner::here(id), barrier: Closed::Closed }
+        BarrierData { owner: Owner::here(id), barrier: Closed::Closed }
     }
 }
 
@@ -97,7 +95,8 @@ struct Attempt<'a> {
     barrier: &'a Barrier,
     id: String,
     /// Whether the id is that of an earlier attempt.
-    second: bool,
+    is_retry: bool,
+    /// Whether the outcome is known. Otherwise `drop` keeps the id for the next `set`.
     settled: bool,
 }
 
@@ -109,13 +108,12 @@ impl Barrier {
             path: path.into_path(),
             mode: Mode::Persistent,
             acl: Vec::new(),
-            doubt: Arc::default(),
+            unresolved_id: Arc::default(),
         }
     }
 
     /// Sets the mode of the node. With [`Mode::Ephemeral`] the barrier opens when the session that closed it
-    /// ends, with
-    /// [`Mode::Ttl`] some time later at the latest.
+    /// ends. With [`Mode::Ttl`] it opens when the node expires.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -159,7 +157,7 @@ impl Barrier {
         let path = self.path(VERB)?;
         if self.mode.is_sequential() {
             let err = Error::new(VERB, &path, ErrorKind::BadArguments);
-            return Err(err.with_detail("a barrier has a name without a number"));
+            return Err(err.with_detail("a barrier cannot have a sequential mode"));
         }
         let mut attempt = Attempt::of(self);
         let closed = self.close(&path, &attempt).await.map_err(|err| err.with_op(VERB));
@@ -167,7 +165,7 @@ impl Barrier {
             Ok(()) | Err(ErrorKind::NodeExists) => true,
             Err(kind) if may_be_applied(kind) => false,
             // This attempt failed. The outcome of an earlier one is still unknown.
-            Err(_) => !attempt.second,
+            Err(_) => !attempt.is_retry,
         };
         closed
     }
@@ -175,8 +173,8 @@ impl Barrier {
     async fn close(&self, path: &ZkPath, attempt: &Attempt<'_>) -> Result<(), Error> {
         let id = attempt.id.as_str();
         let options = CreateOptions::from(self.mode).with_acl(self.acl.clone()).with_id(id);
-        let closing = Closing::here(id).to_json();
-        let err = match tree::create_all(&self.conn, path, closing, options).await {
+        let data = BarrierData::here(id).to_json();
+        let err = match tree::create_all(&self.conn, path, data, options).await {
             Ok(_) => return Ok(()),
             Err(err) => err,
         };
@@ -187,7 +185,7 @@ impl Barrier {
             Error::new("set", path, ErrorKind::OutcomeUnknown).with_cause(err.clone())
         };
         let Ok(node) = self.conn.get(path).await else {
-            let known = err.kind() == ErrorKind::NodeExists && !attempt.second;
+            let known = err.kind() == ErrorKind::NodeExists && !attempt.is_retry;
             return Err(if known { err } else { unknown(&err) });
         };
         let owner = Owner::parse(&node.data);
@@ -221,7 +219,7 @@ impl Barrier {
     pub async fn unset(&self) -> Result<(), Error> {
         const VERB: &str = "unset";
         let path = self.path(VERB)?;
-        // The transaction of the node whose deletion has an unknown outcome.
+        // The czxid of the node whose deletion has an unknown outcome.
         let mut in_doubt = None;
         loop {
             // After a lost reply, an error must not say that nothing was done.
@@ -255,8 +253,8 @@ impl Barrier {
     /// Waits until the barrier is open, or has been open since this call first found it closed. [`Wait`] sets
     /// a limit.
     ///
-    /// The first read is preceded by a `sync`, so a server that lags does not let a caller pass that knows of
-    /// the closing. The wait goes on after lost connections and in new sessions.
+    /// The first read is preceded by a `sync`, so a lagging server cannot hide a `set` that has completed.
+    /// The wait goes on after lost connections and in new sessions.
     ///
     /// # Errors
     ///
@@ -282,12 +280,12 @@ impl Barrier {
         let mut closed = None;
         loop {
             let is_open = async {
-                let (stat, changed) = self.look(path, closed.is_none()).await?;
+                let (stat, changed) = self.read_stat(path, closed.is_none()).await?;
                 if stat.is_none_or(|stat| *closed.get_or_insert(stat.czxid) != stat.czxid) {
                     return Ok(true);
                 }
-                limit.fails_with(limit.error(ErrorKind::Timeout));
-                look::changed(&self.conn.session(path).await?, [changed]).await;
+                limit.set_timeout_error(limit.error(ErrorKind::Timeout));
+                watched_read::wait_for_change(&self.conn.session(path).await?, [changed]).await;
                 Ok(false)
             };
             let err: Error = match is_open.await {
@@ -295,10 +293,10 @@ impl Barrier {
                 Ok(false) => continue,
                 Err(err) => err,
             };
-            limit.fails_with(match closed {
+            limit.set_timeout_error(match closed {
                 Some(_) => limit.error(ErrorKind::Timeout).with_detail(format!(
                     "it was closed at the last answer; since then {}",
-                    reason(&err)
+                    describe_error(&err)
                 )),
                 None => err.clone().with_op(limit.verb),
             });
@@ -306,9 +304,13 @@ impl Barrier {
         }
     }
 
-    async fn look(&self, path: &ZkPath, first: bool) -> Result<(Option<Stat>, Hint), Error> {
-        let synced = first.then(|| self.conn.sync(path));
-        let read = look::exists(&self.conn, path.clone());
+    async fn read_stat(
+        &self,
+        path: &ZkPath,
+        sync_first: bool,
+    ) -> Result<(Option<Stat>, Hint), Error> {
+        let synced = sync_first.then(|| self.conn.sync(path));
+        let read = watched_read::exists(&self.conn, path.clone());
         if let Some(synced) = synced {
             synced.await?;
         }
@@ -319,30 +321,30 @@ impl Barrier {
         self.path.clone().map_err(|err| err.with_op(verb))
     }
 
-    fn doubt(&self) -> MutexGuard<'_, Option<String>> {
-        self.doubt.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unresolved_id(&self) -> MutexGuard<'_, Option<String>> {
+        self.unresolved_id.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl<'a> Attempt<'a> {
     fn of(barrier: &'a Barrier) -> Self {
-        let doubt = barrier.doubt().take();
-        let second = doubt.is_some();
-        let id = doubt.unwrap_or_else(names::random_id);
-        Attempt { barrier, id, second, settled: false }
+        let earlier_id = barrier.unresolved_id().take();
+        let is_retry = earlier_id.is_some();
+        let id = earlier_id.unwrap_or_else(names::random_id);
+        Attempt { barrier, id, is_retry, settled: false }
     }
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if !self.settled {
-            self.barrier.doubt().get_or_insert_with(|| std::mem::take(&mut self.id));
+            self.barrier.unresolved_id().get_or_insert_with(|| std::mem::take(&mut self.id));
         }
     }
 }
 
 /// The text of an error without operation and path.
-fn reason(err: &Error) -> String {
+fn describe_error(err: &Error) -> String {
     match err.detail() {
         Some(why) => format!("{}: {why}", err.kind()),
         None => err.kind().to_string(),

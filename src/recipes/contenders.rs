@@ -59,33 +59,35 @@ pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Cont
     let dir = path.into_path().map_err(|err| err.with_op(VERB))?;
     let listed = if_exists(conn.children(&dir).await).map_err(|err| err.with_op(VERB))?;
     let names = listed.map(|children| children.names).unwrap_or_default();
-    let mut line: Vec<(&String, ContenderName<'_>)> =
+    let mut queue: Vec<(&String, ContenderName<'_>)> =
         names.iter().filter_map(|name| Some((name, ContenderName::parse(name)?))).collect();
-    let Some(any) = line.first().map(|(_, name)| name.sequence) else { return Ok(Vec::new()) };
-    line.sort_by_key(|(_, name)| distance(any, name.sequence));
+    let Some(reference) = queue.first().map(|(_, name)| name.sequence) else {
+        return Ok(Vec::new());
+    };
+    queue.sort_by_key(|(_, name)| distance(reference, name.sequence));
     let session = conn.session(&dir).await.map_err(|err| err.with_op(VERB))?;
-    let paths: Vec<ZkPath> = line.iter().map(|(name, _)| dir.child(name)).collect();
+    let paths: Vec<ZkPath> = queue.iter().map(|(name, _)| dir.child(name)).collect();
     let found = read_nodes(conn, &paths).await.map_err(|err| err.with_op(VERB))?;
-    let mut contenders = Vec::with_capacity(line.len());
+    let mut contenders = Vec::with_capacity(queue.len());
     let (mut any_ahead, mut writer_ahead) = (false, false);
-    for (((_, read), path), found) in line.iter().zip(paths).zip(found) {
+    for (((_, parsed), path), found) in queue.iter().zip(paths).zip(found) {
         if found == Found::Gone {
             continue;
         }
-        let holds = match read.mode {
+        let holds = match parsed.mode {
             LockMode::Exclusive => !any_ahead,
             LockMode::Shared => !writer_ahead,
         };
         any_ahead = true;
-        writer_ahead |= read.mode == LockMode::Exclusive;
+        writer_ahead |= parsed.mode == LockMode::Exclusive;
         let Some((data, stat)) = found.into_parts() else { continue };
         let owner = Owner::parse(&data);
         contenders.push(Contender {
             path,
-            names: read.names,
-            mode: read.mode,
+            names: parsed.names,
+            mode: parsed.mode,
             holds,
-            token: Token::of(&session, read.mode, granted(owner.as_ref(), &stat)),
+            token: Token::of(&session, parsed.mode, grant_zxid(owner.as_ref(), &stat)),
             owner,
             data,
             stat,
@@ -94,8 +96,8 @@ pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Cont
     Ok(contenders)
 }
 
-/// The transaction of the grant: the one that created the node, or that of an earlier node that it replaced.
-fn granted(owner: Option<&Owner>, stat: &Stat) -> i64 {
+/// The zxid of the grant: the node's czxid, or after a downgrade that of the writer's node.
+fn grant_zxid(owner: Option<&Owner>, stat: &Stat) -> i64 {
     match owner {
         Some(owner) if owner.granted > 0 => owner.granted.min(stat.czxid),
         _ => stat.czxid,

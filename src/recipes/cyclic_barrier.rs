@@ -1,11 +1,12 @@
 //! A cyclic barrier: a number of parties wait for each other, again and again.
 //!
 //! A party is one call of `wait`. A generation is one round: it opens when all parties have arrived, or
-//! breaks, which fails all its waits.
+//! breaks, which fails all its waits. A barrier is strict by default: the death of a waiting party breaks the
+//! generation. In a tolerant barrier (`with_tolerated_failures`), the arrival of a dead party still counts.
 //!
 //! ```text
-//! <path>               persistent: the state, as JSON; every move is a write of it at its version
-//! <path>/party-<id>    one per party that waits: ephemeral, or persistent where failures are tolerated
+//! <path>               persistent: the state, as JSON; every change is a compare-and-set
+//! <path>/party-<id>    one per party that waits: ephemeral, or persistent in a tolerant barrier
 //!
 //!                arrival          last arrival: generation + 1
 //!   generation ◀───────▶ waiting ──────────────────────────────▶ open, and the next one begins
@@ -17,32 +18,37 @@
 //! The state contains the generation, its arrivals, whether and why it is broken, and why earlier ones were
 //! broken. An arrival writes the state and creates the party's node in one transaction. The last arrival
 //! writes the next generation and deletes the nodes of all. So no generation opens with too few arrivals, and
-//! no party arrives in one that is over. A party of an earlier generation can read how that ended, however
-//! much later. If another client overwrites an arrival or deletes the barrier, the party gets an error.
+//! no party arrives in one that is over. A slow party can still read how its generation ended, until 64 later
+//! generations have been broken. If another client overwrites an arrival or deletes the barrier, the party
+//! gets an error.
 //!
-//! **Watches.** Each party watches the node of the one before it. The first watches the newest and the state.
-//! If a node is deleted and the generation is not over, its party is gone, and the watcher breaks the
-//! generation. That deletes the nodes of all, so every party wakes up. The next arrival checks the node of
-//! the one before it, and the last arrival deletes them all. So a dead party is found even if no other was
-//! there to see its end.
+//! **Watches.** Each party watches the node of the party that arrived before it. The first party watches the
+//! state instead. Opening or breaking a generation deletes all party nodes, so every party wakes up.
 //!
-//! **Failures.** A strict barrier opens only while all its parties live. A tolerant one counts arrivals for
-//! good: nodes outlive their sessions, and are deleted with the generation. As in `java.util.concurrent`, a
-//! party that gives up breaks the generation of either, by its deadline or by dropping the future.
+//! **Dead parties** are detected only in a strict barrier:
 //!
-//! menagerie's clients cannot take part: its two versions exclude each other, and each has states in which no
-//! party passes. The other libraries have no cyclic barrier.
+//! - A watched node that is deleted while its generation waits belongs to a dead party. The watcher breaks
+//!   the generation. The first party also watches the newest node, so every node has a watcher.
+//! - All watchers may be dead, too. So each arrival checks that the node of the previous party exists, and
+//!   the last arrival fails if any node is missing.
+//!
+//! **Giving up.** A party that reaches its deadline or is dropped breaks the generation, in a strict and in a
+//! tolerant barrier, as in `java.util.concurrent`.
+//!
+//! **Compatibility.** No other library can share the path. The Java library menagerie has a cyclic barrier,
+//! but its two versions are not compatible with each other, and both can block forever. Curator, Kazoo and
+//! zksync have none.
 
-#[cfg(any(feature = "cli", feature = "serve"))]
-mod census;
 mod party;
+#[cfg(any(feature = "cli", feature = "serve"))]
+mod snapshot;
 mod state;
 
 use std::time::Duration;
 
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use self::census::{Census, census};
 use self::party::Party;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use self::snapshot::{CyclicSnapshot, read_cyclic_snapshot};
 use self::state::{Arrival, State};
 use super::directory;
 use super::json::Json;
@@ -76,8 +82,7 @@ const VERB: &str = "wait";
 /// ```
 ///
 /// Each call of [`wait`](Self::wait) is a party. All parties must give the same number of parties, and the
-/// same
-/// [tolerance of failures](Self::with_tolerated_failures).
+/// same [tolerance of failures](Self::with_tolerated_failures).
 ///
 /// After menagerie's `ZkCyclicBarrier`, with the semantics of `java.util.concurrent.CyclicBarrier`.
 #[derive(Clone, Debug)]
@@ -114,8 +119,8 @@ impl CyclicBarrier {
         self
     }
 
-    /// Waits until all parties have arrived. [`Wait`] sets a limit. Returns how many parties were missing at
-    /// this party's arrival: 0 for the last.
+    /// Waits until all parties have arrived. [`Wait`] sets a limit. Returns how many parties were still
+    /// missing after this party's arrival: 0 for the last.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -165,8 +170,8 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// `Contended` if other clients keep changing the state. Those of `get` and `multi`, except `NoNode`:
-    /// then the barrier is new.
+    /// `Contended` if other clients keep changing the state. Otherwise those of `get` and `multi`. A missing
+    /// node is not an error: there is nothing to reset.
     ///
     /// # Cancel safety
     ///
@@ -176,21 +181,21 @@ impl CyclicBarrier {
         let path = self.path.clone().map_err(|err| err.with_op(VERB))?;
         let why = format!("{} reset it", Owner::here(""));
         let mut first = None;
-        let reset = self.change(&path, |node, state| {
+        let reset = self.end_generation(&path, |node, state| {
             let now = (node.stat.czxid, state.generation);
             // If the generation to reset is over, the current parties came later.
-            (*first.get_or_insert(now) == now).then(|| state.reset(&why).of(self))
+            (*first.get_or_insert(now) == now).then(|| state.reset(&why).with_settings_of(self))
         });
         reset.await.map(drop).map_err(|err| err.with_op(VERB))
     }
 
-    /// Whether the barrier is broken, as far as noticed.
+    /// Whether the barrier is broken. The death of a party shows only after another party has detected it.
     ///
     /// # Errors
     ///
-    /// As `get`, except `NoNode`: then the barrier is new.
+    /// Those of `get`. A missing node is not an error: it counts as an unused barrier.
     pub async fn is_broken(&self) -> Result<bool, Error> {
-        let state = self.look("is_broken").await?;
+        let state = self.read_state("is_broken").await?;
         Ok(state.is_some_and(|state| state.broken.is_some()))
     }
 
@@ -203,14 +208,14 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// As `get`, except `NoNode`: then the barrier is new.
+    /// Those of `get`. A missing node is not an error: it counts as an unused barrier.
     #[doc(alias = "getNumberWaiting")]
     pub async fn waiting(&self) -> Result<usize, Error> {
-        let state = self.look("waiting").await?;
+        let state = self.read_state("waiting").await?;
         Ok(state.filter(|state| state.broken.is_none()).map_or(0, |state| state.arrived.len()))
     }
 
-    async fn look(&self, verb: &'static str) -> Result<Option<State>, Error> {
+    async fn read_state(&self, verb: &'static str) -> Result<Option<State>, Error> {
         let found = async { self.read(&self.path.clone()?).await };
         let found = found.await.map_err(|err: Error| err.with_op(verb))?;
         Ok(found.map(|(_, state)| state))
@@ -219,23 +224,23 @@ impl CyclicBarrier {
     /// The node and its state; `None` if there is no node.
     async fn read(&self, path: &ZkPath) -> Result<Option<(Node, State)>, Error> {
         let Some(node) = if_exists(self.conn.get(path).await)? else { return Ok(None) };
-        let state = self.state(path, &node)?;
+        let state = self.parse_state(path, &node)?;
         Ok(Some((node, state)))
     }
 
-    fn state(&self, path: &ZkPath, node: &Node) -> Result<State, Error> {
+    fn parse_state(&self, path: &ZkPath, node: &Node) -> Result<State, Error> {
         if node.data.is_empty() {
             return Ok(State::new(self));
         }
         State::parse(&node.data).ok_or_else(|| {
             Error::new(VERB, path, ErrorKind::Unexpected)
-                .with_detail("the node holds something else than a cyclic barrier")
+                .with_detail("the node holds something other than a cyclic barrier")
         })
     }
 
-    /// Replaces the state by the `next` one, which ends or breaks its generation. Returns the state
-    /// afterwards; `None` if there is no node.
-    async fn change(
+    /// Breaks or resets the generation: writes the state that `next` returns, if any, and retries after
+    /// conflicts. Returns the state afterwards; `None` if there is no node.
+    async fn end_generation(
         &self,
         path: &ZkPath,
         mut next: impl FnMut(&Node, &State) -> Option<State>,
@@ -254,7 +259,7 @@ impl CyclicBarrier {
     }
 
     /// Replaces `state` by `next`, and deletes the nodes of its parties. Returns `false` if the state has
-    /// changed, or a node to delete is gone.
+    /// changed, a node to delete is gone, or the outcome is unknown.
     async fn write(
         &self,
         path: &ZkPath,
@@ -263,7 +268,7 @@ impl CyclicBarrier {
         next: &State,
     ) -> Result<bool, Error> {
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
-        let parties = nodes(&self.conn, path, state).await?;
+        let parties = existing_party_nodes(&self.conn, path, state).await?;
         let ops = parties.iter().fold(ops, |ops, party| ops.delete(party, Version::Any));
         match self.conn.multi(ops).await.map_err(|err| (err.kind(), err)) {
             Ok(_) => Ok(true),
@@ -274,19 +279,23 @@ impl CyclicBarrier {
         }
     }
 
-    /// Creates the node.
-    async fn make(&self, path: &ZkPath) -> Result<(), Error> {
+    /// Creates the barrier's node with its first state.
+    async fn create_node(&self, path: &ZkPath) -> Result<(), Error> {
         let state = State::new(self).to_json();
         directory::make(&self.conn, path, state, &self.acl, Mode::Persistent).await
     }
 }
 
 /// The existing nodes of the parties in `state`. If the barrier is deleted, the next write reports that.
-async fn nodes(conn: &dyn Conn, path: &ZkPath, state: &State) -> Result<Vec<ZkPath>, Error> {
+async fn existing_party_nodes(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    state: &State,
+) -> Result<Vec<ZkPath>, Error> {
     let listed = if_exists(conn.children(path).await)?;
     let names = listed.map(|children| children.names).unwrap_or_default();
-    let of = |arrival: &Arrival| names.binary_search(&arrival.node()).ok();
-    Ok(state.arrived.iter().filter_map(of).map(|at| path.child(&names[at])).collect())
+    let index_of = |arrival: &Arrival| names.binary_search(&arrival.node_name()).ok();
+    Ok(state.arrived.iter().filter_map(index_of).map(|at| path.child(&names[at])).collect())
 }
 
 #[cfg(test)]

@@ -3,19 +3,19 @@
 //! This protects resources that cannot check fencing tokens.
 //!
 //! ```text
-//! <path>    data: who was granted last, and whether it was given back (JSON)
+//! <path>    data: the last holder, and whether it released (JSON)
 //! ```
 //!
 //! A grant and a release write the record, each in one `multi` with a check or the deletion of this client's
 //! node. The next holder waits if the record shows a grant without a release: meanwhile, requests of the dead
-//! holder end. Only contenders with a delay write the record, so others are not waited for.
+//! holder end. Only contenders with a delay write the record, so no pause follows a holder without one.
 //!
 //! After Chubby's lock-delay (Burrows, 2006).
 
 use std::time::Duration;
 
 use super::json::Json;
-use super::record::Record;
+use super::record::GrantRecord;
 use super::waiting::Waiter;
 use crate::conn::ConnExt;
 use crate::error::{Error, ErrorKind};
@@ -44,8 +44,8 @@ pub(super) async fn take_over(
                 continue;
             }
         };
-        let last = Record::from_json(&node.data).filter(|last| !last.released);
-        if last.as_ref().is_some_and(|last| last.is_of(waiter)) {
+        let last = GrantRecord::from_json(&node.data).filter(|last| !last.released);
+        if last.as_ref().is_some_and(|last| last.belongs_to(waiter)) {
             break;
         }
         if last.is_some() && last != waited_for {
@@ -53,18 +53,18 @@ pub(super) async fn take_over(
                 return Ok(false);
             }
             let what = format!("it waits {delay:?}, as the last holder did not release");
-            waiter.limit.waits_for(what);
+            waiter.limit.set_wait_reason(what);
             waiter.pause(delay).await?;
             waited_for = last;
             continue;
         }
-        match waiter.conn.multi(Record::granting(waiter, dir, node.stat.version)).await {
+        match waiter.conn.multi(GrantRecord::grant_ops(waiter, dir, node.stat.version)).await {
             Ok(_) => break,
             Err(err) if err.kind() == ErrorKind::BadVersion => {}
             Err(err) => waiter.pause_after(err).await?,
         }
     }
-    let released = Record { released: true, ..Record::new(waiter) };
+    let released = GrantRecord { released: true, ..GrantRecord::new(waiter) };
     let write = Multi::new().set(dir, released.to_json(), Version::Any);
     waiter.own_node.on_release_write(write, None);
     Ok(true)

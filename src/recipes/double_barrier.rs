@@ -2,27 +2,30 @@
 //!
 //! ```text
 //! <path>          a container
-//! <path>/<id>     one per member: ephemeral; its owner and how many it takes, as JSON
-//! <path>/ready    while a round is on: {"parties": 3, "members": ["a", "b", "c"], "id": …}
+//! <path>/<id>     one per member: ephemeral; its owner and the number of parties n, as JSON
+//! <path>/ready    during a round: {"parties": 3, "members": ["a", "b", "c"], "id": …}
 //!
 //!             n members                      exit            all others gone
 //!   waiting ────────────▶ ready made: inside ──────▶ leaving ────────────────▶ out
 //! ```
 //!
 //! **Enter.** A member that counts n members creates `ready`, in one transaction that checks the node of
-//! each. So a member that is gone lets no one in. The last member to come always counts n. If it dies before
-//! it has created `ready`, the member whose name sorts first takes over: it reads the list after each change,
-//! and all others do so once in a session timeout. `ready` lets in the members whose node is older. It lists
-//! them, so a surplus member gets an error. A newcomer asks all earlier members for their n, and leaves with
-//! an error if one of them has another.
+//! each. So a dead member is never counted. The last member to come always counts n. If it dies before it has
+//! created `ready`, the member whose name sorts first takes over: it reads the list after each change, and
+//! all others do so once in a session timeout. `ready` admits members whose nodes are older than it. It lists
+//! n of them, so a surplus member gets an error. A newcomer reads the n of all earlier members, and fails if
+//! one differs from its own.
 //!
 //! **Between two rounds.** A `ready` that is older than this party's node belongs to an earlier round. While
-//! one of its members exists, a newcomer deletes its own node and waits, so that it does not delay those that
-//! leave. If none exists, a crash left this `ready`, and the newcomer deletes it. Each client that creates
-//! `ready`, or deletes it without the directory, also writes the directory, with its data as before. A
-//! newcomer deletes its node only at the directory version at which it saw the old `ready`: later it may be
-//! counted for the next round. A client that sees `ready` come and go enters only if a client of another
-//! library deleted it: clients of this crate delete it after all members have left.
+//! a member of that round exists, a newcomer deletes its own node and waits, so that it does not delay those
+//! that leave. If none exists, a crash left this `ready`, and the newcomer deletes it.
+//!
+//! A client that creates `ready`, or deletes it but not the directory, also raises the directory's version. A
+//! newcomer deletes its node only at the version at which it saw the old `ready`: after that, the node may
+//! already count for the next round.
+//!
+//! A member that finds `ready` already deleted again enters only if a client of another library deleted it.
+//! Clients of this crate delete `ready` only after all members have left.
 //!
 //! **Leave.** The member whose name sorts first waits for the last of the others. Each other member deletes
 //! its node and waits for the first. The first then deletes its node, `ready` and the directory at once. The
@@ -31,19 +34,19 @@
 //! A member that loses its node inside gets an error from the guard and from `exit`.
 //!
 //! Clients of zksync can share a path with this barrier. They neither write nor read the data of the nodes,
-//! enter by a `ready` that a crash left, and do not count again. The same holds for Curator
-//! (`DistributedDoubleBarrier`) and Kazoo (`DoubleBarrier`). Their members also delete `ready` before all
-//! have left: then a newcomer looks like a member of the next round.
+//! accept a `ready` that a crash left, and do not take over from a dead last member. The same holds for
+//! Curator (`DistributedDoubleBarrier`) and Kazoo (`DoubleBarrier`). Their members also delete `ready` before
+//! all have left: then a newcomer looks like a member of the next round.
 
 mod enter;
 mod exit;
-#[cfg(any(feature = "cli", feature = "serve"))]
-mod roster;
 mod round;
+#[cfg(any(feature = "cli", feature = "serve"))]
+mod snapshot;
 
 pub use exit::Inside;
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use roster::{Roster, roster};
+pub(crate) use snapshot::{DoubleSnapshot, read_double_snapshot};
 
 use self::enter::Entrant;
 use self::round::wait_for_round_end;
@@ -129,7 +132,7 @@ impl DoubleBarrier {
     ///
     /// `NodeExists` if another party has this id. (A node of the same session that is being deleted is waited
     /// for, for a second.) `Disagreement` if others expect another number of parties, or too many came.
-    /// `BadArguments` for no parties, or an id that is empty, `ready` or not a node name. `Revoked` if
+    /// `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked` if
     /// another client deletes this party's node, `SessionExpired`, and errors of creating the node. Once it
     /// exists, unreachable servers do not end the wait.
     ///
@@ -142,7 +145,7 @@ impl DoubleBarrier {
     /// others it has left at once.
     pub fn enter(&self) -> Wait<'_, Inside> {
         Wait::new(VERB, &self.dir, async move |limit| {
-            let own = self.own(&limit)?;
+            let own = self.own_path(&limit)?;
             loop {
                 if let Some(inside) = Entrant::new(self, &own, &limit).await?.enter().await? {
                     return Ok(inside);
@@ -154,10 +157,10 @@ impl DoubleBarrier {
     }
 
     /// The path of this party's node, if the arguments are valid.
-    fn own(&self, limit: &WaitLimit) -> Result<ZkPath, Error> {
+    fn own_path(&self, limit: &WaitLimit) -> Result<ZkPath, Error> {
         let refused = |why: String| Err(limit.error(ErrorKind::BadArguments).with_detail(why));
         if self.parties == 0 {
-            return refused("expected one party at least".into());
+            return refused("expected at least one party".into());
         }
         let id = &self.id;
         if id.is_empty() || id == READY || id.contains('/') {

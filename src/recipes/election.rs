@@ -1,9 +1,9 @@
 //! An election: one leader at a time, visible to all clients.
 //!
 //! ```text
-//! <path>/candidates                    as a lock's directory
+//! <path>/candidates                    the directory of a lock
 //! <path>/candidates/lock-0000000007    one per candidate: ephemeral sequential
-//! <path>/leader                        the leader, as JSON; stays after its end
+//! <path>/leader                        the leader, as JSON; stays after the leadership ends
 //! ```
 //!
 //! The candidate with the lowest number leads. It writes `leader` by its guard's `multi`, so only the current
@@ -45,7 +45,7 @@ use crate::request::Multi;
 
 const VERB: &str = "campaign";
 /// The pause after a failed write of `leader`.
-const PAUSE: Duration = Duration::from_millis(100);
+const ANNOUNCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An election at a path.
 ///
@@ -133,15 +133,15 @@ impl Election {
     #[must_use]
     pub fn with_names(mut self, names: LockNames) -> Self {
         self.queue.names = names;
-        self.queue.dir = match self.is_announced() {
+        self.queue.dir = match self.has_leader_node() {
             true => self.path.clone().map(|path| path.child("candidates")),
             false => self.path.clone(),
         };
         self
     }
 
-    /// Whether the node `leader` describes the leader.
-    fn is_announced(&self) -> bool {
+    /// Whether the election has the node `leader`. Only Vitess's layout has one.
+    fn has_leader_node(&self) -> bool {
         self.queue.names == LockNames::Vitess
     }
 
@@ -203,23 +203,23 @@ impl Election {
     ///
     /// As [`campaign`](Self::campaign).
     pub async fn try_campaign(&self) -> Result<Option<Guard>, Error> {
-        self.campaign().at_once().await
+        self.campaign().without_waiting().await
     }
 
-    /// The current leader; `None` without one. As fresh as any read.
+    /// The current leader; `None` without one. The result can be stale, like any read.
     ///
     /// # Errors
     ///
     /// As `get`.
     pub async fn leader(&self) -> Result<Option<Leader>, Error> {
-        self.observer()?.look(&mut Vec::new()).await
+        self.observer()?.read_leader(&mut Vec::new()).await
     }
 
     /// A stream of leaders: the current one, and the next after each change.
     ///
-    /// If another client deletes or overwrites `leader`, there is no leader until the next one. Tokens never
-    /// go back. Leaderships that end before they can be read are left out. The stream goes on in new
-    /// sessions.
+    /// If another client deletes or overwrites `leader`, the stream shows no leader until the next one is
+    /// elected. Tokens never go back. Leaderships that end before they can be read are left out. The stream
+    /// goes on in new sessions.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -247,7 +247,7 @@ impl Election {
                     let next = observer.next().await;
                     Some((next, Ok(observer)))
                 }
-                // A bad path stays bad: it is reported once.
+                // A bad path is reported once. An empty operation name marks the error as reported.
                 Err(err) if err.op().is_empty() => None,
                 Err(err) => Some((Err(err.clone()), Err(err.with_op("")))),
             }
@@ -266,14 +266,14 @@ impl Election {
 
     fn observer(&self) -> Result<Observer, Error> {
         let path = self.path.clone().map_err(|err| err.with_op("observe"))?;
-        let leader = self.is_announced().then(|| path.child("leader"));
+        let leader = self.has_leader_node().then(|| path.child("leader"));
         let candidates = self.queue.dir.clone().map_err(|err| err.with_op("observe"))?;
         Ok(Observer::new(self.queue.conn.clone(), leader, candidates))
     }
 
     /// Writes `leader`, if this process still leads.
     async fn announce(&self, guard: &Guard) -> Result<(), Error> {
-        if !self.is_announced() {
+        if !self.has_leader_node() {
             return Ok(());
         }
         let leader = self.path.clone().map_err(|err| err.with_op(VERB))?.child("leader");
@@ -288,8 +288,8 @@ impl Election {
         let create = || Multi::new().create(&leader, record.to_json(), &options);
         let mut missing = false;
         loop {
-            let said = if missing { create() } else { set() };
-            let err = match guard.held().own_multi(said).await {
+            let ops = if missing { create() } else { set() };
+            let err = match guard.held().multi_on_primary(ops).await {
                 Ok(_) => return Ok(()),
                 Err(err) => err.with_op(VERB),
             };
@@ -297,7 +297,7 @@ impl Election {
                 ErrorKind::NoNode if !missing => missing = true,
                 ErrorKind::NodeExists if missing => missing = false,
                 ErrorKind::NotSent | ErrorKind::OutcomeUnknown | ErrorKind::ConnectionLoss => {
-                    sleep(PAUSE).await;
+                    sleep(ANNOUNCE_RETRY_PAUSE).await;
                 }
                 _ => return Err(err),
             }

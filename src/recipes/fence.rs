@@ -24,12 +24,12 @@ use crate::error::{Error, ErrorKind, if_exists};
 use crate::node::{Acl, CreateOptions, Mode, Node, Stat};
 use crate::path::{IntoPath, ZkPath};
 
-/// How often missing ancestors are created, and writes with an unknown outcome are checked.
-const ROUNDS: u32 = 4;
+/// The most attempts of one `write`. An attempt is repeated after an unknown outcome.
+const MAX_WRITE_ATTEMPTS: u32 = 4;
 
 /// A value in a node that only the newest token can write.
 ///
-/// It can be in any cell, also another than the lock's. All tokens must be of one cell.
+/// The register need not be in the lock's cell, but all tokens must come from one cell.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -123,21 +123,23 @@ impl FencedRegister {
         const VERB: &str = "write";
         let path = self.path(VERB)?;
         let id = random_id();
-        let (mut unsure, mut tried) = (None, None);
-        for _ in 0..ROUNDS {
+        let (mut unknown_outcome, mut tried_version) = (None, None);
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let changed = self
                 .change(&path, &id, |old| {
-                    let (mut fence, _) = open(VERB, &path, old)?;
+                    let (mut fence, _) = decode(VERB, &path, old)?;
                     let seen = old.map(|node| (node.stat.czxid, node.stat.version));
-                    match &unsure {
+                    match &unknown_outcome {
                         Some(_) if fence.write == id => return Ok(None),
-                        // It may have been written before the current value.
-                        Some(unsure) if tried != Some(seen) => return Err(Error::clone(unsure)),
-                        _ => tried = Some(seen),
+                        // Another write came in between, and may have replaced the one with the lost reply.
+                        Some(unknown_outcome) if tried_version != Some(seen) => {
+                            return Err(Error::clone(unknown_outcome));
+                        }
+                        _ => tried_version = Some(seen),
                     }
                     fence.admit(token).map_err(|err| err.at(&path))?;
                     fence.write.clone_from(&id);
-                    Ok(Some(sealed(&fence, data.as_ref())))
+                    Ok(Some(encode(&fence, data.as_ref())))
                 })
                 .await;
             match changed {
@@ -145,16 +147,18 @@ impl FencedRegister {
                     return Ok(node.stat);
                 }
                 Ok(Change::Unchanged(None)) => {}
-                Err(err) if err.kind() == ErrorKind::OutcomeUnknown && unsure.is_none() => {
-                    unsure = Some(err.with_op(VERB));
+                Err(err)
+                    if err.kind() == ErrorKind::OutcomeUnknown && unknown_outcome.is_none() =>
+                {
+                    unknown_outcome = Some(err.with_op(VERB));
                 }
                 Err(err) => return Err(err.with_op(VERB)),
             }
         }
-        Err(unsure.unwrap_or_else(|| Error::new(VERB, &path, ErrorKind::Contended)))
+        Err(unknown_outcome.unwrap_or_else(|| Error::new(VERB, &path, ErrorKind::Contended)))
     }
 
-    /// The value; `None` before the first write. As fresh as any read.
+    /// The value; `None` before the first write. The result can be stale, like any read.
     ///
     /// # Errors
     ///
@@ -164,7 +168,7 @@ impl FencedRegister {
         let path = self.path(VERB)?;
         let found = if_exists(self.conn.get(&path).await).map_err(|err| err.with_op(VERB))?;
         let Some(node) = found else { return Ok(None) };
-        let (fence, data) = open(VERB, &path, Some(&node))?;
+        let (fence, data) = decode(VERB, &path, Some(&node))?;
         let token = fence.newest.as_deref().map(str::parse).transpose()?;
         Ok(Some(FencedValue { data, token, stat: node.stat }))
     }
@@ -185,8 +189,9 @@ impl FencedRegister {
         let path = self.path(VERB)?;
         let changed = retry_change(&self.conn, &path, Mode::Persistent, |old| {
             let node = old.ok_or_else(|| Error::new(VERB, &path, ErrorKind::NoNode))?;
-            let data = open(VERB, &path, old).map_or_else(|_| node.data.clone(), |(_, data)| data);
-            Ok::<_, Error>(Some(sealed(&Fence::default(), &data)))
+            let data =
+                decode(VERB, &path, old).map_or_else(|_| node.data.clone(), |(_, data)| data);
+            Ok::<_, Error>(Some(encode(&Fence::default(), &data)))
         });
         changed.await.map(drop).map_err(|err| err.with_op(VERB))
     }
@@ -222,7 +227,7 @@ impl Fence {
         let exclusive: Option<Token> = self.exclusive.as_deref().map(str::parse).transpose()?;
         if let Some(newest) = newest.as_ref().filter(|newest| newest.cell() != token.cell()) {
             return Err(refusal(ErrorKind::BadArguments).with_detail(format!(
-                "{token} is of another cell than those before, {}; reset the register to take it",
+                "{token} is of another cell than earlier ones, {}; reset the register to accept it",
                 newest.cell()
             )));
         }
@@ -230,7 +235,7 @@ impl Fence {
             LockMode::Exclusive => &newest,
             LockMode::Shared => &exclusive,
         };
-        if let Some(newer) = newer.as_ref().filter(|newer| !is_past(token, newer)) {
+        if let Some(newer) = newer.as_ref().filter(|newer| !is_at_least(token, newer)) {
             return Err(refusal(ErrorKind::StaleToken)
                 .with_detail(format!("{token} is older than {newer}, which has written already")));
         }
@@ -246,23 +251,23 @@ impl Fence {
 }
 
 /// Whether `token` is not older than `seen`.
-fn is_past(token: &Token, seen: &Token) -> bool {
+fn is_at_least(token: &Token, seen: &Token) -> bool {
     (token.epoch(), token.zxid()) >= (seen.epoch(), seen.zxid())
 }
 
 /// Splits the data of `node` into the stored tokens and the value.
-fn open(verb: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence, Bytes), Error> {
+fn decode(verb: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence, Bytes), Error> {
     let Some(node) = node else { return Ok((Fence::default(), Bytes::new())) };
     let end = node.data.iter().position(|byte| *byte == b'\n');
     let header = end.and_then(|end| Header::from_json(&node.data[..end]));
     match (header, end) {
         (Some(header), Some(end)) => Ok((header.fence, node.data.slice(end + 1..))),
         _ => Err(Error::new(verb, path, ErrorKind::Input)
-            .with_detail("it is no fenced register; reset it to keep its data as the value")),
+            .with_detail("it is not a fenced register; reset it to keep its data as the value")),
     }
 }
 
-fn sealed(fence: &Fence, data: &[u8]) -> Bytes {
+fn encode(fence: &Fence, data: &[u8]) -> Bytes {
     let header = Header { fence: fence.clone() }.to_json();
     [&header, b"\n".as_slice(), data].concat().into()
 }

@@ -28,7 +28,7 @@ pub enum GuardState {
 
 /// The proof of holding a lock or other recipe: a [`Lease`] on this client's node, and a fencing token.
 ///
-/// All guards dereference to it, and it to the lease:
+/// All guards dereference to a `Grant`, and a `Grant` to its lease:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -59,8 +59,8 @@ impl Grant {
             return GuardState::Lost;
         }
         let session = self.session();
-        let late = self.valid_until().remaining() < session.timeout() / 6;
-        if late || session.state() != SessionState::Connected {
+        let expires_soon = self.valid_until().remaining() < session.timeout() / 6;
+        if expires_soon || session.state() != SessionState::Connected {
             return GuardState::Jeopardy;
         }
         GuardState::Held
@@ -69,25 +69,29 @@ impl Grant {
     /// Writes `ops` only if this client's node exists when the servers apply them: a `multi` in this client's
     /// session that begins with a check of the node.
     ///
-    /// Servers know the node by its name. Names without an id, as Vitess's and those of shard locks, repeat
-    /// if another client deletes the directory of a lock in use: then the check can pass for the node of
-    /// another holder, until this client's lease reports the deletion.
+    /// Servers know the node by its name. Names without an id, such as Vitess's and those of shard locks,
+    /// repeat if another client deletes the directory of a lock in use. Then the check can pass for the node
+    /// of another holder, until this client's lease reports the deletion.
     ///
     /// # Errors
     ///
-    /// `Revoked` or `SessionExpired` when it is lost. Otherwise as [`ConnExt::multi`], with the indexes of
-    /// `ops`. `NotReplicated` on a replicated cell says that the writes were applied to the primary and not
-    /// yet to enough replicas.
+    /// `Revoked` or `SessionExpired` if the grant is lost. Otherwise as [`ConnExt::multi`], with the indexes
+    /// of `ops`. `NotReplicated` on a replicated cell says that the writes were applied to the primary and
+    /// not yet to enough replicas.
     pub fn multi(&self, ops: impl Into<Multi>) -> Pending<Vec<MultiReply>> {
-        self.checked(self.conn.clone().with_ack(Ack::Replicas), ops.into())
+        self.multi_if_held(self.conn.clone().with_ack(Ack::Replicas), ops.into())
     }
 
     /// As [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
-    pub(super) fn own_multi(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
-        self.checked(self.conn.clone(), ops)
+    pub(super) fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
+        self.multi_if_held(self.conn.clone(), ops)
     }
 
-    fn checked(&self, conn: BoundConn<PrimaryAckConn>, ops: Multi) -> Pending<Vec<MultiReply>> {
+    fn multi_if_held(
+        &self,
+        conn: BoundConn<PrimaryAckConn>,
+        ops: Multi,
+    ) -> Pending<Vec<MultiReply>> {
         if let Some(loss) = self.loss() {
             return Pending::ready(Err(loss_error("multi", self.path(), loss)));
         }

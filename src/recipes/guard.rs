@@ -45,8 +45,8 @@ use crate::lease::Loss;
 pub struct Guard {
     held: Arc<Grant>,
     own_node: OwnedNode,
-    /// Whether this client's node has another owner now.
-    parted: bool,
+    /// Whether `into_parts` has moved the node out, so that `drop` must not release it.
+    is_moved_out: bool,
 }
 
 /// The result of a release.
@@ -63,16 +63,16 @@ pub enum Released {
 impl Guard {
     pub(crate) fn new(held: Grant, mut own_node: OwnedNode) -> Self {
         own_node.set_lease(&held.lease);
-        Guard { held: Arc::new(held), own_node, parted: false }
+        Guard { held: Arc::new(held), own_node, is_moved_out: false }
     }
 
     /// The grant and this client's node, which now belong to the caller.
     pub(crate) fn into_parts(mut self) -> (Arc<Grant>, OwnedNode) {
-        self.parted = true;
+        self.is_moved_out = true;
         (self.held.clone(), self.own_node.take())
     }
 
-    /// The grant, to be shared with others than the owner.
+    /// The grant, for handles such as `Leadership` and `Shard` that share it.
     pub(crate) fn held(&self) -> &Arc<Grant> {
         &self.held
     }
@@ -156,13 +156,13 @@ impl Deref for Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        if self.parted {
+        if self.is_moved_out {
             return;
         }
         match self.held.loss() {
             // Another client may have a node of the same name now.
             Some(Loss::Deleted) => self.own_node.disown(),
-            // Work of the holder may still be going on.
+            // The holder's work may still be running, so no clean release may be recorded.
             Some(Loss::SessionEnded | Loss::Unproven) => self.own_node.forget_release_write(),
             Some(Loss::Released) | None => {}
         }

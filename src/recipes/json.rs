@@ -10,7 +10,7 @@ pub(crate) trait Json: Serialize + DeserializeOwned {
         serde_json::from_slice(data).ok()
     }
 
-    /// The data of a node.
+    /// Encodes the value as the data of a node.
     fn to_json(&self) -> Vec<u8> {
         // Strings and numbers always convert to JSON.
         serde_json::to_vec(self).unwrap_or_default()

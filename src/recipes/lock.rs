@@ -1,13 +1,13 @@
 //! An exclusive lock: one holder at a time, in the order of arrival.
 //!
 //! ```text
-//! <path>                     a container (persistent for Kazoo's clients), its data is ignored
+//! <path>                     a container; persistent with Kazoo's names or a delay, which uses its data
 //! <path>/lock-0000000007     one per contender: ephemeral sequential, its owner as JSON
 //! ```
 //!
 //! The contender with the lowest number holds the lock. Each other contender waits for the one before it, so
-//! a release wakes one. The node ends with its session, and every exit deletes it. Clients of Vitess,
-//! Curator, Kazoo and zksync can share a path with this lock, under their own names.
+//! a release wakes one. The node ends with its session, and is deleted however the wait or the guard ends.
+//! Clients of Vitess, Curator, Kazoo and zksync can share a path with this lock, under their own names.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::node::Acl;
 use crate::path::IntoPath;
 
-/// A lock at a path. The holder of its [`Guard`] is the only one.
+/// A lock at a path. At most one [`Guard`] of it is valid at a time.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -113,7 +113,7 @@ impl Lock {
     ///
     /// As [`acquire`](Self::acquire).
     pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-        self.acquire().at_once().await
+        self.acquire().without_waiting().await
     }
 
     /// The holder of the lock and its waiters, in that order.

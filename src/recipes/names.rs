@@ -1,6 +1,6 @@
 //! Builds, parses and orders the names of lock nodes, in the formats of Vitess, Curator, Kazoo and zksync.
 //!
-//! `LockNames` selects a format. `standing` finds the node that a contender must wait for.
+//! `LockNames` selects a format. `queue_position` finds the node that a contender must wait for.
 
 use std::fmt;
 
@@ -41,8 +41,8 @@ pub enum LockNames {
     /// leaders. It has no readers. Its clients compare whole names with those of other children, and wait for
     /// any that sorts before a digit.
     CuratorLatch,
-    /// `2f0c…__lock__0000000007`, as in Kazoo's `Lock` and `Election`. Its clients do not create their
-    /// directory again, so here it is persistent, too. Its `Lock` ignores the readers of an
+    /// `2f0c…__lock__0000000007`, as in Kazoo's `Lock` and `Election`. Kazoo's clients do not create a
+    /// deleted directory again, so this crate creates it as persistent. Its `Lock` ignores the readers of an
     /// [`RwLock`](super::RwLock) (2.11); its `WriteLock` waits for them.
     Kazoo,
     /// `_c_2f0c…-write-0000000007`, as in the write side of zksync's `RWMutex`. If its clients use the
@@ -83,9 +83,9 @@ impl Role {
     }
 }
 
-/// The forms of all names: the text before the id, if there is an id, and the text before the number.
-/// Without a name format of its own, a writer has the name of a lock.
-const FORMS: &[(LockNames, Role, Option<&str>, &str)] = &[
+/// All name formats: system, role, the text before the id (`None` without an id), and the text before the
+/// number. A system without a `Writer` row uses its `Lock` row for writers.
+const FORMATS: &[(LockNames, Role, Option<&str>, &str)] = &[
     (LockNames::Vitess, Role::Lock, None, "lock-"),
     (LockNames::Curator, Role::Lock, Some("_c_"), "-lock-"),
     (LockNames::CuratorLatch, Role::Lock, Some("_c_"), "-latch-"),
@@ -110,7 +110,7 @@ pub(crate) struct ContenderName<'a> {
 impl<'a> ContenderName<'a> {
     /// Parses the name of a node; `None` if it is not a contender's.
     pub(crate) fn parse(name: &'a str) -> Option<Self> {
-        FORMS.iter().find_map(|(names, role, head, stem)| {
+        FORMATS.iter().find_map(|(names, role, head, stem)| {
             let (before, sequence) = name.rsplit_once(stem)?;
             let id = match head {
                 None => before.is_empty().then_some(None)?,
@@ -130,7 +130,7 @@ fn sequence_of(text: &str) -> Option<i32> {
 /// The name of a contender's node without its number, with `id` if the system uses one. `None` if the system
 /// has no readers, and the contender is one of a read-write lock.
 pub(crate) fn stem(names: LockNames, role: Role, id: &str) -> Option<String> {
-    let form = |role| FORMS.iter().find(|form| (form.0, form.1) == (names, role));
+    let form = |role| FORMATS.iter().find(|form| (form.0, form.1) == (names, role));
     let (.., head, stem) = match role {
         Role::Writer => form(Role::Reader).and(form(Role::Writer).or(form(Role::Lock)))?,
         role => form(role)?,
@@ -138,7 +138,7 @@ pub(crate) fn stem(names: LockNames, role: Role, id: &str) -> Option<String> {
     Some(head.map_or_else(|| stem.to_string(), |head| format!("{head}{id}{stem}")))
 }
 
-/// A random id in the form that these names have. Curator cuts 36 characters off its names.
+/// A random id in the form that these names have. Curator expects a UUID of 36 characters.
 pub(crate) fn random_id_for(names: LockNames) -> String {
     match names {
         LockNames::Curator | LockNames::CuratorLatch => uuid::Uuid::new_v4().to_string(),
@@ -152,14 +152,14 @@ pub(crate) fn random_id() -> String {
 }
 
 /// How far number `a` is before number `b`: positive if `a` was given first. Numbers overflow after
-/// 2147483647, so their distance decides.
+/// 2147483647, so they are compared by wrapping subtraction.
 pub(crate) fn distance(a: i32, b: i32) -> i32 {
     b.wrapping_sub(a)
 }
 
 /// The position of a contender among the children of its directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum QueuePosition {
     /// This client's node is not listed.
     Missing,
     /// There is no contender to wait for.
@@ -170,10 +170,10 @@ pub(crate) enum Standing {
 
 /// The position of `own` among `names`, counting the contenders that `role` waits for. Other
 /// children are ignored.
-pub(crate) fn standing(names: &[String], own: &str, role: Role) -> Standing {
-    let Some(mine) = ContenderName::parse(own) else { return Standing::Missing };
+pub(crate) fn queue_position(names: &[String], own: &str, role: Role) -> QueuePosition {
+    let Some(mine) = ContenderName::parse(own) else { return QueuePosition::Missing };
     if !names.iter().any(|name| name == own) {
-        return Standing::Missing;
+        return QueuePosition::Missing;
     }
     let before = names.iter().filter_map(|name| {
         let other = ContenderName::parse(name)?;
@@ -182,8 +182,8 @@ pub(crate) fn standing(names: &[String], own: &str, role: Role) -> Standing {
     });
     let count = before.clone().count();
     match before.min() {
-        None => Standing::First,
-        Some((_, nearest)) => Standing::Behind(nearest.clone(), count),
+        None => QueuePosition::First,
+        Some((_, nearest)) => QueuePosition::Behind(nearest.clone(), count),
     }
 }
 

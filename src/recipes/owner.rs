@@ -67,7 +67,7 @@ impl Owner {
 
     /// Whether the process still runs; `None` on another host.
     ///
-    /// A later process with the same id does not count: it started later.
+    /// A process that reuses the id does not count: it is recognized by its later start time.
     pub fn is_running(&self) -> Option<bool> {
         let here = hostname::get().ok()?;
         if here.to_string_lossy() != self.hostname {
@@ -91,11 +91,11 @@ impl Owner {
 /// How long process `pid` of this host has been running; `None` if there is none.
 fn process_age(pid: u32) -> Option<Duration> {
     /// Clock ticks per second in `/proc`, on all architectures that Rust supports.
-    const TICKS: u64 = 100;
+    const USER_HZ: u64 = 100;
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name in parentheses may hold anything; the start is the 20th field after it.
     let start: u64 = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
-    Some(Deadline::since_boot().saturating_sub(Duration::from_millis(start * 1000 / TICKS)))
+    Some(Deadline::since_boot().saturating_sub(Duration::from_millis(start * 1000 / USER_HZ)))
 }
 
 #[cfg(test)]

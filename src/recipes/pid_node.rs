@@ -1,25 +1,24 @@
 //! `PidNode`: an ephemeral node that shows that a process runs, and is created again after session expiry.
 //!
 //! ```text
-//! <path>     ephemeral, with the contents of its process
+//! <path>     ephemeral, with data that identifies the process
 //! ```
 //!
 //! ```text
-//!            session lost, node deleted             made again
-//!   held ────────────────────────────────▶ away ────────────────▶ held
-//!     │ another's node is there instead       │ the same
-//!     ▼                                       ▼
-//!   lost ◀──────────── fail, replace ─────────┘      wait: away until it is gone
+//!   held ──▶ away    the session is lost, or the node is deleted
+//!   away ──▶ held    the node is created again
+//!   away ──▶ lost    creating it fails for good, or another process has the path
+//!                    (`PidPolicy::Wait` stays away until that node is deleted)
 //! ```
 //!
-//! After the end of a session, its former node is recognized by that session or by its contents. It is waited
-//! for: servers delete it once the session has ended. The node of another process is never taken for this
-//! process's node. Only [`PidPolicy::Replace`] deletes it: one transaction replaces it with this
+//! A node left by an earlier session of this process is recognized by its session id or its contents. The
+//! process waits until the servers delete that node. The node of another process is never taken for this
+//! process's node. Only [`PidPolicy::Replace`] deletes such a node: one transaction replaces it with this
 //! process's node, so the other process sees the deletion.
 //!
 //! After Vitess's `CreatePidNode`.
 
-mod keep;
+mod task;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
-use self::keep::Keeper;
+use self::task::PidTask;
 use super::grant::Grant;
 use super::guard::Released;
 use super::json::Json;
@@ -64,7 +63,8 @@ pub enum PidPolicy {
 pub enum PidState {
     /// The node exists, and the session is valid.
     Held,
-    /// The node may not exist. It is being created again, or waits for another one.
+    /// The node may not exist. It is being created again, or the guard waits for the deletion of another node
+    /// at the path.
     Away,
     /// The node is given up; [`PidGuard::lost`] returns the reason. Final.
     Lost,
@@ -84,7 +84,7 @@ pub enum PidLoss {
 
 /// The state of the background task.
 #[derive(Clone, Debug)]
-enum Now {
+enum TaskState {
     Held(Arc<Grant>),
     Away,
     /// Why it ended, and whether the node was held until then.
@@ -123,7 +123,7 @@ pub struct PidNode {
 #[must_use = "dropping it releases the node"]
 pub struct PidGuard {
     path: ZkPath,
-    now: watch::Receiver<Now>,
+    task_state: watch::Receiver<TaskState>,
     /// The state that `changed` returned last.
     seen: PidState,
     stop: Option<oneshot::Sender<()>>,
@@ -186,25 +186,25 @@ impl PidNode {
     /// Dropping the future deletes the node in the background.
     pub fn hold(&self) -> Wait<'_, PidGuard> {
         Wait::new(VERB, &self.path, async move |limit| {
-            let mut keeper = Keeper::new(self, &limit);
-            let held = keeper.create().await.map_err(|why| match why {
-                PidLoss::Taken(contents) => taken(&limit, ErrorKind::NodeExists, &contents),
+            let mut task = PidTask::new(self, &limit);
+            let held = task.create().await.map_err(|why| match why {
+                PidLoss::Taken(contents) => taken_error(&limit, ErrorKind::NodeExists, &contents),
                 PidLoss::Failed(err) => err,
                 PidLoss::Released => limit.error(ErrorKind::Closed),
             })?;
-            let (tell, now) = watch::channel(Now::Held(held));
+            let (state_sender, task_state) = watch::channel(TaskState::Held(held));
             let (stop, stopped) = oneshot::channel();
             BACKGROUND
-                .spawn(keeper.run(tell, stopped))
+                .spawn(task.run(state_sender, stopped))
                 .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
             let path = limit.path.clone();
-            Ok(PidGuard { path, now, seen: PidState::Held, stop: Some(stop) })
+            Ok(PidGuard { path, task_state, seen: PidState::Held, stop: Some(stop) })
         })
     }
 }
 
 /// The error that names the process with these `contents`.
-fn taken(limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
+fn taken_error(limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
     let shown: String = String::from_utf8_lossy(contents).chars().take(80).collect();
     let holder = match Owner::parse(contents) {
         Some(owner) => format!("of {owner}"),
@@ -221,18 +221,18 @@ impl PidGuard {
 
     /// The state at this moment. No I/O.
     pub fn state(&self) -> PidState {
-        match &*self.now.borrow() {
-            Now::Held(held) if held.loss().is_none() => PidState::Held,
-            Now::Ended(..) => PidState::Lost,
-            Now::Held(_) | Now::Away => PidState::Away,
+        match &*self.task_state.borrow() {
+            TaskState::Held(held) if held.loss().is_none() => PidState::Held,
+            TaskState::Ended(..) => PidState::Lost,
+            TaskState::Held(_) | TaskState::Away => PidState::Away,
         }
     }
 
     /// The fencing token of the current node; `None` without one. A later node of another process has a
     /// greater token.
     pub fn token(&self) -> Option<Token> {
-        match &*self.now.borrow() {
-            Now::Held(held) => Some(held.token().clone()),
+        match &*self.task_state.borrow() {
+            TaskState::Held(held) => Some(held.token().clone()),
             _ => None,
         }
     }
@@ -250,8 +250,8 @@ impl PidGuard {
             return std::future::pending().await;
         }
         loop {
-            let held = match &*self.now.borrow_and_update() {
-                Now::Held(held) => Some(held.clone()),
+            let held = match &*self.task_state.borrow_and_update() {
+                TaskState::Held(held) => Some(held.clone()),
                 _ => None,
             };
             let state = self.state();
@@ -262,7 +262,7 @@ impl PidGuard {
             let held = held.filter(|_| state == PidState::Held);
             tokio::select! {
                 _ = or_pending(held.as_ref().map(|held| held.lost())) => {}
-                changed = self.now.changed() => if changed.is_err() {
+                changed = self.task_state.changed() => if changed.is_err() {
                     // The background task has ended, and the node with it.
                     self.seen = PidState::Lost;
                     return PidState::Lost;
@@ -277,9 +277,9 @@ impl PidGuard {
     ///
     /// Dropping the future changes nothing.
     pub async fn lost(&self) -> PidLoss {
-        let mut now = self.now.clone();
-        match now.wait_for(|now| matches!(now, Now::Ended(..))).await.as_deref() {
-            Ok(Now::Ended(why, _)) => why.clone(),
+        let mut task_state = self.task_state.clone();
+        match task_state.wait_for(|state| matches!(state, TaskState::Ended(..))).await.as_deref() {
+            Ok(TaskState::Ended(why, _)) => why.clone(),
             _ => PidLoss::Released,
         }
     }
@@ -293,11 +293,11 @@ impl PidGuard {
     pub async fn release(mut self) -> Released {
         // The background task may have given up before.
         let _ = self.stop.take().map(|stop| stop.send(()));
-        let ended = self.now.wait_for(|now| matches!(now, Now::Ended(..)));
+        let ended = self.task_state.wait_for(|state| matches!(state, TaskState::Ended(..)));
         tokio::select! {
             biased;
-            now = ended => match now.as_deref() {
-                Ok(Now::Ended(_, released)) => *released,
+            state = ended => match state.as_deref() {
+                Ok(TaskState::Ended(_, released)) => *released,
                 _ => Released::WasLost,
             },
             () = sleep(Deadline::DEFAULT) => Released::WasLost,

@@ -19,7 +19,7 @@ impl PrimaryAckConn {
 
 impl Conn for PrimaryAckConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
-        // Writes of users through a guard set it themselves.
+        // `Grant::multi` sets its own `ack`, which stays.
         request.ack.get_or_insert(Ack::Primary);
         self.0.call(request)
     }

@@ -7,12 +7,12 @@
 //!
 //! The next holder is the child whose name sorts first, byte by byte. So names decide, and a later node can
 //! overtake an earlier one. A grant is a `multi`: it checks this client's node and writes its name to the
-//! queue's data, at the version at which the data named no existing node. So a name that sorts before the
-//! holder's still waits for the holder. The number of that transaction is the token.
+//! queue's data. That write is conditional on a version at which the data named no existing holder. So a name
+//! that sorts before the holder's still waits for the holder. The zxid of that transaction is the token.
 //!
 //! Clients of Vitess neither write nor read that record: for them the first name holds. They and this lock
-//! exclude each other as long as no new name sorts before the existing ones. Vitess used sequential nodes,
-//! where that is so.
+//! exclude each other as long as no new name sorts before the existing ones. That holds for sequential nodes,
+//! which Vitess used.
 //!
 //! After Vitess's `ObtainQueueLock`.
 
@@ -22,11 +22,11 @@ use super::guard::Guard;
 use super::json::Json;
 use super::names::LockMode;
 use super::primary_ack::PrimaryAckConn;
-use super::record::Record;
+use super::record::GrantRecord;
 use super::token::Token;
 use super::transient::may_retry;
 use super::wait::{Wait, WaitLimit};
-use super::waiting::{Waiter, session as session_of, wait_again};
+use super::waiting::{Waiter, retry_after_expiry, session as session_of};
 use crate::background::{BACKGROUND, sleep};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
@@ -37,9 +37,10 @@ use crate::request::MultiReply;
 
 /// The operation name in error messages.
 const VERB: &str = "queue_lock";
-/// How often an abandoned wait looks for its node to delete it, and the pause between.
-const TRIES: usize = 100;
-const PAUSE: Duration = Duration::from_secs(1);
+/// How often an abandoned wait tries to find its node in order to delete it.
+const MAX_CLEANUP_ATTEMPTS: usize = 100;
+/// The pause between those attempts.
+const CLEANUP_PAUSE: Duration = Duration::from_secs(1);
 
 /// A lock for which an existing node queues among its siblings. The node's "turn" is its time as the holder.
 ///
@@ -72,11 +73,11 @@ pub struct QueueLock {
     path: Result<ZkPath, Error>,
 }
 
-/// A wait that has not found its node yet. Dropped, it finds the node and deletes it.
-struct LookingUp(Option<QueueLock>);
+/// Deletes the lock's node in the background on drop. Set to `None` once `look_up` has a definite result.
+struct LookupCleanup(Option<QueueLock>);
 
 impl QueueLock {
-    /// The turn of the existing node at `path`. It sends no request.
+    /// A lock for the existing node at `path`. It sends no request.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         QueueLock { conn: PrimaryAckConn::new(conn), path: path.into_path() }
     }
@@ -95,7 +96,7 @@ impl QueueLock {
     /// Dropping the future gives up the turn; the node is deleted in the background.
     pub fn wait(&self) -> Wait<'_, Guard> {
         Wait::new(VERB, &self.path, async move |limit| {
-            wait_again(&limit, || self.guard(&limit)).await
+            retry_after_expiry(&limit, || self.acquire_once(&limit)).await
         })
     }
 
@@ -109,7 +110,7 @@ impl QueueLock {
     ///
     /// As [`wait`](Self::wait).
     pub async fn try_take(&self) -> Result<Option<Guard>, Error> {
-        self.wait().at_once().await
+        self.wait().without_waiting().await
     }
 
     /// Waits for the turn of a node that stays the caller's, even one of another session. The turn lasts as
@@ -124,30 +125,30 @@ impl QueueLock {
     /// Dropping the future leaves the node. It may have its turn by then.
     pub fn turn(&self) -> Wait<'_, Token> {
         Wait::new(VERB, &self.path, async move |limit| {
-            let granted = || async {
+            let attempt = || async {
                 let (mut waiter, dir) = self.look_up(&limit).await?;
                 waiter.own_node.disown();
-                granted(&waiter, &dir).await
+                wait_for_grant(&waiter, &dir).await
             };
-            wait_again(&limit, granted).await
+            retry_after_expiry(&limit, attempt).await
         })
     }
 
-    async fn guard(&self, limit: &WaitLimit) -> Result<Guard, Error> {
-        let mut looking = LookingUp(Some(self.clone()));
+    async fn acquire_once(&self, limit: &WaitLimit) -> Result<Guard, Error> {
+        let mut cleanup = LookupCleanup(Some(self.clone()));
         let found = self.look_up(limit).await;
         // A node that does not exist or cannot have a turn is not to be deleted later.
         if !found.as_ref().is_err_and(|err| may_retry(err.kind())) {
-            looking.0 = None;
+            cleanup.0 = None;
         }
         let (mut waiter, dir) = found?;
-        if is_another_s(&waiter) {
+        if belongs_to_other_session(&waiter) {
             waiter.own_node.disown();
             return Err(limit.error(ErrorKind::BadArguments).with_detail(
-                "it is an ephemeral node of another session; create it by this connection",
+                "it is an ephemeral node of another session; create it with this connection",
             ));
         }
-        let token = match granted(&waiter, &dir).await {
+        let token = match wait_for_grant(&waiter, &dir).await {
             Ok(token) => token,
             Err(err) => {
                 // The node is deleted, or the wait goes on. Another client may have a node of the same name
@@ -164,7 +165,7 @@ impl QueueLock {
         Ok(waiter.into_guard(lease, token))
     }
 
-    /// This client's node, and the queue.
+    /// Finds this client's node. Returns its waiter and the path of the queue.
     async fn look_up(&self, limit: &WaitLimit) -> Result<(Waiter, ZkPath), Error> {
         let Some(dir) = limit.path.parent() else {
             return Err(limit
@@ -183,8 +184,8 @@ impl QueueLock {
 }
 
 /// The position of a contender in the queue.
-enum View {
-    /// First: its grant may replace this record.
+enum Position {
+    /// First in the queue: the grant may replace the record in this node, the queue's.
     First(Node),
     /// Granted already.
     Granted(Node),
@@ -192,21 +193,21 @@ enum View {
     Missing,
 }
 
-impl Drop for LookingUp {
+impl Drop for LookupCleanup {
     fn drop(&mut self) {
         let Some(lock) = self.0.take() else { return };
         let Ok(path) = lock.path.clone() else { return };
         let removal = async move {
             let limit = WaitLimit::none(VERB, path);
-            for _ in 0..TRIES {
+            for _ in 0..MAX_CLEANUP_ATTEMPTS {
                 match lock.look_up(&limit).await {
-                    Ok((mut waiter, _)) if is_another_s(&waiter) => {
+                    Ok((mut waiter, _)) if belongs_to_other_session(&waiter) => {
                         return waiter.own_node.disown();
                     }
                     // Dropping it deletes the node.
                     Ok(_) => return,
                     // A server may answer later.
-                    Err(err) if may_retry(err.kind()) => sleep(PAUSE).await,
+                    Err(err) if may_retry(err.kind()) => sleep(CLEANUP_PAUSE).await,
                     Err(_) => return,
                 }
             }
@@ -216,23 +217,23 @@ impl Drop for LookingUp {
     }
 }
 
-/// Whether its node is an ephemeral one of another session.
-fn is_another_s(waiter: &Waiter) -> bool {
+/// Whether the node of `waiter` is ephemeral and belongs to another session.
+fn belongs_to_other_session(waiter: &Waiter) -> bool {
     waiter.stat.is_ephemeral() && !waiter.session.owns(&waiter.stat)
 }
 
 /// Waits for the grant.
-async fn granted(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
+async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
     let token = |stat: &Stat| Token::of(&waiter.session, LockMode::Exclusive, stat.mzxid);
     loop {
-        match view(waiter, dir).await {
-            Ok(View::Granted(node)) => return Ok(token(&node.stat)),
-            Ok(View::Missing) => return Err(waiter.why_missing().await),
-            Ok(View::First(node)) => {
-                let granting = Record::granting(waiter, dir, node.stat.version);
-                match waiter.conn.multi(granting).await.as_deref() {
+        match read_position(waiter, dir).await {
+            Ok(Position::Granted(node)) => return Ok(token(&node.stat)),
+            Ok(Position::Missing) => return Err(waiter.why_missing().await),
+            Ok(Position::First(node)) => {
+                let grant_ops = GrantRecord::grant_ops(waiter, dir, node.stat.version);
+                match waiter.conn.multi(grant_ops).await.as_deref() {
                     Ok([.., MultiReply::Set(stat)]) => return Ok(token(stat)),
-                    // The next look at the queue shows the reason.
+                    // The next read of the queue shows the reason.
                     Err(err)
                         if !matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) =>
                     {
@@ -241,10 +242,10 @@ async fn granted(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
                     _ => {}
                 }
             }
-            Ok(View::Behind(next)) => {
+            Ok(Position::Behind(next)) => {
                 let what = format!("{} is ahead", next.name());
                 if !waiter.limit.may_wait {
-                    return Err(waiter.limit.waits_for(what));
+                    return Err(waiter.limit.set_wait_reason(what));
                 }
                 waiter.until_deleted(&next, &what).await?;
             }
@@ -255,21 +256,21 @@ async fn granted(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
 
 /// The position of this client's node. The record is read before the list, so its holder is listed unless the
 /// node is deleted.
-async fn view(waiter: &Waiter, dir: &ZkPath) -> Result<View, Error> {
+async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<Position, Error> {
     let (read, listed) = (waiter.conn.get(dir), waiter.conn.children(dir));
     let (node, names) = (read.await?, listed.await?.names);
     let own = waiter.path.name();
     if !names.iter().any(|name| name == own) {
-        return Ok(View::Missing);
+        return Ok(Position::Missing);
     }
-    let record = Record::from_json(&node.data).filter(|record| !record.released);
-    if record.as_ref().is_some_and(|record| record.is_of(waiter)) {
+    let record = GrantRecord::from_json(&node.data).filter(|record| !record.released);
+    if record.as_ref().is_some_and(|record| record.belongs_to(waiter)) {
         // An earlier wait got the grant, or its reply was lost.
-        return Ok(View::Granted(node));
+        return Ok(Position::Granted(node));
     }
     // Connections list names in the order of their bytes.
     if let Some(before) = names.iter().take_while(|name| *name != own).last() {
-        return Ok(View::Behind(dir.child(before)));
+        return Ok(Position::Behind(dir.child(before)));
     }
     // Only the first waiter watches a holder whose name sorts after its own. Otherwise a release would wake
     // all waiters.
@@ -280,10 +281,10 @@ async fn view(waiter: &Waiter, dir: &ZkPath) -> Result<View, Error> {
         let holder = dir.child(&record.holder);
         let stat = waiter.conn.exists(&holder).await?;
         if stat.is_some_and(|stat| stat.czxid == record.czxid) {
-            return Ok(View::Behind(holder));
+            return Ok(Position::Behind(holder));
         }
     }
-    Ok(View::First(node))
+    Ok(Position::First(node))
 }
 
 #[cfg(test)]

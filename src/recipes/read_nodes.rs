@@ -11,7 +11,7 @@ use crate::request::{Read, ReadReply};
 /// A party at a double or cyclic barrier, as shown in a snapshot of the barrier.
 #[cfg(any(feature = "cli", feature = "serve"))]
 #[derive(Clone, Debug)]
-pub(crate) struct Attendee {
+pub(crate) struct PartyInfo {
     /// The name of its node.
     pub(crate) id: String,
     /// The process, if the node gives one.
@@ -29,7 +29,7 @@ pub(crate) struct Attendee {
 pub(crate) enum Found {
     /// Its data and stat. The data is empty if it may not be read.
     Node(Bytes, Stat),
-    /// Nothing: the node exists, but may not be read.
+    /// The node exists, but neither its data nor its stat may be read.
     Hidden,
     /// It was deleted since the listing.
     Gone,
@@ -65,11 +65,11 @@ pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<
     if hidden().next().is_none() {
         return Ok(nodes);
     }
-    // Older servers return the stat without any right.
-    let facts = conn.read_many(hidden().map(|(path, _)| Read::Exists(path.clone()))).await?;
+    // Older servers return the stat without the `READ` permission.
+    let stats = conn.read_many(hidden().map(|(path, _)| Read::Exists(path.clone()))).await?;
     let hidden = nodes.iter_mut().filter(|node| **node == Found::Hidden);
-    for (node, facts) in hidden.zip(facts) {
-        match facts {
+    for (node, reply) in hidden.zip(stats) {
+        match reply {
             Ok(ReadReply::Exists(Some(stat))) => *node = Found::Node(Bytes::new(), stat),
             Ok(_) => *node = Found::Gone,
             Err(err) if err.kind() == ErrorKind::NoAuth => {}

@@ -1,4 +1,5 @@
-//! `Record`: the last holder of a lock, stored in the lock's directory by `QueueLock` and `Lock::with_delay`.
+//! `GrantRecord`: the last holder of a lock, stored in the lock's directory by `QueueLock` and
+//! `Lock::with_delay`.
 //!
 //! Where the order of grants is not that of arrival, a list of names does not show the holder. So a grant is
 //! a write of this record, at the version at which it was read.
@@ -13,7 +14,7 @@ use crate::request::Multi;
 
 /// The last grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct GrantRecord {
     /// The name of the holder's node.
     pub(crate) holder: String,
     /// The transaction that created that node.
@@ -23,23 +24,28 @@ pub(crate) struct Record {
     pub(crate) released: bool,
 }
 
-impl Record {
+impl GrantRecord {
     /// The record of a grant to `waiter`.
     pub(super) fn new(waiter: &Waiter) -> Self {
-        Record { holder: waiter.path.name().to_owned(), czxid: waiter.stat.czxid, released: false }
+        GrantRecord {
+            holder: waiter.path.name().to_owned(),
+            czxid: waiter.stat.czxid,
+            released: false,
+        }
     }
 
-    /// The writes of a grant to `waiter`, if its node exists and `dir` still has this `version`.
-    pub(super) fn granting(waiter: &Waiter, dir: &ZkPath, version: i32) -> Multi {
+    /// Returns the `multi` that records a grant to `waiter`. It fails if the node of `waiter` is deleted, or
+    /// `dir` no longer has this `version`.
+    pub(super) fn grant_ops(waiter: &Waiter, dir: &ZkPath, version: i32) -> Multi {
         Multi::new().check(&waiter.path, Version::Any).set(
             dir,
-            Record::new(waiter).to_json(),
+            GrantRecord::new(waiter).to_json(),
             Version::Exact(version),
         )
     }
 
     /// Whether it is the grant of `waiter`.
-    pub(super) fn is_of(&self, waiter: &Waiter) -> bool {
-        *self == Record { released: self.released, ..Record::new(waiter) }
+    pub(super) fn belongs_to(&self, waiter: &Waiter) -> bool {
+        *self == GrantRecord { released: self.released, ..GrantRecord::new(waiter) }
     }
 }

@@ -17,8 +17,8 @@
 //!
 //! A downgrade is one transaction that deletes the writer's node and creates a reader's node with the same
 //! number. No later writer gets in between. A server never gives a number twice, so the explicit name is
-//! free. The deletion wakes the readers behind it. There is no upgrade: two readers that tried it would wait
-//! for each other.
+//! free. The deletion wakes the readers that wait for the writer. There is no upgrade: two readers that tried
+//! it would wait for each other.
 //!
 //! A node ends with its session, and the lock with the node. Foreign children are ignored here; clients of
 //! zksync fail on them.
@@ -62,8 +62,8 @@ use crate::path::IntoPath;
 /// # Ok(()) }
 /// ```
 ///
-/// The lock is not reentrant. It is free after a release or a death as soon as a [`Lock`](super::Lock), and
-/// costs as much.
+/// The lock is not reentrant. It costs as much as a [`Lock`](super::Lock), and is free as soon after a
+/// release or the death of a holder.
 ///
 /// After zksync's `RWMutex`.
 #[derive(Clone, Debug)]
@@ -81,7 +81,7 @@ impl RwLock {
         RwLock { queue: WaitQueue::new(conn, path, LockNames::Zksync, Role::Writer, "write") }
     }
 
-    /// Uses the node names of another system than zksync, for paths that its clients share. Vitess has no
+    /// Uses the node names of a system other than zksync, for paths that its clients share. Vitess has no
     /// readers: the first use refuses its names with `BadArguments`.
     #[must_use]
     pub fn with_names(mut self, names: LockNames) -> Self {
@@ -134,7 +134,7 @@ impl RwLock {
     ///
     /// As [`read`](Self::read).
     pub async fn try_read(&self) -> Result<Option<Guard>, Error> {
-        self.read().at_once().await
+        self.read().without_waiting().await
     }
 
     /// Waits for the exclusive lock, until no contender is ahead. [`Wait`] sets a limit.
@@ -176,7 +176,7 @@ impl RwLock {
     ///
     /// As [`read`](Self::read).
     pub async fn try_write(&self) -> Result<Option<WriteGuard>, Error> {
-        self.write().at_once().await
+        self.write().without_waiting().await
     }
 
     /// The holders of the lock and its waiters, in that order.

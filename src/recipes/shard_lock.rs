@@ -1,11 +1,11 @@
 //! A shard lock: the workers of a job divide [0, 1) among themselves.
 //!
 //! The workers that divide the interval at one time form a group, or generation. A reshard replaces that
-//! group with a new one. A "system" is the lock's path with all its groups. "The original" is the Node
-//! package `shard-lock`, whose workers ("originals") can share the path.
+//! group with a new one. "The original" is the Node package `shard-lock`, whose workers ("originals") can
+//! share the path.
 //!
 //! ```text
-//! <path>                                persistent; made if its parent is there, and never deleted
+//! <path>                                persistent; created if its parent exists, and never deleted
 //! <path>/group-0000000007               persistent; one per generation of ranges
 //!     no data                           awaits members
 //!     a little-endian int32 for each    published: its members' numbers, in the order of the ranges
@@ -19,49 +19,50 @@
 //!   join ──▶ waiting ──▶ published with it ──▶ held ──▶ released, acknowledged, or lost
 //!    ▲          │ too late for the list          │ a worker joins the next group,
 //!    └──────────┘                                ▼ or leaves this one without an ack
-//!                                         requested: finish, give back, acquire again
+//!                                         requested: finish, release, acquire again
 //! ```
 //!
 //! The first member by name leads. It waits until no range of an older group is held, then for `wait_time`,
 //! so that workers that come together get into one generation, and publishes the list of members. The member
-//! at position i of n holds
-//! [i/n, (i+1)/n). The stored list alone decides. If a leader dies, the next member leads.
+//! at position i of n holds [i/n, (i+1)/n). The stored list alone decides. If a leader dies, the next member
+//! leads.
 //!
 //! **Races.** A join is one transaction that depends on the group's data version, so no member gets into a
 //! published group. A publication is one transaction that fails if a member has joined or another leader has
 //! published since the list was read. Leaders of the original have no such conditions. A member that is not
 //! in the list deletes its node and joins the next group, within the same call.
 //!
-//! **Loss.** A node ends with its session, and every exit deletes it. The guard is lost first, as every
-//! [`Guard`](super::Guard). So the next generation starts when each holder has released, has acknowledged, or
-//! surely knows of its loss. A holder that does not react delays all others;
+//! **Loss.** A node ends with its session, and is deleted however the wait or the guard ends. The guard is
+//! lost first, as every [`Guard`](super::Guard). So the next generation starts when each holder has released,
+//! has acknowledged, or surely knows of its loss. A holder that does not react delays all others;
 //! [`contenders`](ShardLock::contenders) shows it.
 //!
 //! **Compatibility.** Layout, list and order are those of `shard-lock` 2.0.1 (Node), so both kinds of workers
-//! can share a system. (1.x wrote its list as text.) There are three differences. The original deletes the
-//! path after the last worker, and creates it again. That loses the access list, and a worker at that moment
-//! believes to be alone. So here the path is never deleted. The original takes any child of the path for a
-//! group, and any name with `node-` for a member; here, foreign names are ignored. A worker of the original
-//! that comes too late can leave a member without a worker: then the generation lasts as long as that
-//! session.
+//! can share a path. (1.x wrote its list as text.) There are three differences. The original deletes the path
+//! after the last worker, and creates it again. That loses the access list, and a worker that joins at that
+//! moment assumes that it is alone. So here the path is never deleted. The original takes any child of the
+//! path for a group, and any name with `node-` for a member; here, foreign names are ignored. A worker of the
+//! original that comes too late can leave a member without a worker: then the generation lasts as long as
+//! that session.
 //!
-//! **Groups.** An empty group asks for no reshard. The last member that leaves without a range deletes the
-//! group. Originals can create two groups that await members. Then the first by name is published first, and
-//! the leader of a later one moves there. A list from a copied tree, with member numbers of another tree,
-//! counts as a group whose members have left.
+//! **Groups.** An empty group does not count as a request to reshard. The last member that leaves without a
+//! range deletes the group. Originals can create two groups that await members. Then the first by name is
+//! published first, and the leader of a later one moves there. A list from a copied tree, with member numbers
+//! of another tree, counts as a group whose members have left.
 //!
 //! **Limits.** With originals, a join under one of their leaders can be delayed past a whole generation and a
-//! deletion of the path: then it can clear a later list of the same version. An original that joins an empty
-//! group before ours, between our read and our publication, publishes beside it. Then the worker of this
-//! crate gives way if it has no guard yet; otherwise two generations are held until one of them ends. Such a
-//! group exists only after an original has deleted the path and created it again.
+//! deletion of the path: then it can clear a later list of the same version. An original that joins an
+//! earlier, empty group between the read and the publication of this crate's leader publishes a second
+//! generation. Then the worker of this crate gives way if it has no guard yet; otherwise two generations are
+//! held until one of them ends. Such a group exists only after an original has deleted the path and created
+//! it again.
 //!
 //! A copied tree can contain members without a session. The leader of their group, or the next waiter,
-//! reports them. If a list of others contains such a member, it holds its range until it is deleted;
+//! reports them. If such a member is in a published list, the member holds its range until it is deleted;
 //! [`contenders`](ShardLock::contenders) shows it with session 0.
 //!
 //! Each publication raises the data version of the path, and keeps its data. So a compare-and-set on the path
-//! may have to be repeated, and a permanent series of them can delay leaders.
+//! may have to be repeated, and constant writes to the path can delay leaders.
 
 mod contenders;
 mod groups;
@@ -81,7 +82,7 @@ pub use shard::Shard;
 
 use super::primary_ack::PrimaryAckConn;
 use super::wait::Wait;
-use super::waiting::wait_again;
+use super::waiting::retry_after_expiry;
 use crate::conn::Conn;
 use crate::error::Error;
 use crate::node::Acl;
@@ -90,7 +91,7 @@ use crate::path::{IntoPath, ZkPath};
 /// The operation name in error messages.
 const VERB: &str = "acquire";
 /// How long a leader waits for other members by default.
-const WAIT_TIME: Duration = Duration::from_millis(500);
+const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 
 /// A lock that divides [0, 1) into equal ranges, one for each worker that uses its path.
 ///
@@ -134,7 +135,7 @@ impl ShardLock {
     /// A shard lock at `path`. It sends no request; the first use reports a bad path.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
-        ShardLock { conn, path, wait_time: WAIT_TIME, acl: Vec::new() }
+        ShardLock { conn, path, wait_time: DEFAULT_WAIT_TIME, acl: Vec::new() }
     }
 
     /// Sets how long this worker waits for other members if it leads; 500 ms by default. With a shorter time
@@ -146,7 +147,7 @@ impl ShardLock {
     }
 
     /// Uses `acl` for all created nodes. All workers need every right on the path and on all its groups, and
-    /// may read each other's nodes.
+    /// must be able to read each other's nodes.
     #[must_use]
     pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
         self.acl = acl;
@@ -190,13 +191,13 @@ impl ShardLock {
         Wait::new(VERB, &self.path, async move |limit| {
             let acquired = || async {
                 loop {
-                    // Without a guard, it came too late for its group, and joins another.
+                    // `None` means that this worker must join another group.
                     if let Some(guard) = self.join(&limit).await?.wait().await? {
                         return Ok(guard);
                     }
                 }
             };
-            wait_again(&limit, acquired).await
+            retry_after_expiry(&limit, acquired).await
         })
     }
 

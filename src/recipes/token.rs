@@ -18,7 +18,7 @@ use crate::session::Session;
 /// Tokens are transaction numbers of one quorum. Tokens of two cells do not compare. After a quorum is
 /// restored from a backup, its numbers may start again from lower ones. In a replicated cell
 /// ([`GlobalConn`](crate::GlobalConn)), each new primary has its own numbers: so the epoch
-/// ([`Session::epoch`](crate::Session::epoch)) counts first.
+/// ([`Session::epoch`](crate::Session::epoch)) is compared first.
 ///
 /// Its text form is `cell/epoch/mode/zxid`:
 ///

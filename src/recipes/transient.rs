@@ -8,15 +8,15 @@ use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
 
 /// The pause before a retry after a transient error.
-const PAUSE: Duration = Duration::from_millis(100);
-/// The same after an error that needs a change elsewhere, such as another access list.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after an error that needs a change elsewhere, such as another access list.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pauses after failed attempts to acquire.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
-/// Whether the error says that the session is over.
-pub(crate) fn is_over(kind: ErrorKind) -> bool {
+/// Whether the session cannot be used any more: it expired, or its connection or cell is gone.
+pub(crate) fn is_session_over(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::SessionExpired | ErrorKind::Closed | ErrorKind::UnknownCell)
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn may_retry(kind: ErrorKind) -> bool {
 pub(crate) fn retry_pause(kind: ErrorKind) -> Option<Duration> {
     match kind {
         ErrorKind::TooManyWatches => Some(LONG_PAUSE),
-        kind => is_unreachable(kind).then_some(PAUSE),
+        kind => is_unreachable(kind).then_some(RETRY_PAUSE),
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn acquire_with_retries<T, F>(
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let mut pauses = PAUSES;
+    let mut pauses = ACQUIRE_BACKOFF;
     loop {
         match acquire().await {
             Err(err) if err.kind() == ErrorKind::SessionExpired => {
@@ -95,7 +95,7 @@ pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<(), E
         return pause_after(err).await;
     }
     match conn.session(err.path()).await {
-        Ok(_) => sleep(PAUSE).await,
+        Ok(_) => sleep(RETRY_PAUSE).await,
         // The connection is bound to the session that is over.
         Err(again) if again.kind() == ErrorKind::SessionExpired => return Err(err),
         Err(again) => pause_after(again).await?,

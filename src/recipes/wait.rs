@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind};
 use crate::path::ZkPath;
 
 /// Extra time at the deadline, so that the error can say what the wait was for.
-const GRACE: Duration = Duration::from_millis(100);
+const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
 /// A wait that starts when it is awaited. It has no limit unless one is set.
 ///
@@ -38,7 +38,7 @@ const GRACE: Duration = Duration::from_millis(100);
 /// ```
 #[must_use = "it does nothing until it is awaited"]
 pub struct Wait<'a, T> {
-    /// The error of a bad path instead.
+    /// `Err` if the path is bad; the first poll returns that error.
     limit: Result<WaitLimit, Error>,
     stop: Option<BoxFuture<'a, ()>>,
     start: Option<Start<'a, T>>,
@@ -68,8 +68,8 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         self
     }
 
-    /// The result if there is no need to wait for another client, and `None` otherwise.
-    pub(super) async fn at_once(self) -> Result<Option<T>, Error> {
+    /// Returns the result, or `None` if the recipe would have to wait for another client.
+    pub(super) async fn without_waiting(self) -> Result<Option<T>, Error> {
         let limit = self.limit.clone();
         match self.within(Duration::ZERO).await {
             Err(err)
@@ -99,8 +99,8 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         })
     }
 
-    /// As [`new`](Self::new), for a recipe that has something to do at the limit: `end` resolves to the
-    /// error then.
+    /// As [`new`](Self::new), for a recipe that must clean up at the limit. `work` gets a second argument: a
+    /// future that resolves to the `Timeout` or `Cancelled` error.
     pub(super) fn with_end<F>(
         verb: &'static str,
         path: &Result<ZkPath, Error>,
@@ -154,24 +154,24 @@ pub(crate) struct WaitLimit {
 }
 
 impl WaitLimit {
-    /// No limit.
+    /// Returns a limit without a deadline.
     pub(super) fn none(verb: &'static str, path: ZkPath) -> Self {
         let error = Arc::new(watch::Sender::new(None));
         WaitLimit { verb, path, may_wait: true, deadline: None, error }
     }
 
-    /// An error of the whole wait.
+    /// Returns an error with the operation name and the path of the wait.
     pub(super) fn error(&self, kind: ErrorKind) -> Error {
         Error::new(self.verb, &self.path, kind)
     }
 
     /// Records what the recipe waits for. Returns the `Timeout` error that says so.
-    pub(super) fn waits_for(&self, what: impl Into<String>) -> Error {
-        self.fails_with(self.error(ErrorKind::Timeout).with_detail(what))
+    pub(super) fn set_wait_reason(&self, what: impl Into<String>) -> Error {
+        self.set_timeout_error(self.error(ErrorKind::Timeout).with_detail(what))
     }
 
     /// Records the error that the wait fails with if the deadline passes now.
-    pub(super) fn fails_with(&self, err: Error) -> Error {
+    pub(super) fn set_timeout_error(&self, err: Error) -> Error {
         self.error.send_replace(Some(err.clone()));
         err
     }
@@ -180,27 +180,28 @@ impl WaitLimit {
         self.error.borrow().is_some()
     }
 
-    /// Resolves at the deadline or with `stop`.
+    /// Returns the error that ends the wait, at the deadline or when `stop` completes.
     async fn end(self, stop: Option<BoxFuture<'_, ()>>) -> Error {
         tokio::select! {
             biased;
-            err = self.late() => err,
+            err = self.timed_out() => err,
             () = or_pending(stop) => self.error(ErrorKind::Cancelled),
         }
     }
 
-    async fn late(&self) -> Error {
+    /// Returns the recorded error at the deadline. Without `may_wait`, returns as soon as one is recorded.
+    async fn timed_out(&self) -> Error {
         let mut error = self.error.subscribe();
-        let waits = async { drop(error.wait_for(Option::is_some).await) };
+        let has_reason = async { drop(error.wait_for(Option::is_some).await) };
         match self.deadline {
             None if self.may_wait => std::future::pending().await,
-            None => waits.await,
+            None => has_reason.await,
             Some(deadline) => {
                 sleep(deadline.remaining()).await;
                 tokio::select! {
                     biased;
-                    () = waits => {}
-                    () = sleep(GRACE) => {}
+                    () = has_reason => {}
+                    () = sleep(DEADLINE_GRACE) => {}
                 }
             }
         }

@@ -1,8 +1,8 @@
 //! `wait_for`: watches one node until it meets the caller's condition.
 
-use super::look;
 use super::transient::pause_or_reopen;
 use super::wait::{Wait, WaitLimit};
+use super::watched_read;
 use crate::conn::{Conn, ConnExt as _};
 use crate::error::{Error, ErrorKind};
 use crate::node::Node;
@@ -11,8 +11,8 @@ use crate::path::IntoPath;
 /// Waits until `is_met` is true for the node at `path`, or for `None` while there is no node. Returns that
 /// node. [`Wait`] sets a limit.
 ///
-/// The condition is checked at first and after each change. If changes follow each other quickly, it sees
-/// only the last one.
+/// The condition is checked at first and after each change. If changes follow each other quickly, `is_met`
+/// sees only the last one.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -41,28 +41,31 @@ pub fn wait_for<'a>(
 ) -> Wait<'a, Option<Node>> {
     Wait::new("wait", &path.into_path(), async move |limit| {
         loop {
-            let err = match next_state(&conn, &limit, &is_met).await {
+            let err = match check_or_wait(&conn, &limit, &is_met).await {
                 Ok(Some(node)) => return Ok(node),
                 Ok(None) => continue,
                 Err(err) => err,
             };
-            limit.fails_with(err.clone().with_op(limit.verb));
+            limit.set_timeout_error(err.clone().with_op(limit.verb));
             pause_or_reopen(&conn, err).await?;
         }
     })
 }
 
-/// Reads the node. If the condition is not met, waits until the node may have changed.
-async fn next_state(
+/// Reads the node and checks the condition.
+///
+/// Returns `Some(node)` if the condition is met, where `node` is `None` for a missing node. Otherwise waits
+/// until the node may have changed, and returns `None`: the caller must check again.
+async fn check_or_wait(
     conn: &dyn Conn,
     limit: &WaitLimit,
     is_met: &(impl Fn(Option<&Node>) -> bool + Sync),
 ) -> Result<Option<Option<Node>>, Error> {
     let path = &limit.path;
-    let (node, changed) = match look::get(conn, path.clone()).await {
+    let (node, changed) = match watched_read::get(conn, path.clone()).await {
         Ok((node, changed)) => (Some(node), changed),
         Err(err) if err.kind() == ErrorKind::NoNode => {
-            match look::exists(conn, path.clone()).await? {
+            match watched_read::exists(conn, path.clone()).await? {
                 (None, changed) => (None, changed),
                 // It was created meanwhile.
                 (Some(_), _) => return Ok(None),
@@ -73,10 +76,10 @@ async fn next_state(
     if is_met(node.as_ref()) {
         return Ok(Some(node));
     }
-    limit.waits_for(match node {
+    limit.set_wait_reason(match node {
         None => "the node does not exist".to_string(),
         Some(node) => format!("the node exists, with version {}", node.stat.version),
     });
-    look::changed(&conn.session(path).await?, [changed]).await;
+    watched_read::wait_for_change(&conn.session(path).await?, [changed]).await;
     Ok(None)
 }

@@ -10,7 +10,8 @@
 //! ```
 //!
 //! A wake-up is only a hint to list again. This client's node carries a random id, so a lost reply does not
-//! lead to a second node. The node ends with its session, and every exit deletes it ([`OwnedNode`]).
+//! lead to a second node. The node ends with its session, and is deleted however the wait ends
+//! ([`OwnedNode`]).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,12 +20,12 @@ use super::delay;
 use super::directory;
 use super::guard::Guard;
 use super::json::Json;
-use super::names::{self, ContenderName, LockNames, Role, Standing, standing};
+use super::names::{self, ContenderName, LockNames, QueuePosition, Role, queue_position};
 use super::owner::Owner;
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
 use super::wait::{Wait, WaitLimit};
-use super::waiting::{Waiter, Woken, session as session_of, wait_again};
+use super::waiting::{Waiter, Woken, retry_after_expiry, session as session_of};
 use crate::background::sleep;
 use crate::backoff;
 use crate::conn::bound::BoundConn;
@@ -37,8 +38,8 @@ use crate::node::{Acl, Children, CreateOptions, Mode};
 use crate::path::ZkPath;
 use crate::session::Session;
 
-/// How often a directory that other clients delete is created again.
-const ROUNDS: u32 = 10;
+/// How often to try to create this client's node, for example while other clients delete the directory.
+const MAX_CREATE_ATTEMPTS: u32 = 10;
 
 /// The directory of a lock, and the settings with which this client queues in it.
 #[derive(Clone, Debug)]
@@ -48,13 +49,14 @@ pub(crate) struct WaitQueue {
     pub(crate) names: LockNames,
     pub(crate) role: Role,
     pub(crate) acl: Vec<Acl>,
-    /// The data of this client's node instead of its owner, if the name has an id.
+    /// Replaces the `Owner` as the data of this client's node. Not used with Vitess's names, which have no
+    /// id.
     pub(crate) info: Option<String>,
     /// How long to wait after a holder that did not release.
     pub(crate) delay: Option<Duration>,
     /// The operation name in error messages.
     pub(crate) verb: &'static str,
-    /// The session of the last contender.
+    /// The session of the previous attempt, cached to save a request.
     pub(crate) session: Arc<Mutex<Option<Session>>>,
 }
 
@@ -88,9 +90,9 @@ impl WaitQueue {
     /// As [`wait`](Self::wait), with the limit of another wait.
     pub(crate) async fn acquire(&self, limit: &WaitLimit) -> Result<Guard, Error> {
         if !limit.may_wait && self.is_taken(&limit.path).await? {
-            return Err(limit.fails_with(limit.error(ErrorKind::Timeout)));
+            return Err(limit.set_timeout_error(limit.error(ErrorKind::Timeout)));
         }
-        wait_again(limit, || self.enter_and_wait(limit)).await
+        retry_after_expiry(limit, || self.enter_and_wait(limit)).await
     }
 
     /// Whether a new contender would have to wait. It costs one read.
@@ -104,12 +106,12 @@ impl WaitQueue {
     async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard, Error> {
         let dir = &limit.path;
         let (mut waiter, mut listing) = self.enter(limit).await?;
-        let mut held = None;
+        let mut early_lease = None;
         loop {
             let position = match listing {
-                Ok(children) => standing(&children.names, waiter.path.name(), self.role),
+                Ok(children) => queue_position(&children.names, waiter.path.name(), self.role),
                 // The directory was deleted, and this client's node with it.
-                Err(err) if err.kind() == ErrorKind::NoNode => Standing::Missing,
+                Err(err) if err.kind() == ErrorKind::NoNode => QueuePosition::Missing,
                 Err(err) => {
                     waiter.pause_after(err).await?;
                     listing = waiter.conn.children(dir).await;
@@ -117,38 +119,40 @@ impl WaitQueue {
                 }
             };
             match position {
-                Standing::Missing => {
+                QueuePosition::Missing => {
                     waiter.own_node.disown();
                     return Err(waiter.why_missing().await);
                 }
-                Standing::First => {
+                QueuePosition::First => {
                     if let Some(delay) = self.delay
                         && !delay::take_over(&mut waiter, dir, delay).await?
                     {
                         return Err(self.leave(waiter).await);
                     }
                     // The node may have been leased when it was listed.
-                    let lease = match held.take().filter(Lease::is_valid) {
+                    let lease = match early_lease.take().filter(Lease::is_valid) {
                         Some(lease) => lease,
                         None => waiter.lease().await?,
                     };
                     let token = Token::of(&waiter.session, self.role.mode(), waiter.stat.czxid);
                     return Ok(waiter.into_guard(lease, token));
                 }
-                Standing::Behind(..) if !limit.may_wait => return Err(self.leave(waiter).await),
-                Standing::Behind(name, ahead) => {
-                    // Only a held node is renewed.
-                    drop(held.take());
+                QueuePosition::Behind(..) if !limit.may_wait => {
+                    return Err(self.leave(waiter).await);
+                }
+                QueuePosition::Behind(name, ahead) => {
+                    // A lease costs renewals, so a waiter keeps none.
+                    drop(early_lease.take());
                     waiter.watch().await;
                     let what = format!("{ahead} ahead, the next of them {name}");
                     let woken = waiter.until_deleted(&dir.child(&name), &what).await?;
-                    let asked = waiter.conn.children(dir);
+                    let pending_listing = waiter.conn.children(dir);
                     // A contender that is probably first checks its node in the same round trip.
-                    let proved = (ahead == 1 && woken == Woken::ByEnd)
+                    let pending_lease = (ahead == 1 && woken == Woken::ByEvent)
                         .then(|| waiter.conn.lease_seen(&waiter.path, &waiter.stat));
-                    listing = asked.await;
-                    held = match proved {
-                        Some(proved) => proved.await.ok(),
+                    listing = pending_listing.await;
+                    early_lease = match pending_lease {
+                        Some(pending_lease) => pending_lease.await.ok(),
                         None => None,
                     };
                 }
@@ -156,31 +160,32 @@ impl WaitQueue {
         }
     }
 
-    /// Leaves the queue. A deletion that is not confirmed in time continues in the background.
+    /// Leaves the queue, and returns a `Timeout` error. A deletion that is not confirmed in time continues in
+    /// the background.
     async fn leave(&self, mut waiter: Waiter) -> Error {
         tokio::select! {
             _ = waiter.own_node.delete() => {}
             () = sleep(Deadline::DEFAULT) => {}
         }
         let limit = &waiter.limit;
-        limit.fails_with(limit.error(ErrorKind::Timeout))
+        limit.set_timeout_error(limit.error(ErrorKind::Timeout))
     }
 
     /// Creates this client's node, and lists the directory in the same round trip.
     async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children, Error>), Error> {
         let dir = &limit.path;
-        let long = Deadline::after(Deadline::DEFAULT);
-        for round in 0..ROUNDS {
-            backoff::after_conflicts(round, Duration::MAX).await;
-            let session = self.session(limit, round == 0).await?;
-            // What an earlier round left is removed by its own id.
+        let retry_until = Deadline::after(Deadline::DEFAULT);
+        for attempt in 0..MAX_CREATE_ATTEMPTS {
+            backoff::after_conflicts(attempt, Duration::MAX).await;
+            let session = self.session(limit, attempt == 0).await?;
+            // Each attempt has a new id, so the cleanup of an earlier one cannot delete this node.
             let id = names::random_id_for(self.names);
             let options = CreateOptions::from(Mode::EphemeralSequential)
                 .with_acl(self.acl.clone())
                 .with_id(id.as_str());
             let Some(stem) = names::stem(self.names, self.role, &id) else {
                 return Err(limit.error(ErrorKind::BadArguments).with_detail(format!(
-                    "{:?} has no names for readers; take those of zksync, Curator or Kazoo",
+                    "{:?} has no names for readers; use those of zksync, Curator or Kazoo",
                     self.names
                 )));
             };
@@ -193,11 +198,11 @@ impl WaitQueue {
             let listing = conn.children(dir);
             match Waiter::new(&conn, &session, limit, created).await {
                 Ok(waiter) => return Ok((waiter, listing.await)),
-                Err(err) if err.kind() == ErrorKind::NoNode => self.make(&conn, dir).await?,
-                // The known session is over; the next round opens another one.
-                Err(err) if err.kind() == ErrorKind::SessionExpired && round == 0 => {}
+                Err(err) if err.kind() == ErrorKind::NoNode => self.create_dir(&conn, dir).await?,
+                // The cached session is over; the next attempt opens another one.
+                Err(err) if err.kind() == ErrorKind::SessionExpired && attempt == 0 => {}
                 // The connection deletes the node, if there is one. The next node has another id.
-                Err(err) if err.kind() == ErrorKind::OutcomeUnknown && !long.is_past() => {}
+                Err(err) if err.kind() == ErrorKind::OutcomeUnknown && !retry_until.is_past() => {}
                 Err(err) if err.kind() == ErrorKind::NodeExists => {
                     return Err(err.with_detail(
                         "the directory's numbers are used up; delete it while it is not in use",
@@ -206,26 +211,28 @@ impl WaitQueue {
                 Err(err) => return Err(err),
             }
         }
-        Err(Error::new(self.verb, dir, ErrorKind::Contended).with_detail("it keeps being deleted"))
+        Err(Error::new(self.verb, dir, ErrorKind::Contended)
+            .with_detail("other clients keep deleting the directory"))
     }
 
-    /// The session to use. The last one needs no request, if it `may` be used and is not over.
-    async fn session(&self, limit: &WaitLimit, may: bool) -> Result<Session, Error> {
-        let known = self.known().clone();
-        if let Some(session) = known.filter(|session| may && !session.state().is_over()) {
+    /// Returns the cached session if `use_cached` is set and that session lives. Otherwise asks the
+    /// connection.
+    async fn session(&self, limit: &WaitLimit, use_cached: bool) -> Result<Session, Error> {
+        let cached = self.cached_session().clone();
+        if let Some(session) = cached.filter(|session| use_cached && !session.state().is_over()) {
             return Ok(session);
         }
         let session = session_of(&self.conn, limit).await?;
-        *self.known() = Some(session.clone());
+        *self.cached_session() = Some(session.clone());
         Ok(session)
     }
 
-    fn known(&self) -> MutexGuard<'_, Option<Session>> {
+    fn cached_session(&self) -> MutexGuard<'_, Option<Session>> {
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates the directory. It is persistent where clients of another system rely on that.
-    async fn make(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<(), Error> {
+    async fn create_dir(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<(), Error> {
         let mode = match self.names {
             LockNames::Kazoo => Mode::Persistent,
             // Its data records the last grant.

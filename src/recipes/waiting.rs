@@ -1,7 +1,7 @@
 //! `Waiter`: a contender between the creation of its node and its grant, shared by several recipes.
 //!
-//! A waiter waits for other nodes, and fails when its own node or session ends. `wait_again` restarts an
-//! attempt after session expiry.
+//! A waiter waits for other nodes, and fails when its own node or session ends. `retry_after_expiry` restarts
+//! an attempt after session expiry.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::grant::{Grant, loss_error};
 use super::guard::Guard;
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
-use super::transient::{LONG_PAUSE, is_over, is_unreachable, retry_pause};
+use super::transient::{LONG_PAUSE, is_session_over, is_unreachable, retry_pause};
 use super::wait::WaitLimit;
 use crate::background::{or_pending, sleep};
 use crate::conn::bound::BoundConn;
@@ -29,8 +29,8 @@ use crate::session::Session;
 /// The pause before a retry when no server answered.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
 
-/// Servers end no session sooner than this after its start.
-const SHORTEST_SESSION: Duration = Duration::from_millis(100);
+/// No session expires sooner than this after its start.
+const MIN_SESSION_LIFETIME: Duration = Duration::from_millis(100);
 
 /// Runs `attempt`, and repeats it after session expiry.
 ///
@@ -38,13 +38,16 @@ const SHORTEST_SESSION: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 ///
-/// The error of an attempt after which another one is pointless. If this client's node ended with the
-/// session, that is the end of the session.
-pub(crate) async fn wait_again<T, F>(limit: &WaitLimit, attempt: impl Fn() -> F) -> Result<T, Error>
+/// The first error that a retry cannot fix. If this client's node was deleted with an expired session, the
+/// error is that `SessionExpired`.
+pub(crate) async fn retry_after_expiry<T, F>(
+    limit: &WaitLimit,
+    attempt: impl Fn() -> F,
+) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
-    // When and how a session ended last.
+    // The time and the error of the last session expiry.
     let mut ended: Option<(Deadline, Error)> = None;
     loop {
         let err = match attempt().await {
@@ -55,7 +58,7 @@ where
             _ if !limit.may_wait => return Err(err),
             // No session is that short: the connection is bound to the one that has ended.
             (ErrorKind::SessionExpired, Some((last, _)))
-                if !last.plus(SHORTEST_SESSION).is_past() =>
+                if !last.plus(MIN_SESSION_LIFETIME).is_past() =>
             {
                 return Err(err);
             }
@@ -70,7 +73,7 @@ where
             (kind, ended)
                 if is_unreachable(kind) && (ended.is_some() || limit.deadline.is_some()) =>
             {
-                limit.waits_for(err.detail().unwrap_or("no server answers"));
+                limit.set_wait_reason(err.detail().unwrap_or("no server answers"));
                 sleep(UNREACHABLE_PAUSE).await;
             }
             _ => return Err(err),
@@ -78,13 +81,13 @@ where
     }
 }
 
-/// Why a waiter looks at the directory again.
+/// Why a waiter lists the directory again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Woken {
-    /// The node is deleted.
-    ByEnd,
-    /// Something may have changed.
-    ByChance,
+    /// The awaited event happened, such as the deletion of the node ahead.
+    ByEvent,
+    /// The recheck interval passed, or the watch could not be set.
+    ForRecheck,
 }
 
 /// A contender that has created its node, before its grant. Dropping it deletes the node.
@@ -100,11 +103,11 @@ pub(crate) struct Waiter {
 }
 
 impl Waiter {
-    /// The waiter with the node that is being `created`.
+    /// Awaits `created`, and returns the waiter for that node.
     ///
     /// # Errors
     ///
-    /// Those of the creation. `SessionExpired` if the node is of a later session.
+    /// Those of the creation. `SessionExpired` if the node belongs to a later session.
     pub(crate) async fn new(
         conn: &BoundConn<PrimaryAckConn>,
         session: &Session,
@@ -119,7 +122,7 @@ impl Waiter {
         Ok(Waiter { conn, session, limit, path, stat, own_node, lease: None })
     }
 
-    /// The waiter with an existing node, the path of `limit`. It was seen with `stat`.
+    /// Returns the waiter for the existing node at `limit.path`, which was read with `stat`.
     pub(crate) fn existing(
         conn: &BoundConn<PrimaryAckConn>,
         session: &Session,
@@ -132,7 +135,7 @@ impl Waiter {
         Waiter { conn, session, limit, path, stat, own_node, lease: None }
     }
 
-    /// The guard of the grant with this `token`.
+    /// Turns the waiter into the guard of its grant.
     pub(crate) fn into_guard(self, lease: Lease, token: Token) -> Guard {
         Guard::new(Grant { conn: self.conn, lease, token }, self.own_node)
     }
@@ -142,9 +145,9 @@ impl Waiter {
         self.lease = self.own_node.watch().await;
     }
 
-    /// Waits until `next` is deleted. `ahead` says at the deadline what was waited for.
+    /// Waits until `next` is deleted or changed. `ahead` describes the wait in a `Timeout` error.
     ///
-    /// A lost watch costs about a session timeout at most: then the waiter looks again.
+    /// A lost watch costs about a session timeout at most: then the waiter reads again.
     ///
     /// # Errors
     ///
@@ -153,12 +156,12 @@ impl Waiter {
         let watched = self.conn.exists_watch(next);
         let deleted = async {
             if let (Some(stat), watch) = watched.await? {
-                // Clients of other systems wait for such a node, too.
-                let stays = match stat.is_ephemeral() {
+                // A persistent node blocks the queue forever, as it does for clients of other systems.
+                let advice = match stat.is_ephemeral() {
                     true => "",
                     false => ", which no session ends: delete it if it is not in use",
                 };
-                self.limit.waits_for(format!("{ahead}{stays}"));
+                self.limit.set_wait_reason(format!("{ahead}{advice}"));
                 watch.await;
             }
             Ok(())
@@ -166,7 +169,7 @@ impl Waiter {
         self.until(deleted).await
     }
 
-    /// Waits for `event`, or for about a session timeout: then it is time to look again.
+    /// Waits for `event`, or for about a session timeout: then the caller must read again.
     ///
     /// # Errors
     ///
@@ -177,20 +180,20 @@ impl Waiter {
     ) -> Result<Woken, Error> {
         let err = tokio::select! {
             biased;
-            err = self.end() => return Err(err),
+            err = self.lost() => return Err(err),
             event = event => match event {
-                Ok(()) => return Ok(Woken::ByEnd),
+                Ok(()) => return Ok(Woken::ByEvent),
                 Err(err) => err,
             },
-            () = sleep(recheck(&self.session)) => return Ok(Woken::ByChance),
+            () = sleep(recheck_interval(&self.session)) => return Ok(Woken::ForRecheck),
         };
-        // A node that may not be watched is waited for all the same, by looking at the list.
+        // If the node cannot be watched, the caller polls the directory instead.
         self.pause_after(err).await?;
-        Ok(Woken::ByChance)
+        Ok(Woken::ForRecheck)
     }
 
-    /// Waits for the end of this client's node or of the session.
-    pub(crate) async fn end(&self) -> Error {
+    /// Waits until this client's node is deleted or the session ends, and returns the error for that.
+    pub(crate) async fn lost(&self) -> Error {
         tokio::select! {
             biased;
             loss = or_pending(self.lease.as_ref().map(Lease::lost)) => {
@@ -208,7 +211,7 @@ impl Waiter {
     pub(crate) async fn pause(&self, wait: Duration) -> Result<(), Error> {
         tokio::select! {
             biased;
-            err = self.end() => Err(err),
+            err = self.lost() => Err(err),
             () = sleep(wait) => Ok(()),
         }
     }
@@ -229,7 +232,7 @@ impl Waiter {
         self.pause(pause).await
     }
 
-    /// A lease on this client's node, which has just been seen.
+    /// Acquires a lease on this client's node, which the caller has just seen.
     ///
     /// # Errors
     ///
@@ -252,19 +255,20 @@ impl Waiter {
 
     /// Why this client's node is not listed: the session is over, or another client deleted the node.
     pub(crate) async fn why_missing(&self) -> Error {
-        let asked = self.conn.sync(&self.path).await;
-        let over = self.session.state().is_over() || asked.is_err_and(|err| is_over(err.kind()));
+        let synced = self.conn.sync(&self.path).await;
+        let over =
+            self.session.state().is_over() || synced.is_err_and(|err| is_session_over(err.kind()));
         self.error(if over { ErrorKind::SessionExpired } else { ErrorKind::Revoked })
     }
 
-    /// An error of this client's node.
+    /// Returns an error with the path of this client's node.
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
         Error::new(self.limit.verb, &self.path, kind)
     }
 }
 
 /// Wraps `conn` with a timeout of two session timeouts, so that it has time to resolve a lost write reply.
-pub(crate) fn patient(
+pub(crate) fn with_long_timeout(
     conn: &BoundConn<PrimaryAckConn>,
     session: &Session,
 ) -> WithTimeout<BoundConn<PrimaryAckConn>> {
@@ -281,7 +285,7 @@ pub(crate) async fn session(conn: &PrimaryAckConn, limit: &WaitLimit) -> Result<
     }
 }
 
-/// How long to wait at most for an event before looking again: about a session timeout.
-pub(crate) fn recheck(session: &Session) -> Duration {
+/// How long to wait at most for an event before reading again: about a session timeout.
+pub(crate) fn recheck_interval(session: &Session) -> Duration {
     session.timeout().mul_f64(0.75 + fastrand::f64() / 2.0)
 }

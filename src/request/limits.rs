@@ -48,7 +48,8 @@ impl Request {
     /// - `TooLarge` if the request is larger than `largest`.
     /// - `BadPath` if a path ends in `/` and the operation is no sequential create.
     /// - `InvalidAcl` if an ACL is empty.
-    /// - `BadArguments` if a time to live is not between 1 ms and 2^40 − 1 ms.
+    /// - `BadArguments` if a time to live is not between 1 ms and 2^40 − 1 ms, or a version is negative.
+    /// - `NodeExists` for a create of `/` that is not sequential.
     pub fn check(&self, largest: usize) -> Result<(), Error> {
         match &self.op {
             Op::Create { options, .. } => self.check_create(&self.path, options)?,

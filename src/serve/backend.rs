@@ -23,7 +23,7 @@ pub(super) trait Backend: Send + Sync + 'static {
     ) -> Option<Attached>;
 
     /// Returns the address of the previous gateway process, if that process may still own the session.
-    fn elsewhere(&self, _request: &ConnectRequest) -> Option<SocketAddr> {
+    fn previous_owner(&self, _request: &ConnectRequest) -> Option<SocketAddr> {
         None
     }
 
@@ -49,7 +49,7 @@ pub(super) trait Backend: Send + Sync + 'static {
 }
 
 /// Returns the handshake reply that releases a session to the successor process. Clients never see it.
-pub(super) fn given_away(request: &ConnectRequest) -> ConnectResponse {
+pub(super) fn handover_reply(request: &ConnectRequest) -> ConnectResponse {
     ConnectResponse { session_id: request.session_id, ..ConnectResponse::expired(request) }
 }
 

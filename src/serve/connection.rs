@@ -14,29 +14,29 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use super::backend::given_away;
+use super::backend::handover_reply;
 use super::{Shared, words};
 use crate::conn::memory::served::Attached;
 use crate::wire::outbox::{End, Outbox};
 use crate::wire::{ConnectRequest, frame};
 
 /// How long a connection may be open without a session.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to drain a client's input before closing. Closing earlier could lose the last reply.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// The pause after a failed accept: there are too many open files.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The pause after a failed accept, for example because there are too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Buffers that are larger than this are given back when a client is idle.
-const IDLE: usize = 4096;
+/// The buffer capacity that an idle connection may keep. Also limits short reads during the handshake.
+const SMALL_BUFFER: usize = 4096;
 
 /// Accepts connections for as long as the server exists.
 pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     loop {
         let Ok((stream, address)) = listener.accept().await else {
-            sleep(PAUSE).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         if shared.open.fetch_add(1, Ordering::Relaxed) >= shared.limits.connections {
@@ -45,7 +45,7 @@ pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
         }
         let shared = shared.clone();
         tokio::spawn(async move {
-            // An error is the end of the connection, which its client sees, too.
+            // An I/O error just ends the connection, and the client sees that.
             let _ = serve(stream, address, &shared).await;
             shared.open.fetch_sub(1, Ordering::Relaxed);
         });
@@ -55,23 +55,27 @@ pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 async fn serve(mut stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
-    let Ok(first) = timeout(HANDSHAKE, first(&mut stream, &mut input, shared)).await else {
+    let Ok(handshake) =
+        timeout(HANDSHAKE_TIMEOUT, read_handshake(&mut stream, &mut input, shared)).await
+    else {
         return Ok(());
     };
-    let Some(first) = first? else { return Ok(()) };
-    let Ok(request) = ConnectRequest::decode(first.clone()) else { return Ok(()) };
-    if let Some(address) = shared.backend.elsewhere(&request)
-        && let Ok(mut other) = TcpStream::connect(address).await
+    let Some(handshake) = handshake? else { return Ok(()) };
+    let Ok(request) = ConnectRequest::decode(handshake.clone()) else { return Ok(()) };
+    if let Some(address) = shared.backend.previous_owner(&request)
+        && let Ok(mut previous) = TcpStream::connect(address).await
     {
-        let reply = timeout(HANDSHAKE, ask(&mut other, &first)).await.unwrap_or(Ok(None));
-        // Without a reply, the client tries again.
+        let reply = timeout(HANDSHAKE_TIMEOUT, forward_handshake(&mut previous, &handshake))
+            .await
+            .unwrap_or(Ok(None));
+        // Closing the connection without a reply makes the client try again.
         let Some(reply) = reply? else { return Ok(()) };
-        if reply == given_away(&request).encode() {
+        if reply == handover_reply(&request).encode() {
             shared.backend.adopt(&request);
         } else {
             stream.write_all(&framed(&reply)).await?;
-            other.write_all(&input).await?;
-            tokio::io::copy_bidirectional(&mut stream, &mut other).await?;
+            previous.write_all(&input).await?;
+            tokio::io::copy_bidirectional(&mut stream, &mut previous).await?;
             return Ok(());
         }
     }
@@ -80,12 +84,12 @@ async fn serve(mut stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>)
         let mut expired = BytesMut::new();
         out.take(&mut expired);
         stream.write_all(&expired).await?;
-        return finish(stream).await;
+        return close_gracefully(stream).await;
     };
     let done = run(&mut stream, input, &out, attached, shared).await;
     shared.backend.detach(attached);
     done?;
-    finish(stream).await
+    close_gracefully(stream).await
 }
 
 fn framed(payload: &[u8]) -> Vec<u8> {
@@ -93,24 +97,29 @@ fn framed(payload: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), payload].concat()
 }
 
-/// Sends the first frame of a client to another server. Returns its reply; `None` if it closes the connection.
-async fn ask(other: &mut TcpStream, first: &[u8]) -> io::Result<Option<Bytes>> {
-    other.set_nodelay(true)?;
-    other.write_all(&framed(first)).await?;
+/// Sends a client's handshake to the previous gateway process, and returns the reply.
+///
+/// Returns `None` if that process closes the connection.
+async fn forward_handshake(
+    previous: &mut TcpStream,
+    handshake: &[u8],
+) -> io::Result<Option<Bytes>> {
+    previous.set_nodelay(true)?;
+    previous.write_all(&framed(handshake)).await?;
     let mut reply = BytesMut::new();
     loop {
-        if let Ok(Some(payload)) = frame::next(&mut reply, IDLE) {
+        if let Ok(Some(payload)) = frame::next(&mut reply, SMALL_BUFFER) {
             return Ok(Some(payload));
         }
-        // Nothing follows before the next request of the client.
-        if other.read_buf(&mut reply).await? == 0 {
+        // No bytes follow the reply before the client's next request, so none are lost here.
+        if previous.read_buf(&mut reply).await? == 0 {
             return Ok(None);
         }
     }
 }
 
 /// Reads the handshake frame. If a four-letter command arrives instead, answers it and returns `None`.
-async fn first(
+async fn read_handshake(
     stream: &mut TcpStream,
     input: &mut BytesMut,
     shared: &Shared,
@@ -122,11 +131,11 @@ async fn first(
             }
             stream.shutdown().await?;
             // Tools may have sent a line end, too.
-            while stream.read_buf(input).await? > 0 && input.len() < IDLE {}
+            while stream.read_buf(input).await? > 0 && input.len() < SMALL_BUFFER {}
             return Ok(None);
         }
         match frame::next(input, shared.limits.frame) {
-            Ok(Some(first)) => return Ok(Some(first)),
+            Ok(Some(handshake)) => return Ok(Some(handshake)),
             Ok(None) => {}
             Err(_) => return Ok(None),
         }
@@ -155,7 +164,7 @@ async fn run(
             match frame::next(&mut input, shared.limits.frame) {
                 Ok(Some(payload)) => shared.backend.answer(attached, payload, out),
                 Ok(None) => break,
-                // As servers do, without a reply.
+                // Like ZooKeeper, closes the connection without a reply if the frame length is invalid.
                 Err(_) => return Ok(()),
             }
         }
@@ -170,7 +179,7 @@ async fn run(
             }
             tokio::select! {
                 sent = stream.write_all(&sending) => sent?,
-                // The client may not read, and then it would never be sent.
+                // If the client has stopped reading, the write never finishes.
                 () = out.aborted() => return Ok(()),
             }
             sending.clear();
@@ -179,7 +188,7 @@ async fn run(
         if end == End::WhenSent {
             return Ok(());
         }
-        if input.is_empty() && input.capacity() + sending.capacity() > IDLE {
+        if input.is_empty() && input.capacity() + sending.capacity() > SMALL_BUFFER {
             (input, sending) = (BytesMut::new(), BytesMut::new());
         }
         tokio::select! {
@@ -201,8 +210,8 @@ async fn receive(stream: &TcpStream, input: &mut BytesMut) -> io::Result<usize> 
     }
 }
 
-/// Closes the connection so that the client gets everything.
-async fn finish(mut stream: TcpStream) -> io::Result<()> {
+/// Shuts down the sending side, and drains the input for up to `LINGER`, so that the last reply arrives.
+async fn close_gracefully(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await?;
     let mut rest = [0; 1024];
     let _ =

@@ -17,7 +17,7 @@ use crate::conn::memory::MemoryQuorum;
 
 /// The server state that the HTTP handlers act on.
 #[derive(Clone)]
-pub(super) struct Served {
+pub(super) struct ControlState {
     pub(super) quorum: MemoryQuorum,
     pub(super) shared: Arc<Shared>,
     /// The initial tree as JSON, which `/reset` restores.
@@ -26,8 +26,8 @@ pub(super) struct Served {
 
 /// The query parameters of `/expire` and `/drop`.
 #[derive(Deserialize)]
-struct Which {
-    /// A session as servers print it: 0x and hexadecimal digits. Without one, all are meant.
+struct SessionQuery {
+    /// A session id in hexadecimal, such as `0x1234`. `None` means all sessions.
     session: Option<String>,
 }
 
@@ -38,52 +38,53 @@ struct Delay {
 
 type Reply = Result<String, (StatusCode, String)>;
 
-fn refused(why: impl ToString) -> (StatusCode, String) {
+fn bad_request(why: impl ToString) -> (StatusCode, String) {
     (StatusCode::BAD_REQUEST, why.to_string() + "\n")
 }
 
-impl Which {
+impl SessionQuery {
     fn session(&self) -> Result<Option<i64>, (StatusCode, String)> {
         let parse = |text: &String| {
             let digits = text.strip_prefix("0x").unwrap_or(text);
             let number = u64::from_str_radix(digits, 16);
-            number.map(u64::cast_signed).map_err(|_| refused("expected session=0x1234"))
+            number.map(u64::cast_signed).map_err(|_| bad_request("expected session=0x1234"))
         };
         self.session.as_ref().map(parse).transpose()
     }
 }
 
 /// Answers commands for as long as the server exists.
-pub(super) async fn serve(listener: TcpListener, served: Served) {
+pub(super) async fn serve(listener: TcpListener, state: ControlState) {
     let routes = Router::new()
         .route("/reset", post(reset))
         .route("/expire", post(expire))
         .route("/drop", post(cut))
         .route("/delay", post(delay))
-        .with_state(served);
-    // It only ends with its task.
+        .with_state(state);
+    // `axum::serve` never returns; the server ends by aborting this task.
     let _ = axum::serve(listener, routes).await;
 }
 
-async fn reset(State(served): State<Served>) -> Reply {
-    served.quorum.reset(&served.tree).map_err(refused)?;
+async fn reset(State(state): State<ControlState>) -> Reply {
+    state.quorum.reset(&state.tree).map_err(bad_request)?;
     Ok("reset\n".into())
 }
 
-async fn expire(State(served): State<Served>, Query(which): Query<Which>) -> Reply {
-    let sessions = match which.session()? {
+async fn expire(State(state): State<ControlState>, Query(query): Query<SessionQuery>) -> Reply {
+    let sessions = match query.session()? {
         Some(session) => vec![session],
-        None => served.quorum.served_sessions(),
+        None => state.quorum.served_sessions(),
     };
-    let ended = sessions.into_iter().filter(|session| served.quorum.end_served(*session)).count();
+    let ended =
+        sessions.into_iter().filter(|session| state.quorum.end_served_session(*session)).count();
     Ok(format!("{ended} sessions ended\n"))
 }
 
-async fn cut(State(served): State<Served>, Query(which): Query<Which>) -> Reply {
-    Ok(format!("{} connections closed\n", served.quorum.drop_served(which.session()?)))
+async fn cut(State(state): State<ControlState>, Query(query): Query<SessionQuery>) -> Reply {
+    Ok(format!("{} connections closed\n", state.quorum.close_served_connections(query.session()?)))
 }
 
-async fn delay(State(served): State<Served>, Query(Delay { ms }): Query<Delay>) -> Reply {
-    served.shared.delay.store(ms, Ordering::Relaxed);
+async fn delay(State(state): State<ControlState>, Query(Delay { ms }): Query<Delay>) -> Reply {
+    state.shared.delay.store(ms, Ordering::Relaxed);
     Ok(format!("each reply is delayed by {ms} ms\n"))
 }

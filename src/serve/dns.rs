@@ -8,7 +8,7 @@ use std::time::Duration;
 use hickory_server::net::runtime::Time;
 use hickory_server::proto::op::{Edns, Metadata, OpCode, ResponseCode};
 use hickory_server::proto::rr::rdata::{A, AAAA, CNAME, NS, SOA, SRV, TXT};
-use hickory_server::proto::rr::{DNSClass, Name, RData, Record as Row, RecordType};
+use hickory_server::proto::rr::{DNSClass, Name, RData, Record as DnsRecord, RecordType};
 use hickory_server::server::{
     Request, RequestHandler, ResponseHandler, ResponseInfo, Server as Responder,
 };
@@ -18,22 +18,23 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use tokio::net::{ToSocketAddrs, UdpSocket};
 
 use super::gateway::listen;
-use super::not_bound;
+use super::listen_error;
 use crate::error::Error;
 use crate::naming::{Answer, Kind, Record, RecordData, Zone};
 
 /// How long a TCP connection may be idle.
-const IDLE: Duration = Duration::from_secs(30);
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The replies that wait for a slow TCP client.
-const BUFFERED: usize = 16;
+/// The maximum number of replies that wait for a slow TCP client.
+const MAX_BUFFERED_REPLIES: usize = 16;
 
 /// The maximum number of names in a CNAME chain.
-const MAX_NAMES: usize = 8;
+const MAX_CNAME_CHAIN: usize = 8;
 
 /// A running DNS server. Dropping it ends it.
 ///
-/// It answers for its zones only: any resolver can forward them. Names that lead out of a zone are left to the resolver.
+/// The server answers only for its zones, so a resolver can forward those zones to it. The resolver itself
+/// follows a CNAME that points outside the zones.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -85,17 +86,17 @@ impl Dns {
     async fn listen(
         address: impl ToSocketAddrs,
         zones: impl IntoIterator<Item = Zone>,
-        before: Option<Option<u16>>,
+        predecessor_port: Option<Option<u16>>,
     ) -> Result<Dns, Error> {
-        let (listener, address) = listen(address, before).await.map_err(not_bound)?;
-        let socket = udp(address).map_err(not_bound)?;
+        let (listener, address) = listen(address, predecessor_port).await.map_err(listen_error)?;
+        let socket = bind_udp(address).map_err(listen_error)?;
         let mut responder = Responder::new(Zones(zones.into_iter().collect()));
         responder.register_socket(socket);
-        responder.register_listener(listener, IDLE, BUFFERED);
+        responder.register_listener(listener, TCP_IDLE_TIMEOUT, MAX_BUFFERED_REPLIES);
         Ok(Dns { address, _responder: responder })
     }
 
-    /// The address at which it listens.
+    /// Returns the address at which the server listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -108,7 +109,7 @@ impl std::fmt::Debug for Dns {
 }
 
 /// Binds a UDP socket with `SO_REUSEPORT`, so that a successor process can bind the same address.
-fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
+fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::DGRAM, flags, None)?;
@@ -120,12 +121,12 @@ fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
 /// The sections of a reply.
 #[derive(Default)]
 struct Sections {
-    answers: Vec<Row>,
-    authority: Vec<Row>,
+    answers: Vec<DnsRecord>,
+    authority: Vec<DnsRecord>,
 }
 
-fn kind(asked: RecordType) -> Kind {
-    match asked {
+fn kind(query_type: RecordType) -> Kind {
+    match query_type {
         RecordType::A => Kind::A,
         RecordType::AAAA => Kind::Aaaa,
         RecordType::ANY => Kind::Any,
@@ -139,7 +140,7 @@ fn kind(asked: RecordType) -> Kind {
 }
 
 /// Converts `record` to hickory's type. Returns `None` if the record cannot be encoded.
-fn row(owner: &Name, record: Record) -> Option<Row> {
+fn to_dns_record(owner: &Name, record: Record) -> Option<DnsRecord> {
     let name = |text: &str| Name::from_ascii(format!("{text}.")).ok();
     let data = match record.data {
         RecordData::A(ip) => RData::A(A(ip)),
@@ -155,21 +156,21 @@ fn row(owner: &Name, record: Record) -> Option<Row> {
             RData::SOA(SOA::new(server, contact, serial, 1800, 600, 3600, negative_ttl))
         }
     };
-    Some(Row::from_rdata(owner.clone(), record.ttl, data))
+    Some(DnsRecord::from_rdata(owner.clone(), record.ttl, data))
 }
 
 impl Zones {
-    fn reply(&self, owner: &Name, asked: RecordType, sections: &mut Sections) -> ResponseCode {
-        let (mut owner, kind) = (owner.clone(), kind(asked));
-        let within = |name: &str| {
+    fn reply(&self, owner: &Name, query_type: RecordType, sections: &mut Sections) -> ResponseCode {
+        let (mut owner, kind) = (owner.clone(), kind(query_type));
+        let lookup = |name: &str| {
             let answers = self.0.iter().map(|zone| (zone, zone.answer(name, kind)));
             let here = answers.filter(|(_, answer)| *answer != Answer::NotHere);
             here.max_by_key(|(zone, _)| zone.domain().len())
         };
-        let Some((mut zone, mut answer)) = within(&owner.to_ascii()) else {
+        let Some((mut zone, mut answer)) = lookup(&owner.to_ascii()) else {
             return ResponseCode::Refused;
         };
-        for _ in 0..MAX_NAMES {
+        for _ in 0..MAX_CNAME_CHAIN {
             let code = match answer {
                 Answer::Records(records) => {
                     let alias = match &records[..] {
@@ -180,10 +181,12 @@ impl Zones {
                         }
                         _ => None,
                     };
-                    sections.answers.extend(records.into_iter().filter_map(|one| row(&owner, one)));
-                    // The resolver finds names that are elsewhere.
+                    sections
+                        .answers
+                        .extend(records.into_iter().filter_map(|one| to_dns_record(&owner, one)));
+                    // A CNAME target outside the zones is left to the resolver.
                     let Some(next) = alias.and_then(|target| {
-                        let found = within(&target)?;
+                        let found = lookup(&target)?;
                         Some((Name::from_ascii(format!("{target}.")).ok()?, found))
                     }) else {
                         return ResponseCode::NoError;
@@ -195,8 +198,8 @@ impl Zones {
                 Answer::NoName => ResponseCode::NXDomain,
                 Answer::Unknown | Answer::NotHere => return ResponseCode::ServFail,
             };
-            let top = Name::from_ascii(format!("{}.", zone.domain())).ok();
-            sections.authority.extend(top.and_then(|top| row(&top, zone.soa())));
+            let apex = Name::from_ascii(format!("{}.", zone.domain())).ok();
+            sections.authority.extend(apex.and_then(|apex| to_dns_record(&apex, zone.soa())));
             return code;
         }
         ResponseCode::ServFail
@@ -229,8 +232,8 @@ impl RequestHandler for Zones {
             !matches!(meta.response_code, ResponseCode::Refused | ResponseCode::ServFail);
         let mut edns = Edns::new();
         let mut builder = MessageResponseBuilder::from_message_request(request);
-        if let Some(asked) = &request.edns {
-            edns.set_max_payload(asked.max_payload());
+        if let Some(requested) = &request.edns {
+            edns.set_max_payload(requested.max_payload());
             builder.edns(&edns);
         }
         let (answers, soa) = (sections.answers.iter(), sections.authority.iter());

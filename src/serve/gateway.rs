@@ -1,9 +1,9 @@
 //! The gateway: a caching ZooKeeper proxy that shows all cells to any client as `/zk/<cell>/…`.
 //!
-//! Clients with the same credentials share one session with each cell. Their reads are answered by a
+//! Clients with the same credentials share their sessions with each cell. Their reads are answered by a
 //! [`CachedConn`](crate::CachedConn), and a recursive watch of each cell feeds the watches of all clients.
-//! The first ephemeral node of a client in a cell opens a session of its own there. From then on, all its
-//! writes to that cell use this session, so they fail when its nodes are gone.
+//! When a client first creates an ephemeral node in a cell, it gets a dedicated session there. All its later
+//! writes to that cell use this session, so they fail once its ephemeral nodes are gone.
 //!
 //! A client has ZooKeeper's guarantees within each cell: its requests take effect in their order, its reads
 //! show its own writes and never an older state after a newer one, and an event comes before any reply that
@@ -40,9 +40,9 @@ pub use self::options::GatewayOptions;
 use self::port::Port;
 use self::translate::Prefix;
 use self::upstream::{Credentials, Upstream};
-use super::{Limits, Shared, connection, not_bound};
+use super::{Limits, Shared, connection, listen_error};
 use crate::cells::Cells;
-use crate::conn::cached::{CacheOptions, News};
+use crate::conn::cached::{CacheOptions, Notification};
 use crate::conn::{Conn as _, Pending};
 use crate::deadline::{Deadline, wall_clock};
 use crate::error::Error;
@@ -52,8 +52,8 @@ use crate::wire::outbox::End;
 
 /// A running gateway. Dropping it closes all connections, and ends the sessions of its clients.
 ///
-/// Clients can watch nodes only in cells with ZooKeeper 3.6 or later. Null data arrives as empty data, in both
-/// directions.
+/// Clients can watch nodes only in cells with ZooKeeper 3.6 or later. Null data arrives as empty data, in
+/// both directions.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -77,7 +77,7 @@ pub struct Gateway {
     /// The tasks that accept ZooKeeper and HTTP connections.
     accepting: Vec<AbortHandle>,
     /// The tasks that accept connections forwarded by a successor process during a handover.
-    leaving: Vec<AbortHandle>,
+    handover_tasks: Vec<AbortHandle>,
     ticking: AbortHandle,
 }
 
@@ -89,31 +89,32 @@ struct Core {
     started: Deadline,
     clients: RwLock<HashMap<i64, Arc<Client>>>,
     /// The shared upstream connections, keyed by credentials and pool index.
-    upstreams: Mutex<HashMap<(Credentials, u64), Known>>,
+    upstreams: Mutex<HashMap<(Credentials, u64), PooledUpstream>>,
     /// Maps the id of each dedicated upstream session to the session id of its client.
     owners: RwLock<HashMap<i64, i64>>,
     connections: AtomicU64,
     received: AtomicU64,
-    /// The paths that change, for [`http`].
+    /// Broadcasts changed paths to the `/v1/changes` streams of [`http`].
     changes: broadcast::Sender<ZkPath>,
     this: Weak<Core>,
 }
 
 /// An upstream connection and the time of its last use.
-struct Known {
+struct PooledUpstream {
     upstream: Arc<Upstream>,
-    used: Deadline,
+    last_used: Deadline,
 }
 
-/// How many sessions with each cell the clients without credentials share. Servers answer the requests of one
-/// session one after the other, at half the rate of several.
-const SHARED: u64 = 8;
+/// How many sessions with each cell the clients without credentials share.
+///
+/// A server answers the requests of one session in sequence, so several sessions double the throughput.
+const ANONYMOUS_SESSIONS: u64 = 8;
 
 /// How long sessions with cells stay open without a client.
-const UNUSED: Duration = Duration::from_secs(60);
+const UPSTREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many changed paths wait for a slow reader of [`http`]. With more, all counts as changed.
-const CHANGES: usize = 1024;
+/// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
+const MAX_BUFFERED_CHANGES: usize = 1024;
 
 /// The zxid bit that marks a client with ephemeral nodes. Clients send their last zxid on reconnect.
 const HAS_EPHEMERALS: i64 = 1;
@@ -135,7 +136,7 @@ impl Gateway {
         }
     }
 
-    /// The address at which it listens.
+    /// Returns the address at which the gateway listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -168,8 +169,8 @@ impl Gateway {
     /// | `GET /v1/changes?path=/zk/nyc` | the paths that change below this one, as server-sent events |
     /// | `GET /metrics`, `/healthz`, `/readyz` | for Prometheus and for supervisors |
     ///
-    /// With [`with_http_writes`](GatewayOptions::with_http_writes), `PUT /v1/zk/nyc/path` creates a node with the
-    /// body as its data, or sets the data with `?version=3`, and `DELETE` deletes a node.
+    /// With [`with_http_writes`](GatewayOptions::with_http_writes), `PUT /v1/zk/nyc/path` creates a node
+    /// with the body as its data, or sets the data with `?version=3`, and `DELETE` deletes a node.
     ///
     /// `metrics` returns the metrics of this process for `/metrics`, in the format of Prometheus.
     ///
@@ -182,7 +183,7 @@ impl Gateway {
         metrics: impl Fn() -> String + Send + Sync + 'static,
     ) -> Result<SocketAddr, Error> {
         let port = self.core.options.predecessor.as_ref().map(|before| before.http);
-        let (listener, address) = handover::listen(address, port).await.map_err(not_bound)?;
+        let (listener, address) = handover::listen(address, port).await.map_err(listen_error)?;
         let serving = http::serve(listener, self.core.clone(), Arc::new(metrics));
         self.accepting.push(tokio::spawn(serving).abort_handle());
         self.http = Some(address);
@@ -195,7 +196,7 @@ impl Gateway {
     ///
     /// `Config`. The old configuration stays.
     pub fn reload(&self) -> Result<(), Error> {
-        self.core.replace(self.core.cells().reload()?);
+        self.core.replace_cells(self.core.cells().reload()?);
         Ok(())
     }
 
@@ -206,12 +207,13 @@ impl Gateway {
     ) -> Result<SocketAddr, Error> {
         let before = self.core.options.predecessor.as_ref();
         let before = before.map(|before| before.ports.get(self.ports.len()).copied());
-        let port = before.map(|known| known.map(|known| known.0));
-        let (listener, address) = handover::listen(address, port).await.map_err(not_bound)?;
+        let port = before.map(|entry| entry.map(|entry| entry.0));
+        let (listener, address) = handover::listen(address, port).await.map_err(listen_error)?;
         self.ports.push((prefix.clone(), address));
-        let elsewhere = before.flatten().map(|known| known.1);
+        let previous_owner = before.flatten().map(|entry| entry.1);
         let core = self.core.clone();
-        let accepting = self.accept(listener, Port { core, prefix, elsewhere, is_leaving: false });
+        let accepting =
+            self.accept(listener, Port { core, prefix, previous_owner, is_handover: false });
         self.accepting.push(accepting);
         Ok(address)
     }
@@ -229,7 +231,7 @@ impl Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        self.accepting.iter().chain(&self.leaving).for_each(AbortHandle::abort);
+        self.accepting.iter().chain(&self.handover_tasks).for_each(AbortHandle::abort);
         self.ticking.abort();
         self.core.clients().values().for_each(|client| client.cut());
     }
@@ -254,7 +256,7 @@ impl Core {
         self.clients().get(&id).cloned()
     }
 
-    fn upstreams(&self) -> MutexGuard<'_, HashMap<(Credentials, u64), Known>> {
+    fn upstreams(&self) -> MutexGuard<'_, HashMap<(Credentials, u64), PooledUpstream>> {
         self.upstreams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -269,15 +271,15 @@ impl Core {
         (millis << 20) | if has_ephemerals { HAS_EPHEMERALS } else { 0 }
     }
 
-    /// The connection for a client with `credentials`.
+    /// Returns the shared upstream connection for a client with `credentials`. Opens it if there is none.
     fn upstream(&self, credentials: &Credentials, client: i64) -> Arc<Upstream> {
         // Clients with credentials are few, and each set of them has sessions of its own.
-        let sessions = if credentials.is_empty() { SHARED } else { 1 };
+        let sessions = if credentials.is_empty() { ANONYMOUS_SESSIONS } else { 1 };
         let key = (credentials.clone(), client.unsigned_abs() % sessions);
         let mut upstreams = self.upstreams();
-        if let Some(known) = upstreams.get_mut(&key) {
-            known.used = Deadline::now();
-            return known.upstream.clone();
+        if let Some(pooled) = upstreams.get_mut(&key) {
+            pooled.last_used = Deadline::now();
+            return pooled.upstream.clone();
         }
         let mut cache = self.options.cache.clone();
         cache.max_bytes /= sessions;
@@ -287,64 +289,66 @@ impl Core {
         }
         let upstream = Arc::new_cyclic(|upstream: &Weak<Upstream>| {
             let (core, upstream) = (self.this.clone(), upstream.clone());
-            let listener = Box::new(move |news: News<'_>| {
+            let listener = Box::new(move |notification: Notification<'_>| {
                 if let (Some(core), Some(upstream)) = (core.upgrade(), upstream.upgrade()) {
-                    match news {
-                        News::Changed(event) => core.changed(&upstream, event),
-                        News::Missed(root) => core.missed(&upstream, root),
+                    match notification {
+                        Notification::Changed(event) => core.on_change(&upstream, event),
+                        Notification::Missed(root) => core.on_gap(&upstream, root),
                     }
                 }
             });
             Upstream::new(self.cells(), credentials, cache, listener)
         });
-        let known = Known { upstream: upstream.clone(), used: Deadline::now() };
-        upstreams.insert(key, known);
+        let pooled = PooledUpstream { upstream: upstream.clone(), last_used: Deadline::now() };
+        upstreams.insert(key, pooled);
         upstream
     }
 
-    fn replace(&self, cells: Cells) {
+    fn replace_cells(&self, cells: Cells) {
         let before = std::mem::replace(
             &mut *self.cells.write().unwrap_or_else(PoisonError::into_inner),
             cells.clone(),
         );
         let upstreams: Vec<_> =
-            self.upstreams().values().map(|known| known.upstream.clone()).collect();
+            self.upstreams().values().map(|pooled| pooled.upstream.clone()).collect();
         for upstream in &upstreams {
-            upstream.tree.replace(cells.clone());
+            upstream.uncached.replace(cells.clone());
             if let (true, Ok(top)) = (before.known() != cells.known(), ZkPath::new(Cells::PREFIX)) {
                 self.fire(upstream, &top, EventKind::ChildrenChanged);
             }
         }
         let clients: Vec<_> = self.clients().values().cloned().collect();
-        for own in clients.iter().filter_map(|client| client.queue().own.clone()) {
-            own.tree.replace(cells.clone());
+        for dedicated in clients.iter().filter_map(|client| client.queue().dedicated.clone()) {
+            dedicated.conn.replace(cells.clone());
         }
     }
 
-    /// Ends the sessions that were silent for too long, and connections that no client uses.
+    /// Expires the sessions whose timeout has passed, and drops upstream connections that no client uses.
     fn tick(&self) {
         let now = self.now();
         let is_silent = |client: &&Arc<Client>| {
-            client.heard.load(Ordering::Relaxed) + client.timeout.load(Ordering::Relaxed) < now
+            client.last_request.load(Ordering::Relaxed) + client.timeout.load(Ordering::Relaxed)
+                < now
         };
         let silent: Vec<i64> =
             self.clients().values().filter(is_silent).map(|client| client.id).collect();
-        silent.into_iter().for_each(|client| self.end(client, End::Now));
+        silent.into_iter().for_each(|client| self.end_session(client, End::Now));
+        // Keeps the removed upstreams until the lock is released.
         let mut unused = Vec::new();
-        self.upstreams().retain(|_, known| {
-            if Arc::strong_count(&known.upstream) > 1 {
-                known.used = Deadline::now();
+        self.upstreams().retain(|_, pooled| {
+            if Arc::strong_count(&pooled.upstream) > 1 {
+                pooled.last_used = Deadline::now();
             }
-            let is_used = known.used.elapsed() < UNUSED;
+            let is_used = pooled.last_used.elapsed() < UPSTREAM_IDLE_TIMEOUT;
             if !is_used {
-                unused.push(known.upstream.clone());
+                unused.push(pooled.upstream.clone());
             }
             is_used
         });
     }
 
     /// Ends the session of a client, with its ephemeral nodes.
-    fn end(&self, id: i64, end: End) {
+    fn end_session(&self, id: i64, end: End) {
         let Some((link, closing)) = self.remove(id) else { return };
         if let Some(link) = link {
             link.out.end(end);
@@ -358,16 +362,16 @@ impl Core {
     /// Removes a client. Returns its connection and the pending close of its dedicated sessions.
     fn remove(&self, id: i64) -> Option<(Option<Link>, Option<Pending<()>>)> {
         let client = self.clients.write().unwrap_or_else(PoisonError::into_inner).remove(&id)?;
-        let (upstream, own) = {
+        let (upstream, dedicated) = {
             let queue = &mut *client.queue();
             queue.steps.clear();
-            (queue.upstream.clone(), queue.own.take())
+            (queue.upstream.clone(), queue.dedicated.take())
         };
-        upstream.end(id);
-        let closing = own.map(|own| {
+        upstream.remove_watches(id);
+        let closing = dedicated.map(|dedicated| {
             let mut owners = self.owners.write().unwrap_or_else(PoisonError::into_inner);
             owners.retain(|_, client| *client != id);
-            own.tree.close()
+            dedicated.conn.close()
         });
         let link = client.link().take();
         Some((link, closing))

@@ -24,7 +24,7 @@ pub(super) fn answer(word: &str, status: impl FnOnce() -> Status) -> Option<Stri
                 format!(",sid={session:#x},to={timeout}")
             }) + "\n"
         }
-        "mntr" => monitored(status),
+        "mntr" => mntr(status),
         "conf" => {
             let tick = status.tick.as_millis();
             format!(
@@ -84,7 +84,7 @@ fn connections(
     text
 }
 
-fn monitored(status: &Status) -> String {
+fn mntr(status: &Status) -> String {
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     let values: [(&str, String); 15] = [
         ("version", full_version(status)),
@@ -101,12 +101,12 @@ fn monitored(status: &Status) -> String {
         ("ephemerals_count", status.ephemerals.to_string()),
         ("approximate_data_size", status.bytes.to_string()),
         ("open_file_descriptor_count", files.to_string()),
-        ("max_file_descriptor_count", limit().to_string()),
+        ("max_file_descriptor_count", max_open_files().to_string()),
     ];
     values.iter().map(|(name, value)| format!("zk_{name}\t{value}\n")).collect()
 }
 
 /// How many files this process may open.
-fn limit() -> u64 {
+fn max_open_files() -> u64 {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or_default()
 }

@@ -17,9 +17,9 @@ use std::time::Duration;
 use crate::deadline::Deadline;
 
 /// How much later than every half tick a leader may ping its followers.
-const LATE_PING: Duration = Duration::from_secs(1);
-/// Commits remembered per timeout, at most.
-const REMEMBERED: u32 = 64;
+const MAX_PING_DELAY: Duration = Duration::from_secs(1);
+/// The limit for remembered commits. They are spaced so that they cover one timeout.
+const MAX_RECENT: u32 = 64;
 
 #[derive(Clone, Copy, Debug)]
 struct Commit {
@@ -34,7 +34,7 @@ pub(super) struct Commits {
     /// The servers' tick: half of the timeout unless configured.
     tick: Duration,
     /// When the latest write was sent.
-    pub(super) latest: Deadline,
+    pub(super) last_sent: Deadline,
     /// The time until which servers keep the session.
     pub(super) until: Deadline,
     /// The writes over the current connection, oldest first.
@@ -45,7 +45,7 @@ impl Commits {
     /// Commits of a session that was opened by a request sent at `opened`.
     pub(super) fn new(timeout: Duration, opened: Deadline) -> Self {
         let (tick, until) = (timeout / 2, opened.plus(timeout / 2));
-        Commits { timeout, tick, latest: opened, until, recent: VecDeque::new() }
+        Commits { timeout, tick, last_sent: opened, until, recent: VecDeque::new() }
     }
 
     pub(super) fn set_tick(&mut self, tick: Duration) {
@@ -54,15 +54,15 @@ impl Commits {
 
     /// Adds a write that was sent at `sent` and confirmed at `replied`.
     pub(super) fn add(&mut self, sent: Deadline, replied: Deadline) {
-        self.latest = self.latest.max(sent);
+        self.last_sent = self.last_sent.max(sent);
         self.until = self.until.max(sent.plus(self.timeout / 2));
-        let gap = self.timeout / REMEMBERED;
+        let gap = self.timeout / MAX_RECENT;
         if self.recent.back().is_some_and(|last| sent < last.sent.plus(gap)) {
             return;
         }
         let middle = self.recent.iter().rfind(|b| b.replied <= sent);
         let first = middle.and_then(|b| {
-            let pinged = self.tick / 2 + LATE_PING;
+            let pinged = self.tick / 2 + MAX_PING_DELAY;
             self.recent.iter().rfind(|a| a.replied.plus(pinged) <= b.sent)
         });
         if let Some(first) = first {
@@ -70,7 +70,7 @@ impl Commits {
             self.until = self.until.max(first.sent.plus(self.timeout - self.timeout / 1000));
         }
         self.recent.push_back(Commit { sent, replied });
-        while self.recent.len() > REMEMBERED as usize {
+        while self.recent.len() > MAX_RECENT as usize {
             self.recent.pop_front();
         }
     }
@@ -82,7 +82,7 @@ impl Commits {
 
     /// Moves all commits `by` into the past, when a test advances the clock.
     pub(super) fn advance(&mut self, by: Duration) {
-        self.latest = self.latest.minus(by);
+        self.last_sent = self.last_sent.minus(by);
         self.until = self.until.minus(by);
         self.recent.clear();
     }

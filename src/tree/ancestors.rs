@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::READS_AT_ONCE;
+use super::READS_PER_REQUEST;
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Acl, CreateOptions, Mode, Perms};
@@ -17,7 +17,7 @@ pub(super) fn ancestors(path: &ZkPath) -> impl Iterator<Item = ZkPath> + use<> {
 /// Returns the options for ancestors of a node with `options`.
 ///
 /// They are persistent. The same clients have access, with the permissions of a directory.
-pub(super) fn directory(options: &CreateOptions) -> CreateOptions {
+pub(super) fn directory_options(options: &CreateOptions) -> CreateOptions {
     let mut acl: Vec<Acl> = Vec::new();
     for entry in &options.acl {
         let entry = Acl { perms: Perms::DIRECTORY, ..entry.clone() };
@@ -42,10 +42,10 @@ pub(super) async fn missing(
     verb: &'static str,
 ) -> Result<Vec<ZkPath>, Error> {
     let ancestors: Vec<ZkPath> = ancestors(path).collect();
-    let there = exist(conn, &ancestors, verb).await?;
+    let exists = exist(conn, &ancestors, verb).await?;
     let mut missing = Vec::new();
-    for (path, there) in ancestors.into_iter().zip(there) {
-        if there? {
+    for (path, exists) in ancestors.into_iter().zip(exists) {
+        if exists? {
             break;
         }
         missing.push(path);
@@ -60,11 +60,11 @@ pub(super) async fn exist(
     paths: &[ZkPath],
     verb: &'static str,
 ) -> Result<Vec<Result<bool, Error>>, Error> {
-    let mut there = Vec::with_capacity(paths.len());
-    for chunk in paths.chunks(READS_AT_ONCE) {
+    let mut exists = Vec::with_capacity(paths.len());
+    for chunk in paths.chunks(READS_PER_REQUEST) {
         let answers = conn.read_many(chunk.iter().cloned().map(Read::Exists)).await;
         for (path, answer) in chunk.iter().zip(answers.map_err(|err| err.with_op(verb))?) {
-            there.push(match answer {
+            exists.push(match answer {
                 Ok(ReadReply::Exists(stat)) => Ok(stat.is_some()),
                 Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
                 Err(err) => Err(err.with_op(verb)),
@@ -72,5 +72,5 @@ pub(super) async fn exist(
             });
         }
     }
-    Ok(there)
+    Ok(exists)
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use futures::stream::{FuturesOrdered, StreamExt, TryStreamExt};
 
-use super::{IN_FLIGHT, ancestors};
+use super::{MAX_IN_FLIGHT, ancestors};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
@@ -16,11 +16,11 @@ use crate::node::{Acl, CreateOptions, Version};
 use crate::path::{CellName, ZkPath};
 use crate::request::{LeaveWatch, MAX_REQUEST, MultiOp, Op, Request};
 
-/// The limit of operations in a batch.
-const STEPS: usize = 500;
+/// The maximum number of operations in a batch of a `Wave`.
+const MAX_BATCH_OPS: usize = 500;
 
-/// The size limit of a batch. The rest is for the header of the request.
-const BYTES: usize = MAX_REQUEST - 64;
+/// The maximum size of a batch of a `Wave`. It leaves room for the header of the request.
+const MAX_BATCH_BYTES: usize = MAX_REQUEST - 64;
 
 /// The writes of one `multi` request.
 #[derive(Debug, Default)]
@@ -30,8 +30,8 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Whether `ops` keep the batch so small that servers with a low `jute.maxbuffer` take it, too.
-    pub(crate) fn takes(&self, ops: &[MultiOp]) -> bool {
+    /// Whether the batch is empty, or stays small enough with `ops` for servers with a low `jute.maxbuffer`.
+    pub(crate) fn can_add(&self, ops: &[MultiOp]) -> bool {
         let bytes: usize = ops.iter().map(MultiOp::wire_size).sum();
         self.ops.is_empty() || self.bytes + bytes <= 60_000
     }
@@ -46,7 +46,7 @@ impl Batch {
     /// Adds `op`, or returns it if the batch is full.
     fn push(&mut self, op: MultiOp) -> Option<MultiOp> {
         let size = op.wire_size();
-        let full = self.ops.len() >= STEPS || self.bytes + size > BYTES;
+        let full = self.ops.len() >= MAX_BATCH_OPS || self.bytes + size > MAX_BATCH_BYTES;
         if full && !self.ops.is_empty() {
             return Some(op);
         }
@@ -56,7 +56,8 @@ impl Batch {
     }
 
     fn has_room_for(&self, other: &Batch) -> bool {
-        self.ops.len() + other.ops.len() <= STEPS && self.bytes + other.bytes <= BYTES
+        self.ops.len() + other.ops.len() <= MAX_BATCH_OPS
+            && self.bytes + other.bytes <= MAX_BATCH_BYTES
     }
 }
 
@@ -65,7 +66,7 @@ pub(crate) fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
     create_and_delete(parent.child(".zkcells-counter"))
 }
 
-/// Creates `path` and deletes it again, so that only watches and counters show it.
+/// Returns a create and a delete of `path`. Together they only fire watches and raise the parent's counter.
 pub(crate) fn create_and_delete(path: ZkPath) -> [MultiOp; 2] {
     let options = CreateOptions::default().with_acl(Acl::open());
     let create = MultiOp::Create { path: path.clone(), data: Default::default(), options };
@@ -75,7 +76,7 @@ pub(crate) fn create_and_delete(path: ZkPath) -> [MultiOp; 2] {
 /// Batches that do not depend on one another.
 type Wave = Vec<Batch>;
 
-/// Packs `ops` into waves that depend only on earlier waves. They are of one kind and in one cell.
+/// Packs `ops` into waves that depend only on earlier waves. All `ops` must be of one kind and in one cell.
 ///
 /// Parents are created first and deleted last. Small levels share a batch, which is applied in
 /// order.
@@ -113,6 +114,7 @@ fn waves(mut ops: Vec<MultiOp>) -> Vec<Wave> {
     waves
 }
 
+/// Adds `op` to the last batch of `wave`, or to a new batch if the last one is full.
 fn add(wave: &mut Wave, op: MultiOp) {
     let left = match wave.last_mut() {
         Some(last) => last.push(op),
@@ -133,7 +135,7 @@ pub(super) struct Skipped {
 }
 
 /// Whether an error of this `kind` means that `op` is not needed, or must wait for another client.
-fn is_skipped(op: &MultiOp, kind: ErrorKind) -> bool {
+fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
     match op {
         MultiOp::Create { .. } => kind == ErrorKind::NodeExists,
         MultiOp::Delete { .. } => matches!(kind, ErrorKind::NoNode | ErrorKind::NotEmpty),
@@ -160,7 +162,7 @@ pub(super) async fn write(
     for wave in cells.into_values().flat_map(waves) {
         let writes: Vec<_> =
             wave.into_iter().map(|batch| write_batch(conn, batch.ops, verb)).collect();
-        let mut writes = futures::stream::iter(writes).buffer_unordered(IN_FLIGHT);
+        let mut writes = futures::stream::iter(writes).buffer_unordered(MAX_IN_FLIGHT);
         while let Some(more) = writes.try_next().await? {
             skipped.extend(more);
         }
@@ -168,8 +170,10 @@ pub(super) async fn write(
     Ok(skipped)
 }
 
-/// Writes one batch. If it fails, unneeded operations are removed. If that fails, each operation is
-/// sent alone. So the cost stays linear, however many other clients write.
+/// Writes one batch. After a conflict, retries it without the unneeded operations.
+///
+/// If the retry also conflicts, each operation is sent alone. So the cost stays linear, however many other
+/// clients write.
 async fn write_batch(
     conn: &dyn Conn,
     mut ops: Vec<MultiOp>,
@@ -181,14 +185,14 @@ async fn write_batch(
             Ok(_) => return Ok(skipped),
             // The limit of this cell is lower than the default.
             Err(err) if err.kind() == ErrorKind::TooLarge => break,
-            Err(err) if !ops.iter().any(|op| is_skipped(op, err.kind())) => {
-                return Err(blame(err, &ops, verb));
+            Err(err) if !ops.iter().any(|op| is_skippable(op, err.kind())) => {
+                return Err(attribute_error(err, &ops, verb));
             }
             Err(err) if is_retry || err.kind() == ErrorKind::NotEmpty => break,
             Err(_) => (ops, skipped) = remove_unneeded(conn, ops, verb).await?,
         }
     }
-    skipped.extend(one_by_one(conn, ops, verb).await?);
+    skipped.extend(write_individually(conn, ops, verb).await?);
     Ok(skipped)
 }
 
@@ -199,11 +203,11 @@ async fn remove_unneeded(
     verb: &'static str,
 ) -> Result<(Vec<MultiOp>, Vec<Skipped>), Error> {
     let paths: Vec<ZkPath> = ops.iter().map(|op| op.path().clone()).collect();
-    let there = ancestors::exist(conn, &paths, verb).await?;
+    let exists = ancestors::exist(conn, &paths, verb).await?;
     let (mut left, mut skipped) = (Vec::new(), Vec::new());
-    for ((op, path), there) in ops.into_iter().zip(paths).zip(there) {
-        let kind = if there? { ErrorKind::NodeExists } else { ErrorKind::NoNode };
-        if is_skipped(&op, kind) {
+    for ((op, path), exists) in ops.into_iter().zip(paths).zip(exists) {
+        let kind = if exists? { ErrorKind::NodeExists } else { ErrorKind::NoNode };
+        if is_skippable(&op, kind) {
             skipped.push(Skipped { path, kind });
         } else {
             left.push(op);
@@ -213,17 +217,17 @@ async fn remove_unneeded(
 }
 
 /// Sends each operation alone, without waiting for replies. The connection keeps their order.
-async fn one_by_one(
+async fn write_individually(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
     verb: &'static str,
 ) -> Result<Vec<Skipped>, Error> {
     let mut answers: FuturesOrdered<_> =
-        ops.iter().map(|op| conn.call(single(op.clone()))).collect();
+        ops.iter().map(|op| conn.call(to_request(op.clone()))).collect();
     let mut skipped = Vec::new();
     for op in &ops {
         match answers.next().await {
-            Some(Err(err)) if is_skipped(op, err.kind()) => {
+            Some(Err(err)) if is_skippable(op, err.kind()) => {
                 skipped.push(Skipped { path: op.path().clone(), kind: err.kind() });
             }
             Some(Err(err)) => return Err(err.with_op(verb)),
@@ -233,7 +237,7 @@ async fn one_by_one(
     Ok(skipped)
 }
 
-fn single(op: MultiOp) -> Request {
+fn to_request(op: MultiOp) -> Request {
     match op {
         MultiOp::Create { path, data, options } => Request::new(Op::Create { data, options }, path),
         MultiOp::Set { path, data, version } => Request::new(Op::Set { data, version }, path),
@@ -244,7 +248,7 @@ fn single(op: MultiOp) -> Request {
 }
 
 /// Turns the error of a batch into the error of the operation that failed.
-pub(super) fn blame(err: Error, ops: &[MultiOp], verb: &'static str) -> Error {
+pub(super) fn attribute_error(err: Error, ops: &[MultiOp], verb: &'static str) -> Error {
     let err = err.with_op(verb);
     match err.index().and_then(|index| ops.get(index)) {
         None => err,
@@ -253,7 +257,7 @@ pub(super) fn blame(err: Error, ops: &[MultiOp], verb: &'static str) -> Error {
 }
 
 /// Whether all of `ops` fit into one batch.
-pub(super) fn fit<'a>(ops: impl Iterator<Item = &'a MultiOp>) -> bool {
-    let (steps, bytes) = ops.fold((0, 0), |(steps, bytes), op| (steps + 1, bytes + op.wire_size()));
-    steps <= STEPS && bytes <= BYTES
+pub(super) fn fits_one_batch<'a>(ops: impl Iterator<Item = &'a MultiOp>) -> bool {
+    let (count, bytes) = ops.fold((0, 0), |(count, bytes), op| (count + 1, bytes + op.wire_size()));
+    count <= MAX_BATCH_OPS && bytes <= MAX_BATCH_BYTES
 }

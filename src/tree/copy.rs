@@ -82,7 +82,7 @@ pub fn copy(
             });
             tries += 1;
             match synced.await {
-                Err(err) if is_conflict(err.kind()) && tries < super::ROUNDS => {}
+                Err(err) if is_conflict(err.kind()) && tries < super::MAX_ATTEMPTS => {}
                 Err(err) => return Err(err.with_op(VERB)),
                 Ok(()) => return skipped.map_or(Ok(done), |err| Err(err.with_op(VERB))),
             }
@@ -92,7 +92,7 @@ pub fn copy(
 
 const VERB: &str = "copy";
 
-/// Whether another client may have changed the copy.
+/// Whether an error of this `kind` may come from a concurrent write, so that a retry may help.
 fn is_conflict(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::NoNode | ErrorKind::NodeExists | ErrorKind::BadVersion)
 }

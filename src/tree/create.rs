@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::batch::{self, blame};
-use super::{ROUNDS, ancestors};
+use super::batch::{self, attribute_error};
+use super::{MAX_ATTEMPTS, ancestors};
 use crate::backoff;
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
@@ -56,13 +56,14 @@ pub fn create_all(
     let data = null::copy(data.as_ref());
     async move {
         let path = path.map_err(|err| err.with_op(VERB))?;
-        make(conn, path, data, &options, VERB).await
+        create_with_ancestors(conn, path, data, &options, VERB).await
     }
 }
 
 const VERB: &str = "create_all";
 
-async fn make(
+/// Implements `create_all`. Errors name `verb` as their operation.
+async fn create_with_ancestors(
     conn: &dyn Conn,
     path: ZkPath,
     data: Bytes,
@@ -71,8 +72,8 @@ async fn make(
 ) -> Result<(ZkPath, Stat), Error> {
     // Directly below the root, `NoNode` means that the chroot of the connection is missing.
     let has_ancestors = ancestors::ancestors(&path).next().is_some();
-    let mut last = path.clone();
-    for round in 0..ROUNDS {
+    let mut top_missing = path.clone();
+    for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
         match conn.create(&path, &data, options).await {
             Err(err) if err.kind() == ErrorKind::NoNode && has_ancestors => {}
@@ -80,25 +81,25 @@ async fn make(
         }
         let missing = ancestors::missing(conn, &path, verb).await?;
         let Some(top) = missing.first() else { continue };
-        last = top.clone();
+        top_missing = top.clone();
 
-        let directory = ancestors::directory(options);
-        let mut steps: Vec<MultiOp> =
+        let directory = ancestors::directory_options(options);
+        let mut ops: Vec<MultiOp> =
             missing.into_iter().map(|path| ancestors::create(path, &directory)).collect();
         let leaf =
             MultiOp::Create { path: path.clone(), data: data.clone(), options: options.clone() };
-        if !batch::fit(steps.iter().chain([&leaf])) {
-            batch::write(conn, steps, verb).await?;
+        if !batch::fits_one_batch(ops.iter().chain([&leaf])) {
+            batch::write(conn, ops, verb).await?;
             continue;
         }
-        steps.push(leaf);
-        match conn.multi(steps.clone()).await {
-            Ok(replies) => return created(conn, replies, &path, verb).await,
-            Err(err) if is_race(&err, &steps) => {}
-            Err(err) => return Err(blame(err, &steps, verb)),
+        ops.push(leaf);
+        match conn.multi(ops.clone()).await {
+            Ok(replies) => return last_created(conn, replies, &path, verb).await,
+            Err(err) if is_race(&err, &ops) => {}
+            Err(err) => return Err(attribute_error(err, &ops, verb)),
         }
     }
-    let why = format!("other clients deleted {last} on every try; try again later");
+    let why = format!("other clients deleted {top_missing} on every try; try again later");
     Err(Error::new(verb, &path, ErrorKind::Contended).with_detail(why))
 }
 
@@ -137,7 +138,7 @@ pub fn ensure_path(
             }
         }
         let options = CreateOptions::from(Mode::Persistent);
-        match make(conn, path.clone(), Bytes::new(), &options, VERB).await {
+        match create_with_ancestors(conn, path.clone(), Bytes::new(), &options, VERB).await {
             // Another client has created it.
             Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => {
                 Ok(())
@@ -148,18 +149,19 @@ pub fn ensure_path(
 }
 
 /// Whether another client created or deleted an ancestor at the same time, so that a retry may help.
-fn is_race(err: &Error, steps: &[MultiOp]) -> bool {
-    let failed = err.index().and_then(|index| steps.get(index));
-    let parent = failed.and_then(|step| step.path().parent());
+fn is_race(err: &Error, ops: &[MultiOp]) -> bool {
+    let failed = err.index().and_then(|index| ops.get(index));
+    let parent = failed.and_then(|op| op.path().parent());
     match err.kind() {
         // Clients cannot delete the root. If it is missing, so is the chroot of the connection.
         ErrorKind::NoNode => parent != Some(ZkPath::root()),
-        ErrorKind::NodeExists => err.index().is_some_and(|index| index + 1 < steps.len()),
+        ErrorKind::NodeExists => err.index().is_some_and(|index| index + 1 < ops.len()),
         _ => false,
     }
 }
 
-async fn created(
+/// Returns the path and the stat of the node that the last operation of a `multi` has created.
+async fn last_created(
     conn: &dyn Conn,
     mut replies: Vec<MultiReply>,
     path: &ZkPath,
@@ -167,7 +169,7 @@ async fn created(
 ) -> Result<(ZkPath, Stat), Error> {
     let (path, stat) = match replies.pop() {
         Some(MultiReply::Created { path, stat: Some(stat) }) => return Ok((path, stat)),
-        // Servers before 3.8.2 do not return it.
+        // Servers before 3.8.2 return no stat for a create in a `multi`.
         Some(MultiReply::Created { path, stat: None }) => {
             // The node was created, whatever this error is.
             let stat = conn.exists(&path).await.map_err(|err| {
@@ -227,13 +229,13 @@ pub fn put(
             let why = "each sequential node gets a new name; use create";
             return Err(Error::new(VERB, &path, ErrorKind::BadArguments).with_detail(why));
         }
-        for round in 0..ROUNDS {
+        for round in 0..MAX_ATTEMPTS {
             backoff::after_conflicts(round, Duration::MAX).await;
             match conn.set(&path, &data, Version::Any).await {
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
                 other => return other.map_err(|err| err.with_op(VERB)),
             }
-            match make(conn, path.clone(), data.clone(), &options, VERB).await {
+            match create_with_ancestors(conn, path.clone(), data.clone(), &options, VERB).await {
                 Ok((_, stat)) => return Ok(stat),
                 Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => {}
                 Err(err) => return Err(err),

@@ -60,7 +60,7 @@ pub fn create_many<P: IntoPath, D: AsRef<[u8]>>(
 ) -> impl Future<Output = Result<Created, Error>> + Send {
     let nodes = parse(nodes);
     let options = options.into();
-    async move { write(conn, nodes.map_err(|err| err.with_op(VERB))?, &options, VERB).await }
+    async move { create_missing(conn, nodes.map_err(|err| err.with_op(VERB))?, &options, VERB).await }
 }
 
 const VERB: &str = "create_many";
@@ -72,7 +72,8 @@ fn parse<P: IntoPath, D: AsRef<[u8]>>(
     nodes.into_iter().map(|(path, data)| Ok((path.into_path()?, bytes(data)))).collect()
 }
 
-async fn write(
+/// Creates the nodes that do not exist yet, and their missing ancestors.
+async fn create_missing(
     conn: &dyn Conn,
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,
@@ -83,43 +84,43 @@ async fn write(
         let why = "each sequential node gets a new name; use create";
         return Err(Error::new(verb, &path, ErrorKind::BadArguments).with_detail(why));
     }
-    let (mut given, mut existed, mut steps) = (HashSet::new(), Vec::new(), Vec::new());
+    let (mut given, mut existed, mut ops) = (HashSet::new(), Vec::new(), Vec::new());
     for (path, data) in nodes {
         if given.insert(path.clone()) {
-            steps.push(MultiOp::Create { path, data, options: options.clone() });
+            ops.push(MultiOp::Create { path, data, options: options.clone() });
         } else {
             existed.push(path);
         }
     }
-    let twice = existed.len();
-    let directory = ancestors::directory(options);
-    let outside = missing_outside(conn, &given, verb).await?;
-    steps.extend(outside.into_iter().map(|path| ancestors::create(path, &directory)));
-    let skipped = batch::write(conn, steps, verb).await?.into_iter().map(|skipped| skipped.path);
+    let duplicates = existed.len();
+    let directory = ancestors::directory_options(options);
+    let implied = missing_ancestors(conn, &given, verb).await?;
+    ops.extend(implied.into_iter().map(|path| ancestors::create(path, &directory)));
+    let skipped = batch::write(conn, ops, verb).await?.into_iter().map(|skipped| skipped.path);
     existed.extend(skipped.filter(|path| given.contains(path)));
-    Ok(Created { created: given.len() - (existed.len() - twice), existed })
+    Ok(Created { created: given.len() - (existed.len() - duplicates), existed })
 }
 
 /// Returns the missing ancestors that are not in `given`.
-async fn missing_outside(
+async fn missing_ancestors(
     conn: &dyn Conn,
     given: &HashSet<ZkPath>,
     verb: &'static str,
 ) -> Result<Vec<ZkPath>, Error> {
-    let mut outside = HashSet::new();
+    let mut implied = HashSet::new();
     for path in given {
         for ancestor in ancestors::ancestors(path) {
-            // The ancestors of this one are, or will be, handled with it.
-            if given.contains(&ancestor) || !outside.insert(ancestor) {
+            // Higher ancestors are collected when the loop visits `ancestor`, or already were.
+            if given.contains(&ancestor) || !implied.insert(ancestor) {
                 break;
             }
         }
     }
-    let outside: Vec<ZkPath> = outside.into_iter().collect();
-    let there = ancestors::exist(conn, &outside, verb).await?;
+    let implied: Vec<ZkPath> = implied.into_iter().collect();
+    let exists = ancestors::exist(conn, &implied, verb).await?;
     let mut missing = Vec::new();
-    for (path, there) in outside.into_iter().zip(there) {
-        if !there? {
+    for (path, exists) in implied.into_iter().zip(exists) {
+        if !exists? {
             missing.push(path);
         }
     }
@@ -159,19 +160,19 @@ pub fn put_many<P: IntoPath, D: AsRef<[u8]>>(
     let options = options.into();
     async move {
         let nodes = nodes.map_err(|err| err.with_op("put_many"))?;
-        write_all(conn, nodes, &options, "put_many").await
+        create_or_set(conn, nodes, &options, "put_many").await
     }
 }
 
 /// Creates missing nodes, and sets the data of the others.
-async fn write_all(
+async fn create_or_set(
     conn: &dyn Conn,
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,
     verb: &'static str,
 ) -> Result<Created, Error> {
     let data: HashMap<ZkPath, Bytes> = nodes.iter().cloned().collect();
-    let created = write(conn, nodes, options, verb).await?;
+    let created = create_missing(conn, nodes, options, verb).await?;
     let sets = created.existed.iter().filter_map(|path| {
         let (path, data) = (path.clone(), data.get(path)?.clone());
         Some(MultiOp::Set { path, data, version: Version::Any })

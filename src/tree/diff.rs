@@ -172,7 +172,7 @@ impl Pair {
 
 /// Returns the nodes in which `target` differs from `source`, in the order of [`walk`](super::walk).
 ///
-/// Ephemeral nodes, versions and times are not compared. Memory is that of two [scans](super::scan).
+/// Ephemeral nodes, versions and times are not compared. It needs the memory of two [scans](super::scan).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -205,33 +205,38 @@ pub fn diff<'a>(
 
 /// Returns the mapping of paths from `source` to `target`, and the common scope in paths of `target`.
 pub(super) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
-    let place = Rebase::new(source.top(), target.top());
-    let excluded = [moved(&source.excluded, &place), target.excluded.clone()].concat();
-    let roots =
-        if target.roots.len() > 1 { target.roots.clone() } else { moved(&source.roots, &place) };
-    (place, Scope { roots, excluded })
+    let to_target = Rebase::new(source.top(), target.top());
+    let excluded = [rebase_all(&source.excluded, &to_target), target.excluded.clone()].concat();
+    let roots = if target.roots.len() > 1 {
+        target.roots.clone()
+    } else {
+        rebase_all(&source.roots, &to_target)
+    };
+    (to_target, Scope { roots, excluded })
 }
 
-fn moved(paths: &[ZkPath], by: &Rebase) -> Vec<ZkPath> {
+fn rebase_all(paths: &[ZkPath], by: &Rebase) -> Vec<ZkPath> {
     paths.iter().filter_map(|path| by.apply(path)).collect()
 }
 
-/// As [`diff`], but with equal and ephemeral nodes.
+/// As [`diff`], but also yields equal and ephemeral nodes.
 pub(crate) fn pairs<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
     aspects: Aspects,
 ) -> BoxStream<'a, Result<Pair, Error>> {
-    let (place, Scope { roots, excluded }) = common_scope(source.scope(), target.scope());
+    let (to_target, Scope { roots, excluded }) = common_scope(source.scope(), target.scope());
     let options = |excluded| ScanOptions { acl: aspects.acl, excluded, ..ScanOptions::default() };
-    let source =
-        source.entries(source.scope().roots.clone(), options(moved(&excluded, &place.inverse())));
+    let source = source.entries(
+        source.scope().roots.clone(),
+        options(rebase_all(&excluded, &to_target.inverse())),
+    );
     let target = target.entries(roots, options(excluded)).filter(|entry| {
         future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))
     });
     let merge = Merge {
-        source: Side { entries: source.fuse(), place: Some(place), head: None },
-        target: Side { entries: target.boxed().fuse(), place: None, head: None },
+        source: Side { entries: source.fuse(), to_target: Some(to_target), head: None },
+        target: Side { entries: target.boxed().fuse(), to_target: None, head: None },
         unreadable: None,
     };
     let pairs = stream::try_unfold(merge, |mut merge| async {
@@ -277,7 +282,8 @@ impl Merge<'_> {
 /// One input stream of a `Merge`, with one node of lookahead.
 struct Side<'a> {
     entries: stream::Fuse<Entries<'a>>,
-    place: Option<Rebase>,
+    /// Maps the paths of this side to those of the target; `None` for the target itself.
+    to_target: Option<Rebase>,
     /// The next node, and its path in the target.
     head: Option<(ZkPath, Result<Entry, Error>)>,
 }
@@ -296,7 +302,10 @@ impl Side<'_> {
                 Err(err) if err.kind() == ErrorKind::NoAuth => ZkPath::new(err.path())?,
                 Err(err) => return Err(err.clone()),
             };
-            let path = self.place.as_ref().map_or(Some(path.clone()), |place| place.apply(&path));
+            let path = self
+                .to_target
+                .as_ref()
+                .map_or(Some(path.clone()), |to_target| to_target.apply(&path));
             self.head = path.map(|path| (path, entry));
         }
     }

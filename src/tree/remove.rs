@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use super::{ROUNDS, batch, walk_partial};
+use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::backoff;
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
@@ -51,41 +51,42 @@ pub fn remove_all(
             Err(err) => return Err(err.with_op(VERB)),
         }
         let mut removed = 0;
-        let mut left = path.clone();
-        for round in 0..ROUNDS {
+        let mut contended = path.clone();
+        for round in 0..MAX_ATTEMPTS {
             backoff::after_conflicts(round, Duration::MAX).await;
             let walked = match walk_partial(conn, &path).await {
                 Ok(walked) => walked,
-                // Another client has deleted it.
+                // Another client has deleted `path`.
                 Err(err) if err.kind() == ErrorKind::NoNode => return Ok(removed),
                 Err(err) => return Err(err.with_op(VERB)),
             };
             // Nodes that may not be listed can still be deleted, unless they have children.
-            let (hidden, failed): (Vec<_>, Vec<_>) =
+            let (unlistable, failed): (Vec<_>, Vec<_>) =
                 walked.failed.into_iter().partition(|err| err.kind() == ErrorKind::NoAuth);
             if let Some(err) = failed.into_iter().next() {
                 return Err(err.with_op(VERB));
             }
             let nodes = walked.paths.into_iter().chain([path.clone()]);
             let delete = |path| MultiOp::Delete { path, version: Version::Any };
-            let steps: Vec<MultiOp> = nodes.map(delete).collect();
-            let count = steps.len();
-            let skipped = batch::write(conn, steps, VERB).await?;
+            let ops: Vec<MultiOp> = nodes.map(delete).collect();
+            let count = ops.len();
+            let skipped = batch::write(conn, ops, VERB).await?;
             removed += count - skipped.len();
-            let full: Vec<_> =
+            let not_empty: Vec<_> =
                 skipped.into_iter().filter(|one| one.kind == ErrorKind::NotEmpty).collect();
-            let is_full = |err: &Error| full.iter().any(|one| one.path == err.path());
-            if let Some(err) = hidden.into_iter().find(is_full) {
+            let has_children = |err: &Error| not_empty.iter().any(|one| one.path == err.path());
+            if let Some(err) = unlistable.into_iter().find(has_children) {
                 let why = "it has children that this client may not list";
                 return Err(err.with_op(VERB).with_detail(why));
             }
             // A node with a new child comes before its ancestors, which could not be deleted either.
-            match full.into_iter().next() {
+            match not_empty.into_iter().next() {
                 None => return Ok(removed),
-                Some(skipped) => left = skipped.path,
+                Some(skipped) => contended = skipped.path,
             }
         }
-        let why = format!("other clients created nodes below {left} on every try; try again later");
+        let why =
+            format!("other clients created nodes below {contended} on every try; try again later");
         Err(Error::new(VERB, &path, ErrorKind::Contended).with_detail(why))
     }
 }

@@ -16,12 +16,12 @@ use crate::node::{Acl, Children, Stat};
 use crate::path::{IntoPath, ZkPath};
 use crate::request::{Read, ReadReply};
 
-/// Nodes in one request, and in the first round.
-const CHUNK: usize = 32;
-/// Nodes in one round.
-const NODES: usize = 2048;
-/// Bytes of data in one round.
-const BYTES: usize = 4 << 20;
+/// The number of nodes in one request, and in the first round.
+const NODES_PER_REQUEST: usize = 32;
+/// The maximum number of nodes in one round.
+const MAX_ROUND_NODES: usize = 2048;
+/// The limit of data in one round, in bytes.
+const MAX_ROUND_BYTES: usize = 4 << 20;
 
 const VERB: &str = "scan";
 
@@ -111,7 +111,7 @@ pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entri
 pub(crate) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
     let roots = roots.into_iter().filter(|root| !options.excludes(root));
     let queue = roots.map(|path| Work { path, depth: 0, state: State::Unread }).collect();
-    let scan = Scan { conn, options, queue, window: CHUNK };
+    let scan = Scan { conn, options, queue, window: NODES_PER_REQUEST };
     stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).fuse().boxed()
 }
 
@@ -125,8 +125,9 @@ struct Work {
 /// How far the node of a queue entry has been read.
 enum State {
     Unread,
-    /// The node was read, and has children.
+    /// The node was read, and its children are not listed yet.
     Unlisted(Entry),
+    /// The request for the node's children was sent.
     Listing(Entry, Pending<Children>),
     /// The children that have no place in the queue yet.
     Names(vec::IntoIter<String>),
@@ -159,13 +160,13 @@ impl Scan<'_> {
                 }
                 _ => {
                     self.queue.push_front(work);
-                    self.round().await;
+                    self.run_round().await;
                 }
             }
         }
     }
 
-    async fn round(&mut self) {
+    async fn run_round(&mut self) {
         let mut front = self.take_front();
         self.read(front.iter_mut().filter(|work| matches!(work.state, State::Unread)).collect())
             .await;
@@ -229,12 +230,12 @@ impl Scan<'_> {
             };
         }
         if !paths.is_empty() {
-            let most = self.window.max(paths.len() * 4).min(if self.options.is_background {
-                CHUNK
+            let max_window = self.window.max(paths.len() * 4).min(if self.options.is_background {
+                NODES_PER_REQUEST
             } else {
-                NODES
+                MAX_ROUND_NODES
             });
-            self.window = (BYTES / bytes.div_ceil(paths.len())).clamp(1, most);
+            self.window = (MAX_ROUND_BYTES / bytes.div_ceil(paths.len())).clamp(1, max_window);
         }
     }
 }
@@ -250,7 +251,7 @@ async fn read_acls<'a>(
         match reply.await {
             Ok((acl, stat)) => {
                 bytes += stat.data_length.unsigned_abs() as usize;
-                if bytes > BYTES && !chosen.is_empty() {
+                if bytes > MAX_ROUND_BYTES && !chosen.is_empty() {
                     break;
                 }
                 chosen.push((work, acl));
@@ -264,9 +265,9 @@ async fn read_acls<'a>(
 /// Reads `paths` in one round trip, without access lists.
 pub(crate) async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry, Error>> {
     let send = |chunk: &[ZkPath]| conn.read_many(chunk.iter().cloned().map(Read::Get));
-    let replies: Vec<_> = paths.chunks(CHUNK).map(send).collect();
+    let replies: Vec<_> = paths.chunks(NODES_PER_REQUEST).map(send).collect();
     let mut entries = Vec::with_capacity(paths.len());
-    for (chunk, replies) in paths.chunks(CHUNK).zip(replies) {
+    for (chunk, replies) in paths.chunks(NODES_PER_REQUEST).zip(replies) {
         let replies = replies.await.unwrap_or_else(|err| vec![Err(err); chunk.len()]);
         entries.extend(chunk.iter().cloned().zip(replies).map(|(path, reply)| match reply? {
             ReadReply::Node(node) => {

@@ -18,7 +18,7 @@ use crate::path::ZkPath;
 use crate::request::MultiOp;
 
 /// How many deletes one pass remembers. If there are more, another pass follows.
-const DELETES: usize = if cfg!(test) { 100 } else { 200_000 };
+const MAX_DELETES_PER_PASS: usize = if cfg!(test) { 100 } else { 200_000 };
 
 const VERB: &str = "sync";
 
@@ -38,7 +38,7 @@ pub struct SyncOptions {
     pub acl: Vec<Acl>,
 }
 
-/// Something that [`sync`] has done. Writes are reported when the server has confirmed them.
+/// A step that [`sync`] has done. Writes are reported when the server has confirmed them.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Step {
@@ -104,7 +104,7 @@ pub async fn sync(
     mut report: impl FnMut(Step) + Send,
 ) -> Result<(), Error> {
     let (_, scope) = common_scope(source.scope(), &target.scope);
-    check_apart(source, target).await?;
+    check_no_overlap(source, target).await?;
     loop {
         let mut pass = Pass {
             writer: Writer::new(target.conn, options, &mut report),
@@ -112,7 +112,7 @@ pub async fn sync(
             excluded: &scope.excluded,
             open: Vec::new(),
             extra: Vec::new(),
-            last_acls: Vec::new(),
+            deferred_acls: Vec::new(),
             skipped: None,
             is_partial: false,
         };
@@ -120,7 +120,7 @@ pub async fn sync(
         // Also after an error, so that all confirmed writes are reported.
         let flushed = pass.writer.flush().await;
         if done.and_then(|deleted| flushed.map(|()| deleted)).map_err(|err| err.with_op(VERB))?
-            < DELETES
+            < MAX_DELETES_PER_PASS
             || options.dry_run
         {
             return Ok(());
@@ -129,7 +129,7 @@ pub async fn sync(
 }
 
 /// Refuses trees that overlap: the copy would be copied again, or the source deleted.
-async fn check_apart(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Error> {
+async fn check_no_overlap(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Error> {
     let conn = target.conn;
     let Some(other) = source.conn() else { return Ok(()) };
     let is_same_conn = std::ptr::addr_eq(conn, other);
@@ -154,9 +154,11 @@ async fn check_apart(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Er
     Ok(())
 }
 
-/// Whether an ancestor of `inner` is the node `outer`, also if they have different addresses.
+/// Whether an ancestor of `inner` is the node `outer`, even if reached by another connection or mount.
+///
+/// Nodes are identified by their `Stat`.
 async fn is_below(inner: (&dyn Conn, &ZkPath), outer: (&dyn Conn, &ZkPath)) -> Result<bool, Error> {
-    // Nodes of one transaction can have equal metadata. Only the top of a mount has another name.
+    // Nodes of one transaction can have equal stats, so names must match too, except at the top of a mount.
     let is_top = |path: &ZkPath| path.parent().is_none_or(|parent| parent == "/zk");
     let may_be_outer =
         |path: &ZkPath| path.name() == outer.1.name() || is_top(path) || is_top(outer.1);
@@ -173,7 +175,7 @@ async fn is_below(inner: (&dyn Conn, &ZkPath), outer: (&dyn Conn, &ZkPath)) -> R
 }
 
 /// The work on a node that is deferred until its children are done.
-struct Open {
+struct OpenNode {
     path: ZkPath,
     counter_lag: u32,
     acl: Option<Vec<Acl>>,
@@ -187,21 +189,23 @@ struct Pass<'a> {
     options: &'a SyncOptions,
     excluded: &'a [ZkPath],
     /// The ancestors of the current node.
-    open: Vec<Open>,
+    open: Vec<OpenNode>,
     /// Nodes to delete and their versions, children first.
     extra: Vec<(ZkPath, i32)>,
-    /// Access lists that may forbid these deletes.
-    last_acls: Vec<(ZkPath, Vec<Acl>)>,
+    /// Access lists to set after the deletes, because they might forbid them.
+    deferred_acls: Vec<(ZkPath, Vec<Acl>)>,
+    /// The root of the last subtree that could not be copied. Its descendants are ignored.
     skipped: Option<ZkPath>,
+    /// Whether a subtree was skipped. The pass then deletes nothing.
     is_partial: bool,
 }
 
 impl Pass<'_> {
-    /// Returns the number of deleted nodes.
+    /// Runs the pass, and returns the number of deleted nodes.
     async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize, Error> {
-        let mut origins = Vec::new();
+        let mut identities = Vec::new();
         for root in source.scope().roots.iter().filter(|_| !self.options.keep_extra) {
-            origins.push((root, origin(source, root).await?));
+            identities.push((root, root_identity(source, root).await?));
         }
         let mut pairs = pairs(source, target, self.options.aspects);
         while let Some(pair) = pairs.next().await {
@@ -215,13 +219,13 @@ impl Pass<'_> {
         self.writer.flush().await?;
         let count = if self.is_partial { 0 } else { self.extra.len() };
         if count > 0 {
-            for (root, before) in origins {
-                check_origin(source, root, before).await?;
+            for (root, before) in identities {
+                check_root_identity(source, root, before).await?;
             }
             self.delete_extra().await?;
         }
-        if count < DELETES || self.options.dry_run {
-            for (path, acl) in std::mem::take(&mut self.last_acls) {
+        if count < MAX_DELETES_PER_PASS || self.options.dry_run {
+            for (path, acl) in std::mem::take(&mut self.deferred_acls) {
                 self.writer.set_acl(path, acl).await?;
             }
         }
@@ -243,6 +247,7 @@ impl Pass<'_> {
         self.writer.report(Step::Skipped(why.with_op(VERB)));
     }
 
+    /// Creates or updates the node of `pair`, and defers the work that must follow its children.
     async fn enter(&mut self, mut pair: Pair) -> Result<(), Error> {
         let path = pair.path.clone();
         self.writer.report(Step::Compared);
@@ -253,14 +258,14 @@ impl Pass<'_> {
         if let Some(entry) = pair.source.take_if(|entry| entry.stat.is_ephemeral()) {
             self.writer.report(Step::Ephemeral(entry.path));
         }
-        if let Some(why) = obstacle(&pair) {
+        if let Some(why) = skip_reason(&pair) {
             self.skipped = Some(path);
             self.skip(why);
             return Ok(());
         }
         let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
         let (data_differs, acl_differs) = (pair.data_differs(), pair.acl_differs());
-        let mut open = Open { path: path.clone(), counter_lag, acl: None, delete: None };
+        let mut open = OpenNode { path: path.clone(), counter_lag, acl: None, delete: None };
         match (pair.source, pair.target) {
             (Some(source), None) => open.acl = self.create(path, source).await?,
             (Some(Entry { data, acl, stat, .. }), Some(target)) => {
@@ -288,6 +293,7 @@ impl Pass<'_> {
         Ok(())
     }
 
+    /// Cancels the deletes of the ancestors of `ephemeral`, which cannot be deleted while it exists.
     fn keep_ancestors(&mut self, ephemeral: &ZkPath) {
         for open in &mut self.open {
             if open.delete.take().is_some() {
@@ -316,11 +322,11 @@ impl Pass<'_> {
             0 => None,
             _ => self.writer.missing_rights(&path, &acl).await?,
         };
-        let later = rights.is_some().then(|| acl.clone());
+        let final_acl = rights.is_some().then(|| acl.clone());
         let options = CreateOptions::from(mode).with_acl(acl.into_iter().chain(rights).collect());
         let step = Step::Created(path.clone());
         self.writer.write(MultiOp::Create { path, data: source.data, options }, step).await?;
-        Ok(later)
+        Ok(final_acl)
     }
 
     /// Finishes the open nodes that are not ancestors of `next`.
@@ -332,17 +338,20 @@ impl Pass<'_> {
             if let Some(acl) = open.acl {
                 match self.extra.last() {
                     // The next pass sets it.
-                    _ if self.extra.len() == DELETES && !self.options.dry_run => {}
+                    _ if self.extra.len() == MAX_DELETES_PER_PASS && !self.options.dry_run => {}
                     Some((path, _)) if path.is_in(&open.path) => {
-                        self.last_acls.push((open.path, acl))
+                        self.deferred_acls.push((open.path, acl))
                     }
                     _ => self.writer.set_acl(open.path, acl).await?,
                 }
             } else if let Some(version) = open.delete {
-                if self.options.dry_run && self.extra.len() == DELETES && !self.is_partial {
+                if self.options.dry_run
+                    && self.extra.len() == MAX_DELETES_PER_PASS
+                    && !self.is_partial
+                {
                     self.delete_extra().await?;
                 }
-                if self.extra.len() < DELETES {
+                if self.extra.len() < MAX_DELETES_PER_PASS {
                     self.extra.push((open.path, version));
                 }
             }
@@ -351,8 +360,8 @@ impl Pass<'_> {
     }
 }
 
-/// Returns why the source of `pair` cannot be copied, if so.
-fn obstacle(pair: &Pair) -> Option<Error> {
+/// Returns why the source of `pair` cannot be copied, or `None` if it can.
+fn skip_reason(pair: &Pair) -> Option<Error> {
     let source = pair.source.as_ref()?;
     if pair.target.as_ref().is_some_and(|target| target.stat.is_ephemeral()) {
         let err = Error::new(VERB, &pair.path, ErrorKind::NodeExists);
@@ -373,8 +382,8 @@ pub(crate) fn hidden_acl(entry: &Entry) -> Option<Error> {
     })
 }
 
-/// Returns the transaction that created `root`, and the session that reads it.
-pub(crate) async fn origin(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64), Error> {
+/// Returns the `czxid` of `root` and the id of the session that reads it; 0 for each that is unknown.
+pub(crate) async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64), Error> {
     let Some(conn) = source.conn() else { return Ok((0, 0)) };
     // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
     match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
@@ -385,13 +394,15 @@ pub(crate) async fn origin(source: &dyn Source, root: &ZkPath) -> Result<(i64, i
     }
 }
 
-/// Fails if `root` or the session has changed since `before`. Unread nodes would otherwise look deleted.
-pub(crate) async fn check_origin(
+/// Fails if `root` was deleted or the session has changed since `before`.
+///
+/// Unread nodes would otherwise look deleted.
+pub(crate) async fn check_root_identity(
     source: &dyn Source,
     root: &ZkPath,
     before: (i64, i64),
 ) -> Result<(), Error> {
-    if origin(source, root).await? == before {
+    if root_identity(source, root).await? == before {
         return Ok(());
     }
     let why = "it was deleted or its session ended while it was read; try again";

@@ -5,7 +5,7 @@ use std::future::Future;
 
 use futures::stream::{self, StreamExt};
 
-use super::{IN_FLIGHT, READS_AT_ONCE};
+use super::{MAX_IN_FLIGHT, READS_PER_REQUEST};
 use crate::conn::{Conn, ConnExt};
 use crate::error::{Error, ErrorKind};
 use crate::path::{IntoPath, ZkPath};
@@ -77,17 +77,17 @@ pub fn walk_partial(
         let top = path.map_err(|err| err.with_op(VERB))?;
         let mut walked = Walked::default();
         let mut found: Vec<ZkPath> = Vec::new();
-        let mut level: Vec<ZkPath> = below(conn, top).await?;
+        let mut level: Vec<ZkPath> = child_paths(conn, top).await?;
         while !level.is_empty() {
             let chunks: Vec<_> =
-                level.chunks(READS_AT_ONCE).map(|paths| list(conn, paths)).collect();
-            let mut chunks = stream::iter(chunks).buffered(IN_FLIGHT);
+                level.chunks(READS_PER_REQUEST).map(|paths| list(conn, paths)).collect();
+            let mut chunks = stream::iter(chunks).buffered(MAX_IN_FLIGHT);
             let mut next = Vec::new();
             while let Some(listed) = chunks.next().await {
-                let Listed { there, below, failed } = listed?;
-                found.extend(there);
+                let Listed { existing, child_nodes, failed } = listed?;
+                found.extend(existing);
                 walked.failed.extend(failed);
-                next.extend(below);
+                next.extend(child_nodes);
             }
             drop(chunks);
             level = next;
@@ -100,7 +100,7 @@ pub fn walk_partial(
 
 const VERB: &str = "walk";
 
-async fn below(conn: &dyn Conn, top: ZkPath) -> Result<Vec<ZkPath>, Error> {
+async fn child_paths(conn: &dyn Conn, top: ZkPath) -> Result<Vec<ZkPath>, Error> {
     let children = conn.children(&top).await.map_err(|err| err.with_op(VERB))?;
     Ok(children.names.iter().map(|name| top.child(name)).collect())
 }
@@ -108,8 +108,8 @@ async fn below(conn: &dyn Conn, top: ZkPath) -> Result<Vec<ZkPath>, Error> {
 /// The existing nodes of a level, and their children.
 #[derive(Default)]
 struct Listed {
-    there: Vec<ZkPath>,
-    below: Vec<ZkPath>,
+    existing: Vec<ZkPath>,
+    child_nodes: Vec<ZkPath>,
     failed: Vec<Error>,
 }
 
@@ -119,12 +119,12 @@ async fn list(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Listed, Error> {
     for (path, answer) in paths.iter().zip(answers.map_err(|err| err.with_op(VERB))?) {
         match answer {
             Ok(ReadReply::Children(names)) => {
-                listed.there.push(path.clone());
-                listed.below.extend(names.iter().map(|name| path.child(name)));
+                listed.existing.push(path.clone());
+                listed.child_nodes.extend(names.iter().map(|name| path.child(name)));
             }
             Err(err) if err.kind() == ErrorKind::NoNode => {}
             Err(err) => {
-                listed.there.push(path.clone());
+                listed.existing.push(path.clone());
                 listed.failed.push(err.with_op(VERB));
             }
             Ok(_) => return Err(Error::new(VERB, path, ErrorKind::Unexpected)),

@@ -87,7 +87,7 @@ impl State {
     }
 }
 
-/// A stream of [`Change`]s. It ends after [`State::Ended`].
+/// A stream of [`Change`]s. The stream of a [`TreeView`](super::TreeView) ends after [`State::Ended`].
 ///
 /// If it is not read for long, it skips changes and starts again with [`Change::Reset`].
 #[must_use = "changes are reported only while the stream is read"]

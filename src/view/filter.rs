@@ -9,27 +9,28 @@ use crate::wildcard::Pattern;
 pub(super) struct Filter {
     pub(super) root: ZkPath,
     /// The number of components of the deepest nodes.
-    deepest: usize,
+    max_components: usize,
     pattern: Option<Pattern>,
 }
 
 impl Filter {
     pub(super) fn new(root: ZkPath, options: &ViewOptions) -> Self {
-        let own = root.components().count();
-        let deepest = options.depth.map_or(usize::MAX, |depth| own.saturating_add(depth));
-        Filter { root, deepest, pattern: options.pattern.clone() }
+        let root_components = root.components().count();
+        let max_components =
+            options.depth.map_or(usize::MAX, |depth| root_components.saturating_add(depth));
+        Filter { root, max_components, pattern: options.pattern.clone() }
     }
 
     /// Whether the view has the node at `path`, if it exists.
     pub(super) fn has(&self, path: &ZkPath) -> bool {
         path.is_in(&self.root)
-            && path.components().count() <= self.deepest
+            && path.components().count() <= self.max_components
             && self.pattern.as_ref().is_none_or(|pattern| pattern.matches(path))
     }
 
     /// Whether the view can have nodes below `path`.
     pub(super) fn has_below(&self, path: &ZkPath) -> bool {
-        path.components().count() < self.deepest
+        path.components().count() < self.max_components
             && self.pattern.as_ref().is_none_or(|pattern| pattern.matches_below(path))
     }
 }

@@ -1,7 +1,7 @@
 //! The node storage of a `TreeView`.
 //!
-//! `Snapshot` is a copy-on-write map from paths to nodes. `Nodes` applies read results (`News`) to that map
-//! and returns the differences as `Change` events.
+//! `Snapshot` is a copy-on-write map from paths to nodes. `Nodes` applies read results (`Updates`) to that
+//! map and returns the differences as `Change` events.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
@@ -42,7 +42,7 @@ impl Snapshot {
                 }
             };
         }
-        // The root is its own child by text.
+        // The path `/` matches its own prefix, with an empty name.
         names.retain(|name| !name.is_empty());
         names
     }
@@ -73,16 +73,16 @@ impl<'a> IntoIterator for &'a Snapshot {
 }
 
 /// The newest state of some nodes, in the order of their paths; `None` for those that do not exist.
-pub(super) type News = Vec<(ZkPath, Option<Node>)>;
+pub(super) type Updates = Vec<(ZkPath, Option<Node>)>;
 
-/// Sorts `news`. Each path is there once.
-pub(super) fn sort(news: &mut News) {
-    news.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+/// Sorts `updates`. The sort is unstable, so each path must occur only once.
+pub(super) fn sort(updates: &mut Updates) {
+    updates.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
 }
 
-/// Whether `news` has the node at `path`.
-pub(super) fn has(news: &News, path: &ZkPath) -> bool {
-    news.binary_search_by(|(other, _)| other.cmp(path)).is_ok()
+/// Whether `updates` has the node at `path`.
+pub(super) fn has(updates: &Updates, path: &ZkPath) -> bool {
+    updates.binary_search_by(|(other, _)| other.cmp(path)).is_ok()
 }
 
 /// The current nodes of a view.
@@ -96,28 +96,28 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Marks each stored node that `news` lacks as deleted in `news`. Call this after a full read.
-    pub(super) fn complete(&self, news: &mut News) {
-        let gone = self.snapshot.0.keys().filter(|path| !has(news, path));
+    /// Marks each stored node that `updates` lacks as deleted in `updates`. Call this after a full read.
+    pub(super) fn mark_missing_as_deleted(&self, updates: &mut Updates) {
+        let gone = self.snapshot.0.keys().filter(|path| !has(updates, path));
         let gone: Vec<_> = gone.map(|path| (path.clone(), None)).collect();
         if !gone.is_empty() {
-            news.extend(gone);
-            sort(news);
+            updates.extend(gone);
+            sort(updates);
         }
     }
 
-    /// Sets the first nodes. Takes less memory than [`update`](Self::update).
-    pub(super) fn fill(&mut self, news: News) {
-        let nodes = news.into_iter().filter_map(|(path, node)| Some((path, node?))).collect();
+    /// Fills an empty view without reporting changes. Takes less memory than [`update`](Self::update).
+    pub(super) fn fill(&mut self, updates: Updates) {
+        let nodes = updates.into_iter().filter_map(|(path, node)| Some((path, node?))).collect();
         self.snapshot = Snapshot(Arc::new(nodes));
         self.bytes = self.snapshot.iter().map(|(path, node)| size(path, node)).sum();
     }
 
-    /// Applies `news`. Returns the differences: deletions first, children before their parents.
-    pub(super) fn update(&mut self, news: News) -> Vec<Change> {
+    /// Applies `updates`. Returns the differences: deletions first, children before their parents.
+    pub(super) fn update(&mut self, updates: Updates) -> Vec<Change> {
         let mut changes = Vec::new();
         let nodes = Arc::make_mut(&mut self.snapshot.0);
-        for (path, new) in news.iter().rev() {
+        for (path, new) in updates.iter().rev() {
             let Some(old) = nodes.get(path.as_str()) else { continue };
             if new.as_ref().is_none_or(|new| new.stat.czxid != old.stat.czxid) {
                 self.bytes -= size(path, old);
@@ -125,7 +125,7 @@ impl Nodes {
                 changes.push(Change::Deleted(path.clone()));
             }
         }
-        for (path, new) in news {
+        for (path, new) in updates {
             let Some(new) = new else { continue };
             self.bytes += size(&path, &new);
             let Some(old) = nodes.insert(path.clone(), new.clone()) else {

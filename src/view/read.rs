@@ -5,21 +5,22 @@ use std::collections::BTreeSet;
 use futures::stream::{self, StreamExt as _};
 
 use super::filter::Filter;
-use super::nodes::{News, size, sort};
+use super::nodes::{Updates, size, sort};
 use super::options::ViewOptions;
 use crate::conn::{Conn, ConnExt as _};
 use crate::error::{Error, ErrorKind};
 use crate::path::ZkPath;
 use crate::request::{Read, ReadReply};
 
-/// How many reads one request contains, and how many requests are sent before the first reply.
-const READS_AT_ONCE: usize = 1000;
-const IN_FLIGHT: usize = 8;
+/// How many reads one request contains at most.
+const MAX_READS_PER_REQUEST: usize = 1000;
+/// How many requests may await their replies at the same time.
+const MAX_REQUESTS_IN_FLIGHT: usize = 8;
 
 /// The result of a read: the nodes, and the paths that failed with `NoAuth`.
 #[derive(Debug, Default)]
 pub(super) struct Found {
-    pub(super) nodes: News,
+    pub(super) nodes: Updates,
     pub(super) unreadable: BTreeSet<ZkPath>,
 }
 
@@ -39,8 +40,9 @@ pub(super) async fn read_all(
     visit(filter, filter.root.clone(), &mut next);
     while !next.is_empty() {
         let reads = std::mem::take(&mut next);
-        let requests: Vec<_> = reads.chunks(READS_AT_ONCE).map(|reads| read(conn, reads)).collect();
-        let mut replies = stream::iter(requests).buffered(IN_FLIGHT);
+        let requests: Vec<_> =
+            reads.chunks(MAX_READS_PER_REQUEST).map(|reads| read(conn, reads)).collect();
+        let mut replies = stream::iter(requests).buffered(MAX_REQUESTS_IN_FLIGHT);
         while let Some(replies) = replies.next().await {
             for (path, reply) in replies? {
                 match reply {
@@ -78,8 +80,9 @@ pub(super) async fn read_some(
     paths: impl IntoIterator<Item = ZkPath>,
 ) -> Result<Found, Error> {
     let reads: Vec<Read> = paths.into_iter().map(Read::Get).collect();
-    let requests: Vec<_> = reads.chunks(READS_AT_ONCE).map(|reads| read(conn, reads)).collect();
-    let mut replies = stream::iter(requests).buffered(IN_FLIGHT);
+    let requests: Vec<_> =
+        reads.chunks(MAX_READS_PER_REQUEST).map(|reads| read(conn, reads)).collect();
+    let mut replies = stream::iter(requests).buffered(MAX_REQUESTS_IN_FLIGHT);
     let mut found = Found::default();
     while let Some(replies) = replies.next().await {
         for (path, reply) in replies? {

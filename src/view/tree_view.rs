@@ -28,11 +28,12 @@ use crate::path::{IntoPath, ZkPath};
 use crate::watch::{TreeEvent, TreeWatch};
 
 /// Delays between attempts to watch a subtree.
-const DELAYS: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 
-/// Changes in one message to the readers, and messages kept for a slow reader.
-const BATCH: usize = 256;
-const BATCHES: usize = 256;
+/// The most changes in one message to the readers.
+const MAX_BATCH_LEN: usize = 256;
+/// How many messages are kept for a slow reader. A slower one starts again with a `Reset`.
+const MAX_QUEUED_BATCHES: usize = 256;
 
 /// A subtree in memory. It follows the servers until its last clone and all its [`Changes`] are dropped.
 ///
@@ -51,21 +52,22 @@ const BATCHES: usize = 256;
 /// # Ok(()) }
 /// ```
 ///
-/// It uses one recursive watch, in the session of the connection. Servers before 3.6 have none.
+/// It uses one recursive watch, in the session of the connection. Servers before 3.6 have no recursive
+/// watches.
 ///
 /// After Curator's `CuratorCache` and Kazoo's `TreeCache`.
 #[derive(Clone)]
 #[doc(alias = "CuratorCache")]
 #[doc(alias = "TreeCache")]
-pub struct TreeView(Arc<Follower>);
+pub struct TreeView(Arc<TaskOwner>);
 
 /// Owns the background task, and aborts it when the last clone of the view is dropped.
-struct Follower {
+struct TaskOwner {
     shared: Arc<Shared>,
     task: AbortHandle,
 }
 
-impl Drop for Follower {
+impl Drop for TaskOwner {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -81,7 +83,7 @@ struct Shared {
     changes: broadcast::Sender<Arc<[Change]>>,
     state: watch::Sender<State>,
     /// When the view was last up to date.
-    current: Mutex<Deadline>,
+    last_live: Mutex<Deadline>,
 }
 
 impl TreeView {
@@ -105,12 +107,12 @@ impl TreeView {
             filter: Arc::new(Filter::new(root, &options)),
             options,
             nodes: RwLock::default(),
-            changes: broadcast::Sender::new(BATCHES),
+            changes: broadcast::Sender::new(MAX_QUEUED_BATCHES),
             state: watch::Sender::new(State::Reading),
-            current: Mutex::new(Deadline::now()),
+            last_live: Mutex::new(Deadline::now()),
         });
         let task = tokio::spawn(shared.clone().follow()).abort_handle();
-        Ok(TreeView(Arc::new(Follower { shared, task })))
+        Ok(TreeView(Arc::new(TaskOwner { shared, task })))
     }
 
     /// Waits until the view is up to date.
@@ -142,7 +144,7 @@ impl TreeView {
     pub fn age(&self) -> Duration {
         match self.state() {
             State::Live => Duration::ZERO,
-            _ => self.0.shared.current().elapsed(),
+            _ => self.0.shared.last_live().elapsed(),
         }
     }
 
@@ -183,7 +185,7 @@ impl fmt::Debug for TreeView {
 
 /// The watch events that the background task has not processed yet.
 #[derive(Default)]
-struct Pending {
+struct PendingEvents {
     events: Mutex<Events>,
     arrived: Notify,
 }
@@ -195,14 +197,14 @@ struct Events {
     is_gap: bool,
 }
 
-impl Pending {
-    fn add(&self, event: TreeEvent, filter: &Filter, most: usize) {
+impl PendingEvents {
+    fn add(&self, event: TreeEvent, filter: &Filter, max_changed: usize) {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         match event {
             TreeEvent::Changed(event) if !filter.has(&event.path) => return,
             TreeEvent::Changed(event) if !events.is_gap => {
                 events.changed.insert(event.path);
-                events.is_gap = events.changed.len() > most;
+                events.is_gap = events.changed.len() > max_changed;
             }
             _ => events.is_gap = true,
         }
@@ -221,7 +223,7 @@ impl Pending {
 impl Shared {
     /// Follows the subtree until the view ends.
     async fn follow(self: Arc<Self>) {
-        let mut delays = DELAYS;
+        let mut delays = RETRY_BACKOFF;
         loop {
             let err = match self.follow_session(&mut delays).await {
                 Ok(()) => None,
@@ -238,20 +240,21 @@ impl Shared {
         let root = &self.filter.root;
         let mut tree: TreeWatch = self.conn.watch_tree(root).await?;
         let session = self.conn.session(root).await?;
-        let pending = Arc::new(Pending::default());
-        let (events, filter, most) = (pending.clone(), self.filter.clone(), self.options.max_nodes);
-        tree.deliver_to(move |event| events.add(event, &filter, most));
-        pending.add(TreeEvent::Gap, &self.filter, most);
-        let mut is_due = false;
+        let pending = Arc::new(PendingEvents::default());
+        let (events, filter, max_changed) =
+            (pending.clone(), self.filter.clone(), self.options.max_nodes);
+        tree.deliver_to(move |event| events.add(event, &filter, max_changed));
+        pending.add(TreeEvent::Gap, &self.filter, max_changed);
+        let mut is_reread_due = false;
         loop {
             let events = pending.take();
-            if is_due || events.is_gap {
-                is_due = false;
+            if is_reread_due || events.is_gap {
+                is_reread_due = false;
                 if events.is_gap {
                     self.set_state(State::Reading);
                 }
                 let mut found = read_all(&*self.conn, &self.filter, &self.options).await?;
-                self.nodes().complete(&mut found.nodes);
+                self.nodes().mark_missing_as_deleted(&mut found.nodes);
                 self.update(found, true)?;
                 continue;
             }
@@ -273,17 +276,17 @@ impl Shared {
                         _ = tree.next() => return Ok(()),
                     }
                 }
-                // Only the end of the session is left.
+                // Events go to `pending`, so `next` returns only when the session ends.
                 _ = tree.next() => return Ok(()),
-                () = or_pending(reread) => is_due = true,
+                () = or_pending(reread) => is_reread_due = true,
             }
         }
     }
 
-    /// Stores `found` and broadcasts the changes. `is_all` means that the whole subtree was read.
-    fn update(&self, found: Found, is_all: bool) -> Result<(), Error> {
+    /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
+    fn update(&self, found: Found, is_full_read: bool) -> Result<(), Error> {
         let mut nodes = self.nodes_mut();
-        if is_all {
+        if is_full_read {
             nodes.unreadable.clear();
         }
         nodes.unreadable.retain(|path| !has(&found.nodes, path));
@@ -291,7 +294,7 @@ impl Shared {
         if nodes.snapshot.is_empty() && self.changes.receiver_count() == 0 {
             nodes.fill(found.nodes);
         } else {
-            for batch in nodes.update(found.nodes).chunks(BATCH) {
+            for batch in nodes.update(found.nodes).chunks(MAX_BATCH_LEN) {
                 self.send(batch.into());
             }
         }
@@ -307,7 +310,7 @@ impl Shared {
             return;
         }
         if let State::Live = self.state.send_replace(state.clone()) {
-            *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Deadline::now();
+            *self.last_live.lock().unwrap_or_else(PoisonError::into_inner) = Deadline::now();
         }
         self.send([Change::State(self.filter.root.clone(), state)].into());
     }
@@ -317,8 +320,8 @@ impl Shared {
         let _ = self.changes.send(changes);
     }
 
-    fn current(&self) -> Deadline {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    fn last_live(&self) -> Deadline {
+        *self.last_live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn nodes(&self) -> RwLockReadGuard<'_, Nodes> {
@@ -354,7 +357,7 @@ struct Reader {
     state: Option<State>,
     /// The changes to report, and the number of those reported.
     batch: (Arc<[Change]>, usize),
-    later: broadcast::Receiver<Arc<[Change]>>,
+    receiver: broadcast::Receiver<Arc<[Change]>>,
     is_over: bool,
 }
 
@@ -363,7 +366,7 @@ impl Reader {
         // A view sends its changes under this lock, so this reader misses none.
         let nodes = view.0.shared.nodes();
         let (snapshot, state) = (nodes.snapshot.clone(), Some(view.state()));
-        let later = view.0.shared.changes.subscribe();
+        let receiver = view.0.shared.changes.subscribe();
         drop(nodes);
         let batch = (Arc::default(), 0);
         Reader {
@@ -373,20 +376,20 @@ impl Reader {
             last: None,
             state,
             batch,
-            later,
+            receiver,
             is_over: false,
         }
     }
 
     async fn next(&mut self) -> Option<Change> {
         let change = loop {
-            if let Some(change) = self.known() {
+            if let Some(change) = self.next_buffered() {
                 break change;
             }
             if self.is_over {
                 return None;
             }
-            match self.later.recv().await {
+            match self.receiver.recv().await {
                 Ok(batch) => self.batch = (batch, 0),
                 Err(broadcast::error::RecvError::Lagged(_)) => {
                     *self = Reader::new(self.view.clone())
@@ -400,7 +403,7 @@ impl Reader {
     }
 
     /// The next change, without waiting.
-    fn known(&mut self) -> Option<Change> {
+    fn next_buffered(&mut self) -> Option<Change> {
         if !std::mem::replace(&mut self.is_started, true) {
             return Some(Change::Reset(self.view.0.shared.filter.root.clone()));
         }

@@ -23,7 +23,7 @@ use crate::wildcard::{IntoPattern, Pattern};
 /// cell that cannot be reached does not delay the others. Cells that are added to the configuration are
 /// followed, too. When a cell is removed from it, its nodes end with a [`Change::Reset`].
 ///
-/// Each cell needs one session and one recursive watch. Servers before 3.6 have none. The
+/// Each cell needs one session and one recursive watch. Servers before 3.6 have no recursive watches. The
 /// [module page](super) has an example.
 ///
 /// # Errors
@@ -40,16 +40,16 @@ pub fn watch(
 ) -> Result<Changes, Error> {
     let pattern = pattern.into_pattern().map_err(|err| err.with_op("watch"))?;
     let conn: Arc<dyn Conn> = Arc::new(conn);
-    let followed = Followed {
+    let merged = MergedViews {
         roots: roots(conn.clone(), pattern.clone()),
         conn,
         options: options.with_pattern(pattern),
         views: BTreeMap::new(),
         changes: SelectAll::new(),
-        ready: Vec::new(),
+        queued: Vec::new(),
     };
-    Ok(Changes::new(stream::unfold(followed, |mut followed| async move {
-        followed.next().await.map(|change| (change, followed))
+    Ok(Changes::new(stream::unfold(merged, |mut merged| async move {
+        merged.next().await.map(|change| (change, merged))
     })))
 }
 
@@ -57,7 +57,7 @@ pub fn watch(
 type Roots = BoxStream<'static, Result<Vec<ZkPath>, Error>>;
 
 /// The subtrees with matching nodes, and their views.
-struct Followed {
+struct MergedViews {
     conn: Arc<dyn Conn>,
     options: ViewOptions,
     roots: Roots,
@@ -65,13 +65,13 @@ struct Followed {
     views: BTreeMap<ZkPath, oneshot::Sender<()>>,
     changes: SelectAll<BoxStream<'static, Change>>,
     /// Changes to report first.
-    ready: Vec<Change>,
+    queued: Vec<Change>,
 }
 
-impl Followed {
+impl MergedViews {
     async fn next(&mut self) -> Option<Change> {
         loop {
-            if let Some(change) = self.ready.pop() {
+            if let Some(change) = self.queued.pop() {
                 return Some(change);
             }
             tokio::select! {
@@ -80,7 +80,7 @@ impl Followed {
                     Ok(roots) => self.follow(&roots),
                     Err(err) => {
                         let top = ZkPath::root();
-                        self.ready.push(Change::State(top, State::Ended(err)));
+                        self.queued.push(Change::State(top, State::Ended(err)));
                     }
                 },
                 Some(change) = self.changes.next() => return Some(change),
@@ -91,11 +91,11 @@ impl Followed {
 
     /// Follows the subtrees at `roots`, and no others.
     fn follow(&mut self, roots: &[ZkPath]) {
-        let ready = &mut self.ready;
+        let queued = &mut self.queued;
         self.views.retain(|root, _| {
             let stays = roots.contains(root);
             if !stays {
-                ready.push(Change::Reset(root.clone()));
+                queued.push(Change::Reset(root.clone()));
             }
             stays
         });
@@ -109,17 +109,17 @@ impl Followed {
                     self.changes.push(view.changes().take_until(stopped).boxed());
                     self.views.insert(root.clone(), stop);
                 }
-                Err(err) => ready.push(Change::State(root.clone(), State::Ended(err))),
+                Err(err) => queued.push(Change::State(root.clone(), State::Ended(err))),
             }
         }
     }
 }
 
-/// Returns one subtree for each cell, or one in all if `conn` has no cells.
+/// Returns one subtree for each cell, or a single subtree if `conn` has no cells.
 fn roots(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
-    let start = pattern.extend(ZkPath::root());
+    let start = pattern.extend_to_wildcard(ZkPath::root());
     let roots = async move {
-        // Only a tree of cells has no root.
+        // Only a connection to several cells, with paths below `/zk`, answers `UnknownCell` for `/`.
         let is_above_cells = start.components().count() < 2
             && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell);
         match is_above_cells {
@@ -154,7 +154,8 @@ fn cells(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
             match conn.children_watch(&top).await {
                 Ok((cells, watch)) => {
                     let names = cells.names.iter().filter(|name| pattern.matches_name(1, name));
-                    let roots = names.map(|name| pattern.extend(top.child(name))).collect();
+                    let roots =
+                        names.map(|name| pattern.extend_to_wildcard(top.child(name))).collect();
                     Some((Ok(roots), Next::Change(watch)))
                 }
                 Err(err) => Some((Err(err), Next::Never)),

@@ -5,15 +5,18 @@ use crate::error::{Error, ErrorKind};
 use crate::item::{Item, session};
 use crate::node::Stat;
 use crate::path::ZkPath;
-use crate::recipes::{Attendee, Census, Owner, Roster, census, closing, roster};
+use crate::recipes::{
+    CyclicSnapshot, DoubleSnapshot, Owner, PartyInfo, parse_barrier_owner, read_cyclic_snapshot,
+    read_double_snapshot,
+};
 
 /// The state of a barrier of any kind.
 #[derive(Debug)]
 pub(crate) enum BarrierState {
     /// A simple barrier that is closed.
     Closed(Owner, Stat),
-    Double(Roster),
-    Cyclic(Census),
+    Double(DoubleSnapshot),
+    Cyclic(CyclicSnapshot),
 }
 
 impl BarrierState {
@@ -28,43 +31,43 @@ impl BarrierState {
                     ErrorKind::NoAuth | ErrorKind::NoNode | ErrorKind::UnknownCell
                 ) =>
             {
-                return Ok(roster(conn, path).await?.map(BarrierState::Double));
+                return Ok(read_double_snapshot(conn, path).await?.map(BarrierState::Double));
             }
             Err(err) => return Err(err),
         };
-        if let Some(owner) = closing(&node.data) {
+        if let Some(owner) = parse_barrier_owner(&node.data) {
             return Ok(Some(BarrierState::Closed(owner, node.stat)));
         }
-        if let Some(census) = census(conn, path, &node.data).await? {
-            return Ok(Some(BarrierState::Cyclic(census)));
+        if let Some(cyclic) = read_cyclic_snapshot(conn, path, &node.data).await? {
+            return Ok(Some(BarrierState::Cyclic(cyclic)));
         }
-        Ok(roster(conn, path).await?.map(BarrierState::Double))
+        Ok(read_double_snapshot(conn, path).await?.map(BarrierState::Double))
     }
 
     /// How many parties wait.
     pub(crate) fn waiting(&self) -> usize {
         match self {
             BarrierState::Closed(..) => 0,
-            BarrierState::Double(roster) => roster.waiting(),
-            BarrierState::Cyclic(census) => census.arrived.len(),
+            BarrierState::Double(double) => double.waiting(),
+            BarrierState::Cyclic(cyclic) => cyclic.arrived.len(),
         }
     }
 
     /// How many parties the others wait for; `None` if the barrier is open or broken.
     pub(crate) fn missing(&self) -> Option<usize> {
         let parties = match self {
-            BarrierState::Double(Roster { ready: None, parties, .. }) => *parties,
-            BarrierState::Cyclic(Census { broken: None, parties, .. }) => Some(*parties),
+            BarrierState::Double(DoubleSnapshot { ready: None, parties, .. }) => *parties,
+            BarrierState::Cyclic(CyclicSnapshot { broken: None, parties, .. }) => Some(*parties),
             _ => None,
         };
         Some(parties?.saturating_sub(self.waiting()))
     }
 
-    pub(crate) fn members(&self) -> &[Attendee] {
+    pub(crate) fn members(&self) -> &[PartyInfo] {
         match self {
             BarrierState::Closed(..) => &[],
-            BarrierState::Double(roster) => &roster.members,
-            BarrierState::Cyclic(census) => &census.arrived,
+            BarrierState::Double(double) => &double.members,
+            BarrierState::Cyclic(cyclic) => &cyclic.arrived,
         }
     }
 
@@ -76,16 +79,16 @@ impl BarrierState {
                 // The barrier opens when this session ends.
                 return item.with("session", stat.is_ephemeral().then(|| session(stat)));
             }
-            BarrierState::Double(roster) => item("double_barrier")
-                .with("parties", roster.parties)
-                .with("ready", roster.ready.is_some())
-                .with("begun", roster.ready.map(|ready| ready.ctime)),
-            BarrierState::Cyclic(census) => item("cyclic_barrier")
-                .with("parties", census.parties)
-                .with("tolerates_failures", census.tolerant)
-                .with("generation", census.generation),
+            BarrierState::Double(double) => item("double_barrier")
+                .with("parties", double.parties)
+                .with("ready", double.ready.is_some())
+                .with("begun", double.ready.map(|ready| ready.ctime)),
+            BarrierState::Cyclic(cyclic) => item("cyclic_barrier")
+                .with("parties", cyclic.parties)
+                .with("tolerates_failures", cyclic.tolerant)
+                .with("generation", cyclic.generation),
         };
-        let broken = if let BarrierState::Cyclic(census) = self { &census.broken } else { &None };
+        let broken = if let BarrierState::Cyclic(cyclic) = self { &cyclic.broken } else { &None };
         item.with("waiting", self.waiting())
             .with("missing", self.missing())
             .with("broken", broken)
@@ -94,7 +97,7 @@ impl BarrierState {
 }
 
 /// Returns the state label of a party. `gone` means that its node was deleted; the party may still count.
-pub(crate) fn state_of(one: &Attendee) -> &'static str {
+pub(crate) fn state_of(one: &PartyInfo) -> &'static str {
     match one.stat {
         None => "gone",
         Some(_) if one.inside => "inside",
@@ -102,7 +105,7 @@ pub(crate) fn state_of(one: &Attendee) -> &'static str {
     }
 }
 
-fn member_item(one: &Attendee) -> Item {
+fn member_item(one: &PartyInfo) -> Item {
     Item::default()
         .with("node", &one.id)
         .with("state", state_of(one))

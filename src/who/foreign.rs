@@ -5,7 +5,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::error::Error;
 use crate::item::Item;
 use crate::path::ZkPath;
-use crate::recipes::{Json as _, Owner, Record};
+use crate::recipes::{GrantRecord, Json as _, Owner};
 use crate::request::{Read, ReadReply};
 
 /// The node in which HDFS and YARN keep their last leader.
@@ -26,12 +26,14 @@ impl Foreign {
         let names = conn.children(path).await?.names;
         let nothing = "no holders and no waiters";
         if names.is_empty() {
-            // A free lock with a delay stores its last holder, and is no barrier.
+            // A free lock with a delay stores its last holder, and is not a barrier.
             return Ok(match conn.get(path).await {
                 Ok(node) if node.stat.is_ephemeral() => {
                     Foreign::Held(vec![Holder::new(path.clone(), node)])
                 }
-                Ok(node) if !node.data.is_empty() && Record::from_json(&node.data).is_none() => {
+                Ok(node)
+                    if !node.data.is_empty() && GrantRecord::from_json(&node.data).is_none() =>
+                {
                     Foreign::Guess(
                         "no holders; if this is a barrier of another library, it is closed".into(),
                     )

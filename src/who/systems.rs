@@ -19,7 +19,7 @@ use crate::wildcard::{self, Pattern};
 enum Rule {
     All,
     Oldest,
-    /// All. The node of the same session that matches this pattern describes each.
+    /// All of them. Each is also described by the node that matches this pattern and has the same session.
     Member(&'static str),
 }
 
@@ -45,11 +45,11 @@ const PROCESSES: &[(&str, &str)] = &[
 ];
 
 /// The fields of JSON objects that describe a process.
-const FIELDS: &[&str] =
+const PROCESS_FIELDS: &[&str] =
     &["hostname", "host", "port", "brokerid", "node_name", "owner", "id", "conn_url", "state"];
 
-/// How many characters describe a process.
-const WIDTH: usize = 160;
+/// The maximum length of the description of a process.
+const MAX_DESCRIPTION_CHARS: usize = 160;
 
 /// An ephemeral node that its session holds.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ pub(super) async fn leaders(
                 holders.truncate(1);
             }
             Rule::Member(members) => {
-                let members = by_session(conn, path, members).await;
+                let members = describe_by_session(conn, path, members).await;
                 for Holder { node, who, .. } in &mut holders {
                     if let (Some(who), Some(member)) =
                         (who, members.get(&node.stat.ephemeral_owner))
@@ -106,13 +106,17 @@ pub(super) async fn leaders(
 pub(super) async fn processes(conn: &dyn Conn, contender: &ZkPath) -> HashMap<i64, String> {
     for ancestor in std::iter::successors(contender.parent(), ZkPath::parent) {
         if let Some((_, pattern)) = PROCESSES.iter().find(|(name, _)| *name == ancestor.name()) {
-            return by_session(conn, &ancestor, pattern).await;
+            return describe_by_session(conn, &ancestor, pattern).await;
         }
     }
     HashMap::new()
 }
 
-async fn by_session(conn: &dyn Conn, path: &ZkPath, pattern: &str) -> HashMap<i64, String> {
+async fn describe_by_session(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    pattern: &str,
+) -> HashMap<i64, String> {
     // Without these details, the answer still has the session.
     let found = ephemerals(conn, path, pattern).await.unwrap_or_default();
     found.into_iter().filter_map(|one| Some((one.node.stat.ephemeral_owner, one.who?))).collect()
@@ -138,10 +142,11 @@ async fn ephemerals(conn: &dyn Conn, path: &ZkPath, pattern: &str) -> Result<Vec
 pub(super) fn describe(path: &ZkPath, data: &[u8]) -> String {
     let mut decoded = Decoded::new(path, data);
     let json: Value = serde_json::from_slice(data).unwrap_or_default();
-    let fields = FIELDS.iter().filter_map(|name| Some(format!("{name}: {}\n", json.get(name)?)));
+    let fields =
+        PROCESS_FIELDS.iter().filter_map(|name| Some(format!("{name}: {}\n", json.get(name)?)));
     let fields: String = fields.collect();
     if !fields.is_empty() {
         decoded.content = fields.into_bytes().into();
     }
-    decoded.line(WIDTH)
+    decoded.line(MAX_DESCRIPTION_CHARS)
 }

@@ -109,7 +109,7 @@ impl Pattern {
     /// Extends `path`, which matches the first components, by the components up to the next wildcard.
     ///
     /// All matching nodes in its subtree are at or below the result.
-    pub(crate) fn extend(&self, path: ZkPath) -> ZkPath {
+    pub(crate) fn extend_to_wildcard(&self, path: ZkPath) -> ZkPath {
         let rest = self.components.iter().skip(path.components().count());
         let names = rest.map_while(|component| match component {
             Component::Name(name) => Some(name),
@@ -247,7 +247,7 @@ impl IntoPattern for &Pattern {
     }
 }
 
-macro_rules! texts_are_patterns {
+macro_rules! impl_into_pattern {
     ($($text:ty)*) => {$(
         impl IntoPattern for $text {
             fn into_pattern(self) -> Result<Pattern, Error> {
@@ -257,7 +257,7 @@ macro_rules! texts_are_patterns {
     )*};
 }
 
-texts_are_patterns! { &str &&str String &String }
+impl_into_pattern! { &str &&str String &String }
 
 impl IntoPattern for ZkPath {
     fn into_pattern(self) -> Result<Pattern, Error> {

@@ -21,7 +21,7 @@ pub struct Resolved {
     pub paths: Vec<ZkPath>,
     /// The parts of the tree that could not be read. If this is empty, `paths` is complete.
     pub failed: Vec<Failed>,
-    /// The number of cells that were searched without an error, also without a match.
+    /// The number of cells that were searched without an error, whether or not they had a match.
     pub searched: usize,
 }
 
@@ -50,10 +50,10 @@ pub struct Failed {
 }
 
 /// How many cells are searched at the same time.
-const CELLS_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_CELLS: usize = 32;
 
 /// How many reads one request contains. This limits the size of its reply.
-const READS_AT_ONCE: usize = 1000;
+const MAX_READS_PER_REQUEST: usize = 1000;
 
 /// The number of components in the path of a cell, such as `/zk/nyc`.
 const CELL_LEVEL: usize = 2;
@@ -94,8 +94,8 @@ pub fn resolve<P: IntoPattern>(
 async fn resolve_all(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
     // Futures are collected first, here and below. Otherwise the compiler cannot prove that the
     // stream is `Send`.
-    let tops: Vec<_> = patterns.iter().map(|pattern| top(conn, pattern)).collect();
-    let mut tops = stream::iter(tops).buffered(CELLS_AT_ONCE);
+    let tops: Vec<_> = patterns.iter().map(|pattern| split_by_cell(conn, pattern)).collect();
+    let mut tops = stream::iter(tops).buffered(MAX_CONCURRENT_CELLS);
     let mut parts = Vec::new();
     let mut searches = Vec::new();
     while let Some((part, cells)) = tops.next().await {
@@ -110,16 +110,19 @@ async fn resolve_all(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
         (part, search.finish().await)
     });
     let found: Vec<_> = found.collect();
-    let mut found = stream::iter(found).buffer_unordered(CELLS_AT_ONCE);
+    let mut found = stream::iter(found).buffer_unordered(MAX_CONCURRENT_CELLS);
     while let Some((part, resolved)) = found.next().await {
         // Invariant: the loop above has pushed this part.
         parts[part] = resolved;
     }
-    join(parts)
+    merge(parts)
 }
 
 /// Resolves the first components of `pattern`. Returns a search for each cell that they match.
-async fn top<'a>(conn: &'a dyn Conn, pattern: &'a Pattern) -> (Resolved, Vec<Search<'a>>) {
+async fn split_by_cell<'a>(
+    conn: &'a dyn Conn,
+    pattern: &'a Pattern,
+) -> (Resolved, Vec<Search<'a>>) {
     if let Some(path) = pattern.literal_path() {
         return (Resolved { paths: vec![path], ..Resolved::default() }, Vec::new());
     }
@@ -129,7 +132,7 @@ async fn top<'a>(conn: &'a dyn Conn, pattern: &'a Pattern) -> (Resolved, Vec<Sea
     (Resolved { failed, ..Resolved::default() }, cells)
 }
 
-fn join(parts: Vec<Resolved>) -> Resolved {
+fn merge(parts: Vec<Resolved>) -> Resolved {
     let mut all = Resolved::default();
     let mut known = HashSet::new();
     for part in parts {
@@ -151,10 +154,10 @@ struct Search<'a> {
     /// The paths that match the first `level` components, sorted.
     found: Vec<ZkPath>,
     /// Whether these paths are known to exist.
-    are_checked: bool,
+    known_to_exist: bool,
     failed: Vec<Failed>,
     /// Whether the connection has failed. More reads would only wait for the same error.
-    is_cut: bool,
+    is_conn_failed: bool,
 }
 
 impl<'a> Search<'a> {
@@ -165,16 +168,16 @@ impl<'a> Search<'a> {
             prefix: ZkPath::root(),
             level: 0,
             found: vec![ZkPath::root()],
-            are_checked: true,
+            known_to_exist: true,
             failed: Vec::new(),
-            is_cut: false,
+            is_conn_failed: false,
         }
     }
 
     /// Matches the components up to `level`, or up to the end of the pattern.
     async fn descend(&mut self, level: usize) {
         while self.level < level {
-            if self.is_cut {
+            if self.is_conn_failed {
                 // These paths match only a part of the pattern.
                 self.found.clear();
                 return;
@@ -184,16 +187,16 @@ impl<'a> Search<'a> {
             match component {
                 Component::Name(name) => {
                     self.found = self.found.iter().map(|path| path.child(name)).collect();
-                    self.are_checked = false;
+                    self.known_to_exist = false;
                 }
                 Component::Names(names) => {
                     let below = |path| names.iter().map(move |name| ZkPath::child(path, name));
                     self.found = self.found.iter().flat_map(below).collect();
-                    self.are_checked = false;
+                    self.known_to_exist = false;
                 }
                 wild @ Component::Wild(_) => {
                     self.list(wild).await;
-                    self.are_checked = true;
+                    self.known_to_exist = true;
                 }
             }
         }
@@ -201,7 +204,7 @@ impl<'a> Search<'a> {
 
     /// Returns one search for each cell, and one for all other paths.
     fn split(self) -> (Vec<Search<'a>>, Vec<Failed>) {
-        let Search { conn, pattern, level, found, are_checked, .. } = self;
+        let Search { conn, pattern, level, found, known_to_exist, .. } = self;
         let mut searches: Vec<Search<'a>> = Vec::new();
         for path in found {
             let prefix = if is_cell(&path) { path.clone() } else { ZkPath::root() };
@@ -213,9 +216,9 @@ impl<'a> Search<'a> {
                     prefix,
                     level,
                     found: vec![path],
-                    are_checked,
+                    known_to_exist,
                     failed: Vec::new(),
-                    is_cut: false,
+                    is_conn_failed: false,
                 }),
             }
         }
@@ -224,8 +227,8 @@ impl<'a> Search<'a> {
 
     async fn list(&mut self, wild: &Component) {
         let parents = std::mem::take(&mut self.found);
-        for parents in parents.chunks(READS_AT_ONCE) {
-            if self.is_cut {
+        for parents in parents.chunks(MAX_READS_PER_REQUEST) {
+            if self.is_conn_failed {
                 return;
             }
             let answers = match parents {
@@ -251,10 +254,10 @@ impl<'a> Search<'a> {
 
     /// Removes paths that do not exist, and returns the result.
     async fn finish(mut self) -> Resolved {
-        if !self.are_checked {
+        if !self.known_to_exist {
             let candidates = std::mem::take(&mut self.found);
-            for paths in candidates.chunks(READS_AT_ONCE) {
-                if self.is_cut {
+            for paths in candidates.chunks(MAX_READS_PER_REQUEST) {
+                if self.is_conn_failed {
                     break;
                 }
                 let answers = match paths {
@@ -274,18 +277,20 @@ impl<'a> Search<'a> {
         Resolved { paths: self.found, failed: self.failed, searched }
     }
 
+    /// Reads `paths` in one request. If the whole request fails, the result is that one error.
     async fn read<T>(
         &self,
         paths: &[ZkPath],
         read: fn(ZkPath) -> Read,
-        open: fn(ReadReply) -> Option<T>,
+        extract: fn(ReadReply) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
         match self.conn.read_many(paths.iter().cloned().map(read)).await {
             Ok(answers) => answers
                 .into_iter()
                 .zip(paths)
                 .map(|(answer, path)| {
-                    open(answer?).ok_or_else(|| Error::new("resolve", path, ErrorKind::Unexpected))
+                    extract(answer?)
+                        .ok_or_else(|| Error::new("resolve", path, ErrorKind::Unexpected))
                 })
                 .collect(),
             Err(err) => vec![Err(err)],
@@ -295,7 +300,7 @@ impl<'a> Search<'a> {
     /// Records an error at `path`. If the connection has failed, the search ends.
     fn fail(&mut self, path: &ZkPath, error: Error) {
         let node_only = matches!(error.kind(), ErrorKind::NoAuth | ErrorKind::BadPath);
-        if !node_only && std::mem::replace(&mut self.is_cut, true) {
+        if !node_only && std::mem::replace(&mut self.is_conn_failed, true) {
             return;
         }
         let outside = self.prefix.is_root();

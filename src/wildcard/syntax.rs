@@ -46,9 +46,9 @@ pub(super) struct Parsed {
 }
 
 /// The limit of alternatives. Several braces multiply, so a short text could have millions.
-const MOST_ALTERNATIVES: usize = 1000;
+const MAX_ALTERNATIVES: usize = 1000;
 
-/// Parses `component`. The error is the text of the reason.
+/// Parses `component`. An error says why it is malformed.
 pub(super) fn parse(component: &str) -> Result<Parsed, String> {
     let mut rest = component.chars().peekable();
     let mut parsed = Parsed { alternatives: vec![Alternative::empty()], has_braces: false };
@@ -58,8 +58,8 @@ pub(super) fn parse(component: &str) -> Result<Parsed, String> {
             _ => vec![character(c, &mut rest)?],
         };
         parsed.has_braces |= c == '{';
-        if parsed.alternatives.len() * tails.len() > MOST_ALTERNATIVES {
-            return Err(format!("its braces make more than {MOST_ALTERNATIVES} alternatives"));
+        if parsed.alternatives.len() * tails.len() > MAX_ALTERNATIVES {
+            return Err(format!("its braces make more than {MAX_ALTERNATIVES} alternatives"));
         }
         let heads = std::mem::take(&mut parsed.alternatives);
         for head in &heads {
@@ -111,8 +111,8 @@ fn class(rest: &mut Peekable<Chars<'_>>) -> Result<Alternative, String> {
     let is_negated = rest.next_if_eq(&'^').is_some();
     let mut ranges = Vec::new();
     while ranges.is_empty() || rest.next_if_eq(&']').is_none() {
-        let low = member(rest)?;
-        let high = if rest.next_if_eq(&'-').is_some() { member(rest)? } else { low };
+        let low = class_char(rest)?;
+        let high = if rest.next_if_eq(&'-').is_some() { class_char(rest)? } else { low };
         ranges.push((low, high));
     }
     // `[*]` is how `escape` writes a star.
@@ -127,7 +127,8 @@ fn class(rest: &mut Peekable<Chars<'_>>) -> Result<Alternative, String> {
     if ranges.iter().any(|(low, high)| (*low..=*high).contains(&']')) {
         glob.push(']');
     }
-    // An empty range: `!` would negate the class at its start, and `-` would make a range after `]`.
+    // `b-a` is an empty range, used as a separator. Without it, a leading `!` would negate the class, and a
+    // `-` after `]` would start a range.
     glob.push_str("b-a");
     for (low, high) in ranges {
         let low = if low == ']' { '^' } else { low };
@@ -138,7 +139,7 @@ fn class(rest: &mut Peekable<Chars<'_>>) -> Result<Alternative, String> {
     Ok(Alternative::wildcard(glob))
 }
 
-fn member(rest: &mut Peekable<Chars<'_>>) -> Result<char, String> {
+fn class_char(rest: &mut Peekable<Chars<'_>>) -> Result<char, String> {
     match rest.next() {
         None => Err("[ has no ] in the same component; write \\[ for the character".into()),
         Some(']') => Err("a class needs at least one character; write \\] for the bracket".into()),

@@ -107,7 +107,7 @@ op_codes! {
     GetEphemerals = 103, "getEphemerals";
     /// Counts the descendants of a node.
     GetAllChildrenNumber = 104, "getAllChildrenNumber";
-    /// Like `setWatches`, with persistent and tree watches.
+    /// Like `setWatches`, with persistent and recursive watches.
     SetWatches2 = 105, "setWatches2";
     /// Sets a persistent watch.
     AddWatch = 106, "addWatch";
@@ -162,7 +162,7 @@ macro_rules! error_codes {
 error_codes! {
     /// Success.
     OK = 0, "Ok";
-    /// The first of the server's errors.
+    /// A general server error; also the start of the range of system errors.
     SYSTEM = -1, "SystemError";
     /// Operations after the failed one in a multi.
     RUNTIME_INCONSISTENCY = -2, "RuntimeInconsistency";
@@ -184,7 +184,7 @@ error_codes! {
     NEW_CONFIG_NO_QUORUM = -13, "NewConfigNoQuorum";
     /// Another reconfiguration is running.
     RECONFIG_IN_PROGRESS = -14, "ReconfigInProgress";
-    /// The first of the caller's errors.
+    /// The start of the range of errors that a request can cause.
     API = -100, "ApiError";
     /// The node does not exist.
     NO_NODE = -101, "NoNode";

@@ -3,7 +3,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::error::WireError;
-use super::jute::{Hidden, Record, end};
+use super::jute::{Hidden, Record, expect_end};
 
 /// The first payload of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ fn read_only(from: &mut Bytes) -> Result<Option<bool>, WireError> {
         return Ok(None);
     }
     let read_only = bool::read(from)?;
-    end(from)?;
+    expect_end(from)?;
     Ok(Some(read_only))
 }
 

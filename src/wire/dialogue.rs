@@ -1,4 +1,4 @@
-//! Decodes both directions of a connection. Replies are decoded by their requests.
+//! Decodes both directions of a connection. The opcode of each request tells how to decode its reply.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use super::code::{ErrorCode, OpCode, xid};
 use super::connect::{ConnectRequest, ConnectResponse};
 use super::error::WireError;
 use super::event::WatchEvent;
-use super::jute::{Record, end, whole};
+use super::jute::{Record, decode_whole, expect_end};
 use super::request::Request;
 use super::response::Response;
 
@@ -102,7 +102,7 @@ impl ServerFrame {
 pub struct Dialogue {
     client_connected: bool,
     server_connected: bool,
-    /// Requests without a reply. Replies come in order, except for pings.
+    /// The xid and opcode of each request without a reply. Replies come in order, except for pings.
     pending: VecDeque<(i32, i32)>,
 }
 
@@ -147,22 +147,23 @@ impl Dialogue {
         let zxid = i64::read(&mut payload)?;
         let error = ErrorCode::read(&mut payload)?;
         if xid == xid::EVENT {
-            return Ok(ServerFrame::Event { zxid, event: whole(payload)? });
+            return Ok(ServerFrame::Event { zxid, event: decode_whole(payload)? });
         }
-        let place = self.pending.iter().position(|(pending, _)| *pending == xid);
+        let index = self.pending.iter().position(|(pending, _)| *pending == xid);
         let (_, op) =
-            place.and_then(|place| self.pending.remove(place)).ok_or(WireError::Xid(xid))?;
+            index.and_then(|index| self.pending.remove(index)).ok_or(WireError::Xid(xid))?;
         let result = if error == ErrorCode::OK {
             Ok(Response::decode(OpCode::try_from(op)?, payload)?)
         } else {
-            end(&payload)?;
+            expect_end(&payload)?;
             Err(error)
         };
         Ok(ServerFrame::Reply { xid, zxid, result })
     }
 
-    /// The requests without a reply, oldest first: xid and number of the operation, which may be
-    /// unknown.
+    /// Returns the xid and opcode of each request without a reply, oldest first.
+    ///
+    /// The opcode is a raw number, because it may be no known [`OpCode`].
     pub fn pending(&self) -> impl Iterator<Item = (i32, i32)> + '_ {
         self.pending.iter().copied()
     }

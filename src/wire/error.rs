@@ -17,10 +17,10 @@ pub enum WireError {
         extra: usize,
     },
     /// A length below -1.
-    #[error("a length of {0}")]
+    #[error("an invalid length of {0}")]
     Length(i32),
     /// The length of a frame is negative or above the limit.
-    #[error("a frame of {length} bytes; at most {limit} are taken")]
+    #[error("a frame of {length} bytes; the limit is {limit}")]
     FrameLength {
         /// The length in the frame.
         length: i32,

@@ -11,7 +11,7 @@ pub struct WatchEvent {
     /// What happened: -1 none, 1 created, 2 deleted, 3 data changed, 4 children changed,
     /// 5 to 7 a watch was removed.
     pub kind: i32,
-    /// How the session is: 0 disconnected, 3 connected, 4 authentication failed, 5 read-only,
+    /// The session state: 0 disconnected, 3 connected, 4 authentication failed, 5 read-only,
     /// 6 authenticated by SASL, 7 closed, -112 expired.
     pub state: i32,
     /// The path.

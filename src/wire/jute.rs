@@ -13,40 +13,40 @@ pub(super) trait Record: Sized {
 }
 
 /// Decodes a payload that is a single record.
-pub(super) fn whole<T: Record>(mut payload: Bytes) -> Result<T, WireError> {
+pub(super) fn decode_whole<T: Record>(mut payload: Bytes) -> Result<T, WireError> {
     let record = T::read(&mut payload)?;
-    end(&payload)?;
+    expect_end(&payload)?;
     Ok(record)
 }
 
 /// Fails if bytes are left.
-pub(super) fn end(rest: &Bytes) -> Result<(), WireError> {
+pub(super) fn expect_end(rest: &Bytes) -> Result<(), WireError> {
     if rest.is_empty() { Ok(()) } else { Err(WireError::Trailing { extra: rest.len() }) }
 }
 
-fn need(from: &Bytes, length: usize) -> Result<(), WireError> {
+fn ensure_remaining(from: &Bytes, length: usize) -> Result<(), WireError> {
     match length.checked_sub(from.len()) {
         None | Some(0) => Ok(()),
         Some(missing) => Err(WireError::Short { missing }),
     }
 }
 
-/// A length, or `None` for null.
-fn length(from: &mut Bytes) -> Result<Option<usize>, WireError> {
+/// Reads a length. Returns `None` for null.
+fn read_length(from: &mut Bytes) -> Result<Option<usize>, WireError> {
     match i32::read(from)? {
         -1 => Ok(None),
         length => usize::try_from(length).map(Some).map_err(|_| WireError::Length(length)),
     }
 }
 
-/// A part of a frame is never longer than `i32::MAX`.
+/// Writes a length. No part of a frame is longer than `i32::MAX`.
 fn write_length(length: usize, to: &mut BytesMut) {
     to.put_i32(i32::try_from(length).unwrap_or(i32::MAX));
 }
 
 impl Record for i32 {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        need(from, 4)?;
+        ensure_remaining(from, 4)?;
         Ok(from.get_i32())
     }
 
@@ -57,7 +57,7 @@ impl Record for i32 {
 
 impl Record for i64 {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        need(from, 8)?;
+        ensure_remaining(from, 8)?;
         Ok(from.get_i64())
     }
 
@@ -68,7 +68,7 @@ impl Record for i64 {
 
 impl Record for bool {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        need(from, 1)?;
+        ensure_remaining(from, 1)?;
         // As in Java, any other number is true, too.
         Ok(from.get_u8() != 0)
     }
@@ -81,8 +81,8 @@ impl Record for bool {
 /// A `buffer`; null is `None`.
 impl Record for Option<Bytes> {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        let Some(length) = length(from)? else { return Ok(None) };
-        need(from, length)?;
+        let Some(length) = read_length(from)? else { return Ok(None) };
+        ensure_remaining(from, length)?;
         Ok(Some(from.split_to(length)))
     }
 
@@ -128,10 +128,10 @@ impl Record for String {
 /// A `vector`; null is `None`.
 impl<T: Record> Record for Option<Vec<T>> {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        let Some(count) = length(from)? else { return Ok(None) };
+        let Some(count) = read_length(from)? else { return Ok(None) };
         // Every element has at least a length, so a count that cannot fit is refused before memory
         // is allocated.
-        need(from, count.saturating_mul(4))?;
+        ensure_remaining(from, count.saturating_mul(4))?;
         (0..count).map(|_| T::read(from)).collect::<Result<_, _>>().map(Some)
     }
 

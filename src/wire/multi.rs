@@ -13,7 +13,7 @@ const NO_OP: i32 = -1;
 
 /// The operations of a multi, or the reads of a multi-read.
 ///
-/// Steps are `create`, `create2`, `createContainer`, `createTTL`, `delete`, `setData` and `check`;
+/// Writes are `create`, `create2`, `createContainer`, `createTTL`, `delete`, `setData` and `check`;
 /// reads are `getData` and `getChildren`. Servers refuse a mixture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MultiRequest(pub Vec<Request>);
@@ -23,7 +23,7 @@ pub struct MultiRequest(pub Vec<Request>);
 pub struct MultiResult(pub Vec<Result<Response, ErrorCode>>);
 
 /// Whether an operation can be part of a multi or multi-read.
-fn is_part(op: OpCode) -> bool {
+fn is_allowed_in_multi(op: OpCode) -> bool {
     matches!(
         op,
         OpCode::Create
@@ -39,14 +39,14 @@ fn is_part(op: OpCode) -> bool {
 }
 
 /// Decodes a header. Returns the operation that follows, or `None` at the end.
-fn header(from: &mut Bytes) -> Result<Option<i32>, WireError> {
+fn read_header(from: &mut Bytes) -> Result<Option<i32>, WireError> {
     let (op, done, _error) = (i32::read(from)?, bool::read(from)?, i32::read(from)?);
     Ok((!done).then_some(op))
 }
 
-fn part(number: i32) -> Result<OpCode, WireError> {
+fn multi_opcode(number: i32) -> Result<OpCode, WireError> {
     let op = OpCode::try_from(number)?;
-    if is_part(op) { Ok(op) } else { Err(WireError::OpCode(number)) }
+    if is_allowed_in_multi(op) { Ok(op) } else { Err(WireError::OpCode(number)) }
 }
 
 fn write_header(op: i32, done: bool, error: i32, to: &mut BytesMut) {
@@ -58,8 +58,8 @@ fn write_header(op: i32, done: bool, error: i32, to: &mut BytesMut) {
 impl Record for MultiRequest {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let mut ops = Vec::new();
-        while let Some(op) = header(from)? {
-            ops.push(Request::read(part(op)?, from)?);
+        while let Some(op) = read_header(from)? {
+            ops.push(Request::read(multi_opcode(op)?, from)?);
         }
         Ok(MultiRequest(ops))
     }
@@ -76,10 +76,10 @@ impl Record for MultiRequest {
 impl Record for MultiResult {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let mut results = Vec::new();
-        while let Some(op) = header(from)? {
+        while let Some(op) = read_header(from)? {
             results.push(match op {
                 NO_OP => Err(ErrorCode::read(from)?),
-                op => Ok(read_result(part(op)?, from)?),
+                op => Ok(read_result(multi_opcode(op)?, from)?),
             });
         }
         Ok(MultiResult(results))

@@ -27,27 +27,27 @@ struct Waiting {
     end: End,
 }
 
-/// Whether the connection goes on.
+/// Whether and when the connection ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum End {
     #[default]
     Open,
-    /// It ends when all frames are sent.
+    /// The connection ends when all frames are sent.
     WhenSent,
-    /// It ends now.
+    /// The connection ends now, and unsent frames are dropped.
     Now,
 }
 
 impl Outbox {
-    /// The bytes of events that may wait for a client that does not read.
-    const LIMIT: usize = 64 << 20;
+    /// If more bytes than this are unsent after an event is added, the connection ends.
+    const MAX_UNSENT_BYTES: usize = 64 << 20;
 
     /// Adds a payload that is not a reply to a request.
     pub(crate) fn payload(&self, payload: &[u8]) {
         self.push(|to| to.put_slice(payload));
     }
 
-    /// Adds the reply to a request. If another task than the caller's sends it, call [`wake`](Self::wake).
+    /// Adds the reply to a request. Outside the connection's task, call [`wake`](Self::wake) afterwards.
     pub(crate) fn reply(&self, xid: i32, zxid: i64, result: &Result<Response, ErrorCode>) {
         self.push(|to| {
             xid.write(to);
@@ -87,7 +87,7 @@ impl Outbox {
             event.write(to);
         });
         let mut waiting = self.waiting();
-        if waiting.frames.len() > Self::LIMIT {
+        if waiting.frames.len() > Self::MAX_UNSENT_BYTES {
             waiting.end = End::Now;
         }
         drop(waiting);
@@ -102,19 +102,19 @@ impl Outbox {
         self.arrived.notify_one();
     }
 
-    /// Moves all frames into `to`, which is empty.
+    /// Moves all frames into `to`, which must be empty. Returns whether and when the connection ends.
     pub(crate) fn take(&self, to: &mut BytesMut) -> End {
         let mut waiting = self.waiting();
         std::mem::swap(&mut waiting.frames, to);
         waiting.end
     }
 
-    /// The bytes that wait.
+    /// Returns the number of unsent bytes.
     pub(crate) fn len(&self) -> usize {
         self.waiting().frames.len()
     }
 
-    /// Waits until there may be something new.
+    /// Waits until there may be new frames or an end.
     pub(crate) async fn changed(&self) {
         self.arrived.notified().await;
     }

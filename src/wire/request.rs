@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::code::OpCode;
 use super::error::WireError;
-use super::jute::{Hidden, end};
+use super::jute::{Hidden, expect_end};
 use super::multi::MultiRequest;
 use super::records::{Acl, records};
 
@@ -201,7 +201,7 @@ records! {
             /// The path.
             path: String,
         },
-        /// Like `setWatches`, with persistent and tree watches.
+        /// Like `setWatches`, with persistent and recursive watches.
         SetWatches2 {
             /// Watches on nodes changed after this transaction fire at once.
             relative_zxid: i64,
@@ -238,7 +238,7 @@ impl Request {
     /// A [`WireError`] if the bytes are invalid.
     pub fn decode(op: OpCode, mut body: Bytes) -> Result<Self, WireError> {
         let request = Request::read_fields(op, &mut body)?;
-        end(&body)?;
+        expect_end(&body)?;
         Ok(request)
     }
 

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::code::OpCode;
 use super::error::WireError;
-use super::jute::{Hidden, end};
+use super::jute::{Hidden, expect_end};
 use super::multi::MultiResult;
 use super::records::{Acl, ClientInfo, records};
 use crate::node::Stat;
@@ -159,7 +159,7 @@ impl Response {
     /// A [`WireError`] if the bytes are invalid.
     pub fn decode(op: OpCode, mut body: Bytes) -> Result<Self, WireError> {
         let response = Response::read_fields(op, &mut body)?;
-        end(&body)?;
+        expect_end(&body)?;
         Ok(response)
     }
 

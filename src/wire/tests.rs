@@ -310,7 +310,7 @@ fn what_is_wrong_is_named() {
     let mut stream = BytesMut::from(&b"\x7f\xff\xff\xff"[..]);
     let err = frame::next(&mut stream, 100).unwrap_err();
     assert_eq!(err, WireError::FrameLength { length: i32::MAX, limit: 100 });
-    assert_eq!(err.to_string(), "a frame of 2147483647 bytes; at most 100 are taken");
+    assert_eq!(err.to_string(), "a frame of 2147483647 bytes; the limit is 100");
 }
 
 #[test]

@@ -16,9 +16,9 @@ impl Kinds {
     pub(crate) const DATA: Kinds = Kinds(1);
     /// A one-shot child watch.
     pub(crate) const CHILDREN: Kinds = Kinds(2);
-    /// All events of the node and of its list of children.
+    /// A persistent watch: 4 stands for events of the node, and 8 for its list of children.
     pub(crate) const PERSISTENT: Kinds = Kinds(4 | 8);
-    /// All events of the node and of the nodes below it.
+    /// A persistent recursive watch: events of the node and of all nodes below it.
     pub(crate) const RECURSIVE: Kinds = Kinds(16);
     pub(crate) const ANY: Kinds = Kinds(31);
 
@@ -34,6 +34,7 @@ impl Kinds {
         })
     }
 
+    /// Whether `self` has any of the kinds in `other`.
     pub(crate) fn has(self, other: Kinds) -> bool {
         self.0 & other.0 != 0
     }
@@ -48,7 +49,7 @@ impl Kinds {
 pub(crate) struct Watches {
     by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
     by_session: HashMap<i64, HashSet<Arc<str>>>,
-    /// How many of them are recursive.
+    /// The number of recursive watches.
     recursive: usize,
 }
 
@@ -63,19 +64,19 @@ impl Watches {
     }
 
     pub(crate) fn add(&mut self, session: i64, path: &str, kinds: Kinds) {
-        let old = self.of(session, path);
+        let old = self.kinds_of(session, path);
         self.set(session, path, Kinds(old.0 | kinds.0));
     }
 
     /// Removes some kinds of watches. Returns whether there was one.
     pub(crate) fn remove(&mut self, session: i64, path: &str, kinds: Kinds) -> bool {
-        let old = self.of(session, path);
+        let old = self.kinds_of(session, path);
         self.set(session, path, old.without(kinds));
         old.has(kinds)
     }
 
     pub(crate) fn has(&self, session: i64, path: &str, kinds: Kinds) -> bool {
-        self.of(session, path).has(kinds)
+        self.kinds_of(session, path).has(kinds)
     }
 
     /// Removes all watches of a session, and returns them.
@@ -144,13 +145,13 @@ impl Watches {
         fired
     }
 
-    fn of(&self, session: i64, path: &str) -> Kinds {
+    fn kinds_of(&self, session: i64, path: &str) -> Kinds {
         let sessions = self.by_path.get(path);
         sessions.and_then(|sessions| sessions.get(&session)).copied().unwrap_or(Kinds(0))
     }
 
     fn set(&mut self, session: i64, path: &str, kinds: Kinds) {
-        let old = self.of(session, path);
+        let old = self.kinds_of(session, path);
         if old == kinds {
             return;
         }

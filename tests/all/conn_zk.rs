@@ -604,7 +604,7 @@ async fn watched_paths_are_limited_to_the_size_of_a_reconnect_request() {
     };
     assert_eq!(refused.kind(), ErrorKind::TooManyWatches);
     assert!(refused.to_string().ends_with(
-        "too many watches: a session carries 102400 bytes of watched paths; use a tree watch"
+        "too many watches: a session is limited to 102400 bytes of watched paths; use a tree watch"
     ));
     // The session keeps its watches.
     outage(&relay, &conn, async {}).await;

@@ -239,11 +239,11 @@ fn an_expired_session_is_a_warning() {
         conn.close().await.unwrap();
         witness.close().await.unwrap();
         let lines = lines("expiry");
-        for line in ["WARN holds lost", "WARN session expired", "INFO session opened"] {
+        for line in ["WARN leases lost", "WARN session expired", "INFO session opened"] {
             assert!(lines.iter().any(|event| event == line), "{line}: {lines:#?}");
         }
-        let lost = event("expiry", "holds lost").await;
-        assert_eq!((lost.get("holds"), lost.get("paths")), ("1", path));
+        let lost = event("expiry", "leases lost").await;
+        assert_eq!((lost.get("leases"), lost.get("paths")), ("1", path));
         let events = events("expiry");
         let opened = events.iter().rfind(|event| event.get("message") == "session opened");
         assert_eq!(opened.unwrap().get("generation"), "2");

@@ -57,11 +57,11 @@ fn bad_addresses_say_why() {
 
 #[test]
 fn a_read_server_needs_a_port_and_has_no_chroot() {
-    assert_eq!(read_server("a:14850, b:2"), Ok("a:14850,b:2".into()));
+    assert_eq!(parse_read_server("a:14850, b:2"), Ok("a:14850,b:2".into()));
     let expected = "expected \"host:port,host:port\"";
-    assert_eq!(read_server("a"), Err(format!("\"a\" has no port in \"a\"; {expected}")));
+    assert_eq!(parse_read_server("a"), Err(format!("\"a\" has no port in \"a\"; {expected}")));
     assert_eq!(
-        read_server("a:1/x"),
+        parse_read_server("a:1/x"),
         Err(format!("\"1/x\" is not a port from 1 to 65535 in \"a:1/x\"; {expected}"))
     );
 }

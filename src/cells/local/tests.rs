@@ -11,13 +11,13 @@ fn the_host_name_contains_the_cell() {
         ("a-1", "a"),
         ("localhost", "lo"),
     ] {
-        assert_eq!(of_host(host).unwrap().as_str(), cell, "{host}");
+        assert_eq!(cell_of_host(host).unwrap().as_str(), cell, "{host}");
     }
 }
 
 #[test]
 fn a_host_name_without_a_cell_is_an_error() {
-    let line = |host: &str| of_host(host).unwrap_err().to_string();
+    let line = |host: &str| cell_of_host(host).unwrap_err().to_string();
     let how = "set the local cell (--local-cell, or ZK_CLIENT_LOCAL_CELL)";
     for host in ["", "x", "-foo", ".nyc-1"] {
         assert_eq!(

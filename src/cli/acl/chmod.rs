@@ -7,7 +7,7 @@ use crate::cli::context::Context;
 use crate::cli::output::Stop;
 use crate::node::{Acl, Perms};
 
-use super::{Change, Update, is_of, refused_top, update_all};
+use super::{Change, Update, is_for_user, refused_top, update_all};
 
 /// The arguments of `zk chmod`.
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ pub(in crate::cli) struct Chmod {
     nodes: AclNodes,
 }
 
-/// A change of the permissions of one user.
+/// A change of the permissions of one user: the new ones are `(old & keep) | add`.
 #[derive(Clone, Debug)]
 pub(super) struct PermsChange {
     /// `None` for the first entry.
@@ -71,7 +71,7 @@ impl PermsChange {
     pub(super) fn apply(&self, list: &mut [Acl]) -> bool {
         let mut is_found = false;
         for (index, entry) in list.iter_mut().enumerate() {
-            if self.user.as_ref().map_or(index == 0, |user| is_of(entry, user)) {
+            if self.user.as_ref().map_or(index == 0, |user| is_for_user(entry, user)) {
                 entry.perms = (entry.perms & self.keep) | self.add;
                 is_found = true;
             }

@@ -17,11 +17,12 @@ Example:
 Environment of the command:
   ZK_LOCK_PATH     the path of the lock
   ZK_TOKEN         the fencing token of this grant
-  ZK_TOKEN_ZXID    its number alone; each later grant has a greater one
+  ZK_TOKEN_ZXID    the zxid in that token. It grows with each grant, but may go
+                   back when a replica is promoted or the quorum is restored
 
 If the lock is lost, zk ends the command and all its child processes:
-  no server answers           TERM two seconds before another client can get the
-                              lock, and KILL at that time
+  no server answers           TERM 2s (at most 1/6 of the session timeout) before
+                              another client can get the lock; KILL by that time
   node or session is deleted  TERM at once, and KILL within a second
   zk is killed or stopped     KILL, before another client can get the lock
 
@@ -29,8 +30,9 @@ When the command has ended, child processes that still run get TERM after half a
 second, and KILL after --kill-after. Then the lock is released. A daemon that
 leaves the process group is not affected, unless the lock is lost.
 
-HUP, INT and TERM are passed on to the command. If standard input and output are
-a terminal, the command can use it; Ctrl-Z has no effect.
+HUP, INT and TERM are passed on to the command, and KILL follows after
+--kill-after. If standard input and output are a terminal, the command can use
+it; Ctrl-Z has no effect.
 
 Exit codes:
   the command's own, or 128 plus the number of the signal that ended it
@@ -42,7 +44,7 @@ pub(in crate::cli) struct Lock {
     #[command(flatten)]
     pub(in crate::cli) run: Run,
     /// How long to wait for the lock; 0s tries once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = wait)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     pub(in crate::cli) timeout: Option<Duration>,
     /// Take the read side of a read-write lock, which several clients can hold together
     #[arg(long, conflicts_with = "write")]
@@ -50,7 +52,7 @@ pub(in crate::cli) struct Lock {
     /// Take the write side of a read-write lock
     #[arg(long)]
     pub(in crate::cli) write: bool,
-    /// Use the node names of this library, to share the lock with its clients [default: vitess; for
+    /// Name the nodes as SYSTEM does, to share the lock with its clients [default: vitess; for
     /// read-write locks zksync]
     #[arg(long, value_enum, value_name = "SYSTEM")]
     pub(in crate::cli) names: Option<LockNames>,
@@ -72,24 +74,24 @@ pub(in crate::cli) struct Elect {
     #[command(flatten)]
     pub(in crate::cli) run: Run,
     /// How long to wait for the leadership; 0s tries once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = wait)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     pub(in crate::cli) timeout: Option<Duration>,
     /// Text to publish while this process leads, such as its address
     #[arg(long, value_name = "TEXT")]
     pub(in crate::cli) info: Option<String>,
-    /// Use the node names of this library, to take part in elections with its clients [default:
-    /// vitess]
+    /// Name the nodes as SYSTEM does, to take part in elections with its clients [default: vitess]
     #[arg(long, value_enum, value_name = "SYSTEM")]
     pub(in crate::cli) names: Option<LockNames>,
 }
 
-/// A command to run while something is held.
+/// The arguments that `zk lock` and `zk elect` have in common.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Run {
     /// The node to use, without wildcards; it is created if it is missing
     #[arg(value_name = "PATH")]
     pub(in crate::cli) path: String,
-    /// Time between TERM and KILL, as long as the lock is held
+    /// Time until KILL, after a forwarded signal or after TERM to leftover child processes. It
+    /// does not delay KILL if the lock is lost
     #[arg(
         long, value_name = "DURATION", default_value = "10s",
         value_parser = humantime::parse_duration
@@ -117,12 +119,14 @@ impl ValueEnum for LockNames {
 zk creates the node and keeps it. On HUP, INT or TERM it deletes the node and
 exits with 0.
 
-Exit codes: 4 if the node or the session was lost; 5 if another process had the
-node until --timeout. The node of a process that has ended on this host is
-always waited for: servers delete it soon.")]
+If the node belongs to a process on this host that has ended, zk waits for the
+servers to delete it, for up to two session timeouts and regardless of --timeout.
+
+Exit codes: 4 if the node or the session was lost; 5 if another process still
+held the node after --timeout.")]
 pub(in crate::cli) struct Elock {
     /// How long to wait while another process has the node [default: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = wait)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     pub(in crate::cli) timeout: Option<Duration>,
     /// The node to create, without wildcards; its parent must exist
     pub(in crate::cli) path: String,
@@ -135,12 +139,12 @@ The nodes of a queue take turns in the order of their names. zk waits and exits;
 it does not create or delete the node. The turn ends when the node is deleted.
 
 The queue's parent node stores whose turn it is. A node that is added later
-waits, even if its name sorts first. Clients of Vitess ignore that.
+waits, even if its name sorts first. Vitess clients go by the names alone.
 
-Exit codes: 0 it is the node's turn; 5 it was not within --timeout.")]
+Exit codes: 0 it is the node's turn; 5 its turn did not come within --timeout.")]
 pub(in crate::cli) struct Qlock {
     /// How long to wait; 0s checks once [default: 0s]
-    #[arg(long, alias = "lock-wait-timeout", value_name = "DURATION", value_parser = wait)]
+    #[arg(long, alias = "lock-wait-timeout", value_name = "DURATION", value_parser = parse_timeout)]
     pub(in crate::cli) timeout: Option<Duration>,
     /// An existing node of the queue, without wildcards
     pub(in crate::cli) path: String,
@@ -152,7 +156,7 @@ pub(in crate::cli) struct Supervise {
     /// The process that started this one
     #[arg(long)]
     pub(in crate::cli) parent: i32,
-    /// The descriptor in that process of the pipe that says how long the command may run
+    /// The parent's file descriptor of the pipe that delivers the deadlines of the command
     #[arg(long)]
     pub(in crate::cli) feed: i32,
     /// The process group that gets the terminal back
@@ -166,6 +170,6 @@ pub(in crate::cli) struct Supervise {
 }
 
 /// Parses a duration; a plain `0` is allowed.
-fn wait(text: &str) -> Result<Duration, humantime::DurationError> {
+fn parse_timeout(text: &str) -> Result<Duration, humantime::DurationError> {
     if text == "0" { Ok(Duration::ZERO) } else { humantime::parse_duration(text) }
 }

@@ -20,9 +20,9 @@ fn long_lines_show_the_kind_of_a_node_as_vitess_does() {
 
 #[test]
 fn text_of_other_clients_has_no_control_characters() {
-    assert_eq!(plain("web-7\n"), "web-7");
-    assert_eq!(plain("a\x1b[31mb\u{9b}c"), "a?[31mb?c");
-    assert_eq!(plain(&String::from_utf8_lossy(&[b'x', 0xff, 0])), "x??");
-    assert_eq!(plain(""), "-");
-    assert_eq!(plain(&"é".repeat(100)).chars().count(), SHOWN + 1);
+    assert_eq!(short_text("web-7\n"), "web-7");
+    assert_eq!(short_text("a\x1b[31mb\u{9b}c"), "a?[31mb?c");
+    assert_eq!(short_text(&String::from_utf8_lossy(&[b'x', 0xff, 0])), "x??");
+    assert_eq!(short_text(""), "-");
+    assert_eq!(short_text(&"é".repeat(100)).chars().count(), MAX_TEXT_CHARS + 1);
 }

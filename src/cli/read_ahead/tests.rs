@@ -19,11 +19,11 @@ async fn small_nodes_are_read_in_two_round_trips() {
     let (conn, paths) = nodes((0..2000).map(|n| n % 7)).await;
     let spy = Arc::new(Spy::new(conn));
     let mut ahead = ReadAhead::new(spy.clone(), paths);
-    assert_eq!(ahead.next_replies().await.unwrap().len(), NODES);
-    assert_eq!(spy.take().len(), FIRST_REQUESTS);
-    let mut sizes: Vec<usize> = (0..NODES).map(|n| n % 7).collect();
+    assert_eq!(ahead.next_replies().await.unwrap().len(), MAX_NODES_PER_REQUEST);
+    assert_eq!(spy.take().len(), INITIAL_IN_FLIGHT);
+    let mut sizes: Vec<usize> = (0..MAX_NODES_PER_REQUEST).map(|n| n % 7).collect();
     sizes.extend(ahead.next_replies().await.unwrap().iter().flatten().map(|node| node.data.len()));
-    assert_eq!(spy.take().len(), 2000_usize.div_ceil(NODES) - FIRST_REQUESTS);
+    assert_eq!(spy.take().len(), 2000_usize.div_ceil(MAX_NODES_PER_REQUEST) - INITIAL_IN_FLIGHT);
     while let Some(replies) = ahead.next_replies().await {
         sizes.extend(replies.iter().flatten().map(|node| node.data.len()));
     }
@@ -41,7 +41,7 @@ async fn buffered_replies_are_bounded_if_large_nodes_follow_small_ones() {
         while ahead.pending.iter().any(|(_, task)| !task.0.is_finished()) {
             tokio::task::yield_now().await;
         }
-        assert!(ahead.buffered.load(Ordering::Relaxed) <= BUFFERED_BYTES);
+        assert!(ahead.buffered.load(Ordering::Relaxed) <= MAX_BUFFERED_BYTES);
         seen.extend(replies.iter().flatten().map(|node| node.data.len()));
     }
     assert!(seen.into_iter().eq(sizes()));

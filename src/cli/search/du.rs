@@ -8,7 +8,7 @@ use indicatif::HumanBytes;
 use super::{Search, Visit};
 use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::names::shown;
+use crate::cli::names::display_name;
 use crate::cli::output::{Colour, Output, Stop};
 use crate::item::Item;
 use crate::path::ZkPath;
@@ -16,7 +16,7 @@ use crate::path::ZkPath;
 /// The arguments of `zk du`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Columns: bytes of data and nodes in the subtree, direct children, path.
+Columns: bytes of data in the subtree, nodes in the subtree, direct children, path.
 
 Unreadable subtrees are named on stderr, their ancestors are marked as partial,
 and the exit code is 3.
@@ -64,14 +64,14 @@ struct Sums<'a> {
     open: Vec<(ZkPath, Usage)>,
     sorted: BTreeMap<(Reverse<u64>, ZkPath), Usage>,
     /// How many lines may still be printed.
-    room: usize,
+    lines_left: usize,
 }
 
 pub(super) async fn run(context: &mut Context, args: Du) -> Result<(), Stop> {
     let conn = context.conn.clone();
     let mut search = Search::start(context, &*conn, &args.nodes, None).await;
-    let room = args.top.unwrap_or(usize::MAX);
-    let mut sums = Sums { args: &args, open: Vec::new(), sorted: BTreeMap::new(), room };
+    let lines_left = args.top.unwrap_or(usize::MAX);
+    let mut sums = Sums { args: &args, open: Vec::new(), sorted: BTreeMap::new(), lines_left };
     while let Some(Visit { path, depth, entry }) = search.next(context).await? {
         sums.close(depth, &mut context.out)?;
         let bytes = entry.as_ref().map_or(0, |entry| entry.data.len() as u64);
@@ -94,7 +94,7 @@ impl Sums<'_> {
                 parent.children += 1;
                 parent.is_partial |= usage.is_partial;
             }
-            if self.room == 0 || (!self.args.all && self.open.len() > self.args.max_depth) {
+            if self.lines_left == 0 || (!self.args.all && self.open.len() > self.args.max_depth) {
                 continue;
             }
             let size = match self.args.sort {
@@ -102,13 +102,13 @@ impl Sums<'_> {
                 Order::Nodes => usage.nodes,
                 Order::Children => usage.children,
                 Order::None => {
-                    self.room -= 1;
+                    self.lines_left -= 1;
                     show(out, &path, &usage)?;
                     continue;
                 }
             };
             self.sorted.insert((Reverse(size), path), usage);
-            if self.sorted.len() > self.room {
+            if self.sorted.len() > self.lines_left {
                 self.sorted.pop_last();
             }
         }
@@ -124,5 +124,5 @@ fn show(out: &mut Output, path: &ZkPath, usage: &Usage) -> Result<(), Stop> {
     })?;
     let bytes = if out.is_terminal() { HumanBytes(bytes).to_string() } else { bytes.to_string() };
     let mark = if is_partial { out.paint(Colour::Red, " (partial)") } else { String::new() };
-    out.line(format_args!("{bytes:>11} {nodes:>8} {children:>8}  {}{mark}", shown(path)))
+    out.line(format_args!("{bytes:>11} {nodes:>8} {children:>8}  {}{mark}", display_name(path)))
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use regex::bytes::RegexBuilder;
 
-use super::{Search, Visit, grep, usage};
+use super::{Search, Visit, grep, usage_error};
 use crate::cli::args::Nodes;
 use crate::cli::context::Context;
 use crate::cli::describe::{coloured, long_line};
-use crate::cli::names::shown;
+use crate::cli::names::display_name;
 use crate::cli::output::Stop;
 use crate::cli::target;
 use crate::deadline::wall_clock;
@@ -32,8 +32,8 @@ pub(in crate::cli) struct Find {
     /// The name matches these wildcards
     #[arg(long, value_name = "PATTERN")]
     name: Option<String>,
-    /// The data has more (+10k), fewer (-1M) or exactly (0) so many bytes; may be repeated
-    #[arg(long, allow_hyphen_values = true, value_parser = size)]
+    /// The data size is above (+10k), below (-1M) or exactly (0) this; may be repeated
+    #[arg(long, allow_hyphen_values = true, value_parser = parse_size)]
     size: Vec<(Ordering, i64)>,
     /// The data was last written longer ago than this
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
@@ -48,7 +48,7 @@ pub(in crate::cli) struct Find {
     #[arg(long, conflicts_with_all = ["ephemeral", "owner"])]
     persistent: bool,
     /// The node belongs to this session, as `zk sessions` prints it
-    #[arg(long, value_name = "SESSION", value_parser = session)]
+    #[arg(long, value_name = "SESSION", value_parser = parse_session)]
     owner: Option<i64>,
     /// The decoded data matches this regular expression
     #[arg(long, value_name = "REGEX")]
@@ -86,7 +86,7 @@ pub(super) async fn run(context: &mut Context, args: Find) -> Result<(), Stop> {
         {
             let out = &mut context.out;
             out.item(|| Item::new(&path).with("stat", entry.stat))?;
-            let path = coloured(out, &entry.stat, &shown(&path));
+            let path = coloured(out, &entry.stat, &display_name(&path));
             out.line(if args.long { long_line(&entry.stat, &path) } else { path })?;
         }
     }
@@ -108,12 +108,15 @@ impl Find {
 
 fn name_pattern(text: &str) -> Result<Pattern, Stop> {
     if text.is_empty() || text.contains('/') {
-        return Err(usage(text, "--name takes one name without /; PATH may have wildcards too"));
+        return Err(usage_error(
+            text,
+            "--name takes one name without /; PATH may have wildcards too",
+        ));
     }
     target::pattern(&format!("/{text}")).map_err(Stop::Usage)
 }
 
-fn size(text: &str) -> Result<(Ordering, i64), &'static str> {
+fn parse_size(text: &str) -> Result<(Ordering, i64), &'static str> {
     let (order, text) = match text.split_at_checked(1) {
         Some(("+", rest)) => (Ordering::Greater, rest),
         Some(("-", rest)) => (Ordering::Less, rest),
@@ -127,7 +130,7 @@ fn size(text: &str) -> Result<(Ordering, i64), &'static str> {
     Ok((order, i64::from(number) * unit))
 }
 
-fn session(text: &str) -> Result<i64, &'static str> {
+fn parse_session(text: &str) -> Result<i64, &'static str> {
     let id = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16).map(u64::cast_signed),
         None => text.parse(),

@@ -4,17 +4,17 @@ use std::borrow::Cow;
 
 use regex::bytes::{Regex, RegexBuilder};
 
-use super::{Search, Visit, usage};
+use super::{Search, Visit, usage_error};
 use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::names::shown;
+use crate::cli::names::display_name;
 use crate::cli::output::{Colour, Output, Stop};
 use crate::decode::{Decoded, escaped};
 use crate::item::Item;
 use crate::path::ZkPath;
 
 /// How many characters a terminal shows on each side of a match. JSON is often one long line.
-const AROUND: usize = 60;
+const CONTEXT_CHARS: usize = 60;
 
 /// The arguments of `zk grep`.
 #[derive(Debug, clap::Args)]
@@ -72,7 +72,7 @@ pub(super) fn compile(text: &str, builder: &mut RegexBuilder) -> Result<Regex, S
         // The lines before the last one draw the place of the error.
         let lines = err.to_string();
         let why = lines.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        usage(text, format!("{why}; put \\ before special characters that are plain text"))
+        usage_error(text, format!("{why}; put \\ before special characters that are plain text"))
     })
 }
 
@@ -84,7 +84,7 @@ fn show(
     path: &ZkPath,
     decoded: &Decoded<'_>,
 ) -> Result<(), Stop> {
-    let name = |out: &Output| out.paint(Colour::Magenta, shown(path));
+    let name = |out: &Output| out.paint(Colour::Magenta, display_name(path));
     let Some(text) = decoded.as_str() else {
         if regex.is_match(&decoded.content) {
             out.item(|| Item::new(path).with("binary", true))?;
@@ -99,30 +99,32 @@ fn show(
             return out.line(name(out));
         }
         out.item(|| Item::new(path).with("line", number).with("text", line))?;
-        let line = if out.is_terminal() { marked(out, regex, line) } else { escaped(line) };
+        let line =
+            if out.is_terminal() { highlight_matches(out, regex, line) } else { escaped(line) };
         out.line(format_args!("{}:{line}", name(out)))?;
     }
     Ok(())
 }
 
 /// Colours the matches in `line`, and shortens the text between them.
-fn marked(out: &Output, regex: &Regex, line: &str) -> String {
+fn highlight_matches(out: &Output, regex: &Regex, line: &str) -> String {
     let (mut text, mut end) = (String::new(), 0);
     for found in regex.find_iter(line.as_bytes()).filter(|found| !found.is_empty()) {
         // A pattern for bytes can match a part of a character.
         if let (Some(before), Some(matched)) =
             (line.get(end..found.start()), line.get(found.range()))
         {
-            text.extend([shortened(before), out.paint(Colour::Red, escaped(matched))]);
+            text.extend([elide_middle(before), out.paint(Colour::Red, escaped(matched))]);
             end = found.end();
         }
     }
-    text + &shortened(line.split_at(end).1)
+    text + &elide_middle(line.split_at(end).1)
 }
 
-fn shortened(text: &str) -> String {
-    let mut places = text.char_indices().map(|(at, _)| at);
-    match (places.nth(AROUND), places.nth_back(AROUND - 1)) {
+/// Escapes `text`, and replaces all but `CONTEXT_CHARS` characters at each end by an ellipsis.
+fn elide_middle(text: &str) -> String {
+    let mut offsets = text.char_indices().map(|(at, _)| at);
+    match (offsets.nth(CONTEXT_CHARS), offsets.nth_back(CONTEXT_CHARS - 1)) {
         (Some(from), Some(to)) => escaped(&[text.split_at(from).0, text.split_at(to).1].join("…")),
         _ => escaped(text),
     }

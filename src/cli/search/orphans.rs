@@ -3,7 +3,7 @@
 use super::{Search, Visit, report_partial};
 use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::names::{cell_depth, shown};
+use crate::cli::names::{cell_depth, display_name};
 use crate::cli::output::{Colour, Output, Stop};
 use crate::item::Item;
 use crate::path::ZkPath;
@@ -11,11 +11,12 @@ use crate::recipes::ContenderName;
 use crate::request::{Read, ReadReply};
 
 /// The number of nodes to visit between two checks of the collected suspects.
-const BATCH: usize = 1000;
+const CHECK_EVERY: usize = 1000;
 
 /// The rules for orphans, each as `[system, pattern, proof, needed]`.
 ///
-/// A node whose path ends in `pattern` is an orphan if `proof` exists and `needed` does not.
+/// A node whose path ends in `pattern` is an orphan if `marker` exists and `referent` does not.
+/// `marker` confirms that the tree belongs to `system`; `referent` is the node that the orphan refers to.
 /// All three paths are relative to the same ancestor. A name with `$` is a variable.
 const RULES: &[[&str; 4]] = &[
     ["kafka", "config/topics/$t", "brokers/topics", "brokers/topics/$t"],
@@ -39,13 +40,13 @@ const EXCEPTIONS: &[(&str, (&str, &str))] = &[("pulsar", ("$t", "pulsar"))];
 /// The arguments of `zk orphans`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-What is listed:
+These nodes are listed:
   kafka       settings, offsets and delete requests of topics that do not exist
   pulsar      nodes of tenants and namespaces that do not exist
   clickhouse  replicas that are not active
   helix       instances that are not live; views without an ideal state
   flink       jobs without an execution plan
-  lock        contenders without a session, which block a lock until deleted
+  lock        contenders that are not ephemeral, and block a lock until deleted
 
 Nothing is deleted. Check each node before you delete it: a process that restarts
 looks like one that is gone. With -0, only paths are printed. Unreadable subtrees
@@ -58,12 +59,12 @@ pub(in crate::cli) struct Orphans {
     nodes: Nodes,
 }
 
-/// A node that is an orphan if `proof` exists and `needed` does not.
+/// A node that is an orphan if `marker` exists and `referent` does not.
 struct Suspect {
     system: &'static str,
     path: ZkPath,
-    proof: ZkPath,
-    needed: ZkPath,
+    marker: ZkPath,
+    referent: ZkPath,
 }
 
 pub(super) async fn run(context: &mut Context, args: Orphans) -> Result<(), Stop> {
@@ -76,21 +77,21 @@ pub(super) async fn run(context: &mut Context, args: Orphans) -> Result<(), Stop
                 show(&mut context.out, &path, "lock", "the contender has no session")?;
             }
             let names: Vec<&str> = path.components().collect();
-            suspects.extend(RULES.iter().find_map(|rule| suspect(&path, &names, rule)));
+            suspects.extend(RULES.iter().find_map(|rule| match_rule(&path, &names, rule)));
         }
-        if search.progress.count() % BATCH == 0 {
-            check(context, std::mem::take(&mut suspects)).await?;
+        if search.progress.count() % CHECK_EVERY == 0 {
+            print_orphans(context, std::mem::take(&mut suspects)).await?;
         }
     }
-    check(context, suspects).await
+    print_orphans(context, suspects).await
 }
 
 /// Applies a rule to `path`, which consists of `names`.
-fn suspect(path: &ZkPath, names: &[&str], rule: &[&'static str; 4]) -> Option<Suspect> {
-    let [system, pattern, proof, needed] = *rule;
+fn match_rule(path: &ZkPath, names: &[&str], rule: &[&'static str; 4]) -> Option<Suspect> {
+    let [system, pattern, marker, referent] = *rule;
     let (base, end) = names.split_at(names.len().checked_sub(pattern.split('/').count())?);
     let pairs = || pattern.split('/').zip(end.iter().copied());
-    let fits = pairs().all(|(part, name)| part == name || part.starts_with('$'))
+    let is_match = pairs().all(|(part, name)| part == name || part.starts_with('$'))
         && !pairs().any(|pair| EXCEPTIONS.contains(&(system, pair)))
         && base.len() >= cell_depth();
     let fill = |template: &'static str| {
@@ -98,19 +99,24 @@ fn suspect(path: &ZkPath, names: &[&str], rule: &[&'static str; 4]) -> Option<Su
         let names = base.iter().copied().chain(template.split('/').map(value));
         names.fold(ZkPath::root(), |path, name| path.child(name))
     };
-    fits.then(|| Suspect { system, path: path.clone(), proof: fill(proof), needed: fill(needed) })
+    is_match.then(|| Suspect {
+        system,
+        path: path.clone(),
+        marker: fill(marker),
+        referent: fill(referent),
+    })
 }
 
 /// Prints the suspects that are orphans.
-async fn check(context: &mut Context, suspects: Vec<Suspect>) -> Result<(), Stop> {
-    let paths = suspects.iter().flat_map(|one| [one.proof.clone(), one.needed.clone()]);
+async fn print_orphans(context: &mut Context, suspects: Vec<Suspect>) -> Result<(), Stop> {
+    let paths = suspects.iter().flat_map(|one| [one.marker.clone(), one.referent.clone()]);
     let reads = paths.map(Read::Exists).collect();
     let exists = |reply| if let ReadReply::Exists(stat) = reply { Some(stat) } else { None };
     let replies = context.read_all(reads, exists).await;
     for (suspect, replies) in suspects.iter().zip(replies.chunks(2)) {
         match replies {
             [Ok(Some(_)), Ok(None)] => {
-                let why = format!("{} is missing", shown(&suspect.needed));
+                let why = format!("{} is missing", display_name(&suspect.referent));
                 show(&mut context.out, &suspect.path, suspect.system, &why)?;
             }
             [Ok(None), _] | [_, Ok(Some(_))] => {}
@@ -123,6 +129,6 @@ async fn check(context: &mut Context, suspects: Vec<Suspect>) -> Result<(), Stop
 
 fn show(out: &mut Output, path: &ZkPath, system: &str, why: &str) -> Result<(), Stop> {
     out.item(|| Item::new(path).with("system", system).with("reason", why))?;
-    let path = out.paint(Colour::Magenta, shown(path));
-    out.line(if out.is_null_ended() { path } else { format!("{path}  {system}: {why}") })
+    let path = out.paint(Colour::Magenta, display_name(path));
+    out.line(if out.is_null_terminated() { path } else { format!("{path}  {system}: {why}") })
 }

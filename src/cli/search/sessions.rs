@@ -7,7 +7,7 @@ use super::{Search, Visit};
 use crate::cli::args::Nodes;
 use crate::cli::context::Context;
 use crate::cli::describe::time;
-use crate::cli::names::{cell_depth, shown};
+use crate::cli::names::{cell_depth, display_name};
 use crate::cli::output::{Colour, Stop};
 use crate::item::{Item, session};
 use crate::path::ZkPath;
@@ -55,7 +55,7 @@ pub(super) async fn run(context: &mut Context, args: Sessions) -> Result<(), Sto
         let id = out.paint(Colour::Yellow, format!("{id:18}"));
         for (path, created) in nodes.into_iter().take(if args.long { count } else { 1 }) {
             let since = time(if args.long { created } else { oldest }, "%F %T");
-            out.line(format_args!("{id} {count:>6}  {since}  {}", shown(path)))?;
+            out.line(format_args!("{id} {count:>6}  {since}  {}", display_name(path)))?;
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use super::{Search, Visit};
 use crate::cli::args::Nodes;
 use crate::cli::context::Context;
 use crate::cli::describe::{coloured, preview};
-use crate::cli::names::shown;
+use crate::cli::names::display_name;
 use crate::cli::output::{Colour, Stop};
 use crate::item::Item;
 use crate::tree::Entry;
@@ -33,19 +33,19 @@ pub(super) async fn run(context: &mut Context, args: Tree) -> Result<(), Stop> {
     let conn = context.conn.clone();
     let mut search = Search::start(context, &*conn, &args.nodes, args.max_depth).await;
     // For each ancestor, the number of its children that are not drawn yet.
-    let mut left: Vec<i32> = Vec::new();
+    let mut undrawn: Vec<i32> = Vec::new();
     while let Some(Visit { path, depth, entry }) = search.next(context).await? {
         let out = &mut context.out;
-        left.truncate(depth);
-        let mut line = branches(&mut left);
-        let name = shown(if depth == 0 { path.as_str() } else { path.name() });
+        undrawn.truncate(depth);
+        let mut line = branches(&mut undrawn);
+        let name = display_name(if depth == 0 { path.as_str() } else { path.name() });
         let Some(Entry { data, stat, .. }) = entry else {
-            if !out.is_null_ended() {
+            if !out.is_null_terminated() {
                 out.line(format_args!("{line}{} (unreadable)", out.paint(Colour::Red, name)))?;
             }
             continue;
         };
-        left.push(stat.num_children);
+        undrawn.push(stat.num_children);
         let text = (args.long && !data.is_empty()).then(|| preview(&path, &data));
         out.item(|| {
             Item::new(&path).with("depth", depth).with("stat", stat).with("preview", &text)
@@ -58,15 +58,15 @@ pub(super) async fn run(context: &mut Context, args: Tree) -> Result<(), Stop> {
             line += &format!(" +{}", stat.num_children);
         }
         line.extend(text.map(|text| format!("  {text}")));
-        out.line(if out.is_null_ended() { shown(&path) } else { line })?;
+        out.line(if out.is_null_terminated() { display_name(&path) } else { line })?;
     }
     Ok(())
 }
 
-/// Counts a child of the last ancestor, and returns the lines before its name.
-fn branches(left: &mut [i32]) -> String {
-    let Some((siblings, above)) = left.split_last_mut() else { return String::new() };
+/// Counts a child of the last ancestor, and returns the box-drawing prefix of its name.
+fn branches(undrawn: &mut [i32]) -> String {
+    let Some((siblings, above)) = undrawn.split_last_mut() else { return String::new() };
     *siblings = siblings.saturating_sub(1);
-    let above = above.iter().map(|left| if *left > 0 { "│   " } else { "    " });
+    let above = above.iter().map(|undrawn| if *undrawn > 0 { "│   " } else { "    " });
     above.chain([if *siblings > 0 { "├── " } else { "└── " }]).collect()
 }

@@ -3,15 +3,15 @@
 /// The width of the bar in characters.
 const WIDTH: usize = 60;
 
-/// Draws `of` ranges, of which `held` are held: `|0=====|1.....|`.
+/// Draws `range_count` ranges, of which `held` are held: `|0=====|1.....|`.
 ///
 /// If there is no room for each range, the bar has no borders: `|====+++...|`.
-pub(super) fn bar(of: usize, held: &[usize]) -> String {
-    let ranges = of.max(1);
+pub(super) fn bar(range_count: usize, held: &[usize]) -> String {
+    let ranges = range_count.max(1);
     let start = |index: usize| index * WIDTH / ranges;
     // A border, the widest number, and one character of the range itself.
-    let least = 2 + (ranges - 1).to_string().len();
-    if WIDTH / ranges < least {
+    let min_width = 2 + (ranges - 1).to_string().len();
+    if WIDTH / ranges < min_width {
         return format!("|{}|", dense(ranges, held));
     }
     let mut text = String::with_capacity(WIDTH + 1);
@@ -35,7 +35,7 @@ fn dense(ranges: usize, held: &[usize]) -> String {
         }
     }
     let columns = WIDTH - 1;
-    let shown = |column: usize| {
+    let symbol = |column: usize| {
         let (first, last) = (column * ranges / columns, ((column + 1) * ranges).div_ceil(columns));
         let touched = is_held.iter().take(last).skip(first);
         let (held, all) = (touched.clone().filter(|is_held| **is_held).count(), touched.count());
@@ -45,7 +45,7 @@ fn dense(ranges: usize, held: &[usize]) -> String {
             _ => '+',
         }
     };
-    (0..columns).map(shown).collect()
+    (0..columns).map(symbol).collect()
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use crate::error::Error;
 use crate::path::ZkPath;
 use crate::watch::TreeWatch;
 
-/// The pauses before an unavailable cell is watched again.
-const PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
+/// The backoff before an unavailable cell is watched again.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// Returns an item after each change at or below `path`, or an error if the cell does not answer.
 ///
@@ -21,33 +21,33 @@ pub(super) fn changes(
     conn: Arc<dyn Conn>,
     path: ZkPath,
 ) -> impl Stream<Item = Result<(), Error>> + Send {
-    let watching = Watching { conn, path, tree: None, pause: None, pauses: PAUSES };
-    stream::unfold(Some(watching), |watching| async {
-        let mut watching = watching?;
-        let change = watching.next().await;
+    let watcher = Watcher { conn, path, tree: None, pause: None, backoff: RETRY_BACKOFF };
+    stream::unfold(Some(watcher), |watcher| async {
+        let mut watcher = watcher?;
+        let change = watcher.next().await;
         let continues = change.as_ref().err().is_none_or(Error::is_unavailable);
-        Some((change, continues.then_some(watching)))
+        Some((change, continues.then_some(watcher)))
     })
 }
 
 /// A recursive watch on `path` that is set again after its session ends.
-struct Watching {
+struct Watcher {
     conn: Arc<dyn Conn>,
     path: ZkPath,
     tree: Option<TreeWatch>,
     /// The pause before the next try.
     pause: Option<Duration>,
-    pauses: Backoff,
+    backoff: Backoff,
 }
 
-impl Watching {
+impl Watcher {
     async fn next(&mut self) -> Result<(), Error> {
         if let Some(tree) = &mut self.tree
             && tree.next().await.is_some()
         {
             return Ok(());
         }
-        // The session has ended. The caller reads the state again after the next watch is set.
+        // There is no watch yet, or its session has ended. The caller reads the state once it is set.
         self.tree = None;
         if let Some(pause) = self.pause.take() {
             tokio::time::sleep(pause).await;
@@ -55,11 +55,11 @@ impl Watching {
         match self.conn.watch_tree(&self.path).await {
             Ok(tree) => {
                 self.tree = Some(tree);
-                self.pauses.reset();
+                self.backoff.reset();
                 Ok(())
             }
             Err(err) => {
-                self.pause = Some(self.pauses.next_delay());
+                self.pause = Some(self.backoff.next_delay());
                 Err(err)
             }
         }

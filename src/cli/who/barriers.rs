@@ -1,18 +1,18 @@
 //! The output of `zk who` for barriers: their state and their members.
 
-use crate::cli::describe::{owner_columns, plain, printable, since};
-use crate::cli::names::shown;
+use crate::cli::describe::{owner_columns, printable, short_text, since};
+use crate::cli::names::display_name;
 use crate::cli::output::{Output, Stop, table};
 use crate::item::session;
 use crate::path::ZkPath;
-use crate::recipes::{Attendee, Census};
+use crate::recipes::{CyclicSnapshot, PartyInfo};
 use crate::who::{BarrierState, state_of};
 
 impl BarrierState {
     pub(super) fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         out.item(|| self.item(path))?;
         out.line(self.headline())?;
-        let expected = if let BarrierState::Double(roster) = self { roster.parties } else { None };
+        let expected = if let BarrierState::Double(double) = self { double.parties } else { None };
         let rows: Vec<_> = self.members().iter().map(|one| row(one, expected)).collect();
         table(out, &rows)
     }
@@ -24,26 +24,28 @@ impl BarrierState {
         }
         match self {
             BarrierState::Closed(owner, stat) => {
-                let (host, since) = (plain(&owner.hostname), since(stat));
+                let (host, since) = (short_text(&owner.hostname), since(stat));
                 let until = match stat.is_ephemeral() {
                     true => format!("; it opens if session {} ends", session(stat)),
                     false => String::new(),
                 };
                 format!("a closed barrier, by {host} pid {} since {since}{until}", owner.pid)
             }
-            BarrierState::Double(roster) => {
-                let parties = roster.parties.map(|parties| parties.to_string());
+            BarrierState::Double(double) => {
+                let parties = double.parties.map(|parties| parties.to_string());
                 let parties = parties.unwrap_or_else(|| "an unknown number".into());
-                let state = match &roster.ready {
+                let state = match &double.ready {
                     Some(ready) => {
-                        let inside = roster.members.iter().filter(|one| one.inside).count();
+                        let inside = double.members.iter().filter(|one| one.inside).count();
                         format!("opened {}, {inside} inside", since(ready))
                     }
                     None => waiting,
                 };
                 format!("a double barrier for {parties}: {state}")
             }
-            BarrierState::Cyclic(Census { generation, parties, tolerant, broken, .. }) => {
+            BarrierState::Cyclic(CyclicSnapshot {
+                generation, parties, tolerant, broken, ..
+            }) => {
                 let dead = if *tolerant { " (dead ones count)" } else { "" };
                 let state = match broken {
                     Some(why) => format!("broken, {}", printable(why)),
@@ -56,10 +58,10 @@ impl BarrierState {
 }
 
 /// Returns the columns. `expected` is the number of parties of the barrier.
-fn row(one: &Attendee, expected: Option<usize>) -> Vec<String> {
+fn row(one: &PartyInfo, expected: Option<usize>) -> Vec<String> {
     let [host, pid] = owner_columns(one.owner.as_ref());
     let since = one.stat.as_ref().map_or_else(|| "-".into(), since);
-    let mut row = vec![state_of(one).to_owned(), host, pid, since, shown(&one.id)];
+    let mut row = vec![state_of(one).to_owned(), host, pid, since, display_name(&one.id)];
     let differs = one.parties.filter(|parties| Some(*parties) != expected);
     row.extend(differs.map(|parties| format!("expects {parties}")));
     row

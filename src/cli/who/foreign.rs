@@ -4,7 +4,7 @@
 
 use super::owner_text;
 use crate::cli::describe::since;
-use crate::cli::names::shown;
+use crate::cli::names::display_name;
 use crate::cli::output::{Output, Stop};
 use crate::item::session;
 use crate::path::ZkPath;
@@ -20,7 +20,7 @@ impl Foreign {
         for (Holder { path, node, who }, item) in holders.iter().zip(self.items()) {
             out.item(|| item)?;
             let below = path.as_str().strip_prefix(top.as_str()).filter(|rest| !rest.is_empty());
-            let name = shown(below.unwrap_or(path.name()).trim_start_matches('/'));
+            let name = display_name(below.unwrap_or(path.name()).trim_start_matches('/'));
             let (since, session) = (since(&node.stat), session(&node.stat));
             let owner = owner_text(Owner::parse(&node.data).as_ref(), &[]);
             out.line(match owner.as_ref().or(who.as_ref()) {

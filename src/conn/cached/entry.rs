@@ -119,7 +119,7 @@ pub(super) struct Entry {
     pub(super) value: Value,
     pub(super) ticket: Ticket,
     /// When the request was sent.
-    pub(super) read: Deadline,
+    pub(super) sent: Deadline,
 }
 
 impl Entry {

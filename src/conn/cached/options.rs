@@ -19,15 +19,15 @@ use crate::path::{IntoPath, ZkPath};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CacheOptions {
-    /// The bytes of all entries, at most: paths, data, and 200 bytes for each. By default 64 MiB.
+    /// The size limit for all entries: paths, data, and 200 bytes per entry. By default 64 MiB.
     ///
     /// A burst of new entries can exceed it for a short time.
     pub max_bytes: u64,
     /// How long a cell may be unreachable before its entries are no longer used. By default zero: then
     /// reads wait for the servers, as without a cache.
     ///
-    /// Only replies that were not older than [`acl_bound`](Self::acl_bound) before are used. Those of
-    /// [`preload`](Self::preload) are always.
+    /// Only entries that were not older than [`acl_bound`](Self::acl_bound) when the outage began are used.
+    /// [`preload`](Self::preload) keeps its entries that fresh.
     pub max_stale: Duration,
     /// How long a reply is used before the servers are asked again. By default 5 s.
     ///

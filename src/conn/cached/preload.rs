@@ -11,33 +11,35 @@ use crate::conn::ConnExt as _;
 use crate::path::ZkPath;
 use crate::request::{Op, Read, ReadReply, Reply, Request};
 
-/// Nodes in one request, and lists of children that are read at once.
-const NODES: usize = 1000;
-const LISTS: usize = 64;
+/// The limit for nodes that one `read_many` reads.
+const MAX_NODES_PER_REQUEST: usize = 1000;
+/// The limit for concurrent reads of children.
+const MAX_CONCURRENT_LISTS: usize = 64;
 
 /// The shortest time between two reads of a subtree.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the subtrees of [`CacheOptions::preload`](super::CacheOptions::preload) for as long as `cache`
 /// exists.
 pub(super) fn start(cache: &Arc<Cache>) {
     for path in &cache.options.preload {
         // Without a thread, nodes are read at their first use.
-        let _ = BACKGROUND.spawn(keep(Arc::downgrade(cache), path.clone()));
+        let _ = BACKGROUND.spawn(keep_loaded(Arc::downgrade(cache), path.clone()));
     }
 }
 
-async fn keep(cache: Weak<Cache>, path: ZkPath) {
+/// Loads the subtree `path`, and again before its entries expire or after a gap.
+async fn keep_loaded(cache: Weak<Cache>, path: ZkPath) {
     loop {
         let Some(live) = cache.upgrade() else { return };
         let missed = live.subtrees.missed(path.as_str());
-        let again = (live.options.acl_bound / 2).max(PAUSE);
+        let interval = (live.options.acl_bound / 2).max(MIN_INTERVAL);
         live.preload(path.clone()).await;
         drop(live);
         tokio::select! {
             // An unknown cell may report this again at once.
-            () = missed => sleep(PAUSE).await,
-            () = sleep(again) => {}
+            () = missed => sleep(MIN_INTERVAL).await,
+            () = sleep(interval) => {}
         }
     }
 }
@@ -45,15 +47,15 @@ async fn keep(cache: Weak<Cache>, path: ZkPath) {
 impl Cache {
     /// Reads all nodes at and below `top`, unless they were read a short time ago.
     async fn preload(self: &Arc<Self>, top: ZkPath) {
-        let oldest = self.options.acl_bound / 4;
+        let max_age = self.options.acl_bound / 4;
         let mut level = vec![top];
         while !level.is_empty() {
             let mut parents = Vec::new();
-            for paths in level.chunks(NODES) {
+            for paths in level.chunks(MAX_NODES_PER_REQUEST) {
                 let reads: Vec<Read> = paths.iter().cloned().map(Read::Get).collect();
                 let request = Request::new(Op::Session, paths[0].clone());
                 // After an error, the next round reads them.
-                let Ok(Reply::Many(found)) = self.read_many(&request, reads, oldest).await else {
+                let Ok(Reply::Many(found)) = self.read_many(&request, reads, max_age).await else {
                     return;
                 };
                 parents.extend(paths.iter().zip(found).filter_map(|(path, reply)| match reply {
@@ -67,7 +69,7 @@ impl Cache {
                 let children = conn.children(&path);
                 async move { (path, children.await) }
             });
-            let mut lists = stream::iter(lists).buffered(LISTS);
+            let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_LISTS);
             while let Some((path, children)) = lists.next().await {
                 let names = children.map(|children| children.names).unwrap_or_default();
                 level.extend(names.iter().map(|name| path.child(name)));

@@ -22,10 +22,10 @@ use crate::session::{Session, SessionState};
 use crate::watch::{Event, EventKind, TreeEvent};
 
 /// Delays between attempts to watch a subtree.
-const DELAYS: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
+const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 
-/// With more subtrees, unknown cells are forgotten at once. Callers can name any number of them.
-const SUBTREES: usize = 256;
+/// With more subtrees than this, new unknown cells are not remembered: callers can name any number of them.
+const MAX_SUBTREES: usize = 256;
 
 /// The subtrees with a watch: one for each cell in use, or one in all for a single quorum.
 pub(super) struct Subtrees {
@@ -35,7 +35,7 @@ pub(super) struct Subtrees {
 }
 
 /// A change notification for the `Listener` of a cache.
-pub(crate) enum News<'a> {
+pub(crate) enum Notification<'a> {
     /// A node has changed.
     Changed(&'a Event),
     /// Changes in the subtree of this path may have been missed.
@@ -43,7 +43,7 @@ pub(crate) enum News<'a> {
 }
 
 /// A callback that receives the change notifications of a cache.
-pub(crate) type Listener = Box<dyn Fn(News<'_>) + Send + Sync>;
+pub(crate) type Listener = Box<dyn Fn(Notification<'_>) + Send + Sync>;
 
 /// The state that `Subtrees` shares with its watch tasks.
 struct Shared {
@@ -73,13 +73,13 @@ enum Status {
     Unwatchable,
 }
 
-/// A time in which the watch of a subtree missed no change.
+/// An interval in which the watch of a subtree missed no change.
 #[derive(Debug)]
 pub(super) struct Period {
     session: Session,
     is_over: AtomicBool,
     /// When the connection was found broken.
-    broken: OnceLock<Deadline>,
+    disconnected_at: OnceLock<Deadline>,
 }
 
 /// The watch period and the path's stamp from before a read. The reply is valid while both are current.
@@ -97,8 +97,8 @@ impl Ticket {
         match self.period.session.state() {
             SessionState::Connected => Some(None),
             SessionState::Disconnected => {
-                let broken = self.period.broken.get();
-                Some(Some(broken.map_or(Duration::ZERO, |since| since.elapsed())))
+                let disconnected_at = self.period.disconnected_at.get();
+                Some(Some(disconnected_at.map_or(Duration::ZERO, |since| since.elapsed())))
             }
             _ => None,
         }
@@ -115,7 +115,7 @@ impl Subtrees {
     pub(super) fn ticket(&self, path: &ZkPath) -> Option<Ticket> {
         let subtree = self.of(path.as_str())?;
         let Status::Watched(period) = &*subtree.status.borrow() else { return None };
-        let stamp = self.shared.stamps.now(&subtree.prefix, subtree.rest(path.as_str()));
+        let stamp = self.shared.stamps.now(&subtree.prefix, subtree.relative(path.as_str()));
         Some(Ticket { period: period.clone(), stamp })
     }
 
@@ -126,7 +126,8 @@ impl Subtrees {
 
     /// Waits until reads of `path` can be cached, or never can.
     pub(super) async fn watched(&self, path: &str) {
-        // The second round is for a cell.
+        // The first round may only find that the root has cells. The second then waits for the cell of
+        // `path`.
         for _ in 0..2 {
             let Some(subtree) = self.of(path) else { return };
             let mut status = subtree.status.subscribe();
@@ -162,13 +163,15 @@ impl Subtrees {
     ///
     /// A node may have two paths, as in `/zk/local` and `/zk/nyc`. So the same path in other cells counts
     /// as written, too.
-    pub(super) fn written(&self, request: &Request) {
+    pub(super) fn invalidate_written(&self, request: &Request) {
         let written = |path: &ZkPath, is_created_or_deleted| {
             let path = path.as_str();
-            let Some(rest) = self.of(path).map(|own| own.rest(path).to_string()) else { return };
+            let Some(relative) = self.of(path).map(|own| own.relative(path).to_string()) else {
+                return;
+            };
             let known = self.shared.known.read().unwrap_or_else(PoisonError::into_inner);
             for subtree in known.values() {
-                self.shared.changed(&subtree.prefix, &rest, is_created_or_deleted);
+                self.shared.changed(&subtree.prefix, &relative, is_created_or_deleted);
             }
         };
         match &request.op {
@@ -189,7 +192,7 @@ impl Subtrees {
         if !matches!(*top.status.borrow(), Status::HasCells) {
             return Some(top);
         }
-        // `/zk` has two parts before the name of a cell, and a third slash ends it.
+        // The root of a cell is `/zk/<cell>`: everything before the third slash.
         let end = path.match_indices('/').nth(2).map_or(path.len(), |(end, _)| end);
         let cell = &path[..end];
         (cell.matches('/').count() == 2).then(|| self.subtree(cell))
@@ -227,7 +230,7 @@ impl Subtrees {
 impl Shared {
     /// Watches `subtree` until the connection is closed.
     async fn follow(self: Arc<Self>, subtree: &Arc<Subtree>, root: &ZkPath) {
-        let (mut delays, mut is_new) = (DELAYS, true);
+        let (mut delays, mut is_new) = (WATCH_BACKOFF, true);
         let end = loop {
             let err = match self.follow_session(subtree, root).await {
                 Ok(()) => {
@@ -253,7 +256,7 @@ impl Shared {
     /// Removes the subtree `root` if there are too many. Returns whether it did.
     fn forget_if_full(&self, root: &ZkPath) -> bool {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        known.len() > SUBTREES && known.remove(root.as_str()).is_some()
+        known.len() > MAX_SUBTREES && known.remove(root.as_str()).is_some()
     }
 
     /// Watches `subtree` until the session ends.
@@ -265,30 +268,30 @@ impl Shared {
         let mut tree = self.conn.watch_tree(root).await?;
         let session = self.conn.session(root).await?;
         let gap = Arc::new(Notify::new());
-        let (shared, changed, session_of, missed) =
+        let (shared, changed, callback_session, missed) =
             (self.clone(), subtree.clone(), session.clone(), gap.clone());
         let top = root.clone();
         tree.deliver_to(move |event| match event {
             TreeEvent::Changed(event) => {
                 let is_set = event.kind == EventKind::DataChanged;
-                shared.changed(&changed.prefix, changed.rest(event.path.as_str()), !is_set);
-                (shared.listener)(News::Changed(&event));
+                shared.changed(&changed.prefix, changed.relative(event.path.as_str()), !is_set);
+                (shared.listener)(Notification::Changed(&event));
             }
             _ => {
-                changed.begin(&session_of);
-                (shared.listener)(News::Missed(&top));
+                changed.start_period(&callback_session);
+                (shared.listener)(Notification::Missed(&top));
                 missed.notify_one();
             }
         });
-        subtree.begin(&session);
-        (self.listener)(News::Missed(root));
+        subtree.start_period(&session);
+        (self.listener)(Notification::Missed(root));
         loop {
             tokio::select! {
-                // Only the end of the session is left.
+                // Events go to the callback above, so `next` returns only at the end of the session.
                 _ = tree.next() => return Ok(()),
                 () = session.disconnected() => {
                     if let Status::Watched(period) = &*subtree.status.borrow() {
-                        period.broken.get_or_init(Deadline::now);
+                        period.disconnected_at.get_or_init(Deadline::now);
                     }
                     tokio::select! {
                         _ = tree.next() => return Ok(()),
@@ -310,17 +313,17 @@ impl Shared {
 
 impl Subtree {
     /// The part of `path` below the root; empty for the root itself.
-    fn rest<'a>(&self, path: &'a str) -> &'a str {
+    fn relative<'a>(&self, path: &'a str) -> &'a str {
         path.get(self.prefix.len()..).unwrap_or_default().trim_end_matches('/')
     }
 
     /// Starts a period. All earlier entries are outdated.
-    fn begin(&self, session: &Session) {
+    fn start_period(&self, session: &Session) {
         let session = session.clone();
         self.set(Status::Watched(Arc::new(Period {
             session,
             is_over: AtomicBool::new(false),
-            broken: OnceLock::new(),
+            disconnected_at: OnceLock::new(),
         })));
     }
 

@@ -9,11 +9,11 @@ fn set(quorums: &[&str]) -> Replicas {
 #[test]
 fn quorums_may_change_addresses_but_not_places() {
     let before = set(&["a:1", "b:1", "c:1"]);
-    assert!(moves_in_place(&before, &before));
-    assert!(moves_in_place(&before, &set(&["a:1", "b:2", "c:1"])));
+    assert!(differs_only_in_addresses(&before, &before));
+    assert!(differs_only_in_addresses(&before, &set(&["a:1", "b:2", "c:1"])));
     for after in [&["b:1", "a:1", "c:1"][..], &["a:1", "b:1"], &["b:1", "d:1", "c:1"]] {
-        assert!(!moves_in_place(&before, &set(after)), "{after:?}");
+        assert!(!differs_only_in_addresses(&before, &set(after)), "{after:?}");
     }
     let others = Replicas { require: Require::AtLeast(1), ..before.clone() };
-    assert!(!moves_in_place(&before, &others));
+    assert!(!differs_only_in_addresses(&before, &others));
 }

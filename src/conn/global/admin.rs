@@ -30,18 +30,18 @@ pub enum Existing {
 /// The role of a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It takes the writes of clients.
+    /// The quorum takes the writes of clients.
     Primary,
-    /// It follows the primary.
+    /// The quorum follows the primary.
     Replica,
 }
 
 /// How far a replica is behind the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// The time since it was last known to be up to date. Clocks of hosts must agree.
+    /// The time since the replica was last known to be up to date. Clocks of hosts must agree.
     pub time: Duration,
-    /// The number of writes that it lacks. Those of other tools are counted by batches.
+    /// The number of writes that the replica lacks. Writes of other tools are counted by batches.
     pub changes: u32,
 }
 
@@ -53,7 +53,7 @@ pub struct QuorumStatus {
     pub role: Option<(Role, u64)>,
     /// The lag of a replica that has completed a copy from the present primary.
     pub lag: Option<Lag>,
-    /// Whether it has a whole copy of the tree, with all sequence counters.
+    /// Whether the quorum has a whole copy of the tree, with all sequence counters.
     pub is_complete: bool,
     /// Host and process id of its replicator.
     pub replicator: Option<String>,
@@ -72,7 +72,7 @@ impl GlobalConn {
     ///
     /// # Cancel safety
     ///
-    /// Another call does the rest.
+    /// After a drop, another call finishes the setup.
     pub async fn init(&self) -> Result<(), Error> {
         self.init_with(Existing::Refuse).await
     }
@@ -143,13 +143,13 @@ impl Shared {
             .ok_or(self.error(ErrorKind::BadArguments, why))
     }
 
-    fn request(&self) -> Request {
+    fn admin_request(&self) -> Request {
         Request::new(Op::Session, self.options.home.clone()).with_timeout(self.options.wait)
     }
 
-    /// Returns the primary, whose identity has not changed before this call.
+    /// Returns the route to the primary, after a fresh read has shown that its identity is unchanged.
     pub(super) async fn current_route(self: &Arc<Self>) -> Result<Arc<Route>, Error> {
-        let request = self.request();
+        let request = self.admin_request();
         while !request.deadline.is_past() {
             self.call(request.clone(), None).await?;
             let Some(route) = self.route.borrow().clone() else {
@@ -158,7 +158,7 @@ impl Shared {
             };
             match self.read_fresh(route.index).await? {
                 Some(now) if now.version == route.version => return Ok(route),
-                _ => self.forget(&route),
+                _ => self.invalidate_route(&route),
             }
         }
         Err(self.error(ErrorKind::NotSent, "the primary does not answer"))
@@ -171,7 +171,7 @@ impl Shared {
         paths: &[ZkPath],
         enough: impl Fn(&[usize]) -> bool,
     ) -> Result<(), Error> {
-        let request = self.request();
+        let request = self.admin_request();
         let position = (route.identity.term, self.announce(route, &request, paths).await?);
         self.wait_for(position, paths, enough, request.deadline).await
     }
@@ -191,9 +191,10 @@ impl Shared {
         Err(self.error(ErrorKind::Contended, "another client changes the members; try again"))
     }
 
+    /// Surveys the quorums and makes the next change that `enroll` needs. Returns `false` if none is left.
     async fn enroll_step(&self, existing: Existing) -> Result<bool, Error> {
         let (survey, count) = (Survey::take(self, |_| false).await, self.quorums.len());
-        survey.silent().map_or(Ok(()), Err)?;
+        survey.first_error().map_or(Ok(()), Err)?;
         let primary = if survey.is_new() { None } else { Some(survey.primary()?) };
         let mut joining = Vec::new();
         for index in (0..count).filter(|index| *index != primary.map_or(0, |it| it.index)) {
@@ -254,7 +255,7 @@ impl Shared {
             return Ok(());
         };
         let advice = "check the order of the quorums, or overwrite it with `zk global init CELL --take-over`";
-        Err(self.wrong(index, &format!("has nodes, such as {}; {advice}", node.path)))
+        Err(self.wrong_quorum(index, &format!("has nodes, such as {}; {advice}", node.path)))
     }
 
     async fn create_identity(
@@ -272,9 +273,11 @@ impl Shared {
         let applied = json(&Applied { term, ..Applied::default() });
         if let Ok(Some(old)) = &survey.answers[index] {
             return self
-                .change(old, Multi::new().set(options.applied(), applied, Version::Any), |it| {
-                    *it = identity
-                })
+                .update_identity(
+                    old,
+                    Multi::new().set(options.applied(), applied, Version::Any),
+                    |it| *it = identity,
+                )
                 .await;
         }
         let nodes = [
@@ -302,7 +305,7 @@ impl Shared {
             changed != it.identity
         });
         for member in &members {
-            self.change(member, Multi::new(), &change).await?;
+            self.update_identity(member, Multi::new(), &change).await?;
         }
         Ok(!members.is_empty())
     }
@@ -336,7 +339,7 @@ impl Shared {
         };
         match (survey.primary(), id) {
             (Ok(primary), _) if primary.index == index => {
-                status.problem = primary.identity.sealed.map(|_| self.sealed(index))
+                status.problem = primary.identity.sealed.map(|_| self.sealed_error(index))
             }
             (Err(err), Some(id)) if survey.newest().is_ok_and(|it| it.primary == *id) => {
                 status.problem = Some(err)
@@ -362,8 +365,9 @@ impl Shared {
                     Lag { time: if is_current { Duration::ZERO } else { age }, changes }
                 });
                 let skipped = own.and_then(|it| it.applied.skipped.first());
-                let skipped = skipped
-                    .map(|path| self.error(ErrorKind::NotReplicated, self.skipped(index, path)));
+                let skipped = skipped.map(|path| {
+                    self.error(ErrorKind::NotReplicated, self.skipped_message(index, path))
+                });
                 status.problem = status.problem.or(skipped);
             }
             _ => {}

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures::stream::StreamExt as _;
 
 use super::Shared;
-use super::compare::{Pairs, unshared_children};
+use super::compare::{Pairs, children_only_in};
 use super::nodes::{Applied, Beat, Position, json};
 use super::survey::Member;
 use crate::conn::bound::BoundConn;
@@ -22,11 +22,11 @@ use crate::tree::batch::{Batch, counter_step};
 use crate::tree::{self, Entry, Pair, ScanOptions, hidden_acl};
 
 /// How many nodes are read at once.
-pub(super) const CHUNK: usize = 256;
-/// How far a round raises a sequence counter. A very high counter must not delay other writes.
-const RAISE: u32 = 500;
+pub(super) const CHUNK_SIZE: usize = 256;
+/// How far a round raises one sequence counter at most. A very high counter must not delay other writes.
+const MAX_COUNTER_STEPS: u32 = 500;
 /// How many skipped subtrees are listed. If there are more, the whole tree counts as skipped.
-const SKIPPED: usize = 16;
+const MAX_SKIPPED: usize = 16;
 
 /// The writer that brings nodes of one replica up to date with the primary.
 pub(super) struct Copier<'a> {
@@ -34,7 +34,7 @@ pub(super) struct Copier<'a> {
     pub(super) primary: &'a dyn Conn,
     conn: BoundConn<Arc<dyn Conn>>,
     pub(super) replica: Member,
-    /// The next value of [`Applied::skipped`].
+    /// The next value of [`Applied::skipped_message`].
     pub(super) skipped: Vec<ZkPath>,
     /// Nodes whose sequence counters are too low on the replica.
     lagging: BTreeSet<ZkPath>,
@@ -49,7 +49,7 @@ struct Plan {
 
 impl Plan {
     fn push<const N: usize>(&mut self, ops: [MultiOp; N]) {
-        let mut batch = self.batches.pop_if(|last| last.takes(&ops)).unwrap_or_default();
+        let mut batch = self.batches.pop_if(|last| last.can_add(&ops)).unwrap_or_default();
         batch.extend(ops);
         self.batches.push(batch);
     }
@@ -62,8 +62,8 @@ impl<'a> Copier<'a> {
         Copier { shared, primary, conn, replica, skipped, lagging: BTreeSet::new() }
     }
 
-    /// Makes the batches of earlier replicators fail.
-    pub(super) async fn claim(&mut self) -> Result<(), Error> {
+    /// Raises the version of `applied`, so that the batches of earlier replicators fail.
+    pub(super) async fn fence(&mut self) -> Result<(), Error> {
         self.send(Vec::new(), None).await
     }
 
@@ -74,7 +74,7 @@ impl<'a> Copier<'a> {
         self.shared.read_pairs(self.primary, &self.conn, paths.collect()).await
     }
 
-    /// Copies `paths`, and what has changed in each subtree of `scans` since its zxid.
+    /// Copies `paths`. For each `(root, zxid)` in `scans`, also copies the changes below `root` since `zxid`.
     pub(super) async fn copy_many(
         &mut self,
         scans: Vec<(ZkPath, i64)>,
@@ -97,31 +97,31 @@ impl<'a> Copier<'a> {
                     }
                     Err(err) => return Err(err),
                 }
-                if paths.len() >= CHUNK {
-                    self.copy_with_lists(std::mem::take(&mut paths)).await?;
+                if paths.len() >= CHUNK_SIZE {
+                    self.copy_and_prune(std::mem::take(&mut paths)).await?;
                 }
             }
         }
-        self.copy_with_lists(paths).await?;
+        self.copy_and_prune(paths).await?;
         // Counters come last, because each copied child raises them.
-        for chunk in Vec::from_iter(std::mem::take(&mut self.lagging)).chunks(CHUNK) {
-            self.copy(self.read(chunk).await?, RAISE, None).await?;
+        for chunk in Vec::from_iter(std::mem::take(&mut self.lagging)).chunks(CHUNK_SIZE) {
+            self.copy(self.read(chunk).await?, MAX_COUNTER_STEPS, None).await?;
         }
         Ok(())
     }
 
     /// Copies `paths`, and deletes their children that only the replica has.
-    async fn copy_with_lists(&mut self, paths: Vec<ZkPath>) -> Result<(), Error> {
-        for chunk in paths.chunks(CHUNK) {
+    async fn copy_and_prune(&mut self, paths: Vec<ZkPath>) -> Result<(), Error> {
+        for chunk in paths.chunks(CHUNK_SIZE) {
             let pairs = self.read(chunk).await?;
             let is_parent = |path: &&ZkPath| matches!(pairs.get(*path), Some(Some(Pair { source: Some(_), target: Some(it), .. })) if it.stat.num_children > 0);
             let lists = chunk
                 .iter()
                 .filter(is_parent)
-                .map(|path| unshared_children(&self.conn, self.primary, path));
+                .map(|path| children_only_in(&self.conn, self.primary, path));
             let extra = futures::future::try_join_all(lists.collect::<Vec<_>>()).await?.concat();
             self.copy(pairs, 0, None).await?;
-            for chunk in extra.chunks(CHUNK) {
+            for chunk in extra.chunks(CHUNK_SIZE) {
                 self.copy(self.read(chunk).await?, 0, None).await?;
             }
         }
@@ -135,20 +135,22 @@ impl<'a> Copier<'a> {
         position: Position,
         beat: Beat,
     ) -> Result<BTreeSet<ZkPath>, Error> {
-        self.copy(pairs, RAISE, Some((position, beat))).await?;
+        self.copy(pairs, MAX_COUNTER_STEPS, Some((position, beat))).await?;
         Ok(std::mem::take(&mut self.lagging))
     }
 
     /// Writes `pairs`. A node that the replica refuses is skipped, and the others are tried again.
+    ///
+    /// If `end` is set, the last batch stores it as the replica's new position and round.
     async fn copy(
         &mut self,
         mut pairs: Pairs,
-        raise: u32,
+        max_steps: u32,
         end: Option<(Position, Beat)>,
     ) -> Result<(), Error> {
         use ErrorKind::{InvalidAcl, NoAuth, QuotaExceeded, TooLarge};
         loop {
-            let err = match self.write(&pairs, raise, end).await {
+            let err = match self.write(&pairs, max_steps, end).await {
                 Err(err)
                     if matches!(err.kind(), NoAuth | InvalidAcl | QuotaExceeded | TooLarge) =>
                 {
@@ -172,7 +174,9 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Sets the changed access list of `refused` or its parent, which may allow the write. Returns whether it did.
+    /// Copies the changed ACL that is nearest at or above `refused`, which may allow the refused write.
+    ///
+    /// Returns whether an ACL was set.
     async fn set_acls_first(&self, pairs: &Pairs, refused: &ZkPath) -> bool {
         let changed =
             pairs.values().flatten().rfind(|pair| refused.is_in(&pair.path) && pair.acl_differs());
@@ -187,18 +191,18 @@ impl<'a> Copier<'a> {
     async fn write(
         &mut self,
         pairs: &Pairs,
-        raise: u32,
+        max_steps: u32,
         end: Option<(Position, Beat)>,
     ) -> Result<(), Error> {
-        let Plan { mut batches, acls } = self.plan(pairs, raise).await?;
+        let Plan { mut batches, acls } = self.plan(pairs, max_steps).await?;
         // The position moves with the last batch, unless access lists follow it.
         let last = batches.pop_if(|_| acls.is_empty()).unwrap_or_default().ops;
         for batch in batches {
             self.send(batch.ops, None).await?;
         }
         if !acls.is_empty() {
-            // They cannot be part of a batch, so a replaced replicator must fail right before them.
-            self.claim().await?;
+            // A batch cannot set ACLs. An empty batch first checks that this replicator is still current.
+            self.fence().await?;
         }
         let acls: Vec<_> = acls
             .into_iter()
@@ -211,7 +215,7 @@ impl<'a> Copier<'a> {
     /// Plans the writes for `pairs`.
     ///
     /// The nodes were read at different moments, so all nodes below an absent node count as absent.
-    async fn plan(&mut self, pairs: &Pairs, raise: u32) -> Result<Plan, Error> {
+    async fn plan(&mut self, pairs: &Pairs, max_steps: u32) -> Result<Plan, Error> {
         // For each node that the replica has after the plan: how far its counter is behind.
         let (mut plan, mut lags) = (Plan::default(), BTreeMap::<ZkPath, u32>::new());
         for (path, pair) in pairs {
@@ -256,8 +260,8 @@ impl<'a> Copier<'a> {
                         plan.push([MultiOp::Set { path, data, version: Version::Any }]);
                     }
                 }
-                ephemeral => {
-                    if ephemeral.is_some() {
+                absent_or_ephemeral => {
+                    if absent_or_ephemeral.is_some() {
                         plan.push(delete(path.clone()));
                     }
                     plan.push([MultiOp::Create {
@@ -272,8 +276,8 @@ impl<'a> Copier<'a> {
             }
         }
         for (path, lag) in lags {
-            (0..lag.min(raise)).for_each(|_| plan.push(counter_step(&path)));
-            self.lagging.extend((lag > raise).then_some(path));
+            (0..lag.min(max_steps)).for_each(|_| plan.push(counter_step(&path)));
+            self.lagging.extend((lag > max_steps).then_some(path));
         }
         Ok(plan)
     }
@@ -282,7 +286,7 @@ impl<'a> Copier<'a> {
         if !self.skipped.iter().any(|skipped| path.is_in(skipped)) {
             self.skipped.push(path.clone());
         }
-        if self.skipped.len() > SKIPPED {
+        if self.skipped.len() > MAX_SKIPPED {
             self.skipped = vec![self.shared.options.top.clone()];
         }
     }
@@ -311,7 +315,8 @@ impl<'a> Copier<'a> {
             Version::Exact(version),
         );
         batch.extend(ops);
-        // A batch that is too large has only one node.
+        // An error without an index, such as `TooLarge`, is blamed on the first node. A batch that is too
+        // large has only that node.
         self.conn
             .multi(batch)
             .await

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::stream::StreamExt as _;
 
-use super::apply::CHUNK;
+use super::apply::CHUNK_SIZE;
 use super::route::Route;
 use super::{GlobalConn, Shared};
 use crate::background::sleep;
@@ -73,14 +73,14 @@ impl GlobalConn {
             || shared.has_replicator(index).await;
         let follows = repairs || (is_valid && has_replicator);
         let (source, target) = shared.trees(&route, index, &path);
-        let mut chunks = tree::diff(&source, &target, Aspects::default()).chunks(CHUNK);
+        let mut chunks = tree::diff(&source, &target, Aspects::default()).chunks(CHUNK_SIZE);
         while let Some(chunk) = chunks.next().await {
             let mut pairs = match if_exists(chunk.into_iter().collect())? {
                 Some(pairs) => pairs,
-                None => shared.differing(&route, index, [path.clone()].into()).await?,
+                None => shared.read_differences(&route, index, [path.clone()].into()).await?,
             };
             if follows {
-                pairs = shared.lasting(&route, index, pairs).await?;
+                pairs = shared.lasting_differences(&route, index, pairs).await?;
             }
             if repairs {
                 let paths: Vec<_> = pairs.iter().map(|pair| pair.path.clone()).collect();
@@ -122,17 +122,19 @@ impl Shared {
                 paths.insert((*path).clone());
                 if let Op::Children(_) = op {
                     let (missing, extra) = tokio::try_join!(
-                        unshared_children(primary, replica, path),
-                        unshared_children(replica, primary, path)
+                        children_only_in(primary, replica, path),
+                        children_only_in(replica, primary, path)
                     )?;
                     paths.extend([missing, extra].concat());
                 }
             }
-            let mut pairs = self.differing(route, index, paths).await?;
+            let mut pairs = self.read_differences(route, index, paths).await?;
             pairs.retain(|pair| {
                 pair.clone().into_difference(Aspects { acl: true, counters: false }).is_some()
             });
-            let Some(pair) = self.lasting(route, index, pairs).await?.pop() else { return Ok(()) };
+            let Some(pair) = self.lasting_differences(route, index, pairs).await?.pop() else {
+                return Ok(());
+            };
             let why = format!(
                 "quorum {} differs at {}; see `zk global diff /zk/CELL`",
                 index + 1,
@@ -153,7 +155,7 @@ impl Shared {
         }
     }
 
-    async fn differing(
+    async fn read_differences(
         &self,
         route: &Route,
         index: usize,
@@ -166,8 +168,8 @@ impl Shared {
             .collect())
     }
 
-    /// Returns those of `pairs` that are unchanged after the replica has caught up.
-    async fn lasting(
+    /// Lets the replica catch up, and returns the `pairs` that still differ in the same way.
+    async fn lasting_differences(
         &self,
         route: &Route,
         index: usize,
@@ -177,12 +179,12 @@ impl Shared {
             self.flush(route, &[], |have| have.contains(&index)).await?;
         }
         let again = self
-            .differing(route, index, pairs.iter().map(|pair| pair.path.clone()).collect())
+            .read_differences(route, index, pairs.iter().map(|pair| pair.path.clone()).collect())
             .await?;
         Ok(again.into_iter().filter(|pair| pairs.contains(pair)).collect())
     }
 
-    /// Reads the replicated ones of `paths` on both quorums. Ephemeral nodes of the primary count as absent.
+    /// Reads the replicated `paths` on both quorums. Ephemeral nodes of the primary count as absent.
     pub(super) async fn read_pairs(
         &self,
         primary: &dyn Conn,
@@ -216,7 +218,7 @@ async fn read(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Option<Entry>, Er
 }
 
 /// Returns the children of `path` that `one` has and `other` lacks.
-pub(super) async fn unshared_children(
+pub(super) async fn children_only_in(
     one: &dyn Conn,
     other: &dyn Conn,
     path: &ZkPath,

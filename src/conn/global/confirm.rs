@@ -3,8 +3,8 @@
 //! One observer per replica reads its position (the last applied write) for all waiting writes.
 //!
 //! A replica has a write if its position and its heartbeat on the primary are both at least that write.
-//! The position alone is not enough: a restored primary gives out old zxids again. But it gets no more
-//! heartbeats, so both are read after the write.
+//! The position alone is not enough, because a restored primary gives out old zxids again. Such a primary
+//! gets no more heartbeats, so the observer reads both values after the write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,23 +21,24 @@ use crate::error::{Error, ErrorKind};
 use crate::path::ZkPath;
 
 /// How long `close` waits for replicas to get the last write.
-const LAST_WRITE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The channels between the waiting writes and the observers of the replicas.
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// The newest write of this connection.
     pub(super) written: watch::Sender<Option<Position>>,
-    /// Has a receiver for each confirmed write that has not returned.
+    /// Has a receiver for each write that needs confirmation and has not returned yet.
     pub(super) in_progress: watch::Sender<()>,
-    /// The number of waits so far.
+    /// The number of calls of `wait_for` that had to wait. Each makes the observers read again.
     waits: watch::Sender<u64>,
-    seen: watch::Sender<BTreeMap<usize, Seen>>,
+    /// The progress of each replica, by quorum index.
+    seen: watch::Sender<BTreeMap<usize, Progress>>,
 }
 
 /// The progress of one replica, as its observer last read it.
-struct Seen {
-    /// The number of waits before the replica was read.
+struct Progress {
+    /// The value of `Confirmations::waits` before the read. Later waits must not rely on this read.
     waits: u64,
     position: Option<Position>,
     skipped: Vec<ZkPath>,
@@ -59,13 +60,13 @@ impl Shared {
         }
         let mut number = 0;
         waits.send_modify(|waits| (*waits, number) = (*waits + 1, *waits + 1));
-        let reached = |it: &Seen| {
+        let reached = |it: &Progress| {
             it.waits >= number && it.position.is_some_and(|at| at.0 == position.0 && at >= position)
         };
-        let skipped = |it: &Seen| {
+        let skipped = |it: &Progress| {
             it.skipped.iter().find(|top| paths.iter().any(|path| path.is_in(top))).cloned()
         };
-        let has = |it: &Seen| reached(it) && skipped(it).is_none();
+        let has = |it: &Progress| reached(it) && skipped(it).is_none();
         let confirmed = until(seen, |seen| {
             let have: Vec<_> =
                 seen.iter().filter(|(_, it)| has(it)).map(|(index, _)| *index).collect();
@@ -90,13 +91,13 @@ impl Shared {
         let reasons =
             lacking.map(|(index, replica)| match (replica, seen.get(&index).and_then(skipped)) {
                 (Err(err), _) => reason(&err),
-                (_, Some(path)) => self.skipped(index, &path),
+                (_, Some(path)) => self.skipped_message(index, &path),
                 _ => format!("quorum {} has not caught up; see `zk global status CELL`", index + 1),
             });
         Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
     }
 
-    pub(super) fn skipped(&self, index: usize, path: &ZkPath) -> String {
+    pub(super) fn skipped_message(&self, index: usize, path: &ZkPath) -> String {
         format!(
             "the replicator cannot copy {path} to quorum {}; run `zk global follow CELL` with all rights",
             index + 1
@@ -105,16 +106,16 @@ impl Shared {
 
     /// Waits until all writes have returned, and the replicas that answer have them.
     pub(super) async fn finish_writes(&self) {
-        let deadline = Deadline::after(LAST_WRITE);
-        let is_away = |all: &Vec<Result<_, _>>| {
+        let deadline = Deadline::after(CLOSE_TIMEOUT);
+        let is_any_down = |all: &Vec<Result<_, _>>| {
             all.iter().flatten().count() + 1 < all.len() || self.route.borrow().is_none()
         };
-        let hopeless = async {
-            sleep(LAST_WRITE).await;
-            until(&self.replicas, |all| is_away(all).then_some(())).await;
+        let quorum_down = async {
+            sleep(CLOSE_TIMEOUT).await;
+            until(&self.replicas, |all| is_any_down(all).then_some(())).await;
         };
         // Each of these writes has a deadline.
-        tokio::select! { () = self.confirmations.in_progress.closed() => {}, () = hopeless => {} }
+        tokio::select! { () = self.confirmations.in_progress.closed() => {}, () = quorum_down => {} }
         let (written, replicas) =
             (*self.confirmations.written.borrow(), self.replicas.borrow().iter().flatten().count());
         if let Some(position) = written {
@@ -166,10 +167,10 @@ impl Shared {
         let position = applied.filter(|(term, _)| *term == route.identity.term).min(beat);
         let lacks_writes = applied < wanted || !skipped.is_empty();
         seen.send_modify(|seen| {
-            drop(seen.insert(index, Seen { waits: before, position, skipped }))
+            drop(seen.insert(index, Progress { waits: before, position, skipped }))
         });
         tokio::select! {
-            // The heartbeat comes first, so reading again for it would only delay the next read.
+            // A round writes its heartbeat before its batch, so it is usually enough to wait for the batch.
             _ = next_batch, if lacks_writes => {}
             _ = next_beat, if beat < applied => {}
             () = until(waits, |now| (*now > before).then_some(())) => {}

@@ -43,7 +43,7 @@ pub(super) struct Identity {
     pub(super) require: usize,
     /// How many members a promotion must seal to find every confirmed write.
     pub(super) needed: usize,
-    /// Set by a promotion: writes of older terms than this are refused.
+    /// The term of the promotion that has sealed this quorum. Writes of older terms are refused.
     pub(super) sealed: Option<Term>,
     /// Set if an operator must decide about this quorum.
     pub(super) blocked: Option<Blocked>,
@@ -52,8 +52,9 @@ pub(super) struct Identity {
 /// The reason why a quorum is out of use until an operator acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Blocked {
+    /// The quorum was restored from an old backup.
     Restored,
-    /// It was the primary, and missed a promotion.
+    /// The quorum was the primary, and missed a promotion.
     Replaced,
 }
 
@@ -75,8 +76,8 @@ pub(super) struct Applied {
 }
 
 impl Applied {
-    /// Returns the position if the tree is exactly that of the primary at this write.
-    pub(super) fn exact(&self) -> Option<Position> {
+    /// Returns the position, if the replica's tree is exactly the primary's tree at that position.
+    pub(super) fn exact_position(&self) -> Option<Position> {
         self.position.filter(|at| (self.term, self.newest) <= *at && self.is_complete())
     }
 
@@ -102,7 +103,9 @@ pub(super) struct Beat {
 /// If the replica's `Applied` names neither round, one of the two quorums was restored.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Heartbeat {
+    /// The last complete round.
     pub(super) finished: Beat,
+    /// The id of the round that was started last.
     pub(super) started: u32,
 }
 
@@ -145,7 +148,7 @@ impl GlobalOptions {
     }
 
     /// Returns the path that `note` names.
-    pub(super) fn noted(&self, note: &ZkPath) -> Option<ZkPath> {
+    pub(super) fn path_of_note(&self, note: &ZkPath) -> Option<ZkPath> {
         let name = note.name().strip_prefix("note-").filter(|_| note.is_in(&self.home))?;
         ZkPath::new(String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?).ok()
     }

@@ -31,18 +31,18 @@ pub struct GlobalOptions {
     /// The access list of created nodes without one of their own. Set it here, not for the sessions.
     pub acl: Vec<Acl>,
     /// Whether new quorums are set up at the first call, because they are in memory.
-    pub(crate) inits_itself: bool,
+    pub(crate) auto_init: bool,
 }
 
 /// Whether a connection becomes the replicator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replicate {
-    /// It leaves the work to other connections.
+    /// The connection leaves replication to other connections.
     Never,
-    /// It does if there is no working replicator.
+    /// The connection replicates if there is no working replicator.
     #[default]
     IfNeeded,
-    /// It also takes over from connections without this setting, as `zk global follow` does.
+    /// The connection also takes over from those without this setting, as `zk global follow` does.
     Preferred,
 }
 
@@ -57,7 +57,7 @@ impl Default for GlobalOptions {
             max_request: None,
             wait: Deadline::DEFAULT,
             acl: Vec::new(),
-            inits_itself: false,
+            auto_init: false,
         }
     }
 }
@@ -87,7 +87,7 @@ impl GlobalOptions {
         GlobalOptions { top, ..self }
     }
 
-    /// Returns `require` as a number, for a cell with so many `quorums`.
+    /// Returns `require` as a number of replicas, for a cell of `quorums` quorums.
     pub(super) fn required(&self, quorums: usize) -> usize {
         let replicas = quorums.saturating_sub(1);
         if let Require::AtLeast(count) = self.require { count.min(replicas) } else { replicas }

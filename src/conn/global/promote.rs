@@ -39,28 +39,31 @@ impl GlobalConn {
     /// # Cancel safety
     ///
     /// After a drop or the error of a quorum, writes may be refused until another promotion has finished.
-    /// That one can also choose the old primary.
-    pub async fn promote(&self, how: Promotion) -> Result<usize, Error> {
+    /// The next promotion may also choose the old primary.
+    pub async fn promote(&self, promotion: Promotion) -> Result<usize, Error> {
         for _ in 0..3 {
-            match self.promote_once(how).await {
+            match self.promote_once(promotion).await {
                 // Clients may still act on an earlier promotion.
                 Err(err)
                     if matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::BadVersion) => {}
                 done => return done,
             }
         }
-        self.promote_once(how).await
+        self.promote_once(promotion).await
     }
 
-    async fn promote_once(&self, mut how: Promotion) -> Result<usize, Error> {
+    async fn promote_once(&self, mut promotion: Promotion) -> Result<usize, Error> {
         let shared = &self.0;
-        how.quorum.map(|number| shared.index(number)).transpose()?;
+        promotion.quorum.map(|number| shared.index(number)).transpose()?;
         if shared.route.borrow().is_some() {
-            // An earlier promotion ends a session of this connection. That must not happen in the middle.
+            // After an earlier promotion, this connection ends its session on the old primary. Let that
+            // happen now, not in the middle of this promotion.
             let _ = tokio::time::timeout(GRACE, shared.current_route()).await;
         }
         let mut survey = Survey::take(shared, |it| {
-            how.old_primary_is_off && !how.accept_loss && shared.choose(it, how).is_ok()
+            promotion.old_primary_is_off
+                && !promotion.accept_loss
+                && shared.choose(it, promotion).is_ok()
         })
         .await;
         let newest = survey.newest()?.clone();
@@ -71,23 +74,24 @@ impl GlobalConn {
         let term = Term { epoch: epochs.max().unwrap_or_default() + 1, id: random() };
         let has_old_primary =
             survey.members().iter().any(|it| it.identity.member == newest.primary);
-        if !has_old_primary && !how.old_primary_is_off {
+        if !has_old_primary && !promotion.old_primary_is_off {
             let why = "the old primary was not found; make sure that no client reaches it, and add --old-primary-is-off";
             return Err(shared.error(ErrorKind::WrongQuorum, why));
         }
         match survey.primary().cloned() {
             Ok(old)
                 if survey.members().iter().all(|it| it.identity.sealed.is_none())
-                    && !how.accept_loss =>
+                    && !promotion.accept_loss =>
             {
-                shared.check_count(&survey, how)?;
-                let index = shared.choose(&survey, Promotion { accept_loss: true, ..how })?.index;
-                how.quorum = Some(index + 1);
+                shared.check_count(&survey, promotion)?;
+                let index =
+                    shared.choose(&survey, Promotion { accept_loss: true, ..promotion })?.index;
+                promotion.quorum = Some(index + 1);
                 survey.answers[old.index] =
                     Ok(Some(self.hand_over(&old, &survey, index, term).await?));
             }
-            // A refusal should change nothing.
-            _ => drop(shared.choose(&survey, how)?),
+            // Checks the choice before sealing, so that a refused promotion changes nothing.
+            _ => drop(shared.choose(&survey, promotion)?),
         }
         let unsealed = survey.members().into_iter().filter(|it| it.identity.sealed != Some(term));
         for member in
@@ -96,12 +100,12 @@ impl GlobalConn {
             let index = member.index;
             survey.answers[index] = Ok(Some(member));
         }
-        let winner = shared.choose(&survey, how)?;
+        let winner = shared.choose(&survey, promotion)?;
         let state = Multi::new().set(shared.options.applied(), json(&winner.state()), Version::Any);
         let (member, primary) = (winner.identity.member.clone(), winner.identity.member.clone());
         let identity = Identity { member, primary, term, sealed: None, blocked: None, ..newest };
         shared
-            .change(winner, state.set(shared.options.writes(), "", Version::Any), |it| {
+            .update_identity(winner, state.set(shared.options.writes(), "", Version::Any), |it| {
                 *it = identity
             })
             .await?;
@@ -112,7 +116,7 @@ impl GlobalConn {
                     && primary.identity.term == term
                     && shared.check_replica(&primary.identity, it).is_ok()
             });
-            // Where this fails, the replicator does it.
+            // If an adoption fails, the replicator of that replica repeats it.
             join_all(others.into_iter().map(|it| shared.adopt(&primary, it)).collect::<Vec<_>>())
                 .await;
         }
@@ -133,20 +137,21 @@ impl GlobalConn {
         if index != old.index
             && let Some(path) = survey.replica(index)?.applied.skipped.first()
         {
-            return Err(shared.error(ErrorKind::WrongQuorum, shared.skipped(index, path)));
+            return Err(shared.error(ErrorKind::WrongQuorum, shared.skipped_message(index, path)));
         }
         if !survey.replica(index).map_or(index == old.index, |it| it.applied.is_complete()) {
-            return Err(
-                shared.wrong(index, "has no complete copy yet; `zk global init CELL` waits for it")
-            );
+            return Err(shared.wrong_quorum(
+                index,
+                "has no complete copy yet; `zk global init CELL` waits for it",
+            ));
         }
-        // Writes stop only when the replica is close.
+        // The replica catches up before the seal, so that writes are refused only briefly.
         shared.flush(&*shared.current_route().await?, &[], enough).await?;
         let sealed = shared.seal(old, term).await?;
         let last = (old.identity.term, sealed.writes.mzxid);
         let caught_up =
             shared.wait_for(last, &[], enough, Deadline::after(shared.options.wait)).await;
-        caught_up.map(|()| sealed).map_err(|_| shared.sealed(old.index))
+        caught_up.map(|()| sealed).map_err(|_| shared.sealed_error(old.index))
     }
 }
 
@@ -154,7 +159,7 @@ impl Shared {
     /// Seals `member`, and returns its state after that.
     async fn seal(&self, member: &Member, term: Term) -> Result<Member, Error> {
         let sealed = async {
-            self.change(member, Multi::new(), |it| it.sealed = Some(term)).await?;
+            self.update_identity(member, Multi::new(), |it| it.sealed = Some(term)).await?;
             self.read(member.index)
                 .await?
                 .filter(|it| it.identity.sealed == Some(term))
@@ -172,10 +177,10 @@ impl Shared {
     }
 
     /// Fails if a confirmed write may be only on quorums that have not answered.
-    fn check_count(&self, survey: &Survey, how: Promotion) -> Result<(), Error> {
+    fn check_count(&self, survey: &Survey, promotion: Promotion) -> Result<(), Error> {
         let needed = survey.members().iter().map(|it| it.identity.needed).max().unwrap_or(1);
         let count = candidates(survey)?.len();
-        if count >= needed || how.accept_loss {
+        if count >= needed || promotion.accept_loss {
             return Ok(());
         }
         let why = format!(
@@ -184,14 +189,14 @@ impl Shared {
         Err(self.error(ErrorKind::WrongQuorum, why))
     }
 
-    /// Returns the new primary.
-    fn choose<'a>(&self, survey: &'a Survey, how: Promotion) -> Result<&'a Member, Error> {
-        self.check_count(survey, how)?;
+    /// Chooses the new primary. Fails if it may lack writes, unless `accept_loss` is set.
+    fn choose<'a>(&self, survey: &'a Survey, promotion: Promotion) -> Result<&'a Member, Error> {
+        self.check_count(survey, promotion)?;
         let candidates = candidates(survey)?;
         let rank = |it: &&&Member| (it.state().position, std::cmp::Reverse(it.index));
         // Replicators can still move positions after the last write of a sealed primary.
         let best = survey.primary().ok().or(candidates.iter().max_by_key(rank).copied());
-        let chosen = match how.quorum {
+        let chosen = match promotion.quorum {
             Some(number) => survey.members().into_iter().find(|it| it.index + 1 == number),
             None => candidates.iter().filter(|it| !it.is_primary()).max_by_key(rank).copied(),
         };
@@ -200,16 +205,19 @@ impl Shared {
         let is_complete =
             candidates.iter().any(|it| it.index == chosen.index) && chosen.state().is_complete();
         match best {
-            _ if how.accept_loss => Ok(chosen),
-            Some(best) if chosen.state().position < best.state().position => Err(self.wrong(
+            _ if promotion.accept_loss => Ok(chosen),
+            Some(best) if chosen.state().position < best.state().position => Err(self
+                .wrong_quorum(
+                    chosen.index,
+                    &format!(
+                        "lacks writes; run `zk global promote CELL {}`, or add --accept-loss",
+                        best.index + 1
+                    ),
+                )),
+            _ if !is_complete => Err(self.wrong_quorum(
                 chosen.index,
-                &format!(
-                    "lacks writes; run `zk global promote CELL {}`, or add --accept-loss",
-                    best.index + 1
-                ),
+                "has no complete copy; choose another, or add --accept-loss",
             )),
-            _ if !is_complete => Err(self
-                .wrong(chosen.index, "has no complete copy; choose another, or add --accept-loss")),
             _ => Ok(chosen),
         }
     }

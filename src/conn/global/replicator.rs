@@ -1,12 +1,13 @@
 //! The replicator: a background task of `GlobalConn` that copies the primary's changes to a replica.
 //!
-//! For each replica, the clients elect one process to do this.
+//! For each replica, the clients elect one process as its replicator.
 //!
-//! A round writes a heartbeat on the primary. Its reply follows the events of all earlier changes. The
-//! round copies the present state of these nodes, and then moves the position of the replica.
+//! A round first writes a heartbeat on the primary. The reply to that write arrives after the watch events of
+//! all earlier changes. The round copies the current state of the changed nodes, and then advances the
+//! position of the replica.
 //!
 //! The election only avoids double work. A replaced replicator can do no harm, because its batches depend
-//! on the version of `applied`. So a silent one is replaced long before its session ends.
+//! on the version of `applied`. So an unresponsive replicator is replaced long before its session ends.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,7 +18,7 @@ use futures::stream::StreamExt as _;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::apply::{CHUNK, Copier};
+use super::apply::{CHUNK_SIZE, Copier};
 use super::nodes::{Applied, Beat, Blocked, Heartbeat, json, random};
 use super::route::Route;
 use super::survey::Member;
@@ -33,16 +34,16 @@ use crate::request::Multi;
 use crate::tree::{self, Entries, ScanOptions, Scope, Source, Subtree};
 use crate::watch::{TreeEvent, TreeWatch};
 
-/// How often a replicator shows that it works. After three times as long, it is replaced.
-const ALIVE: Duration = Duration::from_secs(1);
+/// How often a replicator rewrites its election node. After three intervals without a write, it is replaced.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between rounds without changes.
-const IDLE: Duration = Duration::from_secs(5);
-/// The shortest time between comparisons of the whole trees. They take at most 5 % of the time.
-const AUDIT: Duration = Duration::from_secs(10);
+const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest time between two audits of the whole tree. Audits take at most 5 % of the time.
+const MIN_AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// How many changed paths are remembered. If there are more, the tree is scanned for them.
-const CHANGES: usize = 100_000;
-/// Marks the node of a replicator with [`Replicate::Preferred`].
-const PREFERRED: &str = " (follow)";
+const MAX_CHANGED_PATHS: usize = 100_000;
+/// Ends the data of the election node if the replicator has [`Replicate::Preferred`].
+const PREFERRED_SUFFIX: &str = " (follow)";
 
 /// The changes that the next round must copy.
 #[derive(Default)]
@@ -50,6 +51,7 @@ struct Work {
     paths: BTreeSet<ZkPath>,
     /// Whether events were lost.
     has_gap: bool,
+    /// Whether to scan the skipped subtrees again.
     retries_skipped: bool,
 }
 
@@ -64,7 +66,7 @@ impl Inbox {
     fn add(&self, change: impl FnOnce(&mut Work)) {
         let mut work = lock(&self.work);
         change(&mut work);
-        if work.paths.len() > CHANGES {
+        if work.paths.len() > MAX_CHANGED_PATHS {
             (work.paths, work.has_gap) = (BTreeSet::new(), true);
         }
         self.wake.notify_one();
@@ -76,31 +78,32 @@ impl Shared {
     pub(super) async fn replicate(&self, index: usize) {
         match self.options.replicate {
             Replicate::Never => return,
-            // A short program that only reads would end before its first round.
-            Replicate::IfNeeded => {
-                drop(timeout(ALIVE, until(&self.confirmations.written, |it| *it)).await)
-            }
+            // Starts late, or at the first write: a short program that only reads should not campaign.
+            Replicate::IfNeeded => drop(
+                timeout(KEEPALIVE_INTERVAL, until(&self.confirmations.written, |it| *it)).await,
+            ),
             Replicate::Preferred => {}
         }
-        let mut backoff = Backoff::new(Duration::from_millis(20), 8 * ALIVE);
+        let mut backoff = Backoff::new(Duration::from_millis(20), 8 * KEEPALIVE_INTERVAL);
         loop {
             let (route, member) = self.next_replica(index).await;
             let mut replicas = self.replicas.subscribe();
             let work = async {
-                let Err(err) = self.lead(&route, index, &member, &mut backoff).await;
+                let Err(err) = self.run_replicator(&route, index, &member, &mut backoff).await;
                 let cell = self.options.home.name().to_string();
                 crate::reports::send(tracing::Level::INFO, move || {
                     tracing::info!(target: "zkcells::conn::global", cell, quorum = index + 1, reason = %err, "replicator stopped");
                 });
-                // News about the quorums ends the pause.
+                // A new survey result ends the backoff early.
                 let _ = timeout(backoff.next_delay(), replicas.changed()).await;
             };
             // The work goes on when the primary is sealed, so that a promotion gets its last writes.
-            tokio::select! { biased; () = route.session.disconnected() => self.forget(&route), () = work => {} }
+            tokio::select! { biased; () = route.session.disconnected() => self.invalidate_route(&route), () = work => {} }
         }
     }
 
-    async fn lead(
+    /// Wins the election for the replica `index`, and then runs rounds until an error.
+    async fn run_replicator(
         &self,
         route: &Route,
         index: usize,
@@ -109,17 +112,21 @@ impl Shared {
     ) -> Result<Infallible, Error> {
         let primary = BoundConn::new(self.quorum(route.index).clone(), &route.session);
         let (path, host) = (self.options.replicator(member), hostname::get().unwrap_or_default());
-        let mark = if self.options.replicate == Replicate::Preferred { PREFERRED } else { "" };
-        let name = format!("{}:{}{mark}", host.display(), std::process::id());
+        let suffix =
+            if self.options.replicate == Replicate::Preferred { PREFERRED_SUFFIX } else { "" };
+        let name = format!("{}:{}{suffix}", host.display(), std::process::id());
         self.campaign(route, index, &path, &name).await?;
         let stay_elected = async {
             let (mut version, replica) = (0, self.quorum(index).session("/").await?);
             // If this process loses the replica, another one may still reach it.
-            while timeout(ALIVE, replica.disconnected()).await.is_err() {
+            while timeout(KEEPALIVE_INTERVAL, replica.disconnected()).await.is_err() {
                 let stat = primary.set(&path, &name, Version::Exact(version)).await?;
                 version = if route.session.owns(&stat) { stat.version } else { break };
             }
-            Err(self.error(ErrorKind::Revoked, "it was replaced, or has lost the replica"))
+            Err(self.error(
+                ErrorKind::Revoked,
+                "the replicator was replaced, or has lost its connection to the replica",
+            ))
         };
         let inbox = Arc::new(Inbox::default());
         let follow = async {
@@ -129,7 +136,7 @@ impl Shared {
             let _watches = tokio::try_join!(
                 self.watch(&primary, top, &inbox),
                 self.watch(&primary, home, &inbox),
-                copier.claim()
+                copier.fence()
             )?;
             inbox.add(|work| (work.has_gap, work.retries_skipped) = (true, true));
             self.round(&mut copier, &inbox, &mut heartbeat).await?;
@@ -137,7 +144,7 @@ impl Shared {
             let rounds = async {
                 loop {
                     // Without changes, a round shows that the replica is up to date.
-                    let _ = timeout(IDLE, inbox.wake.notified()).await;
+                    let _ = timeout(IDLE_ROUND_INTERVAL, inbox.wake.notified()).await;
                     // The other events of the same transaction arrive meanwhile.
                     sleep(Duration::from_millis(1)).await;
                     self.round(&mut copier, &inbox, &mut heartbeat).await?;
@@ -148,7 +155,7 @@ impl Shared {
         tokio::select! { ended = stay_elected => ended, ended = follow => ended }
     }
 
-    /// Returns when this connection has created the node `path`.
+    /// Waits until the election node `path` is free or may be taken over, and then creates it.
     async fn campaign(
         &self,
         route: &Route,
@@ -156,31 +163,33 @@ impl Shared {
         path: &ZkPath,
         name: &str,
     ) -> Result<(), Error> {
-        let (primary, mut last_sign) = (self.quorum(route.index), (0, Deadline::now()));
+        let (primary, mut last_keepalive) = (self.quorum(route.index), (0, Deadline::now()));
         let take_over = loop {
             let (children, holder) =
                 tokio::join!(primary.children_watch(&self.options.home), primary.get(path));
             let Some(holder) = if_exists(holder)? else { break Multi::new() };
-            if holder.stat.mzxid != last_sign.0 {
-                last_sign = (holder.stat.mzxid, Deadline::now());
+            if holder.stat.mzxid != last_keepalive.0 {
+                last_keepalive = (holder.stat.mzxid, Deadline::now());
             }
-            let is_preferred =
-                name.ends_with(PREFERRED) && !holder.data.ends_with(PREFERRED.as_bytes());
+            let is_preferred = name.ends_with(PREFERRED_SUFFIX)
+                && !holder.data.ends_with(PREFERRED_SUFFIX.as_bytes());
             if is_preferred
                 || route.session.owns(&holder.stat)
-                || last_sign.1.elapsed() >= 3 * ALIVE
+                || last_keepalive.1.elapsed() >= 3 * KEEPALIVE_INTERVAL
             {
                 break Multi::new().delete(path, Version::Exact(holder.stat.version));
             }
-            // The node is read again in either case.
-            let _ = timeout(ALIVE * 3 / 2, children?.1).await;
+            // After an event or the timeout, the loop reads the node again.
+            let _ = timeout(KEEPALIVE_INTERVAL * 3 / 2, children?.1).await;
         };
         self.quorum(index).session("/").await?;
         let primary = BoundConn::new(primary.clone(), &route.session);
         primary.multi(take_over.create(path, name, Mode::Ephemeral)).await.map(drop)
     }
 
-    /// Checks that the replica has the history of the primary. Returns it, and the version of its heartbeat.
+    /// Checks that the replica and the primary have the same history, and blocks a restored quorum.
+    ///
+    /// Returns the replica and the version of its heartbeat node.
     async fn verify(
         &self,
         route: &Route,
@@ -189,7 +198,8 @@ impl Shared {
     ) -> Result<(Member, i32), Error> {
         loop {
             let replica = self.read_fresh(index).await?.filter(|it| it.identity.member == member);
-            let replica = replica.ok_or_else(|| self.wrong(index, "has lost its identity"))?;
+            let replica =
+                replica.ok_or_else(|| self.wrong_quorum(index, "has lost its identity"))?;
             self.check_replica(&route.identity, &replica)?;
             if replica.identity.term != route.identity.term {
                 self.adopt(route, &replica).await?;
@@ -223,11 +233,13 @@ impl Shared {
                 ),
                 _ => (route, Multi::new()),
             };
-            self.change(restored, unchanged, |it| it.blocked = Some(Blocked::Restored)).await?;
-            return Err(self.wrong(restored.index, "was restored from an old backup"));
+            self.update_identity(restored, unchanged, |it| it.blocked = Some(Blocked::Restored))
+                .await?;
+            return Err(self.wrong_quorum(restored.index, "was restored from an old backup"));
         }
     }
 
+    /// Watches the subtree `top` on the primary, and adds its changed paths to `inbox`.
     async fn watch(
         &self,
         primary: &dyn Conn,
@@ -240,7 +252,7 @@ impl Shared {
             let TreeEvent::Changed(event) = event else {
                 return inbox.add(|work| work.has_gap = true);
             };
-            match options.noted(&event.path).unwrap_or(event.path) {
+            match options.path_of_note(&event.path).unwrap_or(event.path) {
                 path if options.is_replicated(&path) => inbox.add(|work| work.paths.extend([path])),
                 path if path == writes => inbox.wake.notify_one(),
                 _ => {}
@@ -249,6 +261,7 @@ impl Shared {
         Ok(watch)
     }
 
+    /// Runs one replication round. `heartbeat` is the version of the heartbeat node.
     async fn round(
         &self,
         copier: &mut Copier<'_>,
@@ -260,7 +273,7 @@ impl Shared {
         // This round covers all earlier wake-ups.
         futures::FutureExt::now_or_never(inbox.wake.notified());
         let early: Vec<_> =
-            std::iter::from_fn(|| lock(&inbox.work).paths.pop_first()).take(CHUNK).collect();
+            std::iter::from_fn(|| lock(&inbox.work).paths.pop_first()).take(CHUNK_SIZE).collect();
         let data = json(&Heartbeat { finished, started: id });
         // The server answers in this order, so the early nodes are newer than the heartbeat.
         let (writes, stat, mut pairs) = tokio::try_join!(
@@ -280,7 +293,7 @@ impl Shared {
         if work.retries_skipped {
             scans.extend(copier.skipped.drain(..).map(|path| (path, 0)));
         }
-        if scans.is_empty() && late.len() <= CHUNK {
+        if scans.is_empty() && late.len() <= CHUNK_SIZE {
             pairs.extend(copier.read(&late).await?);
         } else {
             pairs.clear();
@@ -300,7 +313,7 @@ impl Shared {
         let unfinished = copier.commit(pairs, position, beat).await?;
         let is_ahead = copier.replica.applied.newest > position.1;
         if is_ahead && before == Some(position) {
-            // Another tool has written. A new position shows which replicas have that.
+            // A client without `GlobalConn` has written. Setting `writes` gives that change a position.
             primary.set(options.writes(), "", Version::Any).await?;
         }
         if is_ahead || !unfinished.is_empty() {
@@ -311,28 +324,28 @@ impl Shared {
 
     /// Finds differences that no event reports: access lists set by other tools, and writes to the replica.
     async fn audit(&self, route: &Route, index: usize, inbox: &Inbox) -> Infallible {
-        sleep(ALIVE).await;
+        sleep(KEEPALIVE_INTERVAL).await;
         loop {
             let (start, trees) = (Deadline::now(), self.trees(route, index, &self.options.top));
-            let (source, target) = (Background(trees.0), Background(trees.1));
+            let (source, target) = (BackgroundScan(trees.0), BackgroundScan(trees.1));
             let mut differences = tree::diff(&source, &target, Default::default());
             while let Some(found) = differences.next().await {
                 let path = found.map(|pair| pair.path).or_else(|err| ZkPath::new(err.path()));
                 inbox.add(|work| work.paths.extend(path));
-                while lock(&inbox.work).paths.len() > CHANGES / 2 {
-                    sleep(ALIVE).await;
+                while lock(&inbox.work).paths.len() > MAX_CHANGED_PATHS / 2 {
+                    sleep(KEEPALIVE_INTERVAL).await;
                 }
             }
-            sleep(AUDIT.max(start.elapsed() * 20)).await;
+            sleep(MIN_AUDIT_INTERVAL.max(start.elapsed() * 20)).await;
             inbox.add(|work| work.retries_skipped = true);
         }
     }
 }
 
 /// A subtree that is read slowly, because the session also has the calls of a client.
-struct Background<'a>(Subtree<'a>);
+struct BackgroundScan<'a>(Subtree<'a>);
 
-impl Source for Background<'_> {
+impl Source for BackgroundScan<'_> {
     fn scope(&self) -> &Scope {
         &self.0.scope
     }

@@ -20,10 +20,10 @@ use crate::error::{Error, ErrorKind};
 use crate::request::{Op, Reply, Request};
 use crate::session::SessionState;
 
-/// How many calls can wait.
-const WAITING: usize = 64 * 1024;
+/// The maximum number of calls in the `Gate`.
+const MAX_WAITING: usize = 64 * 1024;
 /// The time after which a quorum that failed is read again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The primary, as it was verified.
 pub(super) type Route = Member;
@@ -36,7 +36,7 @@ pub(super) struct Gate {
     calls: u64,
     /// The last verified primary.
     pub(super) last: Option<Arc<Route>>,
-    /// Why calls wait.
+    /// Why there is no route. A call that times out in the gate reports this.
     problem: Option<Error>,
     is_closed: bool,
 }
@@ -47,11 +47,12 @@ struct Call {
     number: u64,
     /// The primary from which versions in the request were read.
     origin: Option<Arc<Route>>,
+    /// Passes the pending reply to the caller once the request is sent or refused.
     sent: oneshot::Sender<Pending<Reply>>,
 }
 
 impl Shared {
-    /// Sends `request`, or lets it wait. A retry names the `origin` of its first try.
+    /// Sends `request`, or queues it in the gate. For a retry, `origin` is the route of the first attempt.
     pub(super) fn call(
         self: &Arc<Self>,
         request: Request,
@@ -74,7 +75,7 @@ impl Shared {
             return self.send(&route, request, gate.calls);
         }
         let (not_sent, deadline) = (request.error(ErrorKind::NotSent), request.deadline);
-        if gate.waiting.len() >= WAITING {
+        if gate.waiting.len() >= MAX_WAITING {
             return Pending::ready(
                 Err(not_sent.with_detail("too many calls wait for the primary")),
             );
@@ -117,7 +118,7 @@ impl Shared {
                 reply => reply.as_ref().is_err_and(is_outdated),
             };
             if is_outdated {
-                shared.forget(&route);
+                shared.invalidate_route(&route);
                 // A write must not be repeated after later calls.
                 return match request.op.is_write() && lock(&shared.gate).calls != number {
                     true => Err(request
@@ -141,7 +142,7 @@ impl Shared {
     }
 
     /// Makes calls wait until the primary is verified again.
-    pub(super) fn forget(&self, route: &Arc<Route>) {
+    pub(super) fn invalidate_route(&self, route: &Arc<Route>) {
         self.route.send_if_modified(|now| now.take_if(|now| Arc::ptr_eq(now, route)).is_some());
     }
 
@@ -177,7 +178,7 @@ impl Shared {
             let lost = async {
                 let route = self.next_route().await;
                 tokio::select! {
-                    () = route.session.disconnected() => self.forget(&route),
+                    () = route.session.disconnected() => self.invalidate_route(&route),
                     () = self.route_lost(&route) => {}
                 }
             };
@@ -211,7 +212,7 @@ impl Shared {
                         member
                     });
                     changes.push(async {
-                        let Some((watch, session)) = watched else { return sleep(RETRY).await };
+                        let Some((watch, session)) = watched else { return sleep(RETRY_INTERVAL).await };
                         tokio::select! { _ = watch => {}, () = session.disconnected() => {} }
                     });
                 }
@@ -241,13 +242,13 @@ impl Shared {
                 _ => grace = grace.or(Some(Deadline::after(GRACE))),
             }
             if reads.is_empty() || grace.is_some_and(Deadline::is_past) {
-                if self.options.inits_itself
+                if self.options.auto_init
                     && self.enroll(Existing::Refuse).await.is_ok_and(|changed| changed)
                 {
                     return;
                 }
                 if survey.block_outdated().await.is_err() {
-                    return sleep(RETRY / 10).await;
+                    return sleep(RETRY_INTERVAL / 10).await;
                 }
                 self.decide(&survey, calls);
                 has_decided = true;
@@ -255,7 +256,9 @@ impl Shared {
         }
     }
 
-    /// Publishes the result of `survey`. If it allows no writes, the calls up to `calls` are refused.
+    /// Publishes the result of `survey`, and sends or refuses waiting calls.
+    ///
+    /// If the primary takes no writes, only the calls up to the number `calls` leave the gate.
     fn decide(self: &Arc<Self>, survey: &Survey, calls: u64) {
         let replicas = (0..self.quorums.len())
             .map(|index| survey.replica(index).map(|it| it.identity.member.clone()));
@@ -264,18 +267,18 @@ impl Shared {
         let route = survey.primary().and_then(|primary| self.route_to(primary, &mut gate.last));
         self.route.send_replace(route.clone().ok());
         gate.problem = route.clone().err();
-        let is_open = route.as_ref().is_ok_and(|route| route.identity.sealed.is_none());
+        let is_writable = route.as_ref().is_ok_and(|route| route.identity.sealed.is_none());
         let is_unused = gate.last.is_none() && survey.is_new();
         gate.release(
-            if is_open { u64::MAX } else { calls },
+            if is_writable { u64::MAX } else { calls },
             |Call { request, number, origin, .. }| {
                 let is_write = request.op.is_write();
                 if is_unused && !is_write {
                     return Ok(self.quorum(0).call(request.clone()));
                 }
                 let route = route.clone()?;
-                if is_write && !is_open {
-                    return Err(self.sealed(route.index));
+                if is_write && !is_writable {
+                    return Err(self.sealed_error(route.index));
                 }
                 if origin.as_ref().is_some_and(|origin| origin.index != route.index)
                     && write::is_conditional(request)

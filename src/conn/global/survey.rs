@@ -18,7 +18,7 @@ use crate::node::{Stat, Version};
 use crate::request::Multi;
 use crate::session::Session;
 
-/// How long further quorums may take after enough have answered.
+/// How long a survey waits for the remaining quorums after enough have answered.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
 /// The metadata of one quorum, and the session in which it was read.
@@ -29,9 +29,10 @@ pub(super) struct Member {
     pub(super) identity: Identity,
     /// The version of the identity.
     pub(super) version: Version,
-    /// On a primary: the state in which it was promoted.
+    /// The replication progress. On a primary, this is the state in which it was promoted.
     pub(super) applied: Applied,
     pub(super) applied_stat: Stat,
+    /// The stat of the node `writes`.
     pub(super) writes: Stat,
 }
 
@@ -40,7 +41,7 @@ impl Member {
         self.identity.member == self.identity.primary
     }
 
-    /// Returns which writes the quorum has.
+    /// Returns the progress of the quorum. The position of a primary is its last write.
     pub(super) fn state(&self) -> Applied {
         let term = self.identity.term;
         match self.is_primary() {
@@ -55,13 +56,13 @@ impl Member {
 /// The answers of all quorums. `None` is a quorum without an identity.
 pub(super) struct Survey<'a> {
     shared: &'a Shared,
-    /// The cell that this connection has used so far.
-    known: Option<String>,
+    /// The id of the cell that this connection has used so far.
+    known_cell: Option<String>,
     pub(super) answers: Vec<Result<Option<Member>, Error>>,
 }
 
 impl Shared {
-    /// Reads a quorum after everything that it has committed.
+    /// Syncs and then reads the metadata of the quorum `index`, so that the result is not stale.
     pub(super) async fn read_fresh(&self, index: usize) -> Result<Option<Member>, Error> {
         let synced = self.quorum(index).sync("/");
         match tokio::try_join!(synced, self.read(index)) {
@@ -101,37 +102,42 @@ impl Shared {
         node.map(|node| Ok((parse(&path, &node.data)?, node.stat))).transpose()
     }
 
-    /// Changes the identity of `member`, together with `more`, unless it has changed since it was read.
-    pub(super) async fn change(
+    /// Applies `change` to the identity of `member`, in one multi with `other_ops`.
+    ///
+    /// Fails if the identity has changed since `member` was read.
+    pub(super) async fn update_identity(
         &self,
         member: &Member,
-        more: Multi,
+        other_ops: Multi,
         change: impl FnOnce(&mut Identity),
     ) -> Result<(), Error> {
         let mut identity = member.identity.clone();
         change(&mut identity);
         let conn = BoundConn::new(self.quorum(member.index).clone(), &member.session);
-        conn.multi(more.set(&self.options.home, json(&identity), member.version)).await.map(drop)
+        conn.multi(other_ops.set(&self.options.home, json(&identity), member.version))
+            .await
+            .map(drop)
     }
 
     /// Makes `member` a replica in the term of `primary`. It keeps its position until it has caught up.
     pub(super) async fn adopt(&self, primary: &Member, member: &Member) -> Result<(), Error> {
         let before = member.state();
         // Equal trees need no comparison: only changes since the promotion are copied.
-        let is_equal = before.exact().is_some() && before.exact() == primary.applied.exact();
+        let is_equal = before.exact_position().is_some()
+            && before.exact_position() == primary.applied.exact_position();
         let zxid = if is_equal { primary.applied_stat.mzxid } else { 0 };
         let beat = Beat { zxid, ..Beat::default() };
         let applied = Applied { term: primary.identity.term, beat, newest: 0, ..before };
         let version = Version::Exact(member.applied_stat.version);
-        let more = Multi::new().set(self.options.applied(), json(&applied), version);
-        self.change(member, more, |own| {
+        let other_ops = Multi::new().set(self.options.applied(), json(&applied), version);
+        self.update_identity(member, other_ops, |own| {
             *own =
                 Identity { member: own.member.clone(), sealed: None, ..primary.identity.clone() };
         })
         .await
     }
 
-    /// Returns why `member` may not follow `primary`, if so.
+    /// Fails with the reason if `member` may not follow `primary`.
     pub(super) fn check_replica(&self, primary: &Identity, member: &Member) -> Result<(), Error> {
         let own = &member.identity;
         let problem = match own.blocked {
@@ -144,35 +150,35 @@ impl Shared {
             }
             _ if !primary.members.contains(&own.member) => "is not a member;",
             _ if own.sealed.unwrap_or(own.term) > primary.term => {
-                return Err(self.sealed(member.index));
+                return Err(self.sealed_error(member.index));
             }
             _ => return Ok(()),
         };
-        Err(self.wrong(
+        Err(self.wrong_quorum(
             member.index,
             &format!("{problem} overwrite it with `zk global init CELL --take-over`"),
         ))
     }
 
-    pub(super) fn sealed(&self, index: usize) -> Error {
+    pub(super) fn sealed_error(&self, index: usize) -> Error {
         let why = "is sealed for a promotion; if that was interrupted, run `zk global promote CELL` again";
         self.error(ErrorKind::NotSent, format!("quorum {} {why}", index + 1))
     }
 
-    pub(super) fn wrong(&self, index: usize, why: &str) -> Error {
+    pub(super) fn wrong_quorum(&self, index: usize, why: &str) -> Error {
         self.error(ErrorKind::WrongQuorum, format!("quorum {} {why}", index + 1))
     }
 }
 
 impl<'a> Survey<'a> {
     pub(super) fn new(shared: &'a Shared) -> Self {
-        let silent =
+        let no_answer =
             |conn| Err(shared.error(ErrorKind::NotSent, format!("{conn} does not answer")));
-        let known = super::lock(&shared.gate).last.as_ref().map(|it| it.identity.cell.clone());
-        Survey { shared, known, answers: shared.quorums.iter().map(silent).collect() }
+        let known_cell = super::lock(&shared.gate).last.as_ref().map(|it| it.identity.cell.clone());
+        Survey { shared, known_cell, answers: shared.quorums.iter().map(no_answer).collect() }
     }
 
-    /// Reads all quorums. Once the answers are `enough`, the others have [`GRACE`].
+    /// Reads all quorums. Once `enough` accepts the answers, waits at most [`GRACE`] for the rest.
     pub(super) async fn take(shared: &'a Shared, enough: impl Fn(&Survey) -> bool) -> Self {
         let (mut survey, mut end) = (Survey::new(shared), Deadline::after(shared.options.wait));
         let read = |index| async move { (index, shared.read_fresh(index).await) };
@@ -187,7 +193,7 @@ impl<'a> Survey<'a> {
                 end = end.min(Deadline::after(GRACE));
             }
         }
-        // An error shows again when the primary is used.
+        // If this fails, the error comes up again when the primary is used.
         let _ = survey.block_outdated().await;
         survey
     }
@@ -201,7 +207,9 @@ impl<'a> Survey<'a> {
         !self.answers.is_empty() && self.answers.iter().all(|it| matches!(it, Ok(None)))
     }
 
-    /// Returns the quorums of this cell, each once. A new connection goes by the majority.
+    /// Returns the quorums that belong to this cell, each once.
+    ///
+    /// A connection that has not used a cell yet takes the cell id that most of the answers have.
     pub(super) fn members(&self) -> Vec<&Member> {
         let votes = |cell: &str| self.all().filter(|it| it.identity.cell == cell).count();
         let is_first = |it: &Member| {
@@ -209,8 +217,8 @@ impl<'a> Survey<'a> {
                 .all()
                 .any(|other| other.index < it.index && other.identity.member == it.identity.member)
         };
-        let is_own = |cell: &str| match &self.known {
-            Some(known) if votes(known) > 0 || self.silent().is_some() => known == cell,
+        let is_own = |cell: &str| match &self.known_cell {
+            Some(known) if votes(known) > 0 || self.first_error().is_some() => known == cell,
             _ => 2 * votes(cell) > self.all().count(),
         };
         self.all().filter(|it| is_own(&it.identity.cell) && is_first(it)).collect()
@@ -221,7 +229,7 @@ impl<'a> Survey<'a> {
         let newest =
             self.members().into_iter().max_by_key(|it| (it.identity.term, it.is_primary()));
         newest.map(|it| &it.identity).ok_or_else(|| {
-            let why = match self.silent() {
+            let why = match self.first_error() {
                 _ if self.answers.is_empty() => "a replicated cell needs at least one quorum",
                 _ if self.is_new() => "no quorum has an identity; run `zk global init CELL`",
                 Some(err) => return err,
@@ -232,7 +240,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns the error of the first quorum that has not answered.
-    pub(super) fn silent(&self) -> Option<Error> {
+    pub(super) fn first_error(&self) -> Option<Error> {
         (0..self.answers.len()).find_map(|index| self.answer(index).err())
     }
 
@@ -252,14 +260,14 @@ impl<'a> Survey<'a> {
         match self.members().into_iter().find(|it| it.identity.member == newest.primary) {
             Some(it) if it.identity.term == newest.term && it.identity.blocked.is_none() => Ok(it),
             Some(it) if it.identity.blocked == Some(Blocked::Replaced) => {
-                Err(self.silent().unwrap_or_else(|| {
-                    self.shared.wrong(it.index, "is an old primary; list all quorums")
+                Err(self.first_error().unwrap_or_else(|| {
+                    self.shared.wrong_quorum(it.index, "is an old primary; list all quorums")
                 }))
             }
             Some(it) => Err(self
                 .shared
-                .wrong(it.index, &format!("was restored from an old backup; {advice}"))),
-            None => Err(self.silent().unwrap_or_else(|| {
+                .wrong_quorum(it.index, &format!("was restored from an old backup; {advice}"))),
+            None => Err(self.first_error().unwrap_or_else(|| {
                 let why =
                     format!("the primary has lost its data, or its address is wrong; {advice}");
                 self.shared.error(ErrorKind::WrongQuorum, why)
@@ -270,9 +278,10 @@ impl<'a> Survey<'a> {
     /// Returns the quorum `index` if it is a valid replica.
     pub(super) fn replica(&self, index: usize) -> Result<&Member, Error> {
         let Some(member) = self.answer(index)? else {
-            return Err(self
-                .shared
-                .wrong(index, "is new or has lost its data; add it with `zk global init CELL`"));
+            return Err(self.shared.wrong_quorum(
+                index,
+                "is new or has lost its data; add it with `zk global init CELL`",
+            ));
         };
         let newest = self.newest()?;
         if member.identity.cell == newest.cell && !self.members().iter().any(|it| it.index == index)
@@ -291,17 +300,22 @@ impl<'a> Survey<'a> {
         for primary in self.members().into_iter().filter(is_open) {
             if primary.identity.term < newest.term && primary.identity.sealed.is_none() {
                 outdated.push((primary.clone(), Blocked::Replaced));
-            // The server may only lag behind, so a suspicion is checked again after a sync.
-            } else if self.is_behind(primary).await? {
+            // The server may just be lagging, so the check is repeated after a sync.
+            } else if self.lacks_heartbeat(primary).await? {
                 self.shared.quorum(primary.index).sync("/").await?;
                 outdated.extend(
-                    self.is_behind(primary).await?.then(|| (primary.clone(), Blocked::Restored)),
+                    self.lacks_heartbeat(primary)
+                        .await?
+                        .then(|| (primary.clone(), Blocked::Restored)),
                 );
             }
         }
         for (mut primary, why) in outdated {
             // If that fails, another client was faster, or the next survey tries again.
-            let _ = self.shared.change(&primary, Multi::new(), |it| it.blocked = Some(why)).await;
+            let _ = self
+                .shared
+                .update_identity(&primary, Multi::new(), |it| it.blocked = Some(why))
+                .await;
             primary.identity.blocked = Some(why);
             let index = primary.index;
             self.answers[index] = self.shared.read(index).await.map(|now| match now {
@@ -313,7 +327,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Whether a replica has applied a heartbeat that `primary` lacks.
-    async fn is_behind(&self, primary: &Member) -> Result<bool, Error> {
+    async fn lacks_heartbeat(&self, primary: &Member) -> Result<bool, Error> {
         let mut replicas = self.members();
         replicas
             .retain(|it| it.applied.term == primary.identity.term && it.applied.beat.id.is_some());

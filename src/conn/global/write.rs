@@ -16,9 +16,9 @@ use crate::request::{LeaveWatch, MultiOp, MultiReply, Op, Reply, Request, larges
 use crate::tree::batch::create_and_delete;
 
 /// Bytes that a write leaves free for the operations that are added to it, here and on replicas.
-const ROOM: usize = 2048;
-/// The number of operations that [`Shared::guarded`] adds.
-const GUARD: usize = 2;
+const RESERVED_BYTES: usize = 2048;
+/// The number of operations that [`Shared::send_guarded`] adds.
+const GUARD_OPS: usize = 2;
 
 impl Shared {
     /// Sends the write `request`. `WrongQuorum` means that `route` is out of date, and nothing was written.
@@ -29,7 +29,7 @@ impl Shared {
     ) -> Pending<Reply> {
         request.fill_acl(&self.options.acl);
         if let Err(err) =
-            request.check(largest_request(self.options.max_request).saturating_sub(ROOM))
+            request.check(largest_request(self.options.max_request).saturating_sub(RESERVED_BYTES))
         {
             return Pending::ready(Err(err));
         }
@@ -41,11 +41,12 @@ impl Shared {
         let deleted = (matches!(request.op, Op::Delete { .. }) && required > 0).then(|| {
             primary.call(request.subrequest(Op::Exists(LeaveWatch::No), request.path.clone()))
         });
-        // A multi cannot set an access list, and no event reports one.
+        // A multi cannot set an ACL, and no event reports an ACL change. So the request is sent unguarded,
+        // and a guarded note follows it.
         let acl = matches!(request.op, Op::SetAcl { .. }).then(|| primary.call(request.clone()));
         let reply = match acl {
-            Some(_) => self.guarded(route, &request, self.notes([&request.path])),
-            None => self.guarded(route, &request, ops.clone()),
+            Some(_) => self.send_guarded(route, &request, self.notes([&request.path])),
+            None => self.send_guarded(route, &request, ops.clone()),
         };
         let (shared, route) = (self.clone(), route.clone());
         let in_progress = (required > 0).then(|| self.confirmations.in_progress.subscribe());
@@ -53,7 +54,7 @@ impl Shared {
             let _in_progress = in_progress;
             let mut written = Written::default();
             let reply = match acl {
-                None => written.open(&route, &request, &ops, reply.await?),
+                None => written.unwrap_reply(&route, &request, &ops, reply.await?),
                 Some(acl) => {
                     let acl = acl.await?;
                     written.zxid = reply.await.ok().and_then(|reply| zxid(&reply));
@@ -127,7 +128,7 @@ impl Shared {
         let mut chunks = paths.chunks(100);
         loop {
             let reply = self
-                .guarded(route, &request, self.notes(chunks.next().unwrap_or_default()))
+                .send_guarded(route, &request, self.notes(chunks.next().unwrap_or_default()))
                 .await?;
             if let (Some(zxid), 0) = (zxid(&reply), chunks.len()) {
                 return Ok(zxid);
@@ -135,12 +136,14 @@ impl Shared {
         }
     }
 
+    /// Returns operations that create and delete the note of each path. Their events reach the replicators.
     fn notes<'a>(&self, paths: impl IntoIterator<Item = &'a ZkPath>) -> Vec<MultiOp> {
         paths.into_iter().flat_map(|path| create_and_delete(self.options.note(path))).collect()
     }
 
-    fn guarded(&self, route: &Route, request: &Request, ops: Vec<MultiOp>) -> Pending<Reply> {
-        let guard: [_; GUARD] = [
+    /// Sends `ops` in one multi after the guard. Errors are reported as those of `request`.
+    fn send_guarded(&self, route: &Route, request: &Request, ops: Vec<MultiOp>) -> Pending<Reply> {
+        let guard: [_; GUARD_OPS] = [
             MultiOp::Check { path: self.options.home.clone(), version: route.version },
             MultiOp::Set {
                 path: self.options.writes(),
@@ -150,16 +153,16 @@ impl Shared {
         ];
         let reply = self.quorum(route.index).call(Request {
             delete_if_abandoned: request.delete_if_abandoned,
-            retryable_prefix: GUARD + request.retryable_prefix,
+            retryable_prefix: GUARD_OPS + request.retryable_prefix,
             ..request
                 .subrequest(Op::Multi(guard.into_iter().chain(ops).collect()), request.path.clone())
         });
         let (outdated, is_multi) =
             (request.error(ErrorKind::WrongQuorum), matches!(request.op, Op::Multi(_)));
         reply.map_err(move |err| match err.index() {
-            Some(..GUARD) if err.kind() == ErrorKind::NoAuth => err.at_index(None),
-            Some(..GUARD) => outdated.with_detail("the identity of the primary has changed"),
-            Some(index) if is_multi => err.with_index(index - GUARD),
+            Some(..GUARD_OPS) if err.kind() == ErrorKind::NoAuth => err.at_index(None),
+            Some(..GUARD_OPS) => outdated.with_detail("the identity of the primary has changed"),
+            Some(index) if is_multi => err.with_index(index - GUARD_OPS),
             _ => err.at_index(None).with_op(outdated.op()).at(outdated.path()),
         })
     }
@@ -168,9 +171,9 @@ impl Shared {
 /// The changes that a write has made on the primary.
 #[derive(Default)]
 struct Written {
-    /// Unknown if the reply was lost.
+    /// The zxid of the write; `None` if the reply was lost.
     zxid: Option<i64>,
-    /// The nodes, without those that are known to be ephemeral.
+    /// The written nodes, except those that are known to be ephemeral.
     paths: Vec<ZkPath>,
     /// New nodes that not all clients may read.
     private: Vec<ZkPath>,
@@ -178,16 +181,24 @@ struct Written {
 
 impl Written {
     /// Turns the reply to the guarded `ops` into the reply to `request`, and records the changes.
-    fn open(&mut self, route: &Route, request: &Request, ops: &[MultiOp], reply: Reply) -> Reply {
+    fn unwrap_reply(
+        &mut self,
+        route: &Route,
+        request: &Request,
+        ops: &[MultiOp],
+        reply: Reply,
+    ) -> Reply {
         self.zxid = zxid(&reply);
         let mut guard = match reply {
             Reply::Unclaimed(reply) => {
-                return Reply::Unclaimed(reply.map(|it| self.open(route, request, ops, it)));
+                return Reply::Unclaimed(
+                    reply.map(|it| self.unwrap_reply(route, request, ops, it)),
+                );
             }
-            Reply::Multi(replies) if replies.len() >= GUARD => replies,
+            Reply::Multi(replies) if replies.len() >= GUARD_OPS => replies,
             other => return other,
         };
-        let mut replies = guard.split_off(GUARD);
+        let mut replies = guard.split_off(GUARD_OPS);
         for (op, reply) in ops.iter().zip(&mut replies) {
             match (op, reply) {
                 (MultiOp::Create { data, options, .. }, MultiReply::Created { path, stat }) => {
@@ -232,7 +243,11 @@ impl Written {
 /// Returns the zxid of a guarded write.
 fn zxid(reply: &Reply) -> Option<i64> {
     let Reply::Multi(replies) = reply else { return None };
-    if let Some(MultiReply::Set(stat)) = replies.get(GUARD - 1) { Some(stat.mzxid) } else { None }
+    if let Some(MultiReply::Set(stat)) = replies.get(GUARD_OPS - 1) {
+        Some(stat.mzxid)
+    } else {
+        None
+    }
 }
 
 fn operations(request: &Request) -> Vec<MultiOp> {

@@ -18,7 +18,7 @@ pub(super) struct Identity {
 
 impl Identity {
     /// Returns the `ip` identity that all in-process sessions have.
-    pub(super) fn here() -> Self {
+    pub(super) fn localhost() -> Self {
         Identity { scheme: "ip", id: "127.0.0.1".into() }
     }
 
@@ -27,13 +27,14 @@ impl Identity {
         Identity { scheme: "super", id: String::new() }
     }
 
-    /// The identity that `secret` proves in `scheme`; `None` if the quorum does not know the
-    /// scheme.
-    pub(super) fn prove(scheme: &str, secret: &str) -> Option<Self> {
+    /// Returns the identity that `secret` proves in `scheme`.
+    ///
+    /// Returns `None` for an unknown scheme, or a digest secret that is not `user:password`.
+    pub(super) fn authenticate(scheme: &str, secret: &str) -> Option<Self> {
         match scheme {
             "digest" => secret.contains(':').then(|| Identity::digest(secret)),
             // Servers accept any secret here and use the address of the client.
-            "ip" => Some(Identity::here()),
+            "ip" => Some(Identity::localhost()),
             _ => None,
         }
     }
@@ -46,7 +47,7 @@ impl Identity {
     }
 
     /// Whether the scheme `auth` in an ACL includes this identity.
-    fn is_proved(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         matches!(self.scheme, "digest" | "sasl")
     }
 
@@ -64,7 +65,7 @@ pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[Identity]) -> Result<(), 
     if allows(acl, wanted, who) {
         return Ok(());
     }
-    Err(Error::from(ErrorKind::NoAuth).with_detail(format!("needs {}", named(wanted))))
+    Err(Error::from(ErrorKind::NoAuth).with_detail(format!("needs {}", perm_names(wanted))))
 }
 
 /// Whether one of the identities `who` has one of the permissions `wanted`.
@@ -91,8 +92,10 @@ pub(super) fn fix_up(acl: &[Acl], who: &[Identity], has_sasl: bool) -> Result<Ar
         match entry.scheme.as_str() {
             "auth" => {
                 let before = fixed.len();
-                let proved = who.iter().filter(|identity| identity.is_proved());
-                fixed.extend(proved.map(|id| Acl::new(entry.perms, id.scheme, id.id.clone())));
+                let authenticated = who.iter().filter(|identity| identity.is_authenticated());
+                fixed.extend(
+                    authenticated.map(|id| Acl::new(entry.perms, id.scheme, id.id.clone())),
+                );
                 if fixed.len() == before {
                     return Err(refuse("auth needs an identity, and the session has none".into()));
                 }
@@ -129,7 +132,7 @@ fn is_anyone(entry: &Acl) -> bool {
 fn is_well_formed(entry: &Acl) -> bool {
     match entry.scheme.as_str() {
         "world" => entry.id == "anyone",
-        "ip" => network(&entry.id).is_some(),
+        "ip" => parse_network(&entry.id).is_some(),
         "digest" => {
             // Like Java's `split`, which ignores empty parts at the end.
             let parts = entry.id.trim_end_matches(':').split(':').count();
@@ -140,7 +143,7 @@ fn is_well_formed(entry: &Acl) -> bool {
 }
 
 /// Parses an IPv4 address with the number of bits to compare.
-fn network(text: &str) -> Option<(u32, u32)> {
+fn parse_network(text: &str) -> Option<(u32, u32)> {
     let (address, bits) = match text.split_once('/') {
         Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
         None => (text, 32),
@@ -153,7 +156,9 @@ fn network(text: &str) -> Option<(u32, u32)> {
 
 /// Whether `address` is in the network of an entry: `10.0.0.0/8`, or a single address.
 pub(crate) fn in_network(address: &str, expected: &str) -> bool {
-    let (Some((address, _)), Some((expected, bits))) = (network(address), network(expected)) else {
+    let (Some((address, _)), Some((expected, bits))) =
+        (parse_network(address), parse_network(expected))
+    else {
         return false;
     };
     // For /0, the shift by 32 gives `None`: no bit is compared.
@@ -162,7 +167,7 @@ pub(crate) fn in_network(address: &str, expected: &str) -> bool {
 }
 
 /// The names of permissions, as in ZooKeeper's manual.
-fn named(perms: Perms) -> String {
+fn perm_names(perms: Perms) -> String {
     let names = [
         (Perms::READ, "READ"),
         (Perms::WRITE, "WRITE"),

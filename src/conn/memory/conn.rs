@@ -58,7 +58,7 @@ impl MemoryConn {
         MemoryQuorum::new().connect()
     }
 
-    /// The quorum to which it is connected.
+    /// Returns the quorum of this connection.
     pub fn quorum(&self) -> &MemoryQuorum {
         &self.link.quorum
     }

@@ -20,24 +20,24 @@ pub(super) struct Disconnected {
 impl Disconnected {
     /// Ends the leases that were not renewed in time. Returns when to check again.
     pub(super) fn check_due(&self) -> Option<Deadline> {
-        self.watches.iter().filter_map(|detached| detached.waiting.watcher.check_due()).min()
+        self.watches.iter().filter_map(|detached| detached.registration.watcher.check_due()).min()
     }
 
     /// Moves deadlines, because the clock of the quorum was advanced.
     pub(super) fn clock_advanced(&self, by: Duration) {
         self.sender.advance(by);
         for detached in &self.watches {
-            if let Watcher::Lease(sender) = &detached.waiting.watcher {
+            if let Watcher::Lease(sender) = &detached.registration.watcher {
                 sender.advance(by);
             }
         }
     }
 
     /// Ends the session for the client.
-    pub(super) fn end(self, how: SessionState) {
+    pub(super) fn end(self, final_state: SessionState) {
         self.check_due();
         drop(self.watches);
-        self.sender.set(how);
+        self.sender.set(final_state);
     }
 }
 
@@ -50,14 +50,14 @@ impl State {
         let sender = client.sender.take()?;
         let timeout = client.session.timeout();
         let due = now.saturating_add(i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX));
-        client.silent = Some((due, session));
-        self.silent.insert((due, session));
+        client.expiry_key = Some((due, session));
+        self.expiry_queue.insert((due, session));
         sender.set(SessionState::Disconnected);
         let until = Deadline::after(timeout / 2);
         let watches =
             self.watches.disconnect(session, |path| self.tree.get(path).map(Record::stat));
         for detached in &watches {
-            if let Watcher::Lease(sender) = &detached.waiting.watcher {
+            if let Watcher::Lease(sender) = &detached.registration.watcher {
                 sender.disconnected(until);
             }
         }
@@ -68,7 +68,7 @@ impl State {
     ///
     /// # Errors
     ///
-    /// The client's state, if the session has ended.
+    /// Gives `disconnected` back if the session has ended.
     pub(super) fn reconnect(
         &mut self,
         session: i64,
@@ -76,8 +76,8 @@ impl State {
     ) -> Result<(), Disconnected> {
         self.expire_due();
         let Some(client) = self.clients.get_mut(&session) else { return Err(disconnected) };
-        if let Some(due) = client.silent.take() {
-            self.silent.remove(&due);
+        if let Some(due) = client.expiry_key.take() {
+            self.expiry_queue.remove(&due);
         }
         let Disconnected { sender, watches } = disconnected;
         // Servers commit a transaction to resume a session.

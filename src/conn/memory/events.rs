@@ -17,46 +17,48 @@ use crate::watch::Event;
 #[derive(Default)]
 pub(super) struct Events {
     delivery: Mutex<Delivery>,
-    /// Wakes the timer task (`link/keeper.rs`) when something is due earlier than before.
+    /// Wakes the timer task (`link/timer.rs`) when something is due earlier than before.
     pub(super) wake: Notify,
 }
 
 /// The injected event faults, and the events that they currently delay.
 #[derive(Default)]
 struct Delivery {
-    late: VecDeque<Duration>,
-    twice: usize,
+    /// The delays of the next events, one for each.
+    delays: VecDeque<Duration>,
+    /// How many of the next events are delivered twice.
+    duplicates: usize,
     /// Delayed events, with the time at which they are due.
     held: Vec<(Deadline, Event, Watcher)>,
     counts: FaultCounts,
 }
 
 impl Events {
-    pub(super) fn late(&self, delay: Duration) {
-        self.delivery().late.push_back(delay);
+    pub(super) fn delay_next(&self, delay: Duration) {
+        self.delivery().delays.push_back(delay);
     }
 
-    pub(super) fn twice(&self) {
-        self.delivery().twice += 1;
+    pub(super) fn duplicate_next(&self) {
+        self.delivery().duplicates += 1;
     }
 
     /// Adds the numbers of delayed and duplicated events to `counts`.
-    pub(super) fn count(&self, counts: &mut FaultCounts) {
+    pub(super) fn add_counts(&self, counts: &mut FaultCounts) {
         let delivery = self.delivery();
         counts.late += delivery.counts.late;
         counts.doubled += delivery.counts.doubled;
     }
 
     /// Sends `event` to `watcher`, unless a fault delays it.
-    pub(super) fn pass(&self, event: &Event, watcher: Watcher) {
+    pub(super) fn send(&self, event: &Event, watcher: Watcher) {
         let mut delivery = self.delivery();
-        if let Some(delay) = delivery.late.pop_front() {
+        if let Some(delay) = delivery.delays.pop_front() {
             delivery.counts.late += 1;
             delivery.held.push((Deadline::after(delay), event.clone(), watcher));
             return self.wake.notify_one();
         }
-        if delivery.twice > 0 {
-            delivery.twice -= 1;
+        if delivery.duplicates > 0 {
+            delivery.duplicates -= 1;
             delivery.counts.doubled += 1;
             if let Watcher::Tree(sender) = &watcher {
                 sender.changed(event.clone());
@@ -75,16 +77,16 @@ impl Events {
     }
 
     /// Delivers all delayed events.
-    pub(super) fn release(&self) {
+    pub(super) fn flush(&self) {
         for (_, event, watcher) in std::mem::take(&mut self.delivery().held) {
             deliver(&event, watcher);
         }
     }
 
     /// Whether an event is delayed or will be.
-    pub(super) fn is_armed(&self) -> bool {
+    pub(super) fn has_delay(&self) -> bool {
         let delivery = self.delivery();
-        !delivery.late.is_empty() || !delivery.held.is_empty()
+        !delivery.delays.is_empty() || !delivery.held.is_empty()
     }
 
     pub(super) fn clock_advanced(&self, by: Duration) {

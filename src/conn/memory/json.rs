@@ -18,7 +18,7 @@ use crate::request::{MAX_REQUEST, Op, Request};
 /// # Errors
 ///
 /// `Input`, with the source, the key and what was expected.
-pub(super) fn read(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>, Error> {
+pub(super) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>, Error> {
     let fail = |detail: String| Error::new("load", source, ErrorKind::Input).with_detail(detail);
     let expected = "expected an object of paths and values, as in {\"/zk/nyc/motd\": \"hello\"}";
     let entries: Entries =
@@ -47,12 +47,12 @@ impl State {
             let data = Bytes::from(data);
             let set = Op::Set { data: data.clone(), version: Version::Any };
             Request::new(set, path.clone()).check(MAX_REQUEST)?;
-            self.put(&path, data).map_err(|err| err.with_op("create").at(&path))?;
+            self.create_or_set(&path, data).map_err(|err| err.with_op("create").at(&path))?;
         }
         Ok(())
     }
 
-    fn put(&mut self, path: &ZkPath, data: Bytes) -> Result<(), Error> {
+    fn create_or_set(&mut self, path: &ZkPath, data: Bytes) -> Result<(), Error> {
         if self.tree.get(path).is_some() {
             return self.write(None, |writes| writes.set(path, Some(data), Version::Any)).map(drop);
         }

@@ -1,19 +1,18 @@
 //! `Link`: the simulated network link between a `MemoryConn` and its quorum, which tests can break.
 //!
-//! ```text
-//!          break_off                      close
-//!   up ───────────────▶ lost    up, lost ───────▶ closed
-//!      ◀───────────────
-//!            join
-//! ```
+//! | state before | method | state after |
+//! |---|---|---|
+//! | `Up` | `disconnect` | `Lost` |
+//! | `Lost` | `reconnect` | `Up` |
+//! | any | `close` | `Closed` |
 //!
 //! While the link is up and no fault is injected, a call is answered before it returns. Otherwise
-//! it waits for the link (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
+//! the call waits for the link (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
 
 mod breaks;
-mod keeper;
 #[cfg(test)]
 mod tests;
+mod timer;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,11 +20,11 @@ use std::time::Duration;
 
 use super::disconnected::Disconnected;
 use super::events::Events;
-use super::opening::Opening;
 use super::quorum::MemoryQuorum;
+use super::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::job::Job;
-use crate::conn::outcome::latest;
+use crate::conn::outcome::max_zxid;
 use crate::conn::owned_node::{Call, unclaimed};
 use crate::deadline::Deadline;
 use crate::error::{Error, ErrorKind};
@@ -33,15 +32,15 @@ use crate::fault::{FaultCounts, OpKind, Target, take};
 use crate::request::{MultiOp, Op, Reply, Request, largest_request};
 use crate::session::{Session, SessionState};
 
-/// Why a call was not sent.
-const LOST: &str = "the connection was lost until the deadline";
-/// Waiting calls, at most, as with [`ZkConn`](crate::ZkConn).
-const WAITING: usize = 64 * 1024;
+/// The error detail of a call that was still waiting for the link at its deadline.
+const LOST_UNTIL_DEADLINE: &str = "the connection was lost until the deadline";
+/// The maximum number of waiting calls, as with [`ZkConn`](crate::ZkConn).
+const MAX_WAITING: usize = 64 * 1024;
 
 /// The simulated link of one `MemoryConn`. It passes calls to the quorum in order, and applies faults.
 pub(super) struct Link {
     pub(super) quorum: MemoryQuorum,
-    opening: Opening,
+    params: SessionParams,
     pub(super) events: Arc<Events>,
     inner: Mutex<Inner>,
 }
@@ -52,25 +51,25 @@ pub(super) struct Inner {
     state: LinkState,
     pub(super) faults: Faults,
     pub(super) counts: FaultCounts,
-    /// Calls that have not been executed.
+    /// Calls that wait to be executed, by sequence number.
     waiting: BTreeMap<u64, Job>,
     /// Executed calls whose replies are delayed.
     delayed: VecDeque<DelayedReply>,
     /// Writes whose replies were lost.
     unresolved: BTreeMap<u64, Job>,
     next_seq: u64,
-    /// The latest transaction that any reply has shown.
-    latest: i64,
-    /// Whether a task checks deadlines.
-    keeping: bool,
-    /// The last session whose end was counted.
-    ended: i64,
+    /// The highest zxid that any reply has shown.
+    last_zxid: i64,
+    /// Whether the task of the module `timer` is running.
+    is_timer_running: bool,
+    /// The id of the last session whose end was added to `counts`.
+    counted_session: i64,
 }
 
 /// Whether a `Link` is connected, broken or closed.
 enum LinkState {
     Up,
-    /// With the client's state, unless the session had ended before.
+    /// The link is broken. Holds the client's side of the session; `None` if that has ended already.
     Lost(Option<Disconnected>),
     Closed,
 }
@@ -86,19 +85,23 @@ struct DelayedReply {
 /// The injected faults.
 #[derive(Default)]
 pub(super) struct Faults {
+    /// Whether a broken link stays broken until `MemoryConn::join`.
     pub(super) refusing: bool,
+    /// How long each reply is delayed.
     pub(super) delay: Duration,
+    /// Each target matches one request, which is executed and loses its reply.
     pub(super) swallow: Vec<Target>,
+    /// Each target matches one request, which is lost before it is executed.
     pub(super) drop: Vec<Target>,
 }
 
 impl Link {
-    pub(super) fn open(quorum: MemoryQuorum, opening: Opening) -> Arc<Self> {
+    pub(super) fn open(quorum: MemoryQuorum, params: SessionParams) -> Arc<Self> {
         let events = Arc::default();
-        let session = quorum.open(&opening, 1, &events);
-        if opening.refused.is_some() {
+        let session = quorum.open(&params, 1, &events);
+        if params.auth_failure.is_some() {
             // A server closes the connection after credentials that it cannot check.
-            quorum.state().end(session.id(), SessionState::Closed);
+            quorum.state().end_session(session.id(), SessionState::Closed);
         }
         let inner = Inner {
             session,
@@ -109,12 +112,12 @@ impl Link {
             delayed: VecDeque::new(),
             unresolved: BTreeMap::new(),
             next_seq: 0,
-            latest: 0,
-            keeping: false,
-            ended: 0,
+            last_zxid: 0,
+            is_timer_running: false,
+            counted_session: 0,
         };
-        let link = Arc::new(Link { quorum, opening, events, inner: Mutex::new(inner) });
-        link.quorum.enter(&link);
+        let link = Arc::new(Link { quorum, params, events, inner: Mutex::new(inner) });
+        link.quorum.register_link(&link);
         link
     }
 
@@ -130,27 +133,31 @@ impl Link {
         }
         if inner.is_immediate() {
             let answer = self.execute(&mut inner, &request);
-            return Pending::ready(unclaimed(answer, &request, self.abandon(&request).as_ref()));
+            return Pending::ready(unclaimed(
+                answer,
+                &request,
+                self.abandon_callback(&request).as_ref(),
+            ));
         }
-        if inner.waiting.len() >= WAITING {
-            let detail = format!("{WAITING} requests are queued for this connection already");
+        if inner.waiting.len() >= MAX_WAITING {
+            let detail = format!("{MAX_WAITING} requests are queued for this connection already");
             return Pending::ready(Err(request.error(ErrorKind::NotSent).with_detail(detail)));
         }
         if matches!(inner.state, LinkState::Lost(_)) {
             inner.counts.held += 1;
         }
-        let abandon = self.abandon(&request);
+        let abandon = self.abandon_callback(&request);
         let (job, pending) = Job::new(request, abandon);
         inner.next_seq += 1;
         let seq = inner.next_seq;
         inner.waiting.insert(seq, job);
-        self.send(&mut inner);
-        self.keep(&mut inner);
+        self.execute_waiting(&mut inner);
+        self.start_or_wake_timer(&mut inner);
         pending
     }
 
     /// Returns the callback through which the nodes of `request` are deleted if its reply is not claimed.
-    fn abandon(self: &Arc<Self>, request: &Request) -> Option<Call> {
+    fn abandon_callback(self: &Arc<Self>, request: &Request) -> Option<Call> {
         let link = Arc::downgrade(self);
         let call = move |request: Request| match link.upgrade() {
             Some(link) => link.call(request),
@@ -160,21 +167,21 @@ impl Link {
     }
 
     fn check(&self, inner: &Inner, request: &Request) -> Result<(), Error> {
-        request.check(largest_request(self.opening.options.max_request))?;
+        request.check(largest_request(self.params.options.max_request))?;
         if matches!(inner.state, LinkState::Closed) {
             return Err(request.error(ErrorKind::Closed));
         }
         if request.deadline.is_past() {
             return Err(request.error(ErrorKind::NotSent).with_detail("its deadline had passed"));
         }
-        if let Some(why) = &self.opening.refused {
+        if let Some(why) = &self.params.auth_failure {
             return Err(request.error(ErrorKind::AuthFailed).with_detail(why));
         }
         Ok(())
     }
 
     /// Executes the waiting calls in order, while the link is up.
-    fn send(&self, inner: &mut Inner) {
+    fn execute_waiting(&self, inner: &mut Inner) {
         while matches!(inner.state, LinkState::Up)
             && let Some((seq, mut job)) = inner.waiting.pop_first()
         {
@@ -182,31 +189,31 @@ impl Link {
                 continue;
             }
             if job.request.deadline.is_past() {
-                job.fail(ErrorKind::NotSent, LOST);
+                job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
                 continue;
             }
             let kind = kind_of(&job.request.op);
             let paths = paths_of(&job.request);
-            let meets = |targets: &mut Vec<Target>| {
+            let take_fault = |targets: &mut Vec<Target>| {
                 !targets.is_empty() && kind.is_some_and(|kind| take(targets, kind, &paths))
             };
-            job.before = inner.latest;
-            if meets(&mut inner.faults.drop) {
+            job.zxid_before = inner.last_zxid;
+            if take_fault(&mut inner.faults.drop) {
                 inner.counts.dropped += 1;
-                inner.put_back(seq, job);
-                self.break_off(inner);
+                inner.requeue(seq, job);
+                self.disconnect(inner);
                 continue;
             }
-            let swallowed = meets(&mut inner.faults.swallow);
-            let before = inner.latest;
+            let swallowed = take_fault(&mut inner.faults.swallow);
+            let before = inner.last_zxid;
             let answer = self.execute(inner, &job.request);
             if swallowed {
-                inner.latest = before;
+                inner.last_zxid = before;
                 inner.counts.swallowed += 1;
-                // The caller never gets a watch in it, so it is removed.
+                // Dropping the lost reply also withdraws any watch that the request has set.
                 drop(answer);
-                inner.put_back(seq, job);
-                self.break_off(inner);
+                inner.requeue(seq, job);
+                self.disconnect(inner);
             } else {
                 inner.answer(seq, job, answer);
             }
@@ -220,26 +227,28 @@ impl Link {
             let answer =
                 self.quorum.state().execute(inner.session.id(), &request.op, &request.path);
             match answer {
-                Err(err) if err.kind() == ErrorKind::SessionExpired => self.open_next(inner),
+                Err(err) if err.kind() == ErrorKind::SessionExpired => {
+                    self.open_next_session(inner)
+                }
                 answer => {
-                    inner.latest = inner.latest.max(answer.as_ref().map_or(0, latest));
+                    inner.last_zxid = inner.last_zxid.max(answer.as_ref().map_or(0, max_zxid));
                     return answer;
                 }
             }
         }
     }
 
-    fn open_next(&self, inner: &mut Inner) {
+    fn open_next_session(&self, inner: &mut Inner) {
         let generation = inner.session.generation() + 1;
-        inner.session = self.quorum.open(&self.opening, generation, &self.events);
+        inner.session = self.quorum.open(&self.params, generation, &self.events);
     }
 
-    /// Changes faults, the link or the session. Then executes the calls that need not wait any more.
-    pub(super) fn change(self: &Arc<Self>, change: impl FnOnce(&Link, &mut Inner)) {
+    /// Applies `change` to the faults, the link or the session. Then executes the calls that can run now.
+    pub(super) fn update(self: &Arc<Self>, change: impl FnOnce(&Link, &mut Inner)) {
         let mut inner = self.inner();
         change(self, &mut inner);
-        self.send(&mut inner);
-        self.keep(&mut inner);
+        self.execute_waiting(&mut inner);
+        self.start_or_wake_timer(&mut inner);
     }
 
     pub(super) fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -258,10 +267,10 @@ impl Inner {
             && self.faults.drop.is_empty()
     }
 
-    /// Sends a reply now, or after those that are delayed.
+    /// Sends a reply now, or queues it in `delayed` if there is a delay or an earlier delayed reply.
     fn answer(&mut self, seq: u64, mut job: Job, answer: Result<Reply, Error>) {
         let due = self.delayed.back().map(|last| last.due);
-        // A real connection answers this without a server.
+        // A real connection answers `Op::Session` without a server, so that reply is never delayed.
         let local = matches!(job.request.op, Op::Session);
         if local || due.is_none() && self.faults.delay.is_zero() {
             return job.answer(answer);
@@ -272,8 +281,8 @@ impl Inner {
         self.delayed.push_back(DelayedReply { seq, job, answer, due });
     }
 
-    /// Handles a lost reply: a read is repeated, the outcome of a write must be resolved.
-    fn put_back(&mut self, seq: u64, job: Job) {
+    /// Queues a call whose reply was lost: a read in `waiting`, a write in `unresolved`.
+    fn requeue(&mut self, seq: u64, job: Job) {
         if !job.is_needed() {
             return;
         }

@@ -13,7 +13,7 @@ use super::conn::MemoryConn;
 use super::events::Events;
 use super::json;
 use super::link::Link;
-use super::opening::Opening;
+use super::session_params::SessionParams;
 use super::state::{Client, State};
 use crate::auth::{Auth, Secret};
 use crate::conn::options::SessionOptions;
@@ -42,18 +42,18 @@ pub struct MemoryQuorum(Arc<Shared>);
 
 /// The data that all clones of a `MemoryQuorum` share.
 struct Shared {
-    /// Identifies it in messages: a number, or the file from which it was loaded.
+    /// The name in messages: a number, or the file from which the quorum was loaded.
     name: String,
     last_session: AtomicI64,
     state: Mutex<State>,
-    /// Its connections.
+    /// The links of all connections, which `advance` notifies.
     links: Mutex<Vec<Weak<Link>>>,
 }
 
 impl MemoryQuorum {
     /// A new quorum with only `/` and `/zookeeper`.
     pub fn new() -> Self {
-        Self::named(None)
+        Self::with_name(None)
     }
 
     /// Creates a quorum from a JSON object of paths and values.
@@ -65,7 +65,7 @@ impl MemoryQuorum {
     ///
     /// `Input`, with the key and what was expected.
     pub fn from_json(text: &str) -> Result<Self, Error> {
-        Self::filled(None, text, "JSON text")
+        Self::from_text(None, text, "JSON text")
     }
 
     /// Like [`from_json`](Self::from_json), from a file.
@@ -83,20 +83,19 @@ impl MemoryQuorum {
                 )
                 .with_cause(err)
         })?;
-        Self::filled(Some(source.clone()), &text, &source)
+        Self::from_text(Some(source.clone()), &text, &source)
     }
 
-    /// Follows another version of ZooKeeper than 3.8.0, for sessions opened from now on.
+    /// Simulates `version` of ZooKeeper instead of 3.8.0. Sessions opened from now on report that version.
     ///
-    /// Since 3.8.4 and 3.9.2, `exists` needs the permission `READ`. All other behaviour is that of
-    /// 3.8.0.
+    /// For a [`MemoryConn`], only `exists` changes: since 3.8.4 and 3.9.2, it needs the permission `READ`.
     #[must_use]
     pub fn with_version(self, version: [u32; 3]) -> Self {
         self.state().version = version;
         self
     }
 
-    fn named(file: Option<String>) -> Self {
+    fn with_name(file: Option<String>) -> Self {
         static QUORUMS: AtomicI64 = AtomicI64::new(0);
         let number = QUORUMS.fetch_add(1, Ordering::Relaxed) + 1;
         MemoryQuorum(Arc::new(Shared {
@@ -109,9 +108,9 @@ impl MemoryQuorum {
         }))
     }
 
-    fn filled(file: Option<String>, text: &str, source: &str) -> Result<Self, Error> {
-        let nodes = json::read(text, source)?;
-        let quorum = Self::named(file);
+    fn from_text(file: Option<String>, text: &str, source: &str) -> Result<Self, Error> {
+        let nodes = json::parse(text, source)?;
+        let quorum = Self::with_name(file);
         quorum.state().fill(nodes).map_err(|err| {
             let detail = format!("key {:?}: {err}", err.path());
             Error::new("load", source, ErrorKind::Input).with_detail(detail)
@@ -141,9 +140,9 @@ impl MemoryQuorum {
 
     /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
     pub fn connect_as_superuser(&self) -> MemoryConn {
-        let mut opening = Opening::from(SessionOptions::default());
-        opening.identities.push(super::access::Identity::superuser());
-        MemoryConn { acl: opening.options.acl.clone(), link: Link::open(self.clone(), opening) }
+        let mut params = SessionParams::from(SessionOptions::default());
+        params.identities.push(super::access::Identity::superuser());
+        MemoryConn { acl: params.options.acl.clone(), link: Link::open(self.clone(), params) }
     }
 
     /// Advances the clock of the quorum, and deletes the containers and TTL nodes that expire by
@@ -169,13 +168,13 @@ impl MemoryQuorum {
     /// connection get a new session, of a higher generation. A connection that is
     /// [lost](MemoryConn::lose_connection) learns of it when it is restored.
     pub fn expire(&self, session: i64) -> bool {
-        self.state().end(session, SessionState::Expired)
+        self.state().end_session(session, SessionState::Expired)
     }
 
     /// Sets the number of the next sequential node below `parent`, as if so many had been created.
     ///
-    /// For tests of the last numbers: after `i32::MAX` they wrap within one multi only, as in
-    /// 3.8.0.
+    /// For tests of counter overflow. As in 3.8.0, numbers wrap after `i32::MAX` only within one multi.
+    ///
     /// # Errors
     ///
     /// `BadPath`, `NoNode`.
@@ -191,27 +190,32 @@ impl MemoryQuorum {
     }
 
     /// Opens a session for a connection that gets its watch events through `events`.
-    pub(super) fn open(&self, opening: &Opening, generation: u64, events: &Arc<Events>) -> Session {
+    pub(super) fn open(
+        &self,
+        params: &SessionParams,
+        generation: u64,
+        events: &Arc<Events>,
+    ) -> Session {
         let id = self.0.last_session.fetch_add(1, Ordering::Relaxed) + 1;
-        let timeout = opening.options.session_timeout;
+        let timeout = params.options.session_timeout;
         let cell =
-            opening.options.label.clone().unwrap_or_else(|| format!("memory({})", self.0.name));
+            params.options.label.clone().unwrap_or_else(|| format!("memory({})", self.0.name));
         let (sender, session) = Session::channel(cell, id, timeout, generation, Deadline::now());
         let mut state = self.state();
         let version = state.version.map(|part| part.to_string()).join(".");
         sender.on_version_request(move || std::future::ready(Some(version.clone())));
         state.open(Client {
             session: session.clone(),
-            identities: opening.identities.clone().into(),
+            identities: params.identities.clone().into(),
             events: events.clone(),
             sender: Some(sender),
-            silent: None,
+            expiry_key: None,
         });
         session
     }
 
     /// Adds a connection, to be notified when the clock is advanced.
-    pub(super) fn enter(&self, link: &Arc<Link>) {
+    pub(super) fn register_link(&self, link: &Arc<Link>) {
         let mut links = self.links();
         if links.len() == links.capacity() {
             links.retain(|link| link.strong_count() > 0);

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::access::{self, Identity};
-use super::lives::Life;
+use super::expiry::Lifetime;
 use super::quorum::MemoryQuorum;
 use super::state::State;
 use super::transaction::Change;
@@ -29,7 +29,7 @@ use crate::wire::outbox::{End, Outbox};
 use crate::wire::watches::Watches;
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, WatchEvent};
 
-/// All network clients.
+/// The sessions and watches of all network clients, and the settings of the server.
 pub(super) struct Served {
     clients: HashMap<i64, Client>,
     watches: Watches,
@@ -72,7 +72,7 @@ struct Client {
     /// The session timeout in milliseconds.
     timeout: i64,
     /// The time of the client's last request.
-    heard: i64,
+    last_request: i64,
     /// `None` while the client is disconnected.
     link: Option<Link>,
 }
@@ -112,7 +112,8 @@ pub(crate) struct Status {
 
 impl Default for Served {
     fn default() -> Self {
-        // As servers do: no restart repeats an id. The first byte is the number of the server.
+        // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is the
+        // server id.
         let millis = i64::try_from(crate::deadline::wall_clock().as_millis()).unwrap_or_default();
         let last_session = (1 << 56) | (((millis << 24).cast_unsigned() >> 8).cast_signed());
         Served {
@@ -153,7 +154,7 @@ impl Served {
 }
 
 impl Link {
-    fn add(&mut self, mut proved: Vec<Identity>) {
+    fn add_identities(&mut self, mut proved: Vec<Identity>) {
         let mut identities = self.identities.to_vec();
         proved.retain(|identity| !identities.contains(identity));
         identities.extend(proved);
@@ -174,7 +175,7 @@ pub(crate) fn watch_event(kind: EventKind, path: &str) -> WatchEvent {
 
 impl MemoryQuorum {
     /// Sets how network clients are served.
-    pub(crate) fn set_served(&self, settings: Settings) {
+    pub(crate) fn set_served_settings(&self, settings: Settings) {
         self.state().served.settings = settings;
     }
 
@@ -198,7 +199,7 @@ impl MemoryQuorum {
                 let served = &mut state.served;
                 served.last_session += 1;
                 let password = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
-                let client = Client { password, timeout, heard: now, link: None };
+                let client = Client { password, timeout, last_request: now, link: None };
                 served.clients.insert(served.last_session, client);
                 served.last_session
             }
@@ -216,7 +217,7 @@ impl MemoryQuorum {
             out.payload(&ConnectResponse::expired(request).encode());
             return None;
         };
-        (client.timeout, client.heard) = (timeout, now);
+        (client.timeout, client.last_request) = (timeout, now);
         let link = Link {
             connection,
             address,
@@ -250,26 +251,27 @@ impl MemoryQuorum {
         }
     }
 
-    /// Ends the sessions that were silent for too long.
+    /// Expires the sessions that have sent no request within their timeout.
     pub(crate) fn expire_idle_sessions(&self) {
         let mut state = self.state();
         state.expire_due();
         let (now, tick) = (state.clock.now(), state.served.tick());
-        let is_due = |client: &Client| ((client.heard + client.timeout) / tick + 1) * tick <= now;
+        let is_due =
+            |client: &Client| ((client.last_request + client.timeout) / tick + 1) * tick <= now;
         let due = state.served.clients.iter().filter(|(_, client)| is_due(client));
         let due: Vec<i64> = due.map(|(session, _)| *session).collect();
         for session in due {
-            state.end_served(session, End::Now);
+            state.end_served_session(session, End::Now);
         }
     }
 
     /// Ends the session of a network client. Returns whether there was one.
-    pub(crate) fn end_served(&self, session: i64) -> bool {
-        self.state().end_served(session, End::Now)
+    pub(crate) fn end_served_session(&self, session: i64) -> bool {
+        self.state().end_served_session(session, End::Now)
     }
 
-    /// Closes the connections of a session, or all. The sessions go on. Returns how many there were.
-    pub(crate) fn drop_served(&self, session: Option<i64>) -> usize {
+    /// Closes the connection of `session`, or all connections. Returns their number. Sessions stay open.
+    pub(crate) fn close_served_connections(&self, session: Option<i64>) -> usize {
         let state = self.state();
         let clients = state.served.clients.iter();
         let links = clients
@@ -286,12 +288,13 @@ impl MemoryQuorum {
     /// Deletes all nodes, and creates those of `text`, which is as in [`from_json`](Self::from_json).
     /// Sessions go on, and their watches fire.
     pub(crate) fn reset(&self, text: &str) -> Result<(), Error> {
-        let nodes = super::json::read(text, "JSON text")?;
+        let nodes = super::json::parse(text, "JSON text")?;
         let mut state = self.state();
-        let own = |path: &&ZkPath| !super::transaction::is_servers_own(path.as_str());
-        let mut paths: Vec<ZkPath> = state.tree.nodes.keys().filter(own).cloned().collect();
+        let is_deletable = |path: &&ZkPath| !super::transaction::is_system_node(path.as_str());
+        let mut paths: Vec<ZkPath> =
+            state.tree.nodes.keys().filter(is_deletable).cloned().collect();
         paths.sort_unstable_by(|one, other| other.cmp(one));
-        state.end_nodes(&paths);
+        state.delete_nodes(&paths);
         // Numbers of sequential nodes begin again, too.
         state.tree = Tree::new();
         state.fill(nodes)
@@ -303,12 +306,12 @@ impl MemoryQuorum {
             let link = client.link.as_ref()?;
             Some((*session, link.address, client.timeout, link.received))
         });
-        let (first, last) = (Life::Ephemeral(i64::MIN), Life::Ephemeral(i64::MAX));
+        let (first, last) = (Lifetime::Ephemeral(i64::MIN), Lifetime::Ephemeral(i64::MAX));
         Status {
             version: state.version.map(|part| part.to_string()).join("."),
             zxid: state.zxid,
             nodes: state.tree.nodes.len(),
-            ephemerals: state.tree.lives.between(first, last).count(),
+            ephemerals: state.tree.expiry.between(first, last).count(),
             bytes: state.tree.bytes,
             watches: state.served.watches.count(),
             received: state.served.received,
@@ -332,12 +335,12 @@ impl Served {
 
 impl State {
     /// Ends a session with its watches and its ephemeral nodes, and then its connection.
-    fn end_served(&mut self, session: i64, end: End) -> bool {
+    fn end_served_session(&mut self, session: i64, end: End) -> bool {
         if !self.served.clients.contains_key(&session) {
             return false;
         }
-        let paths: Vec<ZkPath> = self.tree.lives.ephemerals(session).cloned().collect();
-        self.end_nodes(&paths);
+        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
+        self.delete_nodes(&paths);
         self.served.watches.end(session);
         if let Some(Client { link: Some(link), .. }) = self.served.clients.remove(&session) {
             link.out.end(end);

@@ -9,12 +9,12 @@ use std::time::Duration;
 use super::access::{self, Identity};
 use super::clock::Clock;
 use super::events::Events;
-use super::lives::CONTAINER_CHECK;
+use super::expiry::CONTAINER_CHECK_INTERVAL;
 #[cfg(any(test, feature = "serve"))]
 use super::served::Served;
 use super::transaction::Transaction;
 use super::tree::{Record, Stamp, Tree};
-use super::watches::{Waiting, Watched, Watcher, Watches};
+use super::watches::{Registration, WatchScope, Watcher, Watches};
 use crate::deadline::Deadline;
 use crate::error::{Error, ErrorKind};
 use crate::lease::Lease;
@@ -30,18 +30,18 @@ pub(super) struct Client {
     pub(super) session: Session,
     pub(super) identities: Arc<[Identity]>,
     pub(super) events: Arc<Events>,
-    /// `None` while the client is disconnected; the client has it then.
+    /// `None` while the client is disconnected; `Disconnected` holds the sender then.
     pub(super) sender: Option<SessionSender>,
-    /// Its entry in [`State::silent`] while the client is disconnected.
-    pub(super) silent: Option<(i64, i64)>,
+    /// The session's entry in [`State::expiry_queue`] while the client is disconnected.
+    pub(super) expiry_key: Option<(i64, i64)>,
 }
 
 /// The mutable state of a quorum, protected by one lock.
 pub(super) struct State {
     pub(super) tree: Tree,
     pub(super) clients: HashMap<i64, Client>,
-    /// Disconnected sessions, ordered by the time of their end.
-    pub(super) silent: BTreeSet<(i64, i64)>,
+    /// The expiry time and id of each disconnected session, earliest first.
+    pub(super) expiry_queue: BTreeSet<(i64, i64)>,
     pub(super) watches: Watches,
     pub(super) clock: Clock,
     pub(super) zxid: i64,
@@ -51,28 +51,28 @@ pub(super) struct State {
     /// The version of ZooKeeper that the quorum follows.
     pub(super) version: [u32; 3],
     /// When to check containers next.
-    pub(super) next_check: i64,
+    pub(super) next_container_check: i64,
 }
 
 impl State {
     pub(super) fn new() -> Self {
         let mut clock = Clock::new();
-        let next_check = clock.now().saturating_add(CONTAINER_CHECK);
+        let next_container_check = clock.now().saturating_add(CONTAINER_CHECK_INTERVAL);
         State {
             tree: Tree::new(),
             clients: HashMap::new(),
-            silent: BTreeSet::new(),
+            expiry_queue: BTreeSet::new(),
             watches: Watches::default(),
             clock,
             zxid: 0,
             #[cfg(any(test, feature = "serve"))]
             served: Served::default(),
             version: [3, 8, 0],
-            next_check,
+            next_container_check,
         }
     }
 
-    /// Adds a session. This is a transaction, like its end.
+    /// Adds a session. As on a server, opening a session uses a zxid.
     pub(super) fn open(&mut self, client: Client) {
         self.expire_due();
         self.stamp();
@@ -125,7 +125,7 @@ impl State {
             Op::Acl => self.acl(session, path)?,
             Op::WatchTree => {
                 let (sender, tree) = TreeWatch::channel(path.clone());
-                self.add_watcher(Watched::Tree, session, path, Watcher::Tree(sender));
+                self.add_watcher(WatchScope::Tree, session, path, Watcher::Tree(sender));
                 Reply::Tree(tree)
             }
             Op::Create { data, options } => {
@@ -145,7 +145,7 @@ impl State {
                 self.write(Some(session), |writes| writes.set_acl(path, acl, *version))?,
             ),
             Op::Ephemerals => {
-                let own = self.tree.lives.ephemerals(session);
+                let own = self.tree.expiry.ephemerals(session);
                 Reply::Paths(own.filter(|own| own.is_in(path)).cloned().collect())
             }
             Op::ReadMany(reads) => {
@@ -158,7 +158,7 @@ impl State {
             Op::Multi(ops) => self.multi(session, ops)?,
             // All clients share one state, so no read is ever old.
             Op::Sync => Reply::Done,
-            // The connection does this itself.
+            // `Link::call` handles this operation.
             Op::EndSession => return Err(ErrorKind::Unsupported.into()),
             Op::Lease { from, czxid } => self.lease(session, path, *from, *czxid)?,
             Op::Session => Reply::Session(client_of(&self.clients, session)?.session.clone()),
@@ -180,7 +180,7 @@ impl State {
     fn multi(&mut self, session: i64, ops: &[MultiOp]) -> Result<Reply, Error> {
         self.write(Some(session), |writes| {
             let step = |(index, op): (usize, &MultiOp)| {
-                writes.step(op).map_err(|err| err.at(op.path()).with_index(index))
+                writes.apply(op).map_err(|err| err.at(op.path()).with_index(index))
             };
             ops.iter().enumerate().map(step).collect()
         })
@@ -204,10 +204,11 @@ impl State {
             LeaseFrom::Nothing => Lease::unrenewed(path.clone(), own),
             _ => Lease::channel(path.clone(), own, None),
         };
-        self.add_watcher(Watched::Tree, session, path, Watcher::Lease(sender));
+        self.add_watcher(WatchScope::Tree, session, path, Watcher::Lease(sender));
         Ok(Reply::Lease(lease))
     }
 
+    /// Whether `exists` needs the permission `READ` in the simulated version of ZooKeeper.
     pub(super) fn exists_needs_read(&self) -> bool {
         match self.version {
             [3, 8, patch] => patch >= 4,
@@ -223,16 +224,16 @@ impl State {
 
     /// Leaves the one-shot watch that `op` asks for.
     fn watch(&mut self, session: i64, op: &Op, path: &ZkPath) -> Option<Watch> {
-        let what = Watched::Once(op.list()?);
+        let scope = WatchScope::Once(op.watch_kind()?);
         let (sender, watch) = Watch::channel(path.clone());
-        self.add_watcher(what, session, path, Watcher::Once(sender));
+        self.add_watcher(scope, session, path, Watcher::Once(sender));
         Some(watch)
     }
 
-    fn add_watcher(&mut self, what: Watched, session: i64, path: &ZkPath, watcher: Watcher) {
+    fn add_watcher(&mut self, scope: WatchScope, session: i64, path: &ZkPath, watcher: Watcher) {
         if let Some(client) = self.clients.get(&session) {
             let events = client.events.clone();
-            self.watches.add(what, path, Waiting { session, events, watcher });
+            self.watches.add(scope, path, Registration { session, events, watcher });
         }
     }
 
@@ -260,7 +261,7 @@ impl State {
         session: i64,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
-        // Servers number a write before they check it, so refused ones take a number, too.
+        // Servers assign the zxid before they check a write, so refused writes use one, too.
         let stamp = self.stamp();
         let mut transaction = Transaction::new(&mut self.tree, who, session, stamp);
         #[cfg(any(test, feature = "serve"))]
@@ -275,6 +276,7 @@ impl State {
         Ok(done)
     }
 
+    /// Allocates the zxid and the time of a new transaction.
     pub(super) fn stamp(&mut self) -> Stamp {
         self.zxid += 1;
         Stamp { zxid: self.zxid, time: self.clock.now() }

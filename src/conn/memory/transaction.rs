@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::access::{self, Identity};
-use super::lives::Life;
+use super::expiry::Lifetime;
 use super::tree::{Record, Stamp, Tree, Undo};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Acl, CreateOptions, Perms, Stat, Version};
@@ -29,30 +29,31 @@ pub(super) struct Change {
 #[derive(Debug)]
 pub(super) struct Transaction<'a> {
     tree: &'a mut Tree,
+    /// The identities that access control checks.
     who: &'a [Identity],
     pub(super) session: i64,
     /// Whether ACLs may name users of SASL.
     pub(super) has_sasl: bool,
     stamp: Stamp,
-    done: Vec<Undo>,
+    undo_log: Vec<Undo>,
     changes: Vec<Change>,
 }
 
 impl<'a> Transaction<'a> {
     pub(super) fn new(tree: &'a mut Tree, who: &'a [Identity], session: i64, stamp: Stamp) -> Self {
-        let (done, changes) = (Vec::new(), Vec::new());
-        Transaction { tree, who, session, has_sasl: false, stamp, done, changes }
+        let (undo_log, changes) = (Vec::new(), Vec::new());
+        Transaction { tree, who, session, has_sasl: false, stamp, undo_log, changes }
     }
 
     /// Keeps the changes, and returns their events in order.
     pub(super) fn commit(mut self) -> Vec<Change> {
-        for done in std::mem::take(&mut self.done) {
-            self.tree.settle(done);
+        for undo in std::mem::take(&mut self.undo_log) {
+            self.tree.commit(undo);
         }
         std::mem::take(&mut self.changes)
     }
 
-    pub(super) fn step(&mut self, op: &MultiOp) -> Result<MultiReply, Error> {
+    pub(super) fn apply(&mut self, op: &MultiOp) -> Result<MultiReply, Error> {
         match op {
             MultiOp::Create { path, data, options } => {
                 let (path, stat) =
@@ -77,8 +78,8 @@ impl<'a> Transaction<'a> {
         data: Option<Bytes>,
         options: &CreateOptions,
     ) -> Result<(ZkPath, Stat), Error> {
-        let life = Life::of(options.mode, self.session);
-        self.create_with(path, data, &options.acl, life, options.mode.is_sequential())
+        let lifetime = Lifetime::of(options.mode, self.session);
+        self.create_with(path, data, &options.acl, lifetime, options.mode.is_sequential())
     }
 
     pub(super) fn create_with(
@@ -86,16 +87,16 @@ impl<'a> Transaction<'a> {
         path: &str,
         data: Option<Bytes>,
         acl: &[Acl],
-        life: Life,
+        lifetime: Lifetime,
         is_sequential: bool,
     ) -> Result<(ZkPath, Stat), Error> {
         // Servers look up the parent before they check the path, which may be a prefix such as `/a/`.
         let (parent, _) = path.rsplit_once('/').ok_or(ErrorKind::BadArguments)?;
         let acl = access::fix_up(acl, self.who, self.has_sasl)?;
-        let above = self.tree.get(or_root(parent)).ok_or(ErrorKind::NoNode)?;
-        access::check(&above.acl, Perms::CREATE, self.who)?;
+        let parent_record = self.tree.get(or_root(parent)).ok_or(ErrorKind::NoNode)?;
+        access::check(&parent_record.acl, Perms::CREATE, self.who)?;
         let path = match is_sequential {
-            true => ZkPath::new(format!("{path}{:010}", above.next)),
+            true => ZkPath::new(format!("{path}{:010}", parent_record.next)),
             false => ZkPath::new(path),
         };
         let path = path.map_err(|_| ErrorKind::BadArguments)?;
@@ -104,39 +105,39 @@ impl<'a> Transaction<'a> {
         if self.tree.get(&path).is_some() {
             return Err(ErrorKind::NodeExists.into());
         }
-        if matches!(above.life, Life::Ephemeral(_)) {
+        if matches!(parent_record.lifetime, Lifetime::Ephemeral(_)) {
             return Err(ErrorKind::NoChildrenForEphemerals.into());
         }
-        let parent_acl = above.acl.clone();
-        let record = Record::new(data, acl.clone(), life, self.stamp);
+        let parent_acl = parent_record.acl.clone();
+        let record = Record::new(data, acl.clone(), lifetime, self.stamp);
         let stat = record.stat();
-        self.done.extend(self.tree.insert(&path, &parent, record));
-        self.record(EventKind::Created, &path, acl);
-        self.record(EventKind::ChildrenChanged, &parent, parent_acl);
+        self.undo_log.extend(self.tree.insert(&path, &parent, record));
+        self.record_event(EventKind::Created, &path, acl);
+        self.record_event(EventKind::ChildrenChanged, &parent, parent_acl);
         Ok((path, stat))
     }
 
     pub(super) fn delete(&mut self, path: &str, version: Version) -> Result<(), Error> {
         let parent = match path.rsplit_once('/') {
-            Some((parent, _)) if !is_servers_own(path) => or_root(parent),
+            Some((parent, _)) if !is_system_node(path) => or_root(parent),
             _ => {
                 let err = Error::from(ErrorKind::BadArguments);
                 return Err(err.with_detail("this node cannot be deleted"));
             }
         };
-        let above = self.tree.get(parent).ok_or(ErrorKind::NoNode)?;
-        access::check(&above.acl, Perms::DELETE, self.who)?;
+        let parent_record = self.tree.get(parent).ok_or(ErrorKind::NoNode)?;
+        access::check(&parent_record.acl, Perms::DELETE, self.who)?;
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
-        expect(version, record.version)?;
+        check_version(version, record.version)?;
         if record.has_children() {
             return Err(ErrorKind::NotEmpty.into());
         }
-        self.end(&ZkPath::new(path)?);
+        self.force_delete(&ZkPath::new(path)?);
         Ok(())
     }
 
-    /// Deletes a node without children and without access control, at the end of its lifetime.
-    pub(super) fn end(&mut self, path: &ZkPath) {
+    /// Deletes a node without any checks, for example at the end of its lifetime.
+    pub(super) fn force_delete(&mut self, path: &ZkPath) {
         if let Some(parent) = path.parent() {
             self.remove(path, &parent);
         }
@@ -145,9 +146,9 @@ impl<'a> Transaction<'a> {
     fn remove(&mut self, path: &ZkPath, parent: &ZkPath) {
         let acl_of = |path| self.tree.get(path).map(|record| record.acl.clone());
         let (Some(acl), Some(parent_acl)) = (acl_of(path), acl_of(parent)) else { return };
-        self.done.extend(self.tree.remove(path, parent, self.stamp.zxid));
-        self.record(EventKind::Deleted, path, acl);
-        self.record(EventKind::ChildrenChanged, parent, parent_acl);
+        self.undo_log.extend(self.tree.remove(path, parent, self.stamp.zxid));
+        self.record_event(EventKind::Deleted, path, acl);
+        self.record_event(EventKind::ChildrenChanged, parent, parent_acl);
     }
 
     pub(super) fn set(
@@ -158,17 +159,17 @@ impl<'a> Transaction<'a> {
     ) -> Result<Stat, Error> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::WRITE, self.who)?;
-        expect(version, record.version)?;
+        check_version(version, record.version)?;
         let acl = record.acl.clone();
-        self.done.extend(self.tree.set(path, data, self.stamp));
-        self.record(EventKind::DataChanged, path, acl);
+        self.undo_log.extend(self.tree.set(path, data, self.stamp));
+        self.record_event(EventKind::DataChanged, path, acl);
         self.stat(path)
     }
 
     pub(super) fn check(&self, path: &ZkPath, version: Version) -> Result<(), Error> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::READ, self.who)?;
-        expect(version, record.version)
+        check_version(version, record.version)
     }
 
     /// Replaces an ACL. It is never part of a multi, so it cannot be undone.
@@ -181,7 +182,7 @@ impl<'a> Transaction<'a> {
         let acl = access::fix_up(acl, self.who, self.has_sasl)?;
         let record = self.tree.get_mut(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::ADMIN, self.who)?;
-        expect(version, record.aversion)?;
+        check_version(version, record.aversion)?;
         record.acl = acl;
         record.aversion = record.aversion.wrapping_add(1);
         Ok(record.stat())
@@ -191,25 +192,25 @@ impl<'a> Transaction<'a> {
         Ok(self.tree.get(path).ok_or(ErrorKind::NoNode)?.stat())
     }
 
-    fn record(&mut self, kind: EventKind, path: &ZkPath, acl: Arc<[Acl]>) {
+    fn record_event(&mut self, kind: EventKind, path: &ZkPath, acl: Arc<[Acl]>) {
         self.changes.push(Change { event: Event::new(kind, path.clone()), acl });
     }
 }
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
-        while let Some(undo) = self.done.pop() {
+        while let Some(undo) = self.undo_log.pop() {
             self.tree.undo(undo);
         }
     }
 }
 
-/// The path of a parent as in the text of a child's path, where the root is empty.
+/// Returns `/` for the empty text that precedes the last slash of a top-level path.
 fn or_root(parent: &str) -> &str {
     if parent.is_empty() { "/" } else { parent }
 }
 
-fn expect(version: Version, found: i32) -> Result<(), Error> {
+fn check_version(version: Version, found: i32) -> Result<(), Error> {
     if version.allows(found) {
         return Ok(());
     }
@@ -217,7 +218,7 @@ fn expect(version: Version, found: i32) -> Result<(), Error> {
     Err(Error::from(ErrorKind::BadVersion).with_detail(detail))
 }
 
-/// The nodes that servers create at their start, and that cannot be deleted.
-pub(super) fn is_servers_own(path: &str) -> bool {
+/// Whether `path` is one of the nodes that servers create at their start. These cannot be deleted.
+pub(super) fn is_system_node(path: &str) -> bool {
     matches!(path, "/" | "/zookeeper" | "/zookeeper/quota" | "/zookeeper/config")
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::lives::{Life, Lives};
+use super::expiry::{ExpiryIndex, Lifetime};
 use crate::node::{Acl, Node, Perms, Stat};
 use crate::null;
 use crate::path::ZkPath;
@@ -26,13 +26,13 @@ pub(super) struct Record {
     /// `None` is null, which is not the same as empty data.
     pub(super) data: Option<Bytes>,
     pub(super) acl: Arc<[Acl]>,
-    pub(super) life: Life,
+    pub(super) lifetime: Lifetime,
     pub(super) version: i32,
     pub(super) aversion: i32,
     /// How many children were created so far. `cversion` is derived from it.
     pub(super) creates: i32,
     /// The next sequence number. It equals `creates` except during a transaction, in which it may
-    /// wrap; see [`Tree::settle`].
+    /// wrap; see [`Tree::commit`].
     pub(super) next: i32,
     pub(super) mtime: i64,
     czxid: i64,
@@ -43,11 +43,16 @@ pub(super) struct Record {
 }
 
 impl Record {
-    pub(super) fn new(data: Option<Bytes>, acl: Arc<[Acl]>, life: Life, stamp: Stamp) -> Self {
+    pub(super) fn new(
+        data: Option<Bytes>,
+        acl: Arc<[Acl]>,
+        lifetime: Lifetime,
+        stamp: Stamp,
+    ) -> Self {
         Record {
             data,
             acl,
-            life,
+            lifetime,
             version: 0,
             aversion: 0,
             creates: 0,
@@ -90,7 +95,7 @@ impl Record {
             // ZooKeeper counts creates and deletes here; it can be derived from `creates`.
             cversion: self.creates.wrapping_mul(2).wrapping_sub(num_children),
             aversion: self.aversion,
-            ephemeral_owner: self.life.owner(),
+            ephemeral_owner: self.lifetime.owner(),
             data_length: i32::try_from(self.data.as_ref().map_or(0, Bytes::len))
                 .unwrap_or(i32::MAX),
             num_children,
@@ -111,8 +116,8 @@ pub(super) enum Undo {
 #[derive(Debug)]
 pub(super) struct Tree {
     pub(super) nodes: HashMap<ZkPath, Record>,
-    pub(super) lives: Lives,
-    /// Bytes of paths and data.
+    pub(super) expiry: ExpiryIndex,
+    /// The total size of all paths and data in bytes.
     #[allow(dead_code, reason = "only a server limits it")]
     pub(super) bytes: usize,
 }
@@ -123,7 +128,7 @@ impl Tree {
         let open: Arc<[Acl]> = Acl::open().into();
         let fresh = |children: &[&str]| Record {
             children: children.iter().map(|name| (*name).into()).collect(),
-            ..Record::new(Some(Bytes::new()), open.clone(), Life::Persistent, Stamp::default())
+            ..Record::new(Some(Bytes::new()), open.clone(), Lifetime::Persistent, Stamp::default())
         };
         let system = ZkPath::root().child("zookeeper");
         let config =
@@ -135,7 +140,7 @@ impl Tree {
             (system, fresh(&["config", "quota"])),
         ]);
         let bytes = nodes.iter().map(|(path, record)| record.size(path)).sum();
-        Tree { nodes, lives: Lives::new(), bytes }
+        Tree { nodes, expiry: ExpiryIndex::new(), bytes }
     }
 
     pub(super) fn get(&self, path: impl AsRef<str>) -> Option<&Record> {
@@ -154,20 +159,20 @@ impl Tree {
         parent: &ZkPath,
         record: Record,
     ) -> Option<Undo> {
-        let above = self.nodes.get_mut(parent)?;
+        let parent_record = self.nodes.get_mut(parent)?;
         let undo = Undo::Insert {
             path: path.clone(),
-            creates: above.creates,
-            next: above.next,
-            pzxid: above.pzxid,
+            creates: parent_record.creates,
+            next: parent_record.next,
+            pzxid: parent_record.pzxid,
         };
-        above.children.insert(path.name().into());
-        above.next = above.next.wrapping_add(1);
-        if above.next > above.creates {
-            above.creates = above.next;
-            above.pzxid = record.czxid;
+        parent_record.children.insert(path.name().into());
+        parent_record.next = parent_record.next.wrapping_add(1);
+        if parent_record.next > parent_record.creates {
+            parent_record.creates = parent_record.next;
+            parent_record.pzxid = record.czxid;
         }
-        self.lives.enter(path, record.life, record.mtime);
+        self.expiry.insert(path, record.lifetime, record.mtime);
         self.bytes += record.size(path);
         self.nodes.insert(path.clone(), record);
         Some(undo)
@@ -177,13 +182,13 @@ impl Tree {
     pub(super) fn remove(&mut self, path: &ZkPath, parent: &ZkPath, zxid: i64) -> Option<Undo> {
         let record = Box::new(self.nodes.remove(path)?);
         self.bytes -= record.size(path);
-        self.lives.leave(path, record.life);
-        let above = self.nodes.get_mut(parent)?;
-        let undo = Undo::Remove { path: path.clone(), record, pzxid: above.pzxid };
-        above.children.remove(path.name());
-        above.pzxid = zxid;
-        // It could not expire while it had this child.
-        self.lives.look_again(above.life, above.mtime);
+        self.expiry.remove(path, record.lifetime);
+        let parent_record = self.nodes.get_mut(parent)?;
+        let undo = Undo::Remove { path: path.clone(), record, pzxid: parent_record.pzxid };
+        parent_record.children.remove(path.name());
+        parent_record.pzxid = zxid;
+        // A TTL parent could not expire while it had this child.
+        self.expiry.schedule_ttl_check(parent_record.lifetime, parent_record.mtime);
         Some(undo)
     }
 
@@ -200,16 +205,16 @@ impl Tree {
         Some(undo)
     }
 
-    /// Finishes a change when its transaction is complete.
+    /// Finishes a change when its transaction commits: resets a sequence counter that has wrapped.
     ///
-    /// The number of creates stays at its maximum, because 3.8.0 keeps the larger of the old and
-    /// the new one. Observed there: after `…2147483647`, a further create of the same prefix fails
-    /// with `NodeExists`, and `pzxid` no longer changes, while numbers within one multi wrap.
-    pub(super) fn settle(&mut self, done: Undo) {
-        if let Undo::Insert { path, .. } = done
-            && let Some(above) = self.above(&path)
+    /// `creates` stays at `i32::MAX`, because ZooKeeper 3.8.0 keeps the larger of the old and the new count.
+    /// On such a server, a create after `…2147483647` with the same prefix fails with `NodeExists`, and
+    /// `pzxid` no longer changes. Only within one multi do the numbers wrap.
+    pub(super) fn commit(&mut self, change: Undo) {
+        if let Undo::Insert { path, .. } = change
+            && let Some(parent_record) = self.parent_mut(&path)
         {
-            above.next = above.creates;
+            parent_record.next = parent_record.creates;
         }
     }
 
@@ -219,21 +224,21 @@ impl Tree {
             Undo::Insert { path, creates, next, pzxid } => {
                 if let Some(record) = self.nodes.remove(&path) {
                     self.bytes -= record.size(&path);
-                    self.lives.leave(&path, record.life);
+                    self.expiry.remove(&path, record.lifetime);
                 }
-                if let Some(above) = self.above(&path) {
-                    above.children.remove(path.name());
-                    above.creates = creates;
-                    above.next = next;
-                    above.pzxid = pzxid;
+                if let Some(parent_record) = self.parent_mut(&path) {
+                    parent_record.children.remove(path.name());
+                    parent_record.creates = creates;
+                    parent_record.next = next;
+                    parent_record.pzxid = pzxid;
                 }
             }
             Undo::Remove { path, record, pzxid } => {
-                if let Some(above) = self.above(&path) {
-                    above.children.insert(path.name().into());
-                    above.pzxid = pzxid;
+                if let Some(parent_record) = self.parent_mut(&path) {
+                    parent_record.children.insert(path.name().into());
+                    parent_record.pzxid = pzxid;
                 }
-                self.lives.enter(&path, record.life, record.mtime);
+                self.expiry.insert(&path, record.lifetime, record.mtime);
                 self.bytes += record.size(&path);
                 self.nodes.insert(path, *record);
             }
@@ -250,7 +255,7 @@ impl Tree {
         }
     }
 
-    fn above(&mut self, path: &ZkPath) -> Option<&mut Record> {
+    fn parent_mut(&mut self, path: &ZkPath) -> Option<&mut Record> {
         self.nodes.get_mut(&path.parent()?)
     }
 }

@@ -10,7 +10,7 @@ use crate::deadline::Deadline;
 use crate::lease::{LeaseSender, Loss};
 use crate::node::{Perms, Stat};
 use crate::path::ZkPath;
-use crate::watch::{Event, EventKind, List, TreeSender, WatchSender};
+use crate::watch::{Event, EventKind, TreeSender, WatchKind, WatchSender};
 
 /// The sender of a watch or a lease. Dropping it reports the end of the session.
 pub(super) enum Watcher {
@@ -39,7 +39,7 @@ impl Watcher {
         Some(until)
     }
 
-    /// Continues after a reconnect. The stat of the node was `before` and is `now`.
+    /// Resumes the watcher after a reconnect. `before` and `now` are the old and current stat of its node.
     fn reconnected(&self, before: Option<Stat>, now: Option<Stat>) {
         self.check_due();
         match self {
@@ -54,17 +54,17 @@ impl Watcher {
 }
 
 /// A watch or lease, with its session and the events of its connection.
-pub(super) struct Waiting {
+pub(super) struct Registration {
     pub(super) session: i64,
     pub(super) events: Arc<Events>,
     pub(super) watcher: Watcher,
 }
 
-impl Waiting {
+impl Registration {
     /// Sends `event` to a watch on everything at and below `path`, or to a lease on `path`.
     fn notify(&self, path: &ZkPath, event: &Event) {
         match &self.watcher {
-            Watcher::Tree(sender) => self.events.pass(event, Watcher::Tree(sender.clone())),
+            Watcher::Tree(sender) => self.events.send(event, Watcher::Tree(sender.clone())),
             Watcher::Lease(sender) if event.kind == EventKind::Deleted && event.path == *path => {
                 sender.lose(Loss::Deleted);
             }
@@ -75,29 +75,29 @@ impl Waiting {
 
 /// The scope of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Watched {
+pub(super) enum WatchScope {
     /// One node, once.
-    Once(List),
+    Once(WatchKind),
     /// Everything at and below a path, until the session ends.
     Tree,
-    /// Nothing any more: the watch was removed by a change that its session may not see, as on
-    /// servers. It can only report the end of the session.
+    /// No node: as on servers, a change that the session may not read has consumed the watch silently.
+    /// The watch can only report the end of the session.
     Silenced,
 }
 
 /// A watch or lease whose client is disconnected, with the stat of its node at that time.
 pub(super) struct Detached {
-    pub(super) what: Watched,
+    pub(super) scope: WatchScope,
     pub(super) path: ZkPath,
     pub(super) before: Option<Stat>,
-    pub(super) waiting: Waiting,
+    pub(super) registration: Registration,
 }
 
 /// All watches and leases of a quorum.
 #[derive(Default)]
 pub(super) struct Watches {
-    waiting: HashMap<(Watched, ZkPath), Vec<Waiting>>,
-    /// Their number, dropped ones included.
+    registrations: HashMap<(WatchScope, ZkPath), Vec<Registration>>,
+    /// The number of registrations, including those whose receivers were dropped.
     pub(super) count: usize,
     /// At this count, dropped watches are removed. The limit grows with the count, so the cost per
     /// watch is constant.
@@ -105,28 +105,28 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    const FEW: usize = 64;
+    const MIN_PRUNE_AT: usize = 64;
 
-    pub(super) fn add(&mut self, what: Watched, path: &ZkPath, waiting: Waiting) {
-        if self.count >= self.prune_at.max(Self::FEW) {
-            self.retain(|waiting| !waiting.watcher.is_withdrawn());
+    pub(super) fn add(&mut self, scope: WatchScope, path: &ZkPath, registration: Registration) {
+        if self.count >= self.prune_at.max(Self::MIN_PRUNE_AT) {
+            self.retain(|registration| !registration.watcher.is_withdrawn());
             self.prune_at = self.count * 2;
         }
-        self.waiting.entry((what, path.clone())).or_default().push(waiting);
+        self.registrations.entry((scope, path.clone())).or_default().push(registration);
         self.count += 1;
     }
 
     /// Ends all watches of a session.
     pub(super) fn end(&mut self, session: i64) {
-        self.retain(|waiting| waiting.session != session);
+        self.retain(|registration| registration.session != session);
     }
 
-    fn retain(&mut self, keep: impl Fn(&Waiting) -> bool) {
+    fn retain(&mut self, keep: impl Fn(&Registration) -> bool) {
         self.count = 0;
-        self.waiting.retain(|_, waiting| {
-            waiting.retain(&keep);
-            self.count += waiting.len();
-            !waiting.is_empty()
+        self.registrations.retain(|_, entries| {
+            entries.retain(&keep);
+            self.count += entries.len();
+            !entries.is_empty()
         });
     }
 
@@ -137,28 +137,31 @@ impl Watches {
         stat: impl Fn(&ZkPath) -> Option<Stat>,
     ) -> Vec<Detached> {
         let mut detached = Vec::new();
-        self.waiting.retain(|(what, path), waiting| {
-            for waiting in waiting.extract_if(.., |waiting| waiting.session == session) {
-                let (what, path, before) = (*what, path.clone(), stat(path));
-                detached.push(Detached { what, path, before, waiting });
+        self.registrations.retain(|(scope, path), entries| {
+            for registration in
+                entries.extract_if(.., |registration| registration.session == session)
+            {
+                let (scope, path, before) = (*scope, path.clone(), stat(path));
+                detached.push(Detached { scope, path, before, registration });
             }
-            !waiting.is_empty()
+            !entries.is_empty()
         });
         self.count -= detached.len();
         detached
     }
 
-    /// Continues with a watch after a reconnect, or fires it if it missed a change. The stat of its
-    /// node is `now`.
+    /// Registers a watch again after a reconnect, or fires it if it missed a change.
+    ///
+    /// `now` is the current stat of the watched node.
     pub(super) fn reconnect(&mut self, detached: Detached, now: Option<Stat>) {
-        let Detached { what, path, before, waiting } = detached;
-        if let Watched::Once(list) = what
+        let Detached { scope, path, before, registration } = detached;
+        if let WatchScope::Once(list) = scope
             && let Some(kind) = list.missed(before, now)
         {
-            return waiting.events.pass(&Event::new(kind, path), waiting.watcher);
+            return registration.events.send(&Event::new(kind, path), registration.watcher);
         }
-        waiting.watcher.reconnected(before, now);
-        self.add(what, &path, waiting);
+        registration.watcher.reconnected(before, now);
+        self.add(scope, &path, registration);
     }
 
     /// Notifies the watches that `change` affects, if their sessions may read the node.
@@ -173,22 +176,23 @@ impl Watches {
             return;
         }
         let Change { event, acl } = change;
-        let may_know =
-            |waiting: &Waiting| access::allows(acl, Perms::READ, identities(waiting.session));
-        let once: &[List] = match event.kind {
-            EventKind::Deleted => &[List::Data, List::Children],
-            EventKind::ChildrenChanged => &[List::Children],
-            _ => &[List::Data],
+        let may_read = |registration: &Registration| {
+            access::allows(acl, Perms::READ, identities(registration.session))
+        };
+        let once: &[WatchKind] = match event.kind {
+            EventKind::Deleted => &[WatchKind::Data, WatchKind::Children],
+            EventKind::ChildrenChanged => &[WatchKind::Children],
+            _ => &[WatchKind::Data],
         };
         for list in once {
-            let key = (Watched::Once(*list), event.path.clone());
-            let fired = self.waiting.remove(&key).unwrap_or_default();
+            let key = (WatchScope::Once(*list), event.path.clone());
+            let fired = self.registrations.remove(&key).unwrap_or_default();
             self.count -= fired.len();
-            for waiting in fired {
-                if may_know(&waiting) {
-                    waiting.events.pass(event, waiting.watcher);
+            for registration in fired {
+                if may_read(&registration) {
+                    registration.events.send(event, registration.watcher);
                 } else {
-                    self.add(Watched::Silenced, &event.path, waiting);
+                    self.add(WatchScope::Silenced, &event.path, registration);
                 }
             }
         }
@@ -198,9 +202,11 @@ impl Watches {
         let mut at = Some(event.path.clone());
         while let Some(path) = at {
             at = path.parent();
-            let key = (Watched::Tree, path);
-            for waiting in self.waiting.get(&key).into_iter().flatten().filter(|it| may_know(it)) {
-                waiting.notify(&key.1, event);
+            let key = (WatchScope::Tree, path);
+            for registration in
+                self.registrations.get(&key).into_iter().flatten().filter(|it| may_read(it))
+            {
+                registration.notify(&key.1, event);
             }
         }
     }

@@ -48,7 +48,7 @@ impl CellList {
             op if op.is_write() => {
                 let err = request.error(ErrorKind::ReadOnly);
                 return Err(err.with_detail(
-                    "it is no node of any quorum, its children are the cells; \
+                    "it is a virtual node whose children are the cells; \
                      write below /zk/<cell>",
                 ));
             }
@@ -60,11 +60,11 @@ impl CellList {
     }
 
     fn watch(&self, path: &ZkPath, leave: LeaveWatch) -> Option<Watch> {
-        leave_in(&mut self.watches().data, path, leave)
+        add_watch(&mut self.watches().data, path, leave)
     }
 
     fn watch_children(&self, path: &ZkPath, leave: LeaveWatch) -> Option<Watch> {
-        leave_in(&mut self.watches().children, path, leave)
+        add_watch(&mut self.watches().children, path, leave)
     }
 
     /// Fires the watches on the children: cells were added or removed.
@@ -84,7 +84,7 @@ impl CellList {
     }
 }
 
-fn leave_in(waiting: &mut Vec<WatchSender>, path: &ZkPath, leave: LeaveWatch) -> Option<Watch> {
+fn add_watch(waiting: &mut Vec<WatchSender>, path: &ZkPath, leave: LeaveWatch) -> Option<Watch> {
     if leave == LeaveWatch::No {
         return None;
     }

@@ -15,7 +15,7 @@ impl MetaConn {
     pub(super) fn create(&self, request: Request) -> Result<Pending<Reply>, Error> {
         let route = self.route(&request.path)?;
         if request.is_sequential_create()
-            && let Some(why) = numbered_cell(&request.path)
+            && let Some(why) = refuse_sequential_root(&request.path)
         {
             return Err(request.error(ErrorKind::BadPath).with_detail(why));
         }
@@ -37,8 +37,9 @@ impl MetaConn {
 }
 
 /// Why a sequential create of `path` is refused: the root of a cell cannot have a number.
-pub(super) fn numbered_cell(path: &ZkPath) -> Option<&'static str> {
-    is_cell_root(path).then_some("its number would make it another cell; add a / or a name")
+pub(super) fn refuse_sequential_root(path: &ZkPath) -> Option<&'static str> {
+    is_cell_root(path)
+        .then_some("the sequence number would change the name of the cell; add a / or a name")
 }
 
 pub(super) fn is_cell_root(path: &ZkPath) -> bool {
@@ -51,8 +52,7 @@ pub(super) fn may_lack_cell_root(path: &ZkPath) -> bool {
 }
 
 impl Route {
-    /// Creates the missing ancestors of the cell's root, and the root unless `request` creates it
-    /// (`own`).
+    /// Creates the cell's root and its missing ancestors. With `creates_root`, the root is left to `request`.
     ///
     /// A missing chroot is only created together with the root of the cell, so that a typing error
     /// in an address creates no tree. Other errors are ignored here: the caller repeats `request`,
@@ -61,24 +61,28 @@ impl Route {
     /// # Errors
     ///
     /// `NoNode` if the address has a chroot that does not exist.
-    pub(super) async fn create_cell_root(&self, request: &Request, own: bool) -> Result<(), Error> {
+    pub(super) async fn create_cell_root(
+        &self,
+        request: &Request,
+        creates_root: bool,
+    ) -> Result<(), Error> {
         let root = self.rebase.to();
-        let last = if own { root.parent() } else { Some(root.clone()) };
+        let last = if creates_root { root.parent() } else { Some(root.clone()) };
         let create = |path: &ZkPath| {
             let op = Op::Create { data: Bytes::new(), options: Mode::Persistent.into() };
             self.conn.call(request.subrequest(op, path.clone()))
         };
         let mut path = ZkPath::root();
         // At `/`, only a chroot can be missing.
-        let mut creating: Vec<_> = own.then(|| create(&path)).into_iter().collect();
+        let mut creating: Vec<_> = creates_root.then(|| create(&path)).into_iter().collect();
         for name in last.iter().flat_map(|last| last.components()) {
             path = path.child(name);
             // Sent in this order, so each finds its parent.
             creating.push(create(&path));
         }
-        let made = futures::future::join_all(creating).await;
-        // The first of them is a child of `/`, so only a chroot can be missing above it.
-        match made.into_iter().next() {
+        let results = futures::future::join_all(creating).await;
+        // The first create is for `/` or its child, so `NoNode` can only mean a missing chroot.
+        match results.into_iter().next() {
             Some(Err(err)) if err.kind() == ErrorKind::NoNode => {
                 let (err, cell) = (request.error(ErrorKind::NoNode), &self.cell);
                 Err(err.with_detail(format!(

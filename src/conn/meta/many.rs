@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{MetaConn, Route, cell_list, cell_root};
-use crate::conn::rebase::{respell_error, respell_multi};
+use crate::conn::rebase::{rebase_error, rebase_multi_reply};
 use crate::conn::{Conn as _, Pending};
 use crate::error::{Error, ErrorKind};
 use crate::path::Rebase;
@@ -13,12 +13,12 @@ use crate::request::{MultiOp, Op, Read, ReadReply, Reply, Request};
 struct CellReads {
     route: Arc<Route>,
     reads: Vec<Read>,
-    places: Vec<(usize, Rebase)>,
+    origins: Vec<(usize, Rebase)>,
 }
 
 impl MetaConn {
-    /// Splits the reads by cell and sends them at once. A cell that fails, fails only its own
-    /// reads.
+    /// Splits the reads by cell and sends them at once. An error of one cell fails only the reads of that
+    /// cell.
     pub(super) fn read_many(&self, request: Request) -> Pending<Reply> {
         let (deadline, session) = (request.deadline, request.session);
         let Op::ReadMany(reads) = request.op else {
@@ -54,9 +54,9 @@ impl MetaConn {
                         part.reads.iter().map(|read| Err(of(read))).collect()
                     }
                 };
-                for ((index, back), reply) in part.places.into_iter().zip(found) {
+                for ((index, back), reply) in part.origins.into_iter().zip(found) {
                     if let Some(place) = replies.get_mut(index) {
-                        *place = reply.map_err(|err| respell_error(err, &back));
+                        *place = reply.map_err(|err| rebase_error(err, &back));
                     }
                 }
             }
@@ -64,7 +64,8 @@ impl MetaConn {
         })
     }
 
-    /// Adds `read` to those of its cell. The error is a reply that is known at once.
+    /// Adds `read` to the part of its cell. `Err` holds the reply if no server is needed: an error, or a read
+    /// of `/zk`.
     fn assign(
         &self,
         parts: &mut Vec<CellReads>,
@@ -82,11 +83,11 @@ impl MetaConn {
         match parts.iter_mut().find(|part| part.route.cell == route.cell) {
             Some(part) => {
                 part.reads.push(read.with_path(path));
-                part.places.push(place);
+                part.origins.push(place);
             }
             None => {
                 let reads = vec![read.with_path(path)];
-                parts.push(CellReads { route, reads, places: vec![place] });
+                parts.push(CellReads { route, reads, origins: vec![place] });
             }
         }
         Ok(())
@@ -106,11 +107,11 @@ impl MetaConn {
         for (index, op) in ops.iter().enumerate() {
             if cell_list::is_cell_list(op.path()) {
                 let err = Error::new("multi", op.path(), ErrorKind::ReadOnly).with_index(index);
-                return Err(err.with_detail("it is no node of any quorum"));
+                return Err(err.with_detail("it is a virtual node whose children are the cells"));
             }
             if let MultiOp::Create { path, options, .. } = op
                 && options.mode.is_sequential()
-                && let Some(why) = cell_root::numbered_cell(path)
+                && let Some(why) = cell_root::refuse_sequential_root(path)
             {
                 let err = Error::new("multi", path, ErrorKind::BadPath).with_index(index);
                 return Err(err.with_detail(why));
@@ -121,7 +122,7 @@ impl MetaConn {
             {
                 let err = Error::new("multi", op.path(), ErrorKind::CrossCell).with_index(index);
                 return Err(err.with_detail(format!(
-                    "it is in {} and the first in {}; a multi is within one cell",
+                    "this path is in {}, but the first is in {}; a multi is within one cell",
                     route.cell, first.cell
                 )));
             }
@@ -130,7 +131,7 @@ impl MetaConn {
         let Some(route) = routes.first().cloned() else {
             return Ok(Pending::ready(Ok(Reply::Multi(Vec::new()))));
         };
-        let asked: Vec<_> = ops.iter().map(|op| op.path().clone()).collect();
+        let caller_paths: Vec<_> = ops.iter().map(|op| op.path().clone()).collect();
         let creates: Vec<_> = ops
             .iter()
             .map(|op| matches!(op, MultiOp::Create { .. }).then(|| op.path().clone()))
@@ -161,22 +162,23 @@ impl MetaConn {
                 }
                 answer => answer,
             };
-            let reply = answer.map_err(|err| match err.index().and_then(|i| asked.get(i)) {
-                Some(path) => err.at(path),
-                None => respell_error(err, &route.rebase.inverse()),
-            })?;
-            let respelled = |reply| match reply {
+            let reply =
+                answer.map_err(|err| match err.index().and_then(|i| caller_paths.get(i)) {
+                    Some(path) => err.at(path),
+                    None => rebase_error(err, &route.rebase.inverse()),
+                })?;
+            let map_back = |reply| match reply {
                 Reply::Multi(replies) => {
                     let replies = replies.into_iter().zip(&routes);
-                    let respelled =
-                        replies.map(|(reply, route)| respell_multi(reply, &route.rebase.inverse()));
-                    Reply::Multi(respelled.collect())
+                    let mapped = replies
+                        .map(|(reply, route)| rebase_multi_reply(reply, &route.rebase.inverse()));
+                    Reply::Multi(mapped.collect())
                 }
                 other => other,
             };
             Ok(match reply {
-                Reply::Unclaimed(reply) => Reply::Unclaimed(reply.map(respelled)),
-                reply => respelled(reply),
+                Reply::Unclaimed(reply) => Reply::Unclaimed(reply.map(map_back)),
+                reply => map_back(reply),
             })
         }))
     }

@@ -16,15 +16,17 @@ use crate::error::Error;
 use crate::path::Rebase;
 use crate::request::{LeaveWatch, Op, Reply, Request};
 
-/// How long a read server that does not answer is left alone.
-const PAUSE: Duration = Duration::from_secs(10);
+/// How long reads go to the quorum after the read server has failed.
+const FALLBACK_DURATION: Duration = Duration::from_secs(10);
 
-/// How long to wait for a reply of the read server. The rest of the time is for the cell.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The longest wait for a read from the read server. The rest of the request's time is for the fallback to
+/// the quorum.
+const READ_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection to a cell that reads through another server, until it needs a session with the cell.
+/// A connection that reads through a read server until a request needs a session with the quorum.
 ///
-/// Each change between the two begins with a sync, so reads never go back.
+/// Each switch between read server and quorum begins with a sync, so a read never returns older data than an
+/// earlier one.
 #[doc(alias = "ZkoccConn")]
 #[derive(Clone)]
 pub(super) struct ReadServer(Arc<Inner>);
@@ -32,21 +34,21 @@ pub(super) struct ReadServer(Arc<Inner>);
 struct Inner {
     cell: Arc<dyn Conn>,
     server: ZkConn,
-    /// From the paths of `cell` to those of `server`.
-    spelling: Rebase,
-    way: Mutex<Way>,
+    /// Maps the paths of `cell` to those of `server`.
+    to_server: Rebase,
+    target: Mutex<ReadTarget>,
 }
 
 /// Where reads go.
 #[derive(Clone, Copy)]
-enum Way {
+enum ReadTarget {
     Server,
     /// To the quorum of the cell: until the deadline, or without a limit if `None`.
     Cell(Option<Deadline>),
 }
 
 impl ReadServer {
-    /// Reads `config` through the server at `address`.
+    /// Wraps `cell`, the connection for `config`, with the read server at `address`.
     pub(super) fn new(
         cell: Arc<dyn Conn>,
         config: &CellConfig,
@@ -56,38 +58,38 @@ impl ReadServer {
         // Credentials that the cell gets encrypted must not reach its read server as plain text.
         (options.auth, options.tls) = (config.auth.clone(), config.tls.clone());
         options.label = Some(format!("{}:_zkocc", config.name));
-        let spelling = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
-        let (server, way) = (ZkConn::new(address, options)?, Mutex::new(Way::Server));
-        Ok(ReadServer(Arc::new(Inner { cell, server, spelling, way })))
+        let to_server = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
+        let (server, target) = (ZkConn::new(address, options)?, Mutex::new(ReadTarget::Server));
+        Ok(ReadServer(Arc::new(Inner { cell, server, to_server, target })))
     }
 }
 
 impl Inner {
     fn through_server(&self, request: Request) -> Pending<Reply> {
-        rebase::call(&self.spelling, request, |request| self.server.call(request))
+        rebase::call(&self.to_server, request, |request| self.server.call(request))
     }
 
-    /// Sends reads to the cell for a while, unless they go there for good already.
-    fn pause(&self) {
-        let mut way = self.way.lock().unwrap_or_else(PoisonError::into_inner);
-        if !matches!(*way, Way::Cell(None)) {
-            *way = Way::Cell(Some(Deadline::after(PAUSE)));
+    /// Sends reads to the quorum for [`FALLBACK_DURATION`], unless they already go there permanently.
+    fn fall_back(&self) {
+        let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        if !matches!(*target, ReadTarget::Cell(None)) {
+            *target = ReadTarget::Cell(Some(Deadline::after(FALLBACK_DURATION)));
         }
     }
 
     /// Returns whether a request goes to the read server, and whether a sync has to come first.
-    fn decide(&self, is_read: bool) -> (bool, bool) {
-        let mut way = self.way.lock().unwrap_or_else(PoisonError::into_inner);
-        match *way {
-            Way::Server if is_read => (true, false),
-            Way::Cell(Some(until)) if is_read && until.is_past() => {
-                *way = Way::Server;
+    fn choose_target(&self, is_read: bool) -> (bool, bool) {
+        let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        match *target {
+            ReadTarget::Server if is_read => (true, false),
+            ReadTarget::Cell(Some(until)) if is_read && until.is_past() => {
+                *target = ReadTarget::Server;
                 (true, true)
             }
-            Way::Cell(_) if is_read => (false, false),
+            ReadTarget::Cell(_) if is_read => (false, false),
             before => {
-                *way = Way::Cell(None);
-                (false, matches!(before, Way::Server))
+                *target = ReadTarget::Cell(None);
+                (false, matches!(before, ReadTarget::Server))
             }
         }
     }
@@ -103,22 +105,23 @@ impl Conn for ReadServer {
                     | Op::Exists(LeaveWatch::No)
                     | Op::ReadMany(_)
             );
-        let (through_server, sync_first) = self.0.decide(is_read);
-        let top = self.0.spelling.from().clone();
+        let (through_server, sync_first) = self.0.choose_target(is_read);
+        let top = self.0.to_server.from().clone();
         let sync = |request: &Request| request.subrequest(Op::Sync, top);
         if !through_server {
             let synced = sync_first.then(|| self.0.cell.call(sync(&request)));
             let reply = self.0.cell.call(request);
             let Some(synced) = synced else { return reply };
             return Pending::new(async move {
-                // It was queued first. If it fails, so does the request.
+                // The sync was queued first with the same deadline. So an outage fails the request, too, and
+                // only that error is reported.
                 let _ = synced.await;
                 reply.await
             });
         }
         let synced = sync_first.then(|| self.0.through_server(sync(&request)));
-        let patience = (request.deadline.remaining() / 2).min(PATIENCE);
-        let reply = self.0.through_server(request.clone().with_timeout(patience));
+        let timeout = (request.deadline.remaining() / 2).min(READ_SERVER_TIMEOUT);
+        let reply = self.0.through_server(request.clone().with_timeout(timeout));
         let inner = self.0.clone();
         Pending::new(async move {
             let is_fresh = match synced {
@@ -129,8 +132,8 @@ impl Conn for ReadServer {
                 reply @ Ok(_) if is_fresh => reply,
                 Err(err) if is_fresh && !err.is_unavailable() => Err(err),
                 _ => {
-                    inner.pause();
-                    let top = inner.spelling.from().clone();
+                    inner.fall_back();
+                    let top = inner.to_server.from().clone();
                     inner.cell.call(request.subrequest(Op::Sync, top)).await?;
                     inner.cell.call(request).await
                 }
@@ -159,8 +162,8 @@ impl fmt::Debug for ReadServer {
     }
 }
 
-/// The connection through which `cell` is read: that of its read server, if it has one.
-pub(in crate::conn) fn reads(
+/// Wraps `cell` in a `ReadServer` if `server` is set. Otherwise returns `cell`.
+pub(in crate::conn) fn wrap(
     cell: Arc<dyn Conn>,
     config: &CellConfig,
     server: Option<&str>,

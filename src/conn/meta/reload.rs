@@ -22,7 +22,7 @@ pub(super) struct Reload {
 
 #[derive(Default)]
 struct State {
-    failed: Option<Error>,
+    last_error: Option<Error>,
     stopped: bool,
 }
 
@@ -31,10 +31,10 @@ impl Reload {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers the error, and logs it unless the last reload had the same.
-    fn failed(&self, err: &Error) {
+    /// Stores `err`, and logs it unless the last reload failed in the same way.
+    fn record_failure(&self, err: &Error) {
         let text = err.to_string();
-        let before = self.state().failed.replace(err.clone());
+        let before = self.state().last_error.replace(err.clone());
         if before.is_none_or(|before| before.to_string() != text) {
             warn!(target: TARGET, error = text, "reload failed; the old configuration stays");
         }
@@ -65,7 +65,7 @@ impl MetaConn {
                 Ok(())
             }
             Err(err) => {
-                self.reload.failed(&err);
+                self.reload.record_failure(&err);
                 Err(err)
             }
         }
@@ -75,18 +75,18 @@ impl MetaConn {
     pub fn replace(&self, cells: Cells) {
         let before = self.cells().known();
         let after = cells.known();
-        let others = before != after;
+        let has_list_changed = before != after;
         self.cache.replace(cells);
-        self.reload.state().failed = None;
+        self.reload.state().last_error = None;
         info!(target: TARGET, cells = after.len(), "configuration reloaded");
-        if others {
+        if has_list_changed {
             self.cell_list.changed();
         }
     }
 
     /// The error of the last reload; `None` if it succeeded.
     pub fn reload_error(&self) -> Option<Error> {
-        self.reload.state().failed.clone()
+        self.reload.state().last_error.clone()
     }
 
     /// Reloads the configuration whenever its file changes, until this tree is dropped or closed.
@@ -106,17 +106,18 @@ impl MetaConn {
         };
         let (tree, seen) = (Arc::downgrade(self), stamp(&file));
         SESSION_IO
-            .spawn(async move { look_after(&tree, &file, seen, period).await })
+            .spawn(async move { poll_file(&tree, &file, seen, period).await })
             .map_err(|why| Error::new("reload", "", ErrorKind::NotSent).with_detail(why))
     }
 }
 
-async fn look_after(tree: &Weak<MetaConn>, file: &Path, mut seen: Stamp, period: Duration) {
+/// Reloads `tree` whenever the stamp of `file` changes, until the tree is dropped or closed.
+async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: Stamp, period: Duration) {
     loop {
         tokio::time::sleep(period).await;
         let (path, tree) = (file.to_path_buf(), tree.clone());
         // Blocking here would stop all sessions of the process, and file systems can hang.
-        let looked = tokio::task::spawn_blocking(move || {
+        let polled = tokio::task::spawn_blocking(move || {
             let now = stamp(&path);
             let tree = tree.upgrade().filter(|tree| !tree.reload.state().stopped)?;
             if now != seen {
@@ -125,7 +126,7 @@ async fn look_after(tree: &Weak<MetaConn>, file: &Path, mut seen: Stamp, period:
             }
             Some(now)
         });
-        match looked.await {
+        match polled.await {
             Ok(Some(now)) => seen = now,
             _ => return,
         }
@@ -137,6 +138,6 @@ type Stamp = Option<(SystemTime, u64, u64)>;
 
 fn stamp(file: &Path) -> Stamp {
     use std::os::unix::fs::MetadataExt as _;
-    let facts = std::fs::metadata(file).ok()?;
-    Some((facts.modified().ok()?, facts.len(), facts.ino()))
+    let metadata = std::fs::metadata(file).ok()?;
+    Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))
 }

@@ -17,7 +17,7 @@ use crate::request::{LeaveWatch, Op, Reply, Request};
 #[derive(Debug)]
 pub(super) struct Chroot {
     rebase: Rebase,
-    /// Whether the node has been seen on the servers.
+    /// Whether the chroot node has been seen on the servers.
     exists: AtomicBool,
 }
 
@@ -41,11 +41,12 @@ impl ZkConn {
     /// If the chroot is missing, every request fails with `NoNode`. Until the chroot has been seen,
     /// such an error is checked and explained. Only creating `/` creates the chroot, with its
     /// ancestors.
-    pub(super) fn below(&self, chroot: &Arc<Chroot>, request: Request) -> Pending<Reply> {
+    pub(super) fn call_in_chroot(&self, chroot: &Arc<Chroot>, request: Request) -> Pending<Reply> {
         if chroot.exists.load(Ordering::Relaxed) {
-            return rebase::call(&chroot.rebase, request, |request| self.queued(request));
+            return rebase::call(&chroot.rebase, request, |request| self.enqueue(request));
         }
-        let part = |op: Op, path: &ZkPath| self.queued(request.subrequest(op, path.clone()));
+        let enqueue_subrequest =
+            |op: Op, path: &ZkPath| self.enqueue(request.subrequest(op, path.clone()));
         let mut ancestors = Vec::new();
         if request.path.is_root() && matches!(request.op, Op::Create { .. }) {
             let mut path = chroot.rebase.to().parent();
@@ -55,9 +56,10 @@ impl ZkConn {
             }
         }
         let create = || Op::Create { data: Bytes::new(), options: Mode::Persistent.into() };
-        let ancestors: Vec<_> = ancestors.iter().rev().map(|path| part(create(), path)).collect();
+        let ancestors: Vec<_> =
+            ancestors.iter().rev().map(|path| enqueue_subrequest(create(), path)).collect();
         let check = request.subrequest(Op::Exists(LeaveWatch::No), chroot.rebase.to().clone());
-        let answer = rebase::call(&chroot.rebase, request, |request| self.queued(request));
+        let answer = rebase::call(&chroot.rebase, request, |request| self.enqueue(request));
         let (conn, chroot) = (self.clone(), chroot.clone());
         Pending::new(async move {
             let answer = answer.await;
@@ -74,7 +76,7 @@ impl ZkConn {
             if !lacks_any {
                 return answer;
             }
-            if !matches!(conn.queued(check).await, Ok(Reply::Exists(None, _))) {
+            if !matches!(conn.enqueue(check).await, Ok(Reply::Exists(None, _))) {
                 chroot.exists.store(true, Ordering::Relaxed);
                 return answer;
             }

@@ -15,7 +15,7 @@ use zookeeper_client as zk;
 
 use super::exec::commit;
 use super::names::Names;
-use super::survey::{AGAIN, Answer, Found, Refusals, Survey, survey};
+use super::survey::{Candidate, HostFailures, PROBE_INTERVAL, ProbeResult, Survey, survey};
 use super::tls::Encryption;
 use super::transport::Transport;
 use super::tunnel::{Destination, Tunnel};
@@ -25,27 +25,25 @@ use crate::deadline::Deadline;
 use crate::error::ErrorKind;
 
 /// The longest time for one dial. Callers have their own, usually earlier, deadlines.
-const DIAL: Duration = Duration::from_secs(10);
-/// How long to wait for an address to resume a session, in each round, in addition to its round
-/// trip.
-///
-/// A new session gets more time, because a repeated request would leave an unused session on the
-/// servers.
-const TIMEOUT: [Duration; 4] = [
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an address may take to resume a session in each round, in addition to its round trips.
+const RESUME_TIMEOUTS: [Duration; 4] = [
     Duration::from_secs(1),
     Duration::from_secs(1),
     Duration::from_secs(2),
     Duration::from_secs(4),
 ];
-/// The factor for a new session.
-const NEW: u32 = 3;
+/// How many times longer than a resumed session a new session may take.
+///
+/// Repeating the request for a new session would leave an unused session on the servers.
+const NEW_SESSION_FACTOR: u32 = 3;
 /// How long to wait for the versions of the servers.
-const VERSIONS: Duration = Duration::from_secs(1);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A session, and the connection to a server on which it was opened or resumed.
 pub(super) struct Dialled {
     pub(super) transport: Transport,
-    /// When the last request was sent that the quorum has committed.
+    /// The send time of the last request that the quorum has committed.
     pub(super) sent: Deadline,
 }
 
@@ -62,12 +60,12 @@ pub(super) struct DialError {
 }
 
 impl DialError {
-    fn not_sent(refusals: &Refusals) -> Self {
+    fn not_sent(refusals: &HostFailures) -> Self {
         DialError {
             kind: if refusals.are_final() { ErrorKind::AuthFailed } else { ErrorKind::NotSent },
             why: refusals.to_string(),
             advice: refusals.advice(),
-            is_refusal: refusals.are_plain(),
+            is_refusal: refusals.are_all_refused(),
         }
     }
 
@@ -83,7 +81,7 @@ pub(super) enum Wanted {
     /// A new session after another one has ended.
     Next,
     /// The session of the broken connection.
-    Again(zk::SessionInfo),
+    Resume(zk::SessionInfo),
 }
 
 /// Gets a session from one of the hosts.
@@ -95,9 +93,9 @@ pub(super) async fn dial(
     options: &SessionOptions,
     wanted: Wanted,
 ) -> Result<Dialled, DialError> {
-    timeout(DIAL, dial_untimed(names, options, wanted)).await.unwrap_or_else(|_| {
-        let mut refusals = Refusals::default();
-        names.hosts().for_each(|host| refusals.add(host, Answer::Silent));
+    timeout(DIAL_TIMEOUT, dial_untimed(names, options, wanted)).await.unwrap_or_else(|_| {
+        let mut refusals = HostFailures::default();
+        names.hosts().for_each(|host| refusals.add(host, ProbeResult::Silent));
         Err(DialError::not_sent(&refusals))
     })
 }
@@ -111,7 +109,8 @@ async fn dial_untimed(
         .await
         .map_err(|why| DialError::of_session(ErrorKind::AuthFailed, why))?;
     let encryption = encryption.as_ref();
-    // Most first dials succeed, so the only address is probed late: after a failure or silence.
+    // Most first dials succeed, so a single address is dialled without a probe. The probe follows only after
+    // a failure or silence.
     let mut unprobed = pin!(
         async {
             let only = if let Wanted::First = wanted { names.only_address().await } else { None };
@@ -120,25 +119,25 @@ async fn dial_untimed(
         }
         .fuse()
     );
-    if let Ok(Some((transport, sent))) = timeout(AGAIN, &mut unprobed).await {
+    if let Ok(Some((transport, sent))) = timeout(PROBE_INTERVAL, &mut unprobed).await {
         return Ok(Dialled { transport, sent });
     }
-    let Survey { mut good, mut bad, .. } = tokio::select! {
+    let Survey { mut candidates, mut failures, .. } = tokio::select! {
         Some((transport, sent)) = unprobed => return Ok(Dialled { transport, sent }),
         survey = survey(names, encryption) => survey,
     };
-    for (round, wait) in TIMEOUT.into_iter().enumerate() {
+    for (round, wait) in RESUME_TIMEOUTS.into_iter().enumerate() {
         if round > 0 {
             // The silent server may be a replaced leader, and the others may serve by now.
-            let tried = good;
-            Survey { good, bad, .. } = survey(names, encryption).await;
-            good.sort_by_key(|found| tried.iter().any(|it| it.address == found.address));
+            let tried = candidates;
+            Survey { candidates, failures, .. } = survey(names, encryption).await;
+            candidates.sort_by_key(|found| tried.iter().any(|it| it.address == found.address));
         }
         let mut is_silent = false;
-        for Found { host, address, took } in &good {
+        for Candidate { host, address, took } in &candidates {
             let wait = match wanted {
-                Wanted::Again(_) => wait,
-                Wanted::First | Wanted::Next => wait * NEW,
+                Wanted::Resume(_) => wait,
+                Wanted::First | Wanted::Next => wait * NEW_SESSION_FACTOR,
             };
             // The client crate would give up later than this, without a reason.
             let wait = (wait + *took * 4).min(options.session_timeout / 3);
@@ -154,20 +153,20 @@ async fn dial_untimed(
                         return Err(DialError::of_session(ErrorKind::SessionExpired, why));
                     }
                     // The client crate reports this if the connection ended before there was a session.
-                    Ok(Err(zk::Error::NoHosts)) => Answer::HungUp,
-                    Ok(Err(err)) => Answer::Failed(err.to_string()),
+                    Ok(Err(zk::Error::NoHosts)) => ProbeResult::HungUp,
+                    Ok(Err(err)) => ProbeResult::Failed(err.to_string()),
                     Err(_) => {
                         is_silent = true;
-                        Answer::Silent
+                        ProbeResult::Silent
                     }
                 };
-            bad.add(host, answer);
+            failures.add(host, answer);
         }
         if !is_silent {
             break;
         }
     }
-    Err(DialError::not_sent(&bad))
+    Err(DialError::not_sent(&failures))
 }
 
 /// Asks the servers for their versions. Callers may use any runtime.
@@ -175,7 +174,7 @@ pub(super) async fn version(names: Arc<Names>, options: Arc<SessionOptions>) -> 
     let (sender, version) = oneshot::channel();
     let ask = async move {
         if let Ok(encryption) = encryption(&options).await
-            && let Ok(found) = timeout(VERSIONS, survey(&names, encryption.as_ref())).await
+            && let Ok(found) = timeout(VERSION_TIMEOUT, survey(&names, encryption.as_ref())).await
         {
             // Fails if the caller is gone.
             let _ = sender.send(found.version);
@@ -192,8 +191,7 @@ async fn encryption(options: &SessionOptions) -> Result<Option<Encryption>, Stri
     }
 }
 
-/// Opens or resumes a session. Also returns when the request was sent that the quorum has
-/// committed.
+/// Opens or resumes a session. Also returns the send time of the last request that the quorum has committed.
 async fn open(
     host: &str,
     address: SocketAddr,
@@ -213,7 +211,7 @@ async fn open(
         };
     }
     let first = matches!(wanted, Wanted::First);
-    if let Wanted::Again(session) = wanted {
+    if let Wanted::Resume(session) = wanted {
         connector = connector.with_session(session.clone());
     }
     let mut sent = Deadline::now();

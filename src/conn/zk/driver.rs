@@ -1,8 +1,9 @@
 //! `Driver`: the background task of a `ZkConn`, which owns the session.
 //!
-//! Start at `Driver::run`, the event loop. It sends requests in order through the client crate, `zookeeper_client`,
-//! enforces deadlines, and delivers replies and events. Submodules handle replies (`answers`), reconnects and expiry
-//! (`life`), lost replies (`unresolved`), watches (`watching`), renewals (`leases`) and shutdown (`end`).
+//! Start at `Driver::run`, the event loop. It sends requests in order through the client crate,
+//! `zookeeper_client`, enforces deadlines, and delivers replies and events. Submodules handle replies
+//! (`answers`), reconnects and expiry (`life`), lost replies (`unresolved`), watches (`watching`), renewals
+//! (`leases`) and shutdown (`end`).
 //!
 //! Replies and watch events of the client crate are polled in one set, which yields them in the
 //! order of their wake-ups. That is the order on the wire, so an event is delivered before any
@@ -30,14 +31,14 @@ use zookeeper_client as zk;
 
 use self::end::Closing;
 use self::leases::Leases;
-use self::life::{Alive, Link};
+use self::life::{Link, LiveSession};
 use super::dial::DialError;
 use super::exec::{self, Answer};
 use super::names::{Lookup, Names};
 use super::queue::{Command, Job, Waiting};
 use super::report::Report;
 use super::transport::Transport;
-use super::watches::{MAX_BYTES, Watches};
+use super::watches::{MAX_WATCHED_BYTES, Watches};
 use crate::conn::meters::Meters;
 use crate::conn::options::SessionOptions;
 use crate::deadline::Deadline;
@@ -47,21 +48,21 @@ use crate::path::ZkPath;
 use crate::request::{LeaveWatch, Op, Reply, Request};
 use crate::session::Session;
 
-/// Requests sent to a server and not answered yet, at most.
-const WINDOW: usize = 256;
+/// The limit for requests that were sent and not answered yet.
+const MAX_IN_FLIGHT: usize = 256;
 /// Tokio's timers are bounded; deadlines are not.
-const LONGEST_SLEEP: Duration = Duration::from_secs(3600);
+const MAX_SLEEP: Duration = Duration::from_secs(3600);
 
 /// A completion that the driver must handle, such as a reply or a watch event.
 enum Signal {
     /// A call was answered.
     Answered { seq: u64, sent: Deadline, answer: Result<Answer, Error> },
-    /// Anything else, with its handler.
-    Then(Box<dyn FnOnce(&mut Driver) + Send>),
+    /// Any other completion, with the function that handles it.
+    Callback(Box<dyn FnOnce(&mut Driver) + Send>),
 }
 
-fn then(handler: impl FnOnce(&mut Driver) + Send + 'static) -> Signal {
-    Signal::Then(Box::new(handler))
+fn callback(handler: impl FnOnce(&mut Driver) + Send + 'static) -> Signal {
+    Signal::Callback(Box::new(handler))
 }
 
 /// The state of the event loop of one `ZkConn`. The submodules add its handlers.
@@ -79,30 +80,31 @@ pub(super) struct Driver {
     /// Meanwhile nothing is sent, because writes that were not applied are sent again, in their
     /// order.
     unresolved: BTreeMap<u64, Job>,
-    /// The latest transaction that any reply has shown.
-    latest: i64,
+    /// The highest zxid that any reply has shown.
+    last_zxid: i64,
     next_seq: u64,
     /// Pending replies and active watches.
     running: FuturesUnordered<BoxFuture<'static, Signal>>,
     link: Link,
     /// Whether to move to other servers when no request is pending.
-    moving: bool,
-    /// The current session, until a server ends it.
-    alive: Option<Alive>,
+    is_move_pending: bool,
+    /// The current session; `None` before the first one, and after a session has ended.
+    live_session: Option<LiveSession>,
     watches: Watches,
     leases: Leases,
+    /// How many sessions this connection has opened.
     generation: u64,
     /// Whether a reply reported a broken connection that the client crate still considers
     /// connected.
-    suspect: bool,
+    needs_reconnect: bool,
     /// When the last request was sent.
     last_sent: Deadline,
     failed_dials: u32,
     last_failure: Option<DialError>,
-    /// When the first dial failed; `None` after a successful one.
-    unreached_since: Option<Deadline>,
-    /// When to check deadlines next.
-    check: Option<Deadline>,
+    /// When dials began to fail, if no session was ever opened.
+    unreachable_since: Option<Deadline>,
+    /// When `on_timer` must run next. Queued calls and the outage report may wake it earlier.
+    next_timer: Option<Deadline>,
     closing: Option<Closing>,
     /// Whether the last clone of the connection was dropped.
     is_dropped: bool,
@@ -127,21 +129,21 @@ impl Driver {
             queue: Waiting::default(),
             sent: HashMap::new(),
             unresolved: BTreeMap::new(),
-            latest: 0,
+            last_zxid: 0,
             next_seq: 0,
             running: FuturesUnordered::new(),
             link: Link::Idle,
-            moving: false,
-            alive: None,
+            is_move_pending: false,
+            live_session: None,
             watches: Watches::new(meters.watches.clone()),
             leases: Leases::default(),
             generation: 0,
-            suspect: false,
+            needs_reconnect: false,
             last_sent: Deadline::now(),
             failed_dials: 0,
             last_failure: None,
-            unreached_since: None,
-            check: None,
+            unreachable_since: None,
+            next_timer: None,
             closing: None,
             is_dropped: false,
             report,
@@ -153,33 +155,33 @@ impl Driver {
     pub(super) async fn run(mut self) {
         loop {
             while let Ok(command) = self.commands.try_recv() {
-                self.command(command);
+                self.handle_command(command);
             }
             self.send();
             if self.may_end() {
                 return self.end().await;
             }
             let others = self.queue.deadline().into_iter().chain(self.report.due());
-            let check = self.check.into_iter().chain(others).min();
-            let check = check.map(|check| Instant::now() + check.remaining().min(LONGEST_SLEEP));
+            let wake_at = self.next_timer.into_iter().chain(others).min();
+            let wake_at = wake_at.map(|at| Instant::now() + at.remaining().min(MAX_SLEEP));
             tokio::select! {
                 biased;
                 Some(signal) = self.running.next(), if !self.running.is_empty() => {
-                    self.signal(signal);
+                    self.handle_signal(signal);
                     self.drain();
                     self.reconnect_if_unhealthy();
                 }
                 command = self.commands.recv(), if !self.is_dropped => match command {
-                    Some(command) => self.command(command),
+                    Some(command) => self.handle_command(command),
                     None => {
                         self.is_dropped = true;
                         self.start_closing();
                     }
                 },
-                (id, watched) = self.leases.watched() => self.lease_watched(id, watched),
-                signal = self.link.next() => self.signal(signal),
-                () = sleep_until(check.unwrap_or_else(Instant::now)), if check.is_some() => {
-                    self.expire();
+                (id, outcome) = self.leases.next_outcome() => self.on_lease_watch(id, outcome),
+                signal = self.link.next() => self.handle_signal(signal),
+                () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {
+                    self.on_timer();
                 }
             }
         }
@@ -188,11 +190,11 @@ impl Driver {
     /// Handles all signals that are available now.
     fn drain(&mut self) {
         while let Some(Some(signal)) = self.running.next().now_or_never() {
-            self.signal(signal);
+            self.handle_signal(signal);
         }
     }
 
-    fn command(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::Call(mut job) if self.closing.is_some() => job.refuse(),
             Command::Call(mut job) => match self.check_session(&job.request) {
@@ -200,7 +202,7 @@ impl Driver {
                     self.end_session();
                     job.answer(Ok(Reply::Done));
                 }
-                Ok(()) => match self.lease_at_once(&job.request) {
+                Ok(()) => match self.local_lease(&job.request) {
                     Some(lease) => job.answer(Ok(lease)),
                     None => {
                         self.next_seq += 1;
@@ -210,35 +212,39 @@ impl Driver {
                 Err(err) => job.answer(Err(err)),
             },
             Command::Move(hosts) => self.move_to(hosts),
-            Command::Leave(region) => {
+            Command::EndRegion(region) => {
                 self.watches.end_in(&region);
                 self.leases.end_in(&region);
             }
             Command::Close(responder) => {
                 self.start_closing();
                 if let Some(closing) = &mut self.closing {
-                    closing.wait(responder);
+                    closing.add_waiter(responder);
                 }
             }
         }
     }
 
-    fn check_by(&mut self, deadline: Deadline) {
-        self.check = Some(self.check.map_or(deadline, |check| check.min(deadline)));
+    /// Makes `on_timer` run no later than `deadline`.
+    fn schedule_timer(&mut self, deadline: Deadline) {
+        self.next_timer = Some(self.next_timer.map_or(deadline, |next| next.min(deadline)));
     }
 
     // --- sending ------------------------------------------------------------------------------
 
     /// Sends queued calls. Dials if there is no connection.
     fn send(&mut self) {
-        if self.moving && !self.try_switch_servers() {
+        if self.is_move_pending && !self.try_switch_servers() {
             return;
         }
         // Only a server can resolve lost replies, and everything else waits for that.
         if !self.unresolved.is_empty() && matches!(self.link, Link::Idle) {
             return self.dial();
         }
-        while self.sent.len() < WINDOW && !self.queue.is_empty() && self.unresolved.is_empty() {
+        while self.sent.len() < MAX_IN_FLIGHT
+            && !self.queue.is_empty()
+            && self.unresolved.is_empty()
+        {
             let Some(client) = self.link.client().cloned() else {
                 if matches!(self.link, Link::Idle) {
                     self.dial();
@@ -257,17 +263,17 @@ impl Driver {
             return;
         }
         if job.request.deadline.is_past() {
-            return self.not_sent(job);
+            return self.fail_unsent(job);
         }
         let request = job.request.clone();
-        if let Some(answer) = self.answer_of_ours(&request) {
+        if let Some(answer) = self.local_reply(&request) {
             return job.answer(answer);
         }
-        job.state.watched = match self.arm(seq, &request) {
+        job.state.watched = match self.reserve_watch(seq, &request) {
             Ok(watched) => watched,
             Err(err) => return job.answer(Err(err)),
         };
-        job.before = self.latest;
+        job.zxid_before = self.last_zxid;
         let sent = Deadline::now();
         self.last_sent = sent;
         let answered = move |answer| Signal::Answered { seq, sent, answer };
@@ -276,75 +282,76 @@ impl Driver {
             false => request,
         };
         let answer = exec::run(client, request, job.state.watched, answered);
-        self.check_by(job.request.deadline);
-        if let Some(alive) = &self.alive {
-            let pause = keep_alive_pause(&alive.session);
-            self.check_by(sent.plus(pause));
+        self.schedule_timer(job.request.deadline);
+        if let Some(live) = &self.live_session {
+            let pause = keep_alive_interval(&live.session);
+            self.schedule_timer(sent.plus(pause));
         }
         self.sent.insert(seq, job);
-        self.push(answer);
+        self.start_task(answer);
     }
 
     /// The reply to a request that needs no server.
-    fn answer_of_ours(&mut self, request: &Request) -> Option<Result<Reply, Error>> {
+    fn local_reply(&mut self, request: &Request) -> Option<Result<Reply, Error>> {
         if let Err(err) = self.check_session(request) {
             return Some(Err(err));
         }
-        let session = self.alive.as_ref().map(|alive| alive.session.clone())?;
+        let session = self.live_session.as_ref().map(|live| live.session.clone())?;
         match request.op {
             Op::Session => Some(Ok(Reply::Session(session))),
-            Op::Lease { .. } => self.lease_at_once(request).map(Ok),
+            Op::Lease { .. } => self.local_lease(request).map(Ok),
             _ => None,
         }
     }
 
     /// Refuses a request for a session that has ended.
     fn check_session(&self, request: &Request) -> Result<(), Error> {
-        request.check_session(self.alive.as_ref().map_or(0, |alive| alive.session.id()))
+        request.check_session(self.live_session.as_ref().map_or(0, |live| live.session.id()))
     }
 
     /// Reserves space for the watch of `request`. Returns whether the server must set the watch.
-    fn arm(&mut self, seq: u64, request: &Request) -> Result<bool, Error> {
+    fn reserve_watch(&mut self, seq: u64, request: &Request) -> Result<bool, Error> {
         let path = &request.path;
         if matches!(request.op, Op::WatchTree) {
             self.watches.tree_requested(path);
         }
-        let Some(list) = request.op.list() else { return Ok(false) };
+        let Some(watch_kind) = request.op.watch_kind() else { return Ok(false) };
         if self.watches.has_tree(path) {
-            self.watches.feed_requested(path, list, seq);
+            self.watches.feed_requested(path, watch_kind, seq);
             return Ok(false);
         }
-        if self.watches.reserve(path, list) {
+        if self.watches.reserve(path, watch_kind) {
             return Ok(true);
         }
         Err(request.error(ErrorKind::TooManyWatches).with_detail(format!(
-            "a session carries {MAX_BYTES} bytes of watched paths; use a tree watch"
+            "a session is limited to {MAX_WATCHED_BYTES} bytes of watched paths; use a tree watch"
         )))
     }
 
-    /// Polls `task` once, then keeps it. The client crate sends a request at its first poll, so
+    /// Polls `task` once, then adds it to `running`. The client crate sends a request at its first poll, so
     /// requests leave in the order of these calls.
-    fn push(&mut self, mut task: BoxFuture<'static, Signal>) {
+    fn start_task(&mut self, mut task: BoxFuture<'static, Signal>) {
         match task.as_mut().poll(&mut Context::from_waker(noop_waker_ref())) {
-            Poll::Ready(signal) => self.signal(signal),
+            Poll::Ready(signal) => self.handle_signal(signal),
             Poll::Pending => self.running.push(task),
         }
     }
 
     /// Sends a request of the driver itself, if there is a connection. `handler` gets the reply,
     /// unless the connection breaks before.
-    fn ask(
+    fn send_internal(
         &mut self,
         op: Op,
         path: ZkPath,
         handler: impl FnOnce(&mut Driver, Result<Answer, Error>) + Send + 'static,
     ) {
-        // Also if the client has just lost its connection: then it answers with an error.
+        // `Link::client` is not used here: a client that has just lost its connection must give `handler` an
+        // error.
         let Link::Up(Transport { client, .. }, _) = &self.link else { return };
-        let (watched, request) = (op.list().is_some(), Arc::new(Request::new(op, path)));
-        let answered = move |answer| then(move |driver| handler(driver, answer));
-        let asked = exec::run(client, request, watched, answered);
-        self.push(asked);
+        let (watched, request) = (op.watch_kind().is_some(), Arc::new(Request::new(op, path)));
+        let answered = move |answer| callback(move |driver| handler(driver, answer));
+        let task = exec::run(client, request, watched, answered);
+        self.start_task(task);
     }
 
     /// Puts a call back into the queue, at its old position.
@@ -364,43 +371,46 @@ impl Driver {
     /// The client crate sends no ping before the last one was answered. While a large reply arrives
     /// over a slow line, that can take longer than the session timeout.
     fn keep_alive(&mut self) {
-        let Some(alive) = self.alive.as_ref().filter(|_| !self.sent.is_empty()) else { return };
-        let pause = keep_alive_pause(&alive.session);
+        let Some(live) = self.live_session.as_ref().filter(|_| !self.sent.is_empty()) else {
+            return;
+        };
+        let pause = keep_alive_interval(&live.session);
         if self.last_sent.plus(pause).is_past() {
             self.last_sent = Deadline::now();
-            self.ask(Op::Exists(LeaveWatch::No), ZkPath::root(), |_, _| {});
+            self.send_internal(Op::Exists(LeaveWatch::No), ZkPath::root(), |_, _| {});
         }
-        self.check_by(self.last_sent.plus(pause));
+        self.schedule_timer(self.last_sent.plus(pause));
     }
 
     // --- deadlines ----------------------------------------------------------------------------
 
-    fn expire(&mut self) {
-        self.check = None;
+    /// Fails overdue calls, runs the periodic checks, and schedules the next timer.
+    fn on_timer(&mut self) {
+        self.next_timer = None;
         self.report.check_outage();
-        while let Some(job) = self.queue.pop_past() {
-            self.not_sent(job);
+        while let Some(job) = self.queue.pop_overdue() {
+            self.fail_unsent(job);
         }
         let mut next = None;
-        let late = self.sent.values_mut().chain(self.unresolved.values_mut());
-        for job in late.filter(|job| !job.is_withdrawn()) {
+        let jobs = self.sent.values_mut().chain(self.unresolved.values_mut());
+        for job in jobs.filter(|job| !job.is_withdrawn()) {
             if job.request.deadline.is_past() {
-                // It still counts as sent until the server answers or the connection breaks.
+                // The job is kept, so that a late reply or a broken connection still finds it.
                 job.unanswered(format!("{} did not answer by the deadline", self.hosts));
             } else {
                 next = Some(next.unwrap_or(job.request.deadline).min(job.request.deadline));
             }
         }
-        let closing = self.closing.as_ref().map(|closing| closing.by);
+        let closing = self.closing.as_ref().map(|closing| closing.deadline);
         let leases = self.check_leases();
         for deadline in next.into_iter().chain(closing).chain(leases) {
-            self.check_by(deadline);
+            self.schedule_timer(deadline);
         }
         self.keep_alive();
     }
 
     /// Fails a call that was never sent.
-    fn not_sent(&self, mut job: Job) {
+    fn fail_unsent(&self, mut job: Job) {
         let (kind, why) = match &self.last_failure {
             Some(DialError { kind: kind @ ErrorKind::AuthFailed, why, .. }) => (*kind, why.clone()),
             Some(DialError { why, advice, .. }) => {
@@ -418,6 +428,6 @@ impl Driver {
 }
 
 /// The longest time without a request to the server while replies are pending.
-fn keep_alive_pause(session: &Session) -> Duration {
+fn keep_alive_interval(session: &Session) -> Duration {
     session.timeout() / 4
 }

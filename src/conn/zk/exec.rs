@@ -30,46 +30,46 @@ impl From<Reply> for Answer {
     }
 }
 
-/// Sends `request` at the first poll, and resolves to `then` of the reply. `watched` says whether
-/// the server must set a watch.
+/// Sends `request` at the first poll, and resolves to `convert(reply)`. `watched` says whether the server
+/// must set a watch.
 ///
-/// Frequent operations have their own futures, because a common one would be as large as the
-/// largest.
+/// Frequent operations have their own futures, because a shared future would be as large as that of the
+/// largest operation.
 pub(super) fn run<T: 'static>(
     client: &Arc<zk::Client>,
     request: Arc<Request>,
     watched: bool,
-    then: impl FnOnce(Result<Answer, Error>) -> T + Send + 'static,
+    convert: impl FnOnce(Result<Answer, Error>) -> T + Send + 'static,
 ) -> BoxFuture<'static, T> {
     let path = request.path.as_str();
     match &request.op {
         Op::Get(_) if !watched => {
             let answer = client.get_data(path);
             let reply = |(data, stat)| Reply::Node(node(data, &stat), None);
-            answer.map(move |answer| then(reply_to(answer, reply))).boxed()
+            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
         }
         Op::Children(_) if !watched => {
             let answer = client.get_children(path);
             let reply = |(names, stat)| Reply::Children(children(names, &stat), None);
-            answer.map(move |answer| then(reply_to(answer, reply))).boxed()
+            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
         }
         Op::Exists(_) if !watched => {
             let answer = client.check_stat(path);
             let reply = |stat: Option<_>| Reply::Exists(stat.as_ref().map(translate::stat), None);
-            answer.map(move |answer| then(reply_to(answer, reply))).boxed()
+            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
         }
         Op::Set { data, version } => {
-            let answer = client.set_data(path, data, exact(version.number()));
+            let answer = client.set_data(path, data, expected_version(version.number()));
             let reply = |stat| Reply::Stat(translate::stat(&stat));
-            answer.map(move |answer| then(reply_to(answer, reply))).boxed()
+            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
         }
         Op::Delete { version } => {
-            let answer = client.delete(path, exact(version.number()));
-            answer.map(move |answer| then(reply_to(answer, |()| Reply::Done))).boxed()
+            let answer = client.delete(path, expected_version(version.number()));
+            answer.map(move |answer| convert(reply_to(answer, |()| Reply::Done))).boxed()
         }
         _ => {
             let client = client.clone();
-            async move { then(run_other(&client, request, watched).await) }.boxed()
+            async move { convert(run_other(&client, request, watched).await) }.boxed()
         }
     }
 }
@@ -103,35 +103,39 @@ async fn run_other(
         }
         Op::Acl => {
             let (acl, stat) = client.get_acl(path).await.map_err(error)?;
-            Ok(Reply::Acl(translate::acl_from(&acl), translate::stat(&stat)).into())
+            Ok(Reply::Acl(translate::acl_from_crate(&acl), translate::stat(&stat)).into())
         }
         Op::WatchTree => {
             let watcher = client.watch(path, zk::AddWatchMode::PersistentRecursive).await;
             let watcher = Some(Watcher::Tree(watcher.map_err(error)?));
-            // The caller replaces this reply by the stream of events.
+            // The driver replaces this reply by the stream of events.
             Ok(Answer { reply: Reply::Done, watcher })
         }
         Op::Create { data, options } => {
-            let acl = translate::acl_to(&options.acl);
+            let acl = translate::acl_to_crate(&options.acl);
             let mode = translate::create_options(options.mode, &acl);
             let (stat, sequence) = client.create(path, data, &mode).await.map_err(error)?;
             let created = if options.mode.is_sequential() {
-                listed(&format!("{path}{sequence}"))?
+                parse_server_path(&format!("{path}{sequence}"))?
             } else {
                 request.path.clone()
             };
             Ok(Reply::Created(created, translate::stat(&stat)).into())
         }
         Op::SetAcl { acl, version } => {
-            let acl = translate::acl_to(acl);
-            let stat = client.set_acl(path, &acl, exact(version.number())).await.map_err(error)?;
+            let acl = translate::acl_to_crate(acl);
+            let stat = client
+                .set_acl(path, &acl, expected_version(version.number()))
+                .await
+                .map_err(error)?;
             Ok(Reply::Stat(translate::stat(&stat)).into())
         }
         Op::Ephemerals => {
             let mut paths = client.list_ephemerals(path).await.map_err(error)?;
             paths.sort_unstable();
             // The server compares text: for /a it also lists /ab.
-            let paths: Result<Vec<ZkPath>, Error> = paths.iter().map(|path| listed(path)).collect();
+            let paths: Result<Vec<ZkPath>, Error> =
+                paths.iter().map(|path| parse_server_path(path)).collect();
             let mut paths = paths?;
             paths.retain(|found| found.is_in(&request.path));
             Ok(Reply::Paths(paths).into())
@@ -140,7 +144,7 @@ async fn run_other(
         Op::Multi(ops) => multi(client, ops).await,
         Op::Lease { czxid, .. } => {
             check(client, path).await.map_err(|err| error(err.into()))?;
-            // The caller creates the lease, for the node that exists now.
+            // The driver creates the lease, for the node that exists now.
             if czxid.is_some() {
                 return Ok(Reply::Done.into());
             }
@@ -218,15 +222,15 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Answer, Error> {
         let path = op.path().as_str();
         match op {
             MultiOp::Create { data, options, .. } => {
-                let acl = translate::acl_to(&options.acl);
+                let acl = translate::acl_to_crate(&options.acl);
                 let mode = translate::create_options(options.mode, &acl);
                 writer.add_create(path, data, &mode).map_err(at)?;
             }
             MultiOp::Set { data, version, .. } => {
-                writer.add_set_data(path, data, exact(version.number())).map_err(at)?;
+                writer.add_set_data(path, data, expected_version(version.number())).map_err(at)?;
             }
             MultiOp::Delete { version, .. } => {
-                writer.add_delete(path, exact(version.number())).map_err(at)?;
+                writer.add_delete(path, expected_version(version.number())).map_err(at)?;
             }
             MultiOp::Check { version, .. } => {
                 writer.add_check_version(path, version.number()).map_err(at)?;
@@ -241,7 +245,7 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Answer, Error> {
     for result in results {
         replies.push(match result {
             zk::MultiWriteResult::Create { path, stat } => MultiReply::Created {
-                path: listed(&path)?,
+                path: parse_server_path(&path)?,
                 stat: translate::stat_if_present(&stat),
             },
             zk::MultiWriteResult::SetData { stat } => MultiReply::Set(translate::stat(&stat)),
@@ -265,12 +269,12 @@ fn children(names: Vec<String>, stat: &zk::Stat) -> Children {
     Children { names: translate::sorted(names), stat: translate::stat(stat) }
 }
 
-fn exact(version: i32) -> Option<i32> {
+fn expected_version(version: i32) -> Option<i32> {
     (version != -1).then_some(version)
 }
 
 /// Parses a path that the server returned.
-fn listed(path: &str) -> Result<ZkPath, Error> {
+fn parse_server_path(path: &str) -> Result<ZkPath, Error> {
     ZkPath::new(path).map_err(|err| unexpected(&err.to_string()))
 }
 

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::hosts::Hosts;
 
 /// How long to wait for a lookup before using the previous addresses.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A function that resolves `host:port`.
 pub(super) type Lookup =
@@ -32,14 +32,14 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn new(hosts: &Hosts, lookup: Lookup) -> Arc<Self> {
         let name = |host: &String| {
-            let (host, known) = (host.clone(), watch::Sender::default());
-            Arc::new(Name { host, is_asking: AtomicBool::new(false), known })
+            let (host, last_lookup) = (host.clone(), watch::Sender::default());
+            Arc::new(Name { host, is_resolving: AtomicBool::new(false), last_lookup })
         };
         Arc::new(Names { names: hosts.hosts().iter().map(name).collect(), lookup })
     }
 
-    /// Other hosts with the same resolver.
-    pub(super) fn replaced(&self, hosts: &Hosts) -> Arc<Self> {
+    /// Returns `Names` for other `hosts`, with the same resolver.
+    pub(super) fn with_hosts(&self, hosts: &Hosts) -> Arc<Self> {
         Self::new(hosts, self.lookup.clone())
     }
 
@@ -47,7 +47,7 @@ impl Names {
         self.names.iter().map(|name| name.host.as_str())
     }
 
-    /// Resolves each host. The error is the reason.
+    /// Resolves each host. An error is the text of the failure.
     pub(super) fn addresses(
         &self,
     ) -> impl Iterator<Item = impl Future<Output = (String, Result<Vec<SocketAddr>, String>)>> {
@@ -69,13 +69,13 @@ impl Names {
 /// One host, with the state of its lookup.
 struct Name {
     host: String,
-    is_asking: AtomicBool,
-    known: watch::Sender<Known>,
+    is_resolving: AtomicBool,
+    last_lookup: watch::Sender<LastLookup>,
 }
 
 /// The last result of the resolver for a name.
 #[derive(Clone, Default)]
-struct Known {
+struct LastLookup {
     addresses: Vec<SocketAddr>,
     /// Why the last lookup failed.
     error: Option<String>,
@@ -90,25 +90,25 @@ impl Name {
         if let Ok(address) = self.host.parse() {
             return Ok(vec![address]);
         }
-        let mut known = self.known.subscribe();
-        let before = known.borrow_and_update().addresses.clone();
-        if !self.is_asking.swap(true, Ordering::SeqCst) {
-            let (name, asked) = (self.clone(), lookup(self.host.clone()));
+        let mut last_lookup = self.last_lookup.subscribe();
+        let before = last_lookup.borrow_and_update().addresses.clone();
+        if !self.is_resolving.swap(true, Ordering::SeqCst) {
+            let (name, resolving) = (self.clone(), lookup(self.host.clone()));
             tokio::spawn(async move {
-                let found = asked.await;
+                let found = resolving.await;
                 // Cleared first, so that a dial that starts after the result asks again.
-                name.is_asking.store(false, Ordering::SeqCst);
-                name.known.send_modify(|known| known.learn(found));
+                name.is_resolving.store(false, Ordering::SeqCst);
+                name.last_lookup.send_modify(|last_lookup| last_lookup.update(found));
             });
         }
         // Invariant: the sender lives as long as `self`.
-        let answered = async { drop(known.changed().await) };
+        let answered = async { drop(last_lookup.changed().await) };
         if before.is_empty() {
             answered.await;
-        } else if timeout(TIMEOUT, answered).await.is_err() {
+        } else if timeout(LOOKUP_TIMEOUT, answered).await.is_err() {
             return Ok(before);
         }
-        let Known { addresses, error } = self.known.borrow().clone();
+        let LastLookup { addresses, error } = self.last_lookup.borrow().clone();
         match error {
             Some(error) if addresses.is_empty() => Err(error),
             _ => Ok(addresses),
@@ -116,8 +116,8 @@ impl Name {
     }
 }
 
-impl Known {
-    fn learn(&mut self, found: io::Result<Vec<SocketAddr>>) {
+impl LastLookup {
+    fn update(&mut self, found: io::Result<Vec<SocketAddr>>) {
         self.error = match found {
             Ok(addresses) => {
                 let error = addresses.is_empty().then(|| "the name has no address".to_string());
@@ -130,7 +130,7 @@ impl Known {
                 if !is_temporary(&err) {
                     self.addresses.clear();
                 }
-                Some(plain(&err))
+                Some(error_text(&err))
             }
         };
     }
@@ -144,7 +144,7 @@ fn is_temporary(err: &io::Error) -> bool {
 }
 
 /// The text of an I/O error without its number.
-pub(super) fn plain(err: &io::Error) -> String {
+pub(super) fn error_text(err: &io::Error) -> String {
     let text = err.to_string();
     let words = text.split(" (os error").next().unwrap_or_default();
     words.to_lowercase()

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
-use super::tunnel::BUFFER;
+use super::tunnel::BUFFER_SIZE;
 use crate::null;
 use crate::request::{MultiOp, Op, Request};
 use crate::wire::{self, ClientFrame, Dialogue, Response, ServerFrame, WireError, frame};
@@ -79,7 +79,7 @@ async fn forward(
 ) -> io::Result<()> {
     let mut input = BytesMut::new();
     loop {
-        input.reserve(BUFFER);
+        input.reserve(BUFFER_SIZE);
         if from.read_buf(&mut input).await? == 0 {
             return Ok(());
         }

@@ -18,12 +18,12 @@ use crate::hosts::Hosts;
 use crate::path::ZkPath;
 use crate::request::{Reply, Request};
 
-/// Queued calls, at most. Further ones fail with `NotSent`.
-const WAITING: usize = 64 * 1024;
-/// Bytes of queued requests, at most.
-const BYTES: usize = 256 << 20;
+/// The limit for queued calls. Further ones fail with `NotSent`.
+const MAX_CALLS: usize = 64 * 1024;
+/// The limit for the total size of queued requests.
+const MAX_BYTES: usize = 256 << 20;
 /// Abandoned calls are removed after this many new calls or bytes.
-const SWEEP: Load<usize> = Load { calls: 1024, bytes: 8 << 20 };
+const SWEEP_AFTER: Load<usize> = Load { calls: 1024, bytes: 8 << 20 };
 
 /// An amount of calls and bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,9 +44,8 @@ pub(super) struct Queue {
 pub(super) enum Command {
     Call(Job),
     Move(Arc<Hosts>),
-    /// Ends the watches and leases of a closed cell, which lie below this node. Other cells keep
-    /// the session.
-    Leave(ZkPath),
+    /// Ends the watches and leases at and below the root of a closed cell. Other cells keep the session.
+    EndRegion(ZkPath),
     Close(Responder<()>),
 }
 
@@ -57,7 +56,7 @@ pub(super) type Job = job::Job<Sending>;
 pub(super) struct Sending {
     /// Held until the call is sent.
     pub(super) slot: Option<QueueSlot>,
-    /// Whether the server sets a watch for it.
+    /// Whether the server sets a watch for the call.
     pub(super) watched: bool,
     /// How often the read was repeated because its node changed meanwhile.
     pub(super) rereads: u32,
@@ -75,9 +74,9 @@ impl QueueSlot {
     fn take(waiting: &Arc<Load<AtomicUsize>>, bytes: usize) -> Option<Self> {
         let calls = waiting.calls.fetch_add(1, Ordering::Relaxed);
         let before = waiting.bytes.fetch_add(bytes, Ordering::Relaxed);
-        // Dropping it releases what was reserved.
+        // If the queue is full, dropping `slot` undoes the additions.
         let slot = QueueSlot { waiting: waiting.clone(), bytes };
-        (calls < WAITING && before + bytes <= BYTES).then_some(slot)
+        (calls < MAX_CALLS && before + bytes <= MAX_BYTES).then_some(slot)
     }
 }
 
@@ -90,21 +89,22 @@ impl Drop for QueueSlot {
 
 impl Queue {
     pub(super) fn new(meters: Arc<Meters>) -> (Queue, mpsc::UnboundedReceiver<Command>) {
-        let (commands, taken) = mpsc::unbounded_channel();
-        (Queue { commands, waiting: Arc::default(), meters }, taken)
+        let (commands, receiver) = mpsc::unbounded_channel();
+        (Queue { commands, waiting: Arc::default(), meters }, receiver)
     }
 
     /// Queues `request` before it returns.
     pub(super) fn push(&self, request: Request) -> Pending<Reply> {
         let Some(slot) = QueueSlot::take(&self.waiting, request.wire_size()) else {
             let refusal = Err(request.error(ErrorKind::NotSent).with_detail(format!(
-                "{WAITING} requests or {} MiB are queued for this cell already; send fewer at once",
-                BYTES >> 20
+                "{MAX_CALLS} requests or {} MiB are queued for this cell already; \
+                 send fewer at once",
+                MAX_BYTES >> 20
             )));
             self.meters.answered(request.op.name(), Duration::ZERO, &refusal);
             return Pending::ready(refusal);
         };
-        let abandon = request.delete_if_abandoned.then(|| self.weak());
+        let abandon = request.delete_if_abandoned.then(|| self.weak_call());
         let (mut job, pending) = Job::new(request, abandon);
         job.state.slot = Some(slot);
         job.meter = Some((self.meters.clone(), Instant::now()));
@@ -114,7 +114,7 @@ impl Queue {
     }
 
     /// Returns a callback that queues requests without keeping the connection alive.
-    fn weak(&self) -> Call {
+    fn weak_call(&self) -> Call {
         let Queue { commands, waiting, meters } = self.clone();
         let commands = commands.downgrade();
         Arc::new(move |request| match commands.upgrade() {
@@ -133,13 +133,13 @@ impl Queue {
     }
 
     /// Ends all watches and leases at and below `region`.
-    pub(super) fn leave(&self, region: ZkPath) {
+    pub(super) fn end_region(&self, region: ZkPath) {
         // A closed connection has none.
-        let _ = self.commands.send(Command::Leave(region));
+        let _ = self.commands.send(Command::EndRegion(region));
     }
 
     /// The same queue, with metrics for another cell.
-    pub(super) fn counted_by(&self, meters: Arc<Meters>) -> Queue {
+    pub(super) fn with_meters(&self, meters: Arc<Meters>) -> Queue {
         Queue { meters, ..self.clone() }
     }
 
@@ -157,30 +157,33 @@ impl Queue {
 
 /// Calls that have not been sent, ordered by call and by deadline.
 ///
-/// So a cell that is down costs the thread of all sessions only the time for its own calls.
+/// The second order finds overdue calls without a scan. So the long queue of an unreachable cell does not
+/// slow down the thread that all sessions share.
 #[derive(Default)]
 pub(super) struct Waiting {
     calls: BTreeMap<u64, Job>,
     deadlines: BTreeSet<(Deadline, u64)>,
     /// New calls since abandoned ones were removed.
-    new: Load<usize>,
+    since_sweep: Load<usize>,
 }
 
 impl Waiting {
     /// Inserts a call at position `seq`.
     pub(super) fn insert(&mut self, seq: u64, job: Job) {
-        self.new.calls += 1;
-        self.new.bytes += job.request.wire_size();
+        self.since_sweep.calls += 1;
+        self.since_sweep.bytes += job.request.wire_size();
         self.deadlines.insert((job.request.deadline, seq));
         self.calls.insert(seq, job);
-        if self.new.calls >= SWEEP.calls || self.new.bytes >= SWEEP.bytes {
+        if self.since_sweep.calls >= SWEEP_AFTER.calls
+            || self.since_sweep.bytes >= SWEEP_AFTER.bytes
+        {
             self.sweep();
         }
     }
 
     /// Removes abandoned calls. In an outage they would fill the queue.
     fn sweep(&mut self) {
-        self.new = Load::default();
+        self.since_sweep = Load::default();
         let deadlines = &mut self.deadlines;
         self.calls.retain(|seq, job| {
             let stays = !job.is_withdrawn();
@@ -199,7 +202,7 @@ impl Waiting {
     }
 
     /// Removes a call whose deadline has passed.
-    pub(super) fn pop_past(&mut self) -> Option<Job> {
+    pub(super) fn pop_overdue(&mut self) -> Option<Job> {
         let (deadline, seq) = *self.deadlines.first()?;
         if !deadline.is_past() {
             return None;

@@ -11,27 +11,28 @@ use crate::conn::Pending;
 use crate::error::{Error, ErrorKind};
 use crate::request::{MAX_REQUEST, Op, Read, ReadReply, Reply, Request};
 
-/// Reads in the first multi-read, and in any, at most.
-const FIRST: usize = 32;
-const MOST: usize = 256;
-/// Multi-reads sent and not answered yet, at most.
-const AT_ONCE: usize = 4;
-/// Bytes of paths in one multi-read, at most. Far below the limit of servers.
-const MOST_BYTES: usize = 256 * 1024;
-/// Desired bytes in one reply.
-const ANSWER: usize = 512 * 1024;
+/// The limit for reads in the first multi-read, before the size of replies is known.
+const MAX_FIRST_BATCH: usize = 32;
+/// The limit for reads in any multi-read.
+const MAX_BATCH: usize = 256;
+/// The limit for multi-reads that were sent and not answered yet.
+const MAX_BATCHES_IN_FLIGHT: usize = 4;
+/// A multi-read is full when its paths exceed this size. Far below the limit of servers.
+const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// The reply size that the batch size aims at.
+const TARGET_REPLY_BYTES: usize = 512 * 1024;
 /// If nodes have more data than this, `exists` is sent alone, because a multi-read would return the
 /// data.
-const LARGE: usize = 4 * 1024;
-/// Single reads sent and not answered yet, at most.
-const SINGLES: usize = 128;
+const LARGE_NODE_BYTES: usize = 4 * 1024;
+/// The limit for single reads that were sent and not answered yet.
+const MAX_SINGLES_IN_FLIGHT: usize = 128;
 
-/// Answers `reads` in order. `largest` is about the most data that one node can have.
+/// Answers `reads` in order. `max_request` also bounds the data of one node, and so sizes the first batch.
 pub(super) fn read_many(
     queue: Queue,
     reads: Vec<Read>,
-    asked: &Request,
-    largest: usize,
+    template: &Request,
+    max_request: usize,
 ) -> Pending<Reply> {
     let unanswered =
         reads.iter().map(|read| Err(Error::new(read.name(), read.path(), ErrorKind::Unexpected)));
@@ -39,23 +40,24 @@ pub(super) fn read_many(
     let reads = reads.into_iter().enumerate().collect();
     let mut batches = Batches {
         queue,
-        asked: asked.subrequest(Op::Session, asked.path.clone()),
+        template: template.subrequest(Op::Session, template.path.clone()),
         reads,
         // In the worst case, the first reply is as large as with the default limit.
-        size: (FIRST * MAX_REQUEST / largest.max(1)).clamp(1, FIRST),
-        large: false,
+        size: (MAX_FIRST_BATCH * MAX_REQUEST / max_request.max(1)).clamp(1, MAX_FIRST_BATCH),
+        has_large_nodes: false,
         singles: Vec::new(),
     };
     // Requests must be queued before this function returns.
-    let mut under_way = FuturesUnordered::new();
-    under_way.extend(batches.next());
+    let mut in_flight = FuturesUnordered::new();
+    in_flight.extend(batches.next());
     Pending::new(async move {
-        while let Some((reads, answer)) = under_way.next().await {
+        while let Some((reads, answer)) = in_flight.next().await {
             match answer {
                 Ok(Reply::Many(found)) => {
-                    batches.learn(&found);
+                    batches.adapt_size(&found);
                     for ((index, read), reply) in reads.into_iter().zip(found) {
-                        // In a multi-read, `exists` needs `READ`, which a single one does not.
+                        // In a multi-read, `exists` reads the data and so needs `READ`. Older servers answer
+                        // a single `exists` without it.
                         match &reply {
                             Err(err) if is_exists(&read) && err.kind() == ErrorKind::NoAuth => {
                                 batches.singles.push((index, read));
@@ -74,20 +76,20 @@ pub(super) fn read_many(
                 }
                 Ok(_) => {}
             }
-            while under_way.len() < AT_ONCE
+            while in_flight.len() < MAX_BATCHES_IN_FLIGHT
                 && let Some(batch) = batches.next()
             {
-                under_way.push(batch);
+                in_flight.push(batch);
             }
         }
         let singles = std::mem::take(&mut batches.singles);
         let found = futures::stream::iter(singles)
             .map(|(index, read)| {
-                let one = batches.asked.subrequest(read.op(), read.path().clone());
+                let one = batches.template.subrequest(read.op(), read.path().clone());
                 let one = batches.queue.push(one);
                 async move { (index, one.await.and_then(|reply| read.reply(reply))) }
             })
-            .buffer_unordered(SINGLES);
+            .buffer_unordered(MAX_SINGLES_IN_FLIGHT);
         futures::pin_mut!(found);
         while let Some((index, reply)) = found.next().await {
             put(&mut replies, index, reply);
@@ -110,12 +112,12 @@ fn is_exists(read: &Read) -> bool {
 struct Batches {
     queue: Queue,
     /// The template for requests: their deadline and session.
-    asked: Request,
+    template: Request,
     /// Reads that were not sent yet, with their indexes in the reply.
     reads: VecDeque<(usize, Read)>,
     size: usize,
     /// Whether nodes have so much data that `exists` is sent alone.
-    large: bool,
+    has_large_nodes: bool,
     /// Reads that must be sent alone.
     singles: Vec<(usize, Read)>,
 }
@@ -130,28 +132,28 @@ impl Batches {
         while batch.len() < self.size
             && let Some((index, read)) = self.reads.pop_front()
         {
-            if self.large && is_exists(&read) {
+            if self.has_large_nodes && is_exists(&read) {
                 self.singles.push((index, read));
                 continue;
             }
             bytes += read.path().as_str().len() + 32;
             batch.push((index, read));
-            if bytes > MOST_BYTES {
+            if bytes > MAX_BATCH_BYTES {
                 break;
             }
         }
         let path = batch.first()?.1.path().clone();
         let reads = batch.iter().map(|(_, read)| read.clone()).collect();
-        let answer = self.queue.push(self.asked.subrequest(Op::ReadMany(reads), path));
+        let answer = self.queue.push(self.template.subrequest(Op::ReadMany(reads), path));
         Some(async move { (batch, answer.await) }.boxed())
     }
 
     /// Adapts the size of the next multi-reads to the last reply.
-    fn learn(&mut self, found: &[Result<ReadReply, Error>]) {
+    fn adapt_size(&mut self, found: &[Result<ReadReply, Error>]) {
         let bytes: usize = found.iter().map(|reply| reply.as_ref().map_or(0, size)).sum();
         let each = bytes / found.len().max(1) + 1;
-        self.large = each > LARGE;
-        self.size = (ANSWER / each).clamp(1, MOST).min(self.size * 4);
+        self.has_large_nodes = each > LARGE_NODE_BYTES;
+        self.size = (TARGET_REPLY_BYTES / each).clamp(1, MAX_BATCH).min(self.size * 4);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Log events and metrics about the life of a connection.
 //!
-//! Events have the cell, the operation and the session, but never data or secrets. Paths are in
-//! events of level debug only, except those of lost locks: their owners must find them.
+//! Events have the cell, the operation and the session, but never data or secrets. Paths appear at level
+//! debug only. The exception is lost leases, whose owners need the paths to find them.
 //!
 //! At level info an outage is two lines: one when the cell is lost, one when it is back.
 
@@ -26,9 +26,9 @@ use crate::session::Session;
 /// The target of all events in this folder.
 pub(super) const TARGET: &str = "zkcells::conn::zk";
 /// Shorter outages are not reported. The restart of one of several servers takes less.
-const UNREPORTED: Duration = Duration::from_secs(2);
-/// Paths of lost leases named in one event, at most.
-const NAMED: usize = 20;
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(2);
+/// The limit for paths of lost leases in one event.
+const MAX_LOGGED_PATHS: usize = 20;
 
 /// Sends an event with these fields, and the cell.
 macro_rules! report {
@@ -44,18 +44,18 @@ macro_rules! report {
 pub(super) struct Report {
     cell: Arc<str>,
     meters: Arc<Meters>,
-    /// The gauge that counts the session at present.
-    active: Option<Gauge>,
+    /// The gauge that counts the session now: connected or disconnected. `None` without a session.
+    session_gauge: Option<Gauge>,
     outage: Option<Outage>,
     /// Lost leases that were not reported yet, by reason.
-    lost: Arc<Mutex<Vec<Lost>>>,
+    lost: Arc<Mutex<Vec<LostLeases>>>,
 }
 
 /// Leases that were lost for the same reason, collected for one log event.
-struct Lost {
+struct LostLeases {
     reason: Loss,
-    holds: usize,
-    /// The first [`NAMED`] of them.
+    count: usize,
+    /// The paths of the first [`MAX_LOGGED_PATHS`] leases.
     paths: Vec<ZkPath>,
 }
 
@@ -69,7 +69,13 @@ struct Outage {
 
 impl Report {
     pub(super) fn new(cell: String, meters: Arc<Meters>) -> Self {
-        Report { cell: cell.into(), meters, active: None, outage: None, lost: Arc::default() }
+        Report {
+            cell: cell.into(),
+            meters,
+            session_gauge: None,
+            outage: None,
+            lost: Arc::default(),
+        }
     }
 
     pub(super) fn cell(&self) -> &str {
@@ -93,9 +99,9 @@ impl Report {
     }
 
     pub(super) fn opened(&mut self, session: &Session) {
-        self.active(Some(self.meters.connected.clone()));
+        self.set_session_gauge(Some(self.meters.connected.clone()));
         self.meters.opened.increment(1);
-        self.back();
+        self.end_outage();
         report!(
             self,
             INFO,
@@ -107,48 +113,50 @@ impl Report {
     }
 
     pub(super) fn disconnected(&mut self, session: &Session) {
-        self.active(Some(self.meters.disconnected.clone()));
+        self.set_session_gauge(Some(self.meters.disconnected.clone()));
         self.outage();
         report!(self, DEBUG, "disconnected", session = id(session));
     }
 
     pub(super) fn attached(&mut self, session: &Session) {
-        self.active(Some(self.meters.connected.clone()));
-        self.back();
+        self.set_session_gauge(Some(self.meters.connected.clone()));
+        self.end_outage();
         report!(self, DEBUG, "attached again", session = id(session));
     }
 
-    /// Reports that a server has ended the session, and with it the leases on `paths`.
+    /// Reports that the session has ended, and with it the leases on `paths`.
+    ///
+    /// Either a server has expired the session, or `Op::EndSession` has given it up.
     pub(super) fn expired(&mut self, session: &Session, paths: Vec<ZkPath>) {
-        self.active(None);
-        self.back();
+        self.set_session_gauge(None);
+        self.end_outage();
         report!(self, WARN, "session expired", session = id(session));
         for path in paths {
-            self.hold_lost(Some(session), &path, Loss::SessionEnded);
+            self.lease_lost(Some(session), &path, Loss::SessionEnded);
         }
     }
 
-    /// Reports that this process has ended the session. `confirmed` says whether a server has
-    /// confirmed it.
+    /// Reports that closing the connection has ended the session. `confirmed` says whether a server has
+    /// confirmed the end.
     pub(super) fn closed(&mut self, session: &Session, confirmed: bool) {
-        self.active(None);
+        self.set_session_gauge(None);
         report!(self, INFO, "session closed", session = id(session), confirmed = confirmed);
     }
 
     /// Reports a lost lease. Leases that are lost together share one event per reason.
-    pub(super) fn hold_lost(&self, session: Option<&Session>, path: &ZkPath, reason: Loss) {
+    pub(super) fn lease_lost(&self, session: Option<&Session>, path: &ZkPath, reason: Loss) {
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         let is_first = lost.is_empty();
         match lost.iter_mut().find(|lost| lost.reason == reason) {
             Some(lost) => lost.add(path),
-            None => lost.push(Lost { reason, holds: 1, paths: vec![path.clone()] }),
+            None => lost.push(LostLeases { reason, count: 1, paths: vec![path.clone()] }),
         }
         let (all, session) = (self.lost.clone(), session.map(id));
         let report = move |cell: &str| {
             let all = std::mem::take(&mut *all.lock().unwrap_or_else(PoisonError::into_inner));
             for lost in all {
-                let (holds, reason) = (lost.holds, lost.reason);
-                warn!(target: TARGET, cell, session, holds, paths = %lost, ?reason, "holds lost");
+                let (leases, reason) = (lost.count, lost.reason);
+                warn!(target: TARGET, cell, session, leases, paths = %lost, ?reason, "leases lost");
             }
         };
         if is_first && !self.send(Level::WARN, report) {
@@ -172,7 +180,7 @@ impl Report {
     /// When to report the current outage, if it has not been reported.
     pub(super) fn due(&self) -> Option<Deadline> {
         let outage = self.outage.as_ref().filter(|outage| !outage.is_reported)?;
-        Some(outage.since.plus(UNREPORTED))
+        Some(outage.since.plus(OUTAGE_THRESHOLD))
     }
 
     /// Reports the current outage if it is due.
@@ -195,8 +203,8 @@ impl Report {
         })
     }
 
-    /// Ends the current outage: a server answers.
-    fn back(&mut self) {
+    /// Ends the current outage, because a server answers. Logs the end if the start was logged.
+    fn end_outage(&mut self) {
         let Some(outage) = self.outage.take().filter(|outage| outage.is_reported) else { return };
         report!(self, INFO, "cell back", away_ms = millis(outage.since.elapsed()));
     }
@@ -206,11 +214,12 @@ impl Report {
         reports::send(level, move || event(&cell))
     }
 
-    fn active(&mut self, now: Option<Gauge>) {
+    /// Moves the count of this session from its current gauge to `now`.
+    fn set_session_gauge(&mut self, now: Option<Gauge>) {
         if let Some(gauge) = &now {
             gauge.increment(1.0);
         }
-        if let Some(before) = std::mem::replace(&mut self.active, now) {
+        if let Some(before) = std::mem::replace(&mut self.session_gauge, now) {
             before.decrement(1.0);
         }
     }
@@ -218,7 +227,7 @@ impl Report {
 
 impl Drop for Report {
     fn drop(&mut self) {
-        self.active(None);
+        self.set_session_gauge(None);
     }
 }
 
@@ -227,20 +236,20 @@ fn id(session: &Session) -> DisplayValue<String> {
     display(format!("{:#x}", session.id()))
 }
 
-impl Lost {
+impl LostLeases {
     fn add(&mut self, path: &ZkPath) {
-        self.holds += 1;
-        if self.paths.len() < NAMED {
+        self.count += 1;
+        if self.paths.len() < MAX_LOGGED_PATHS {
             self.paths.push(path.clone());
         }
     }
 }
 
-impl fmt::Display for Lost {
+impl fmt::Display for LostLeases {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let paths: Vec<&str> = self.paths.iter().map(ZkPath::as_str).collect();
         f.write_str(&paths.join(", "))?;
-        match self.holds - paths.len() {
+        match self.count - paths.len() {
             0 => Ok(()),
             more => write!(f, " and {more} more"),
         }

@@ -49,7 +49,7 @@ struct Regions {
     open: usize,
 }
 
-/// The share of one cell in a session. Dropping it closes the cell in the background.
+/// One cell's membership in a shared session. Dropping it closes the cell in the background.
 #[derive(Debug)]
 pub(super) struct Member {
     shared: Arc<Shared>,
@@ -58,7 +58,7 @@ pub(super) struct Member {
     /// Whether the cell refuses calls.
     closed: AtomicBool,
     /// Becomes `true` when the session has ended for this cell.
-    over: Arc<watch::Sender<bool>>,
+    ended: Arc<watch::Sender<bool>>,
 }
 
 impl Sessions {
@@ -79,7 +79,8 @@ impl Sessions {
         let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         sessions.retain(|shared| shared.strong_count() > 0);
         let mut found = sessions.iter().filter_map(Weak::upgrade);
-        let found = found.find(|shared| shared.serves(hosts, &options) && shared.enter(&region));
+        let found =
+            found.find(|shared| shared.can_serve(hosts, &options) && shared.add_region(&region));
         let shared = match found {
             Some(shared) => shared,
             None => {
@@ -96,7 +97,7 @@ impl Sessions {
             region,
             cell: cell.into(),
             closed: AtomicBool::new(false),
-            over: Arc::new(watch::Sender::new(false)),
+            ended: Arc::new(watch::Sender::new(false)),
         };
         Ok(shared.conn.for_member(member, hosts, &options))
     }
@@ -107,13 +108,13 @@ impl Shared {
         self.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn serves(&self, hosts: &Hosts, options: &SessionOptions) -> bool {
-        self.conn.current().has_servers_of(hosts) && self.options.opens_same_session(options)
+    fn can_serve(&self, hosts: &Hosts, options: &SessionOptions) -> bool {
+        self.conn.servers().has_servers_of(hosts) && self.options.opens_same_session(options)
     }
 
-    /// Adds the region of another cell. Returns `false` if it overlaps with one, or the session is
+    /// Adds the region of another cell. Returns `false` if it overlaps a taken region, or the session is
     /// ending.
-    fn enter(&self, region: &ZkPath) -> bool {
+    fn add_region(&self, region: &ZkPath) -> bool {
         let mut regions = self.regions();
         let overlaps = |taken: &ZkPath| taken.is_in(region) || region.is_in(taken);
         if regions.open == 0 || regions.taken.iter().any(overlaps) {
@@ -124,14 +125,14 @@ impl Shared {
         true
     }
 
-    /// Ends everything that the session has in `region`, after all earlier calls.
-    async fn clear(&self, region: &ZkPath, listing: Pending<Reply>, over: &watch::Sender<bool>) {
+    /// Ends the watches and leases in `region`, and deletes the ephemeral nodes that `listing` returns.
+    async fn clear(&self, region: &ZkPath, listing: Pending<Reply>, ended: &watch::Sender<bool>) {
         let found = listing.await;
-        self.conn.queue.leave(region.clone());
-        over.send_replace(true);
+        self.conn.queue.end_region(region.clone());
+        ended.send_replace(true);
         // If the listing failed, the session has ended, and its nodes with it.
         let Ok(Reply::Paths(paths)) = found else { return };
-        let delete = |path| part(Op::Delete { version: Version::Any }, path);
+        let delete = |path| cleanup_request(Op::Delete { version: Version::Any }, path);
         let deleted = join_all(paths.into_iter().map(|path| self.conn.call(delete(path)))).await;
         for err in deleted.into_iter().filter_map(Result::err) {
             if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::Timeout) {
@@ -162,12 +163,12 @@ impl Member {
 
     /// Gives sessions and leases in `answer` the name of this cell, and ends them when it is
     /// closed.
-    pub(super) fn sign(&self, answer: Pending<Reply>) -> Pending<Reply> {
-        let (cell, over) = (self.cell.clone(), self.over.subscribe());
+    pub(super) fn bind_to_cell(&self, answer: Pending<Reply>) -> Pending<Reply> {
+        let (cell, ended) = (self.cell.clone(), self.ended.subscribe());
         answer.and_then(move |reply| {
             Ok(match reply {
-                Reply::Session(session) => Reply::Session(session.for_cell(cell, over)),
-                Reply::Lease(lease) => Reply::Lease(lease.for_cell(cell, over)),
+                Reply::Session(session) => Reply::Session(session.for_cell(cell, ended)),
+                Reply::Lease(lease) => Reply::Lease(lease.for_cell(cell, ended)),
                 other => other,
             })
         })
@@ -187,8 +188,8 @@ impl Member {
         if was_closed {
             return Pending::ready(Ok(()));
         }
-        let late = || Error::new("close", "", ErrorKind::Timeout);
-        let (responder, cleared) = Pending::channel(late);
+        let timed_out = || Error::new("close", "", ErrorKind::Timeout);
+        let (responder, cleared) = Pending::channel(timed_out);
         self.clear(responder);
         Pending::new(async move {
             tokio::select! {
@@ -201,10 +202,11 @@ impl Member {
 
     fn clear(&self, responder: Responder<()>) {
         // Queued before this returns, so it comes after all calls of this cell.
-        let listing = self.shared.conn.call(part(Op::Ephemerals, self.region.clone()));
-        let (shared, region, over) = (self.shared.clone(), self.region.clone(), self.over.clone());
+        let listing = self.shared.conn.call(cleanup_request(Op::Ephemerals, self.region.clone()));
+        let (shared, region, ended) =
+            (self.shared.clone(), self.region.clone(), self.ended.clone());
         let clearing = async move {
-            shared.clear(&region, listing, &over).await;
+            shared.clear(&region, listing, &ended).await;
             shared.regions().taken.retain(|taken| *taken != region);
             responder.send(Ok(()));
         };
@@ -221,6 +223,6 @@ impl Drop for Member {
     }
 }
 
-fn part(op: Op, path: ZkPath) -> Request {
+fn cleanup_request(op: Op, path: ZkPath) -> Request {
     Request::new(op, path).with_timeout(CLEANUP_TIMEOUT)
 }

@@ -12,8 +12,8 @@ use std::os::fd::{AsRawFd as _, RawFd};
 
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 
-/// The largest distance from the expected number. A longer search would delay all sessions.
-const DISTANCE: RawFd = 128;
+/// How far from the expected descriptor number to search. A longer search would delay all sessions.
+const MAX_DISTANCE: RawFd = 128;
 
 /// The expected descriptor number of the next socket.
 pub(super) struct NextSocket(RawFd);
@@ -29,7 +29,7 @@ impl NextSocket {
     ///
     /// It takes the socket to `peer` that lacks the option and is nearest to the expected number.
     pub(super) fn set_nodelay(&self, peer: SocketAddr) {
-        let numbers = (0..DISTANCE).flat_map(|by| [self.0.saturating_add(by), self.0 - by - 1]);
+        let numbers = (0..MAX_DISTANCE).flat_map(|by| [self.0.saturating_add(by), self.0 - by - 1]);
         let mut sockets = numbers.filter_map(|number| socket_to(peer, number));
         if let Some(socket) = sockets.find(|it| matches!(it.nodelay(), Ok(false))) {
             // After an error, requests are as slow as without the option.

@@ -16,22 +16,22 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::names::{Names, plain};
+use super::names::{Names, error_text};
 use super::tls::Encryption;
 
 /// How long to wait for further addresses after one has answered.
-const GRACE: Duration = Duration::from_millis(100);
+const SERVING_GRACE: Duration = Duration::from_millis(100);
 /// How long to wait for further addresses after one listens without answering the probe.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const LISTENING_GRACE: Duration = Duration::from_secs(1);
 /// How long an address may be silent before it is probed again on a new connection.
 ///
 /// A connection made while its server started, or through a host that died, may stay silent for
 /// ever.
-pub(super) const AGAIN: Duration = Duration::from_millis(500);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum ProbeResult {
     /// Serves clients. With its version, if known.
     Serves(Option<String>),
     /// Accepts connections but does not answer the probe. It may be a proxy.
@@ -43,8 +43,8 @@ pub(super) enum Answer {
     /// A ZooKeeper server without a quorum.
     NoQuorum,
     /// The encrypted connection failed: a certificate, or another protocol.
-    Insecure(String),
-    /// Speaks another protocol, which this describes.
+    TlsFailed(String),
+    /// Speaks another protocol. The text says which.
     Foreign(&'static str),
     /// Cannot be connected to.
     Refused(String),
@@ -54,55 +54,59 @@ pub(super) enum Answer {
     Failed(String),
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Answer::Serves(_) => f.write_str("serves"),
-            Answer::Listens => f.write_str("listens"),
-            Answer::HungUp => f.write_str("hung up at once"),
-            Answer::Silent => f.write_str("no answer"),
-            Answer::NoQuorum => f.write_str("has no quorum"),
-            Answer::Foreign(what) => f.write_str(what),
-            Answer::Insecure(why) => f.write_str(why),
-            Answer::Refused(why) | Answer::Unresolved(why) | Answer::Failed(why) => {
+            ProbeResult::Serves(_) => f.write_str("serves"),
+            ProbeResult::Listens => f.write_str("listens"),
+            ProbeResult::HungUp => f.write_str("hung up at once"),
+            ProbeResult::Silent => f.write_str("no answer"),
+            ProbeResult::NoQuorum => f.write_str("has no quorum"),
+            ProbeResult::Foreign(what) => f.write_str(what),
+            ProbeResult::TlsFailed(why) => f.write_str(why),
+            ProbeResult::Refused(why) | ProbeResult::Unresolved(why) | ProbeResult::Failed(why) => {
                 f.write_str(why)
             }
         }
     }
 }
 
-/// The hosts that do not serve, and the result of each probe.
+/// The hosts that could not be used, each with the reason.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Refusals(Vec<(String, Answer)>);
+pub(super) struct HostFailures(Vec<(String, ProbeResult)>);
 
-impl Refusals {
-    pub(super) fn add(&mut self, host: &str, answer: Answer) {
-        let said = (host.to_string(), answer);
-        if !self.0.contains(&said) {
-            self.0.push(said);
+impl HostFailures {
+    pub(super) fn add(&mut self, host: &str, answer: ProbeResult) {
+        let failure = (host.to_string(), answer);
+        if !self.0.contains(&failure) {
+            self.0.push(failure);
         }
     }
 
     /// Whether every host refuses connections or has no address. Then the address may have a typing
     /// error, or the servers do not run.
-    pub(super) fn are_plain(&self) -> bool {
-        self.0.iter().all(|(_, said)| matches!(said, Answer::Refused(_) | Answer::Unresolved(_)))
+    pub(super) fn are_all_refused(&self) -> bool {
+        self.0.iter().all(|(_, result)| {
+            matches!(result, ProbeResult::Refused(_) | ProbeResult::Unresolved(_))
+        })
     }
 
     /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
     /// protocol. Another attempt would end in the same way.
     pub(super) fn are_final(&self) -> bool {
-        let is_final = |said: &Answer| matches!(said, Answer::Insecure(_) | Answer::Foreign(_));
-        !self.0.is_empty() && self.0.iter().all(|(_, said)| is_final(said))
+        let is_final = |result: &ProbeResult| {
+            matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
+        };
+        !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
     }
 
     /// Returns advice for the user that fits these failures.
     pub(super) fn advice(&self) -> &'static str {
-        let any = |answer| self.0.iter().any(|(_, said)| *said == answer);
-        if any(Answer::HungUp) {
+        let any = |answer| self.0.iter().any(|(_, result)| *result == answer);
+        if any(ProbeResult::HungUp) {
             "the limit of connections for one address (maxClientCnxns) may be reached, or there is no \
              quorum: open fewer connections, or raise the limit"
-        } else if any(Answer::NoQuorum) {
+        } else if any(ProbeResult::NoQuorum) {
             "start more servers of this quorum"
         } else if self.are_final() {
             ""
@@ -112,10 +116,10 @@ impl Refusals {
     }
 }
 
-impl fmt::Display for Refusals {
+impl fmt::Display for HostFailures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, (host, said)) in self.0.iter().enumerate() {
-            write!(f, "{}{host}: {said}", if index > 0 { "; " } else { "" })?;
+        for (index, (host, result)) in self.0.iter().enumerate() {
+            write!(f, "{}{host}: {result}", if index > 0 { "; " } else { "" })?;
         }
         Ok(())
     }
@@ -123,7 +127,7 @@ impl fmt::Display for Refusals {
 
 /// An address to connect to.
 #[derive(Clone, Debug)]
-pub(super) struct Found {
+pub(super) struct Candidate {
     pub(super) host: String,
     pub(super) address: SocketAddr,
     /// How long the probe took.
@@ -135,22 +139,22 @@ pub(super) struct Found {
 pub(super) struct Survey {
     /// Addresses to connect to, in random order to spread clients. If none confirmed that it
     /// serves, those that at least listen.
-    pub(super) good: Vec<Found>,
-    pub(super) bad: Refusals,
-    /// The versions that they report.
+    pub(super) candidates: Vec<Candidate>,
+    pub(super) failures: HostFailures,
+    /// The versions that the servers report, separated by commas.
     pub(super) version: Option<String>,
 }
 
 /// Probes every address of every host at once.
 ///
-/// While it waits for a silent address, it probes those again that did not serve.
+/// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
 pub(super) async fn survey(names: &Names, encryption: Option<&Encryption>) -> Survey {
     let start = Instant::now();
     let mut looked_up: FuturesUnordered<_> = names.addresses().collect();
-    let (mut asked, mut known) = (FuturesUnordered::new(), HashSet::new());
-    let (mut answers, mut is_serving, mut until) = (Vec::new(), false, None);
-    let (mut bad, mut recovering) = (Refusals::default(), FuturesUnordered::new());
-    while !(looked_up.is_empty() && asked.is_empty()) {
+    let (mut probes, mut known) = (FuturesUnordered::new(), HashSet::new());
+    let (mut answers, mut is_serving, mut stop_at) = (Vec::new(), false, None);
+    let (mut failures, mut recovering) = (HostFailures::default(), FuturesUnordered::new());
+    while !(looked_up.is_empty() && probes.is_empty()) {
         tokio::select! {
             Some((host, found)) = looked_up.next() => match found {
                 // Several names may have the same address, but not the same certificate.
@@ -158,64 +162,67 @@ pub(super) async fn survey(names: &Names, encryption: Option<&Encryption>) -> Su
                     known.insert((*at, encryption.map(|_| host.clone())))
                 }) {
                     let host = host.clone();
-                    asked.push(async move {
-                        let answer = ask(address, &host, encryption).await;
-                        (Found { host, address, took: start.elapsed() }, answer)
+                    probes.push(async move {
+                        let answer = probe_address(address, &host, encryption).await;
+                        (Candidate { host, address, took: start.elapsed() }, answer)
                     });
                 },
-                Err(why) => bad.add(&host, Answer::Unresolved(why)),
+                Err(why) => failures.add(&host, ProbeResult::Unresolved(why)),
             },
-            Some((found, answer)) = asked.next() => {
+            Some((found, answer)) = probes.next() => {
                 match answer {
-                    Answer::Serves(_) => {
+                    ProbeResult::Serves(_) => {
                         is_serving = true;
-                        until = Some(Instant::now() + GRACE);
+                        stop_at = Some(Instant::now() + SERVING_GRACE);
                     }
-                    Answer::Listens | Answer::HungUp if !is_serving => {
-                        until = until.or(Some(Instant::now() + TIMEOUT));
+                    ProbeResult::Listens | ProbeResult::HungUp if !is_serving => {
+                        stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
                     }
-                    Answer::NoQuorum | Answer::Refused(_) => {
-                        recovering.push(until_back(found.clone(), encryption));
+                    ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
+                        recovering.push(probe_until_up(found.clone(), encryption));
                     }
                     _ => {}
                 }
                 answers.push((found, answer));
             }
             Some((found, answer)) = recovering.next() => {
-                is_serving |= matches!(answer, Answer::Serves(_));
-                until = Some(Instant::now() + GRACE);
+                is_serving |= matches!(answer, ProbeResult::Serves(_));
+                stop_at = Some(Instant::now() + SERVING_GRACE);
                 answers.retain(|(earlier, _)| earlier.address != found.address);
                 answers.push((found, answer));
             }
-            () = sleep_until(until.unwrap_or(start)), if until.is_some() => break,
+            () = sleep_until(stop_at.unwrap_or(start)), if stop_at.is_some() => break,
         }
     }
-    let is_listening = answers.iter().any(|(_, answer)| *answer == Answer::Listens);
-    let (mut good, mut versions) = (Vec::new(), Vec::new());
+    let is_listening = answers.iter().any(|(_, answer)| *answer == ProbeResult::Listens);
+    let (mut candidates, mut versions) = (Vec::new(), Vec::new());
     for (found, answer) in answers {
         match answer {
-            Answer::Serves(version) => {
-                good.push(found);
+            ProbeResult::Serves(version) => {
+                candidates.push(found);
                 versions.extend(version);
             }
-            Answer::Listens if !is_serving => good.push(found),
+            ProbeResult::Listens if !is_serving => candidates.push(found),
             // Some proxies do not pass the probe on.
-            Answer::HungUp if !is_serving && !is_listening => good.push(found),
-            answer => bad.add(&found.host, answer),
+            ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
+            answer => failures.add(&found.host, answer),
         }
     }
-    fastrand::shuffle(&mut good);
+    fastrand::shuffle(&mut candidates);
     versions.sort_unstable();
     versions.dedup();
-    Survey { good, bad, version: (!versions.is_empty()).then(|| versions.join(",")) }
+    Survey { candidates, failures, version: (!versions.is_empty()).then(|| versions.join(",")) }
 }
 
 /// Probes an address until its server has started, or has joined a quorum.
-async fn until_back(found: Found, encryption: Option<&Encryption>) -> (Found, Answer) {
+async fn probe_until_up(
+    found: Candidate,
+    encryption: Option<&Encryption>,
+) -> (Candidate, ProbeResult) {
     loop {
-        sleep(AGAIN).await;
-        let answer = ask(found.address, &found.host, encryption).await;
-        if matches!(answer, Answer::Serves(_) | Answer::Listens) {
+        sleep(PROBE_INTERVAL).await;
+        let answer = probe_address(found.address, &found.host, encryption).await;
+        if matches!(answer, ProbeResult::Serves(_) | ProbeResult::Listens) {
             return (found, answer);
         }
     }
@@ -223,19 +230,23 @@ async fn until_back(found: Found, encryption: Option<&Encryption>) -> (Found, An
 
 /// Probes one address, repeatedly while it is silent. Never returns if it stays silent; the caller
 /// has a deadline.
-async fn ask(address: SocketAddr, host: &str, encryption: Option<&Encryption>) -> Answer {
-    let mut asked = FuturesUnordered::new();
+async fn probe_address(
+    address: SocketAddr,
+    host: &str,
+    encryption: Option<&Encryption>,
+) -> ProbeResult {
+    let mut probes = FuturesUnordered::new();
     let mut foreign = pin!(async {
-        sleep(AGAIN).await;
+        sleep(PROBE_INTERVAL).await;
         match encryption {
             None => identify(address).await,
             Some(_) => pending().await,
         }
     });
     loop {
-        asked.push(ask_once(address, host, encryption));
+        probes.push(probe_once(address, host, encryption));
         tokio::select! {
-            answered = timeout(AGAIN, asked.next()) => {
+            answered = timeout(PROBE_INTERVAL, probes.next()) => {
                 if let Ok(Some(answer)) = answered {
                     return answer;
                 }
@@ -245,47 +256,53 @@ async fn ask(address: SocketAddr, host: &str, encryption: Option<&Encryption>) -
     }
 }
 
-async fn ask_once(address: SocketAddr, host: &str, encryption: Option<&Encryption>) -> Answer {
+async fn probe_once(
+    address: SocketAddr,
+    host: &str,
+    encryption: Option<&Encryption>,
+) -> ProbeResult {
     let stream = match TcpStream::connect(address).await {
         Ok(stream) => stream,
         // The connection was accepted, and closed at once.
-        Err(err) if err.kind() == io::ErrorKind::ConnectionReset => return Answer::HungUp,
-        Err(err) => return Answer::Refused(plain(&err)),
+        Err(err) if err.kind() == io::ErrorKind::ConnectionReset => return ProbeResult::HungUp,
+        Err(err) => return ProbeResult::Refused(error_text(&err)),
     };
     let (reply, ended) = match encryption {
-        None => probe(stream, b"srvr").await,
+        None => exchange(stream, b"srvr").await,
         Some(encryption) => match encryption.handshake(host, stream).await {
-            Ok(stream) => probe(stream, b"srvr").await,
-            Err(err) => return insecure(encryption, &err),
+            Ok(stream) => exchange(stream, b"srvr").await,
+            Err(err) => return tls_failure(encryption, &err),
         },
     };
     if reply.contains("Mode:") {
-        Answer::Serves(version(&reply))
+        ProbeResult::Serves(version(&reply))
     } else if reply.contains("not currently serving") {
-        Answer::NoQuorum
+        ProbeResult::NoQuorum
     } else if let Some(what) = protocol(reply.as_bytes()) {
-        Answer::Foreign(what)
+        ProbeResult::Foreign(what)
     } else if !reply.is_empty() {
-        Answer::Listens
+        ProbeResult::Listens
     } else {
         match (encryption, ended) {
             // Servers reject a client certificate after the handshake.
-            (Some(encryption), Err(err)) if encryption.is_final(&err) => insecure(encryption, &err),
-            _ => Answer::HungUp,
+            (Some(encryption), Err(err)) if encryption.is_final(&err) => {
+                tls_failure(encryption, &err)
+            }
+            _ => ProbeResult::HungUp,
         }
     }
 }
 
 /// The result of a probe whose encrypted connection failed.
-fn insecure(encryption: &Encryption, err: &io::Error) -> Answer {
+fn tls_failure(encryption: &Encryption, err: &io::Error) -> ProbeResult {
     match encryption.is_final(err) {
-        true => Answer::Insecure(encryption.explain(err)),
-        false => Answer::Refused(encryption.explain(err)),
+        true => ProbeResult::TlsFailed(encryption.explain(err)),
+        false => ProbeResult::Refused(encryption.explain(err)),
     }
 }
 
 /// Sends `request` and reads the reply, until it shows another protocol or the connection ends.
-async fn probe(
+async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &[u8],
 ) -> (String, io::Result<()>) {
@@ -321,19 +338,19 @@ fn protocol(reply: &[u8]) -> Option<&'static str> {
 /// Finds out the protocol of a silent server. Never returns if it is not known.
 ///
 /// HTTP servers wait for a whole request, and TLS servers for a handshake.
-async fn identify(address: SocketAddr) -> Answer {
+async fn identify(address: SocketAddr) -> ProbeResult {
     for request in [&b"GET / HTTP/1.0\r\n\r\n"[..], &client_hello()] {
         let Ok(stream) = TcpStream::connect(address).await else { continue };
-        if let Ok((reply, _)) = timeout(AGAIN, probe(stream, request)).await
+        if let Ok((reply, _)) = timeout(PROBE_INTERVAL, exchange(stream, request)).await
             && let Some(what) = protocol(reply.as_bytes())
         {
-            return Answer::Foreign(what);
+            return ProbeResult::Foreign(what);
         }
     }
     pending().await
 }
 
-/// A start of a TLS handshake that every TLS server answers, if only with an alert.
+/// A TLS `ClientHello` that every TLS server answers, if only with an alert.
 fn client_hello() -> Vec<u8> {
     // A record with a handshake message: version 1.2, 32 random bytes, no session, one cipher
     // suite, no compression.

@@ -88,7 +88,7 @@ async fn the_only_address_is_not_probed_before_the_first_session() {
             let start = std::time::Instant::now();
             let (conn, _) = connection(vec![address(&server)]);
             let session = conn.session("/").await.unwrap();
-            if start.elapsed() < super::survey::AGAIN {
+            if start.elapsed() < super::survey::PROBE_INTERVAL {
                 assert_eq!(server.opened(), 1);
                 if let Some(version) = session.server_version().await {
                     break version;

@@ -22,7 +22,7 @@ use crate::auth::Secret;
 use crate::tls::Tls;
 
 /// A larger file is not a list of certificates.
-const MAX_FILE: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// Makes encrypted connections to the servers of one quorum.
 #[derive(Clone)]
@@ -70,7 +70,7 @@ impl Encryption {
             None if err.kind() == io::ErrorKind::InvalidInput => {
                 "its name cannot be in a certificate; set tls.server_name".into()
             }
-            None => super::names::plain(err),
+            None => super::names::error_text(err),
             Some(TlsError::InvalidCertificate(why)) => self.explain_certificate(why),
             Some(TlsError::AlertReceived(alert)) => match alert {
                 AlertDescription::CertificateRequired
@@ -171,7 +171,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let shown = file.display();
     let mut text = Vec::new();
     fs::File::open(file)
-        .and_then(|open| open.take(MAX_FILE).read_to_end(&mut text))
+        .and_then(|open| open.take(MAX_FILE_BYTES).read_to_end(&mut text))
         .map_err(|err| format!("the file {shown} cannot be read: {err}"))?;
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match read {

@@ -71,15 +71,17 @@ pub(super) fn sorted(mut names: Vec<String>) -> Vec<String> {
     names
 }
 
-pub(super) fn acl_from(acl: &[zk::Acl]) -> Vec<Acl> {
+pub(super) fn acl_from_crate(acl: &[zk::Acl]) -> Vec<Acl> {
     acl.iter()
-        .map(|entry| Acl::new(perms_from(entry.permission()), entry.scheme(), entry.id()))
+        .map(|entry| Acl::new(perms_from_crate(entry.permission()), entry.scheme(), entry.id()))
         .collect()
 }
 
-pub(super) fn acl_to(acl: &[Acl]) -> Vec<zk::Acl> {
+pub(super) fn acl_to_crate(acl: &[Acl]) -> Vec<zk::Acl> {
     acl.iter()
-        .map(|entry| zk::Acl::new(perms_to(entry.perms), zk::AuthId::new(&entry.scheme, &entry.id)))
+        .map(|entry| {
+            zk::Acl::new(perms_to_crate(entry.perms), zk::AuthId::new(&entry.scheme, &entry.id))
+        })
         .collect()
 }
 
@@ -91,12 +93,12 @@ const PERMS: [(Perms, zk::Permission); 5] = [
     (Perms::ADMIN, zk::Permission::ADMIN),
 ];
 
-fn perms_to(perms: Perms) -> zk::Permission {
+fn perms_to_crate(perms: Perms) -> zk::Permission {
     let named = PERMS.iter().filter(|(ours, _)| perms.has(*ours));
     named.fold(zk::Permission::NONE, |sum, (_, theirs)| sum | *theirs)
 }
 
-fn perms_from(perms: zk::Permission) -> Perms {
+fn perms_from_crate(perms: zk::Permission) -> Perms {
     let named = PERMS.iter().filter(|(_, theirs)| perms.has(*theirs));
     named.fold(Perms::NONE, |sum, (ours, _)| sum | *ours)
 }

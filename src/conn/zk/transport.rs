@@ -83,9 +83,9 @@ impl Transport {
         // asking a server.
         let wait = client.session_timeout() * 3 / 4;
         drop(client);
-        let mut broken = None;
+        let mut give_up_at = None;
         loop {
-            let state = match broken {
+            let state = match give_up_at {
                 None => states.changed().await,
                 Some(by) => match timeout_at(by, states.changed()).await {
                     Ok(state) => state,
@@ -96,7 +96,7 @@ impl Transport {
                 return true;
             }
             if state == zk::SessionState::Disconnected {
-                broken.get_or_insert_with(|| Instant::now() + wait);
+                give_up_at.get_or_insert_with(|| Instant::now() + wait);
             }
         }
     }

@@ -15,7 +15,7 @@ use super::null_data;
 use super::tls::Encryption;
 
 /// The size of the buffers of a tunnel, in each direction.
-pub(super) const BUFFER: usize = 64 * 1024;
+pub(super) const BUFFER_SIZE: usize = 64 * 1024;
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -43,7 +43,9 @@ impl Destination {
         if self.null_data {
             return null_data::relay(client, server).await;
         }
-        copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await.map(drop)
+        copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_SIZE, BUFFER_SIZE)
+            .await
+            .map(drop)
     }
 }
 
@@ -64,7 +66,7 @@ impl Tunnel {
         let address = listener.local_addr()?;
         let task = tokio::spawn(async move {
             // The client crate connects again if it closes a session and gets no reply.
-            while let Ok(client) = accept_own(&listener).await {
+            while let Ok(client) = accept_same_user(&listener).await {
                 let server = match first.take() {
                     Some(server) => Ok(server),
                     None => to.connect().await,
@@ -85,8 +87,8 @@ impl Drop for Tunnel {
     }
 }
 
-/// Accepts the first connection of this user. Others must not use this process's certificate.
-async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
+/// Accepts the next connection from this process's user. Other users must not use its certificate.
+async fn accept_same_user(listener: &TcpListener) -> io::Result<TcpStream> {
     let own = rustix::process::geteuid().as_raw();
     loop {
         let (stream, peer) = listener.accept().await?;

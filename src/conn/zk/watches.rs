@@ -23,28 +23,28 @@ use tokio::sync::oneshot;
 use crate::conn::meters::{ActiveWatch, WatchGauge};
 use crate::node::Stat;
 use crate::path::ZkPath;
-use crate::watch::{EventKind, List, TreeSender, WatchSender};
+use crate::watch::{EventKind, TreeSender, WatchKind, WatchSender};
 
 /// A one-shot watch of the client crate that has not fired.
-pub(super) type Firing = BoxFuture<'static, zookeeper_client::WatchedEvent>;
+pub(super) type PendingEvent = BoxFuture<'static, zookeeper_client::WatchedEvent>;
 
-/// Bytes of paths with one-shot watches in a session, at most.
+/// The limit for the total length of the paths that have one-shot watches in a session.
 ///
-/// More would slow down a reconnect, and make the frames too large with which other clients set
-/// their watches again.
-pub(super) const MAX_BYTES: usize = 100 * 1024;
+/// More would slow down a reconnect. Clients that restore all watches in one request would also exceed their
+/// frame limit.
+pub(super) const MAX_WATCHED_BYTES: usize = 100 * 1024;
 
 /// Identifies a one-shot watch of this session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct OnceId {
+pub(super) struct OneShotId {
     pub(super) path: ZkPath,
-    pub(super) list: List,
+    pub(super) watch_kind: WatchKind,
     number: u64,
 }
 
 /// A one-shot watch of a caller that has not fired yet.
-struct Once {
-    id: OnceId,
+struct OneShot {
+    id: OneShotId,
     sender: WatchSender,
     /// The node as its caller saw it.
     seen: Option<Stat>,
@@ -54,9 +54,9 @@ struct Once {
 /// The driver's table of all one-shot and tree watches of a session, by path.
 #[derive(Default)]
 pub(super) struct Watches {
-    once: HashMap<ZkPath, Vec<Once>>,
-    /// One-shot watches that the server has, or is about to get, per path and list.
-    held: HashMap<(ZkPath, List), usize>,
+    one_shots: HashMap<ZkPath, Vec<OneShot>>,
+    /// One-shot watches that the server has, or is about to get, per path and kind.
+    on_server: HashMap<(ZkPath, WatchKind), usize>,
     bytes: usize,
     trees: HashMap<ZkPath, Tree>,
     next: u64,
@@ -66,21 +66,21 @@ pub(super) struct Watches {
 /// The tree watches on one path.
 #[derive(Default)]
 struct Tree {
-    /// Pending requests to add one.
+    /// The number of pending requests for a tree watch.
     adding: usize,
-    /// Active tree watches, oldest first. The first one feeds.
+    /// Active tree watches, oldest first. The first one feeds the one-shot watches.
     active: Vec<(u64, TreeSender, ActiveWatch)>,
     /// A tree watch that its caller has dropped, and that now only feeds one-shot watches.
     kept: Option<(u64, oneshot::Sender<()>)>,
     /// Pending reads whose watches will be fed, and whether an event has come since each was sent.
-    reading: HashMap<u64, (List, bool)>,
+    reading: HashMap<u64, (WatchKind, bool)>,
     /// One-shot watches on the server that are no longer needed.
-    parked: Vec<(List, Firing)>,
+    parked: Vec<(WatchKind, PendingEvent)>,
 }
 
 impl Tree {
     /// Whether a tree watch is active or requested. Otherwise the entry only waits for cleanup.
-    fn is_there(&self) -> bool {
+    fn is_live(&self) -> bool {
         self.adding > 0 || !self.active.is_empty() || self.kept.is_some()
     }
 }
@@ -98,7 +98,7 @@ impl Watches {
     /// Ends the watches at and below `region`, as at the end of their session.
     pub(super) fn end_in(&mut self, region: &ZkPath) {
         let once: Vec<ZkPath> =
-            self.once.keys().filter(|path| path.is_in(region)).cloned().collect();
+            self.one_shots.keys().filter(|path| path.is_in(region)).cloned().collect();
         for path in once {
             self.fire(&path, |_| Some(EventKind::SessionEnded));
         }
@@ -107,7 +107,7 @@ impl Watches {
         }
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
@@ -115,74 +115,75 @@ impl Watches {
     // --- one-shots ----------------------------------------------------------------------------
 
     /// Reserves space for a one-shot watch. Returns `false` if the session has too many.
-    pub(super) fn reserve(&mut self, path: &ZkPath, list: List) -> bool {
-        let key = (path.clone(), list);
-        if !self.held.contains_key(&key) {
-            if self.bytes + path.as_str().len() > MAX_BYTES {
+    pub(super) fn reserve(&mut self, path: &ZkPath, watch_kind: WatchKind) -> bool {
+        let key = (path.clone(), watch_kind);
+        if !self.on_server.contains_key(&key) {
+            if self.bytes + path.as_str().len() > MAX_WATCHED_BYTES {
                 return false;
             }
             self.bytes += path.as_str().len();
         }
-        *self.held.entry(key).or_default() += 1;
+        *self.on_server.entry(key).or_default() += 1;
         true
     }
 
     /// Notes that the server has one watch less: it fired, was removed, or was never set.
-    pub(super) fn release(&mut self, path: &ZkPath, list: List) {
-        self.uncount(path, list);
-        self.tidy(path);
+    pub(super) fn release(&mut self, path: &ZkPath, watch_kind: WatchKind) {
+        self.decrement(path, watch_kind);
+        self.remove_if_unused(path);
     }
 
-    fn uncount(&mut self, path: &ZkPath, list: List) {
-        let key = (path.clone(), list);
-        let Some(count) = self.held.get_mut(&key) else { return };
+    fn decrement(&mut self, path: &ZkPath, watch_kind: WatchKind) {
+        let key = (path.clone(), watch_kind);
+        let Some(count) = self.on_server.get_mut(&key) else { return };
         *count -= 1;
         if *count == 0 {
-            self.held.remove(&key);
+            self.on_server.remove(&key);
             self.bytes -= path.as_str().len();
         }
     }
 
     /// Adds a one-shot watch of a caller that has `seen` this state of the node.
-    pub(super) fn wait(
+    pub(super) fn add_one_shot(
         &mut self,
         path: &ZkPath,
-        list: List,
+        watch_kind: WatchKind,
         sender: WatchSender,
         seen: Option<Stat>,
-    ) -> OnceId {
-        let id = OnceId { path: path.clone(), list, number: self.number() };
-        let active = self.gauge.one();
-        let at = self.once.entry(path.clone()).or_default();
-        // Fed watches have no other place where dropped ones are removed.
+    ) -> OneShotId {
+        let id = OneShotId { path: path.clone(), watch_kind, number: self.next_number() };
+        let active = self.gauge.track();
+        let at = self.one_shots.entry(path.clone()).or_default();
+        // Watches that their callers have dropped are removed on the way.
         at.retain(|once| !once.sender.is_withdrawn());
-        at.push(Once { id: id.clone(), sender, seen, _active: active });
+        at.push(OneShot { id: id.clone(), sender, seen, _active: active });
         id
     }
 
     /// Removes and returns a one-shot watch.
-    pub(super) fn take(&mut self, id: &OnceId) -> Option<WatchSender> {
-        let at = self.once.get_mut(&id.path)?;
+    pub(super) fn take(&mut self, id: &OneShotId) -> Option<WatchSender> {
+        let at = self.one_shots.get_mut(&id.path)?;
         let place = at.iter().position(|once| once.id == *id)?;
         let once = at.swap_remove(place);
         if at.is_empty() {
-            self.once.remove(&id.path);
+            self.one_shots.remove(&id.path);
         }
-        self.tidy(&id.path);
+        self.remove_if_unused(&id.path);
         Some(once.sender)
     }
 
-    fn find(&self, id: &OnceId) -> Option<&Once> {
-        self.once.get(&id.path)?.iter().find(|once| once.id == *id)
+    fn find(&self, id: &OneShotId) -> Option<&OneShot> {
+        self.one_shots.get(&id.path)?.iter().find(|once| once.id == *id)
     }
 
-    /// The state that the caller of a one-shot watch saw. `None` if the watch was dropped.
-    pub(super) fn waiting(&self, id: &OnceId) -> Option<Option<Stat>> {
+    /// The stat that the caller of a one-shot watch saw. The outer `None` means that the watch fired or was
+    /// dropped.
+    pub(super) fn seen_by_caller(&self, id: &OneShotId) -> Option<Option<Stat>> {
         self.find(id).filter(|once| !once.sender.is_withdrawn()).map(|once| once.seen)
     }
 
     /// Resolves when the caller drops a one-shot watch.
-    pub(super) fn withdrawal(&self, id: &OnceId) -> impl Future<Output = ()> + Send + use<> {
+    pub(super) fn withdrawal(&self, id: &OneShotId) -> impl Future<Output = ()> + Send + use<> {
         let withdrawal = self.find(id).map(|once| once.sender.withdrawal());
         async move {
             if let Some(withdrawal) = withdrawal {
@@ -191,16 +192,15 @@ impl Watches {
         }
     }
 
-    /// Parks what the server has for an unneeded one-shot watch, if removing it would remove a tree
-    /// watch.
+    /// Keeps the server-side watch of a dropped one-shot watch, if removing it would remove a tree watch.
     ///
-    /// Returns `rest` if it can be dropped instead.
-    pub(super) fn park(&mut self, id: &OnceId, rest: Firing) -> Option<Firing> {
+    /// Returns `watcher` if the path has no tree watch, so that the caller can drop it.
+    pub(super) fn park(&mut self, id: &OneShotId, watcher: PendingEvent) -> Option<PendingEvent> {
         match self.trees.get_mut(&id.path) {
-            None => Some(rest),
+            None => Some(watcher),
             Some(tree) => {
-                tree.parked.push((id.list, rest));
-                self.tidy(&id.path);
+                tree.parked.push((id.watch_kind, watcher));
+                self.remove_if_unused(&id.path);
                 None
             }
         }
@@ -210,7 +210,7 @@ impl Watches {
 
     /// Whether a tree watch on exactly `path` is active or requested.
     pub(super) fn has_tree(&self, path: &ZkPath) -> bool {
-        self.trees.get(path).is_some_and(Tree::is_there)
+        self.trees.get(path).is_some_and(Tree::is_live)
     }
 
     pub(super) fn tree_requested(&mut self, path: &ZkPath) {
@@ -219,7 +219,7 @@ impl Watches {
 
     /// Adds an active tree watch and returns its number.
     pub(super) fn tree_added(&mut self, path: &ZkPath, sender: TreeSender) -> u64 {
-        let (id, active) = (self.number(), self.gauge.one());
+        let (id, active) = (self.next_number(), self.gauge.track());
         let tree = self.trees.entry(path.clone()).or_default();
         tree.adding = tree.adding.saturating_sub(1);
         tree.active.push((id, sender, active));
@@ -233,11 +233,11 @@ impl Watches {
     pub(super) fn tree_failed(&mut self, path: &ZkPath) {
         let Some(tree) = self.trees.get_mut(path) else { return };
         tree.adding = tree.adding.saturating_sub(1);
-        if tree.is_there() {
+        if tree.is_live() {
             return;
         }
         tree.reading.values_mut().for_each(|(_, raced)| *raced = true);
-        self.fire(path, |once| Some(once.id.list.any_change()));
+        self.fire(path, |once| Some(once.id.watch_kind.any_change()));
     }
 
     /// Ends tree watch `id`, which the server has lost.
@@ -248,15 +248,15 @@ impl Watches {
         let Some(tree) = self.trees.get_mut(path) else { return };
         tree.active.retain(|(active, ..)| *active != id);
         if tree.active.is_empty() && tree.kept.is_none() {
-            self.fire(path, |once| Some(once.id.list.any_change()));
+            self.fire(path, |once| Some(once.id.watch_kind.any_change()));
         }
-        self.tidy(path);
+        self.remove_if_unused(path);
     }
 
     /// Removes tree watch `id`, which its caller has dropped.
     ///
-    /// If one-shot watches still need it, it returns a receiver: keep the watch on the server until
-    /// that resolves.
+    /// If no other tree watch is left on `path`, returns a receiver. Keep the watch on the server until the
+    /// receiver resolves, because one-shot watches may still need it.
     pub(super) fn tree_withdrawn(
         &mut self,
         path: &ZkPath,
@@ -269,55 +269,56 @@ impl Watches {
             tree.kept = Some((id, stop));
             stopped
         });
-        self.tidy(path);
+        self.remove_if_unused(path);
         kept
     }
 
     /// Fires the one-shot watches affected by an event of tree watch `id` on `path`.
-    pub(super) fn tree_events(&mut self, path: &ZkPath, id: u64, kind: EventKind, at: &str) {
+    pub(super) fn on_tree_event(&mut self, path: &ZkPath, id: u64, kind: EventKind, at: &str) {
         let Some(tree) = self.trees.get_mut(path) else { return };
         let feeder = tree.active.first().map(|(id, ..)| *id);
         let feeder = feeder.or(tree.kept.as_ref().map(|(id, _)| *id));
         if feeder != Some(id) {
             return;
         }
-        let event = |list| event_for(path, list, kind, at);
-        for (list, raced) in tree.reading.values_mut() {
-            *raced |= event(*list).is_some();
+        let event = |watch_kind| event_for(path, watch_kind, kind, at);
+        for (watch_kind, raced) in tree.reading.values_mut() {
+            *raced |= event(*watch_kind).is_some();
         }
-        self.fire(path, |once| event(once.id.list));
+        self.fire(path, |once| event(once.id.watch_kind));
     }
 
     // --- feeding ------------------------------------------------------------------------------
 
     /// Notes a pending read whose watch will be fed.
-    pub(super) fn feed_requested(&mut self, path: &ZkPath, list: List, read: u64) {
+    pub(super) fn feed_requested(&mut self, path: &ZkPath, watch_kind: WatchKind, read: u64) {
         if let Some(tree) = self.trees.get_mut(path) {
-            tree.reading.insert(read, (list, false));
+            tree.reading.insert(read, (watch_kind, false));
         }
     }
 
-    /// Notes the reply to such a read. Returns whether the read must be repeated.
+    /// Notes the reply to a read whose watch will be fed. Returns whether the read must be repeated.
     ///
-    /// That is so if an event came meanwhile: the reply may be older or newer than the event.
+    /// A repeat is needed if the tree watch is gone, or if an event came meanwhile: the reply may be older or
+    /// newer than the event.
     pub(super) fn feed_answered(&mut self, path: &ZkPath, read: u64) -> bool {
         let Some(tree) = self.trees.get_mut(path) else { return true };
         let raced = tree.reading.remove(&read).is_none_or(|(_, raced)| raced);
-        raced || !tree.is_there()
+        raced || !tree.is_live()
     }
 
     /// Fires the watches whose callers have missed a change, given the current state.
-    pub(super) fn checked(&mut self, path: &ZkPath, now: Option<Stat>) {
-        self.fire(path, |once| once.id.list.missed(once.seen, now));
+    pub(super) fn fire_missed(&mut self, path: &ZkPath, now: Option<Stat>) {
+        self.fire(path, |once| once.id.watch_kind.missed(once.seen, now));
     }
 
     /// Whether `path` has one-shot watches.
-    pub(super) fn is_awaited(&self, path: &ZkPath) -> bool {
-        self.once.contains_key(path)
+    pub(super) fn has_one_shots(&self, path: &ZkPath) -> bool {
+        self.one_shots.contains_key(path)
     }
 
-    fn fire(&mut self, path: &ZkPath, event: impl Fn(&Once) -> Option<EventKind>) {
-        if let Some(at) = self.once.remove(path) {
+    fn fire(&mut self, path: &ZkPath, event: impl Fn(&OneShot) -> Option<EventKind>) {
+        if let Some(at) = self.one_shots.remove(path) {
             let mut rest = Vec::new();
             for once in at {
                 match event(&once) {
@@ -326,17 +327,17 @@ impl Watches {
                 }
             }
             if !rest.is_empty() {
-                self.once.insert(path.clone(), rest);
+                self.one_shots.insert(path.clone(), rest);
             }
         }
-        self.tidy(path);
+        self.remove_if_unused(path);
     }
 
     // --- reconnects ---------------------------------------------------------------------------
 
     /// Resets the state after the connection broke: the server has no watches of this session.
     pub(super) fn disconnected(&mut self) {
-        self.held.clear();
+        self.on_server.clear();
         self.bytes = 0;
         for tree in self.trees.values_mut() {
             tree.adding = 0;
@@ -346,10 +347,10 @@ impl Watches {
             tree.active.retain(|(_, sender, _)| !sender.is_withdrawn());
         }
         self.trees.retain(|_, tree| !tree.active.is_empty());
-        for at in self.once.values_mut() {
+        for at in self.one_shots.values_mut() {
             at.retain(|once| !once.sender.is_withdrawn());
         }
-        self.once.retain(|_, at| !at.is_empty());
+        self.one_shots.retain(|_, at| !at.is_empty());
     }
 
     /// The tree watches to set again.
@@ -362,34 +363,36 @@ impl Watches {
     }
 
     /// All one-shot watches: those that are fed, and those to set again.
-    pub(super) fn one_shots(&self) -> (Vec<OnceId>, Vec<OnceId>) {
-        let ids = self.once.values().flatten().map(|once| once.id.clone());
+    pub(super) fn one_shots(&self) -> (Vec<OneShotId>, Vec<OneShotId>) {
+        let ids = self.one_shots.values().flatten().map(|once| once.id.clone());
         ids.partition(|id| self.trees.contains_key(&id.path))
     }
 
     /// Removes the entry of `path` if no watch on it is needed.
-    fn tidy(&mut self, path: &ZkPath) {
+    fn remove_if_unused(&mut self, path: &ZkPath) {
         let Some(tree) = self.trees.get_mut(path) else { return };
-        let awaited =
-            self.once.get(path).is_some_and(|at| at.iter().any(|once| !once.sender.is_withdrawn()));
+        let awaited = self
+            .one_shots
+            .get(path)
+            .is_some_and(|at| at.iter().any(|once| !once.sender.is_withdrawn()));
         let needed =
             tree.adding > 0 || !tree.active.is_empty() || !tree.reading.is_empty() || awaited;
         if !needed && let Some(tree) = self.trees.remove(path) {
             // Dropping `kept` and the parked watches removes them from the server.
-            for (list, _) in &tree.parked {
-                self.uncount(path, *list);
+            for (watch_kind, _) in &tree.parked {
+                self.decrement(path, *watch_kind);
             }
         }
     }
 }
 
 /// The event that a one-shot watch on `path` gets for an event of the tree watch.
-fn event_for(path: &ZkPath, list: List, kind: EventKind, at: &str) -> Option<EventKind> {
+fn event_for(path: &ZkPath, watch_kind: WatchKind, kind: EventKind, at: &str) -> Option<EventKind> {
     let own = at == path.as_str();
-    match (list, kind) {
-        (List::Data, _) if own => Some(kind),
-        (List::Children, EventKind::Deleted) if own => Some(kind),
-        (List::Children, EventKind::Created | EventKind::Deleted) if is_child(path, at) => {
+    match (watch_kind, kind) {
+        (WatchKind::Data, _) if own => Some(kind),
+        (WatchKind::Children, EventKind::Deleted) if own => Some(kind),
+        (WatchKind::Children, EventKind::Created | EventKind::Deleted) if is_child(path, at) => {
             Some(EventKind::ChildrenChanged)
         }
         _ => None,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::state::{Arrival, Outcome, State};
-use super::{CyclicBarrier, nodes};
+use super::{CyclicBarrier, existing_party_nodes};
 use crate::background::{BACKGROUND, or_pending, sleep};
 use crate::backoff::{self, Backoff};
 use crate::conn::ConnExt;
@@ -17,19 +17,19 @@ use crate::error::{Error, ErrorKind, if_exists};
 use crate::node::{CreateOptions, Mode, Node, Version};
 use crate::path::ZkPath;
 use crate::recipes::json::Json;
-use crate::recipes::look::{self, Hint};
 use crate::recipes::names;
 use crate::recipes::owner::Owner;
 use crate::recipes::primary_ack::PrimaryAckConn;
 use crate::recipes::transient::{pause_after, pause_or_reopen};
 use crate::recipes::wait::WaitLimit;
+use crate::recipes::watched_read::{self, Hint};
 use crate::request::Multi;
 use crate::session::Session;
 
-/// How long a party that gives up waits for the confirmation.
-const CONFIRMATION: Duration = Duration::from_millis(500);
+/// How long a party that gives up waits for the servers to confirm the break.
+const GIVE_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pauses after failed attempts to break an abandoned generation.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const ABANDON_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// One call of `wait`.
 #[derive(Clone)]
@@ -46,14 +46,14 @@ pub(super) struct Party {
 /// An arrival that was written, or may have been.
 #[derive(Clone, Copy, Debug)]
 struct Arrived {
-    origin: (i64, u64),
+    barrier_id: (i64, u64),
     generation: u64,
-    place: usize,
+    position: usize,
     is_confirmed: bool,
 }
 
 /// Identifies the barrier. If its node or its state is created again, it is another one.
-fn origin(node: &Node, state: &State) -> (i64, u64) {
+fn barrier_id(node: &Node, state: &State) -> (i64, u64) {
     (node.stat.czxid, state.id)
 }
 
@@ -61,7 +61,7 @@ impl Party {
     pub(super) async fn new(barrier: &CyclicBarrier, limit: WaitLimit) -> Result<Self, Error> {
         if barrier.parties == 0 {
             let err = limit.error(ErrorKind::BadArguments);
-            return Err(err.with_detail("expected one party at least"));
+            return Err(err.with_detail("expected at least one party"));
         }
         let session = barrier.conn.session(&limit.path).await?;
         let conn = match barrier.tolerant {
@@ -73,20 +73,21 @@ impl Party {
         Ok(Party { barrier, session, limit, own, arrived: None })
     }
 
-    /// Arrives, and waits until the generation is over. Returns the index of the arrival.
+    /// Arrives, and waits until the generation is over. Returns the index of the arrival: the number of
+    /// parties that were still missing after it.
     pub(super) async fn run(&mut self) -> Result<usize, Error> {
-        let passed = self.pass().await;
+        let passed = self.arrive_and_wait().await;
         if passed.as_ref().map_or_else(|err| err.kind() == ErrorKind::Broken, |_| true) {
             self.arrived = None;
         }
         passed
     }
 
-    async fn pass(&mut self) -> Result<usize, Error> {
+    async fn arrive_and_wait(&mut self) -> Result<usize, Error> {
         // The state after a write by this party need not be read.
         let (mut written, mut conflicts) = (None, 0);
         loop {
-            backoff::in_crowd(conflicts).await;
+            backoff::under_contention(conflicts).await;
             let found = match written.take() {
                 Some(written) => Ok(Some(written)),
                 None => self.barrier.read(&self.limit.path).await,
@@ -97,7 +98,7 @@ impl Party {
                     return Err(self.limit.error(ErrorKind::Revoked));
                 }
                 Ok(None) => {
-                    self.barrier.make(&self.limit.path).await?;
+                    self.barrier.create_node(&self.limit.path).await?;
                     conflicts += 1;
                     continue;
                 }
@@ -107,22 +108,22 @@ impl Party {
                 }
                 Err(err) => return Err(err),
             };
-            if let Some(index) = self.index(&node, &state)? {
+            if let Some(index) = self.index_if_opened(&node, &state)? {
                 return Ok(index);
             }
-            let Some(place) = state.place(&self.own.id) else {
+            let Some(position) = state.position(&self.own.id) else {
                 match self.arrive(node, &state).await? {
                     Some(next) => (written, conflicts) = (Some(next), 0),
                     None => conflicts += 1,
                 }
                 continue;
             };
-            let (origin, generation) = (origin(&node, &state), state.generation);
-            self.arrived = Some(Arrived { origin, generation, place, is_confirmed: true });
+            let (barrier_id, generation) = (barrier_id(&node, &state), state.generation);
+            self.arrived = Some(Arrived { barrier_id, generation, position, is_confirmed: true });
             let watched = async {
-                if let Some(gone) = self.watch(&state, place).await? {
-                    // If the generation is over, this finds it out.
-                    written = Some(self.break_off(&gone.gone()).await?);
+                if let Some(gone) = self.watch(&state, position).await? {
+                    // If the generation has ended meanwhile, this only reads the new state.
+                    written = Some(self.break_generation(&gone.gone_reason()).await?);
                 }
                 Ok(())
             };
@@ -138,23 +139,25 @@ impl Party {
     /// # Errors
     ///
     /// The generation is broken, or the arrival is no longer recorded.
-    fn index(&self, node: &Node, state: &State) -> Result<Option<usize>, Error> {
-        let Some(Arrived { origin: arrived_at, generation, place, is_confirmed }) = self.arrived
+    fn index_if_opened(&self, node: &Node, state: &State) -> Result<Option<usize>, Error> {
+        let Some(Arrived { barrier_id: arrived_id, generation, position, is_confirmed }) =
+            self.arrived
         else {
             return Ok(None);
         };
         // Another client created the node again, or overwrote the state.
-        let is_lost = arrived_at != origin(node, state) || generation > state.generation;
-        let is_listed = state.tells_who_opened(generation);
+        let is_lost = arrived_id != barrier_id(node, state) || generation > state.generation;
+        let is_listed = state.lists_parties_of(generation);
         let kind = match state.outcome(generation) {
             _ if is_confirmed && is_lost => ErrorKind::Revoked,
-            Outcome::Broken(why) => return Err(self.broken(&why)),
+            Outcome::Broken(why) => return Err(self.broken_error(&why)),
             Outcome::Opened
-                if state.place_in_opened(&self.own.id).is_some() || !is_listed && is_confirmed =>
+                if state.position_in_opened(&self.own.id).is_some()
+                    || !is_listed && is_confirmed =>
             {
-                return Ok(Some((self.barrier.parties - 1).saturating_sub(place)));
+                return Ok(Some((self.barrier.parties - 1).saturating_sub(position)));
             }
-            Outcome::Waiting if state.place(&self.own.id).is_some() => return Ok(None),
+            Outcome::Waiting if state.position(&self.own.id).is_some() => return Ok(None),
             Outcome::Waiting | Outcome::Opened if is_confirmed => ErrorKind::Revoked,
             // The arrival in doubt was not written.
             Outcome::Waiting => return Ok(None),
@@ -164,25 +167,28 @@ impl Party {
         Err(self.limit.error(kind))
     }
 
-    /// Writes this party's arrival. Returns the state afterwards, or `None` if it has changed before.
+    /// Writes this party's arrival. Returns the state afterwards, or `None` if the caller must read the state
+    /// again.
     async fn arrive(&mut self, node: Node, state: &State) -> Result<Option<(Node, State)>, Error> {
         if let Some(why) = &state.broken {
-            return Err(self.broken(why));
+            return Err(self.broken_error(why));
         }
         if !state.agrees(&self.barrier) {
-            // Dead parties do not count for a disagreement. A living one notices those that died before it.
+            // Dead parties do not count for a disagreement. Checking the newest is enough: if it lives, it
+            // detects earlier deaths.
             let newest = state.arrived.last().filter(|_| !state.tolerate_failures);
             return match self.break_if_gone(&node, state, newest).await? {
                 true => Ok(None),
-                false => Err(self.disagreement(state)),
+                false => Err(self.disagreement_error(state)),
             };
         }
-        let state = state.clone().of(&self.barrier);
+        let state = state.clone().with_settings_of(&self.barrier);
         let next = state.arrive(self.own.clone());
         let opens = next.generation > state.generation;
-        let ops = self.arriving(&node, &state, &next).await?;
-        let (origin, place) = (origin(&node, &state), state.arrived.len());
-        let arrived = Arrived { origin, generation: state.generation, place, is_confirmed: false };
+        let ops = self.arrival_ops(&node, &state, &next).await?;
+        let (barrier_id, position) = (barrier_id(&node, &state), state.arrived.len());
+        let arrived =
+            Arrived { barrier_id, generation: state.generation, position, is_confirmed: false };
         let before = self.arrived.replace(arrived);
         let Err(err) = self.barrier.conn.multi(ops).await else {
             self.arrived = Some(Arrived { is_confirmed: true, ..arrived });
@@ -207,15 +213,15 @@ impl Party {
         Ok(None)
     }
 
-    /// The transaction of an arrival. In a strict barrier, the last arrival checks the nodes of all others,
-    /// and each other arrival that of the one before it.
-    async fn arriving(&self, node: &Node, state: &State, next: &State) -> Result<Multi, Error> {
+    /// The transaction of an arrival. In a strict barrier, the last arrival fails if any party's node is
+    /// missing. Each other arrival checks only the node of the previous party.
+    async fn arrival_ops(&self, node: &Node, state: &State, next: &State) -> Result<Multi, Error> {
         let (path, tolerant) = (&self.limit.path, self.barrier.tolerant);
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
         if next.generation > state.generation {
             let nodes = match tolerant {
-                true => nodes(&self.barrier.conn, path, state).await?,
-                false => state.arrived.iter().map(|arrival| self.node(arrival)).collect(),
+                true => existing_party_nodes(&self.barrier.conn, path, state).await?,
+                false => state.arrived.iter().map(|arrival| self.party_path(arrival)).collect(),
             };
             return Ok(nodes.iter().fold(ops, |ops, node| ops.delete(node, Version::Any)));
         }
@@ -223,65 +229,71 @@ impl Party {
             CreateOptions::from(if tolerant { Mode::Persistent } else { Mode::Ephemeral })
                 .with_acl(self.barrier.acl.clone())
                 .with_id(self.own.id.as_str());
-        let ops = ops.create(self.node(&self.own), Owner::here(&self.own.id).to_json(), options);
+        let ops =
+            ops.create(self.party_path(&self.own), Owner::here(&self.own.id).to_json(), options);
         Ok(match state.arrived.last().filter(|_| !tolerant) {
-            Some(last) => ops.check(self.node(last), Version::Any),
+            Some(last) => ops.check(self.party_path(last), Version::Any),
             None => ops,
         })
     }
 
-    fn node(&self, arrival: &Arrival) -> ZkPath {
-        self.limit.path.child(&arrival.node())
+    fn party_path(&self, arrival: &Arrival) -> ZkPath {
+        self.limit.path.child(&arrival.node_name())
     }
 
-    /// Breaks the generation if the node of `one` is deleted. Returns whether it is.
+    /// Breaks the generation if the node of `suspect` is deleted, and then fails with `Broken`.
+    ///
+    /// Returns `false` if the node exists or there is no suspect, and `true` if the state must be read again.
     async fn break_if_gone(
         &self,
         node: &Node,
         state: &State,
-        one: Option<&Arrival>,
+        suspect: Option<&Arrival>,
     ) -> Result<bool, Error> {
-        let Some(one) = one else { return Ok(false) };
-        // It existed at the version that was read.
-        if self.barrier.conn.exists(self.node(one)).await?.is_some() {
+        let Some(suspect) = suspect else { return Ok(false) };
+        // The node existed at the version of `state`, so a missing node was deleted since.
+        if self.barrier.conn.exists(self.party_path(suspect)).await?.is_some() {
             return Ok(false);
         }
-        let why = one.gone();
-        match self.barrier.write(&self.limit.path, node, state, &state.break_off(&why)).await? {
-            true => Err(self.broken(&why)),
+        let why = suspect.gone_reason();
+        match self.barrier.write(&self.limit.path, node, state, &state.to_broken(&why)).await? {
+            true => Err(self.broken_error(&why)),
             false => Ok(true),
         }
     }
 
     /// Waits until something may have changed. Returns a party that is gone.
     ///
-    /// Each party watches the node of the one before it. The first watches the newest and the state.
-    async fn watch(&self, state: &State, place: usize) -> Result<Option<Arrival>, Error> {
+    /// Each party watches the node of the one before it. The first watches the state and, in a strict
+    /// barrier, the node of the newest party.
+    async fn watch(&self, state: &State, position: usize) -> Result<Option<Arrival>, Error> {
         let CyclicBarrier { conn, parties, tolerant, .. } = &self.barrier;
-        self.limit.waits_for(format!("of {parties} parties, {place} had come before it"));
-        if let Some(before) = place.checked_sub(1).and_then(|place| state.arrived.get(place)) {
-            match look::exists(conn, self.node(before)).await? {
+        self.limit.set_wait_reason(format!("of {parties} parties, {position} had come before it"));
+        if let Some(before) =
+            position.checked_sub(1).and_then(|position| state.arrived.get(position))
+        {
+            match watched_read::exists(conn, self.party_path(before)).await? {
                 (Some(_), gone) => return self.until_changed([gone]).await,
                 (None, _) if !tolerant => return Ok(Some(before.clone())),
                 (None, _) => {}
             }
         }
-        let found = if_exists(look::get(conn, self.limit.path.clone()).await)?;
+        let found = if_exists(watched_read::get(conn, self.limit.path.clone()).await)?;
         let Some((node, changed)) = found else { return Ok(None) };
-        let now = self.barrier.state(&self.limit.path, &node)?;
+        let now = self.barrier.parse_state(&self.limit.path, &node)?;
         if now.outcome(state.generation) != Outcome::Waiting {
             return Ok(None);
         }
         match now.arrived.last().filter(|newest| !tolerant && newest.id != self.own.id) {
             None => self.until_changed([changed]).await,
-            Some(newest) => match look::exists(conn, self.node(newest)).await? {
+            Some(newest) => match watched_read::exists(conn, self.party_path(newest)).await? {
                 (Some(_), gone) => self.until_changed([changed, gone]).await,
                 (None, _) => Ok(Some(newest.clone())),
             },
         }
     }
 
-    /// Waits for one of the `hints`, or for a while.
+    /// Waits for one of the `hints`, or for about a session timeout. Never returns `Some`.
     async fn until_changed<const N: usize>(
         &self,
         hints: [Hint; N],
@@ -289,7 +301,7 @@ impl Party {
         let session_end = (!self.barrier.tolerant).then(|| self.session.lost());
         tokio::select! {
             biased;
-            () = look::changed(&self.session, hints) => Ok(None),
+            () = watched_read::wait_for_change(&self.session, hints) => Ok(None),
             _ = or_pending(session_end) => Err(self.limit.error(ErrorKind::SessionExpired)),
         }
     }
@@ -303,10 +315,10 @@ impl Party {
     }
 
     /// Breaks the generation if this party waits in it. Returns the state afterwards, and its node.
-    async fn break_off(&self, why: &str) -> Result<(Node, State), Error> {
-        let broken = self.barrier.change(&self.limit.path, |_, state| {
-            let waits = state.place(&self.own.id).is_some() && state.broken.is_none();
-            waits.then(|| state.break_off(why))
+    async fn break_generation(&self, why: &str) -> Result<(Node, State), Error> {
+        let broken = self.barrier.end_generation(&self.limit.path, |_, state| {
+            let waits = state.position(&self.own.id).is_some() && state.broken.is_none();
+            waits.then(|| state.to_broken(why))
         });
         broken.await?.ok_or_else(|| self.limit.error(ErrorKind::Revoked))
     }
@@ -319,14 +331,16 @@ impl Party {
         let why = format!("{} gave up: {}", self.own.who, err.kind());
         let broken = tokio::select! {
             biased;
-            broken = self.break_off(&why) => broken,
-            () = sleep(CONFIRMATION) => return Err(err.with_detail("and no server has confirmed it")),
+            broken = self.break_generation(&why) => broken,
+            () = sleep(GIVE_UP_TIMEOUT) => {
+                return Err(err.with_detail("no server confirmed that it gave up"));
+            }
         };
         let Ok((node, state)) = broken else { return Err(err) };
         // The last party may have arrived in time.
-        let index = self.index(&node, &state).ok().flatten();
+        let index = self.index_if_opened(&node, &state).ok().flatten();
         // An arrival that is not in the state may still have a node.
-        if index.is_some() || state.place(&self.own.id).is_some() {
+        if index.is_some() || state.position(&self.own.id).is_some() {
             self.arrived = None;
         }
         index.ok_or(err)
@@ -335,18 +349,18 @@ impl Party {
     /// Breaks the generation of an abandoned wait, and deletes this party's node. Retries until that is done.
     async fn abandon(self) {
         let why = format!("{} gave up", self.own.who);
-        let mut pauses = PAUSES;
+        let mut pauses = ABANDON_BACKOFF;
         loop {
             let ended = async {
-                match self.break_off(&why).await {
-                    // The state cannot be written. Without this party's node, other parties see that this one
-                    // is gone.
+                match self.break_generation(&why).await {
+                    // After `Unexpected` or `NoAuth` the state cannot be written. The node is deleted anyway,
+                    // so that other parties see that this one is gone.
                     Err(err)
                         if !matches!(err.kind(), ErrorKind::Unexpected | ErrorKind::NoAuth) =>
                     {
                         Err(err)
                     }
-                    _ => self.barrier.conn.delete(self.node(&self.own), Version::Any).await,
+                    _ => self.barrier.conn.delete(self.party_path(&self.own), Version::Any).await,
                 }
             };
             match ended.await.map_err(|err| err.kind()) {
@@ -365,17 +379,17 @@ impl Party {
         }
     }
 
-    fn broken(&self, why: &str) -> Error {
+    fn broken_error(&self, why: &str) -> Error {
         self.limit.error(ErrorKind::Broken).with_detail(why)
     }
 
-    fn disagreement(&self, state: &State) -> Error {
-        let say = |parties: usize, tolerant: bool| {
+    fn disagreement_error(&self, state: &State) -> Error {
+        let describe = |parties: usize, tolerant: bool| {
             let failures = if tolerant { "tolerated" } else { "not tolerated" };
             format!("{parties} parties with failures {failures}")
         };
-        let ours = say(self.barrier.parties, self.barrier.tolerant);
-        let theirs = say(state.parties, state.tolerate_failures);
+        let ours = describe(self.barrier.parties, self.barrier.tolerant);
+        let theirs = describe(state.parties, state.tolerate_failures);
         self.limit
             .error(ErrorKind::Disagreement)
             .with_detail(format!("expected {ours}, and the waiting parties expect {theirs}"))

@@ -8,12 +8,13 @@ use super::CyclicBarrier;
 use crate::recipes::json::Json;
 
 /// For how many broken generations the reason is kept.
-const BREAKS: usize = 64;
+const MAX_RECORDED_BREAKS: usize = 64;
 
 /// The data of the barrier's node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
-    /// A random number. Another one shows that a client has overwritten the state.
+    /// A random number, chosen when the barrier is created. A different one shows that a client has
+    /// overwritten the state.
     #[serde(default)]
     pub(super) id: u64,
     pub(super) parties: usize,
@@ -48,13 +49,13 @@ struct Opened {
     by: Vec<String>,
 }
 
-/// How a generation ended.
+/// Whether a generation still waits, has opened, or is broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Waiting,
     Opened,
     Broken(String),
-    /// The state no longer contains it.
+    /// The state has no record of the generation: it is too old, or later than the current one.
     Forgotten,
 }
 
@@ -79,8 +80,8 @@ impl State {
         (state.generation < u64::MAX).then_some(state)
     }
 
-    /// The same state with the parameters of `barrier`.
-    pub(super) fn of(mut self, barrier: &CyclicBarrier) -> Self {
+    /// The same state with the number of parties and the tolerance of `barrier`.
+    pub(super) fn with_settings_of(mut self, barrier: &CyclicBarrier) -> Self {
         self.parties = barrier.parties;
         self.tolerate_failures = barrier.tolerant;
         self
@@ -105,18 +106,19 @@ impl State {
     }
 
     /// The same state, broken.
-    pub(super) fn break_off(&self, why: &str) -> Self {
+    pub(super) fn to_broken(&self, why: &str) -> Self {
         State { broken: Some(why.to_owned()), ..self.clone() }
     }
 
-    /// The state in the next generation. The current one is broken, unless no party has arrived.
+    /// The state in the next generation. The current one is recorded as broken if it is broken or has
+    /// arrivals.
     pub(super) fn reset(&self, why: &str) -> Self {
         let mut next = self.clone();
         let broken = next.broken.take();
         if broken.is_some() || !next.arrived.is_empty() {
             next.breaks.insert(next.generation, broken.unwrap_or_else(|| why.to_owned()));
         }
-        while next.breaks.len() > BREAKS {
+        while next.breaks.len() > MAX_RECORDED_BREAKS {
             next.breaks.pop_first();
         }
         next.arrived.clear();
@@ -124,7 +126,7 @@ impl State {
         next
     }
 
-    /// How a generation ended.
+    /// Whether a generation still waits, has opened, or is broken.
     pub(super) fn outcome(&self, generation: u64) -> Outcome {
         if generation >= self.generation {
             return match &self.broken {
@@ -135,7 +137,9 @@ impl State {
         }
         match (self.breaks.get(&generation), self.breaks.first_key_value()) {
             (Some(why), _) => Outcome::Broken(why.clone()),
-            (None, Some((first, _))) if self.breaks.len() == BREAKS && generation < *first => {
+            (None, Some((first, _)))
+                if self.breaks.len() == MAX_RECORDED_BREAKS && generation < *first =>
+            {
                 Outcome::Forgotten
             }
             _ => Outcome::Opened,
@@ -143,29 +147,29 @@ impl State {
     }
 
     /// The position of the arrival `id` in this generation.
-    pub(super) fn place(&self, id: &str) -> Option<usize> {
+    pub(super) fn position(&self, id: &str) -> Option<usize> {
         self.arrived.iter().position(|arrival| arrival.id == id)
     }
 
     /// The position of the arrival `id` in the last generation that opened.
-    pub(super) fn place_in_opened(&self, id: &str) -> Option<usize> {
+    pub(super) fn position_in_opened(&self, id: &str) -> Option<usize> {
         self.opened.as_ref()?.by.iter().position(|by| by == id)
     }
 
     /// Whether the state lists the parties of `generation`, which has opened.
-    pub(super) fn tells_who_opened(&self, generation: u64) -> bool {
+    pub(super) fn lists_parties_of(&self, generation: u64) -> bool {
         self.opened.as_ref().is_some_and(|opened| opened.generation == generation)
     }
 }
 
 impl Arrival {
     /// The name of its node.
-    pub(super) fn node(&self) -> String {
+    pub(super) fn node_name(&self) -> String {
         format!("party-{}", self.id)
     }
 
     /// Returns the reason to record when the deletion of this party's node breaks the generation.
-    pub(super) fn gone(&self) -> String {
+    pub(super) fn gone_reason(&self) -> String {
         format!("{} is gone: its session ended, or its node was deleted", self.who)
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::exit::Inside;
 use super::round::{
-    Member, MemberData, Ready, Round, deletes, members, most_members, read_ready,
-    was_taken_by_others,
+    Member, MemberData, Ready, Round, deletion_count, max_members, may_have_missed_foreign_ready,
+    members, read_ready,
 };
 use super::{DoubleBarrier, READY, VERB};
 use crate::background::{or_pending, sleep};
@@ -22,20 +22,20 @@ use crate::node::{Children, CreateOptions, Mode, Node, Stat, Version};
 use crate::path::ZkPath;
 use crate::recipes::directory;
 use crate::recipes::json::Json;
-use crate::recipes::look::{self, Hint};
 use crate::recipes::names::{self, LockMode};
 use crate::recipes::owner::Owner;
 use crate::recipes::token::Token;
 use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, patient, recheck};
+use crate::recipes::waiting::{Waiter, recheck_interval, with_long_timeout};
+use crate::recipes::watched_read::{self, Hint};
 use crate::request::Multi;
 use crate::session::Session;
 use crate::watch::EventKind;
 
-/// How often a directory that other clients delete is created again.
+/// How often to try to create this party's node, for example while other clients delete the directory.
 const ROUNDS: u32 = 10;
 /// How long to wait for the deletion of a node of this party's session.
-const REMOVAL: Duration = Duration::from_secs(1);
+const OWN_NODE_DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A party that enters, with its node.
 pub(super) struct Entrant<'a> {
@@ -52,9 +52,9 @@ pub(super) struct Entrant<'a> {
     was_ready: bool,
     /// Whether the session may write the directory, as far as known.
     may_write: bool,
-    /// Whether no event came for long: the member that should create `ready` may be dead.
+    /// Whether no event came for about a session timeout: the member that should create `ready` may be dead.
     is_overdue: bool,
-    /// Whether a deletion of this party's node for an earlier round has an unknown outcome.
+    /// Whether the last `step_back` has an unknown outcome.
     steps_back: bool,
 }
 
@@ -69,9 +69,9 @@ struct View {
 /// The next step of an `Entrant` after it has read the barrier.
 enum Next {
     Inside(Round),
-    /// This party's node was deleted for an earlier round.
+    /// This party deleted its node, because an earlier round is still in progress.
     SteppedBack,
-    LookAgain,
+    ReadAgain,
     Wait,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Entrant<'a> {
             backoff::after_conflicts(round, Duration::MAX).await;
             let session = barrier.conn.session(dir).await?;
             let conn = BoundConn::new(barrier.conn.clone(), &session);
-            let patient = patient(&conn, &session);
+            let patient = with_long_timeout(&conn, &session);
             let created = OwnedNode::create(&patient, &session, own, card.to_json(), &options);
             let err = match Waiter::new(&conn, &session, limit, created).await {
                 Ok(mut waiter) => {
@@ -133,7 +133,9 @@ impl<'a> Entrant<'a> {
                 _ => return Err(err),
             }
         }
-        Err(limit.error(ErrorKind::Contended).with_detail("it keeps being deleted"))
+        Err(limit
+            .error(ErrorKind::Contended)
+            .with_detail("other clients keep deleting the directory"))
     }
 
     /// Waits until `ready` counts this party's node. `None` if an earlier round is in progress; then this
@@ -142,7 +144,8 @@ impl<'a> Entrant<'a> {
         match self.wait_for_round().await {
             Ok(Some((round, lease))) => {
                 let Waiter { session, stat, .. } = &self.waiter;
-                let token = Token::of(session, LockMode::Shared, round.by.unwrap_or(stat.czxid));
+                let token =
+                    Token::of(session, LockMode::Shared, round.ready_czxid.unwrap_or(stat.czxid));
                 let guard = self.waiter.into_guard(lease, token);
                 Ok(Some(Inside::new(guard, self.barrier.clone(), round)))
             }
@@ -152,8 +155,8 @@ impl<'a> Entrant<'a> {
                 self.waiter.own_node.disown();
                 // The end of the node can be known before the end of the session.
                 let err = self.waiter.why_missing().await;
-                let made_way = self.steps_back && err.kind() == ErrorKind::Revoked;
-                if made_way { Ok(None) } else { Err(err) }
+                let stepped_back = self.steps_back && err.kind() == ErrorKind::Revoked;
+                if stepped_back { Ok(None) } else { Err(err) }
             }
             Err(err) => Err(err),
         }
@@ -162,19 +165,19 @@ impl<'a> Entrant<'a> {
     /// Reads until this party's node belongs to a round, then acquires a lease on it.
     async fn wait_for_round(&mut self) -> Result<Option<(Round, Lease)>, Error> {
         loop {
-            match self.look().await {
+            match self.read_and_decide().await {
                 Ok(Next::Inside(round)) => {
                     let lease = self.waiter.lease().await?;
                     return Ok(Some((round, lease)));
                 }
                 Ok(Next::SteppedBack) => return Ok(None),
-                Ok(Next::LookAgain | Next::Wait) => {}
+                Ok(Next::ReadAgain | Next::Wait) => {}
                 Err(err) => self.waiter.pause_after(err).await?,
             }
         }
     }
 
-    async fn look(&mut self) -> Result<Next, Error> {
+    async fn read_and_decide(&mut self) -> Result<Next, Error> {
         // If the new `ready` lists its members, they need not be read.
         if self.was_ready
             && let Some((stat, Some(ready))) =
@@ -197,7 +200,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Deletes this party's node if the earlier round is still in progress at this `version` of the
-    /// directory. Afterwards the node may be counted for the next round.
+    /// directory. At a later version, the node may already count for the next round.
     async fn step_back(&mut self, version: i32) -> Result<Next, Error> {
         let removal = Multi::new()
             .check(self.dir, Version::Exact(version))
@@ -212,7 +215,7 @@ impl<'a> Entrant<'a> {
             ErrorKind::OutcomeUnknown => self.steps_back = true,
             _ => return Err(err),
         }
-        Ok(Next::LookAgain)
+        Ok(Next::ReadAgain)
     }
 
     /// Reads the directory and `ready`.
@@ -220,7 +223,7 @@ impl<'a> Entrant<'a> {
         let conn = &self.waiter.conn;
         // After this, a deletion of this party's node with a lost reply is applied, or never will be.
         let synced = self.steps_back.then(|| conn.sync(self.dir));
-        let stat = look::exists(conn, self.dir.child(READY));
+        let stat = watched_read::exists(conn, self.dir.child(READY));
         let listed = conn.children(self.dir);
         if let Some(synced) = synced {
             synced.await?;
@@ -229,9 +232,9 @@ impl<'a> Entrant<'a> {
         // The list must not be older than the read of `ready`.
         let listed = match changed {
             Hint::Watch(_) => listed,
-            Hint::Later => conn.children(self.dir),
+            Hint::Poll => conn.children(self.dir),
         };
-        let children = listed.await.map_err(|err| self.deleted(err))?;
+        let children = listed.await.map_err(|err| self.no_node_as_revoked(err))?;
         let ready = match stat {
             None => None,
             Some(stat) => read_ready(conn, self.dir, stat).await?,
@@ -239,8 +242,8 @@ impl<'a> Entrant<'a> {
         Ok(View { ready, changed, children })
     }
 
-    /// The error for a deleted directory: this party's node was deleted with it.
-    fn deleted(&self, err: Error) -> Error {
+    /// Maps `NoNode` of the directory to `Revoked`: this party's node was deleted with it.
+    fn no_node_as_revoked(&self, err: Error) -> Error {
         match err.kind() {
             ErrorKind::NoNode => self.waiter.error(ErrorKind::Revoked),
             _ => err,
@@ -251,10 +254,10 @@ impl<'a> Entrant<'a> {
     async fn wait(&mut self, View { changed, children, .. }: View) -> Result<(), Error> {
         let Waiter { conn, session, .. } = &self.waiter;
         // One member reads after each change, in case the last to come dies before it creates `ready`.
-        let looks = children.names.first() == Some(&self.barrier.id);
-        let watched = looks.then(|| look::children(conn, self.dir.clone()));
-        let listed_anew = async {
-            // Otherwise it has changed since, or the next read shows the error.
+        let watches_children = children.names.first() == Some(&self.barrier.id);
+        let watched = watches_children.then(|| watched_read::children(conn, self.dir.clone()));
+        let children_changed = async {
+            // If the list has changed already, or the read failed, the caller reads again at once.
             if let Ok((now, changed)) = or_pending(watched).await
                 && now.stat.cversion == children.stat.cversion
             {
@@ -263,11 +266,11 @@ impl<'a> Entrant<'a> {
         };
         let (created, overdue) = tokio::select! {
             biased;
-            err = self.waiter.end() => return Err(err),
-            // It was created after this party's node, even if it is deleted again.
+            err = self.waiter.lost() => return Err(err),
+            // `Created` proves that `ready` is younger than this party's node, even if it is deleted again.
             event = changed.due() => (event == Some(EventKind::Created), false),
-            () = listed_anew => (false, false),
-            () = sleep(recheck(session)) => (false, true),
+            () = children_changed => (false, false),
+            () = sleep(recheck_interval(session)) => (false, true),
         };
         self.was_ready |= created;
         self.is_overdue |= overdue;
@@ -278,18 +281,19 @@ impl<'a> Entrant<'a> {
     async fn decide(&mut self, view: &View) -> Result<Next, Error> {
         let count = view.children.names.iter().filter(|name| *name != READY).count();
         let what = format!("of {} parties, {count} were there", self.barrier.parties);
-        self.waiter.limit.waits_for(what);
+        self.waiter.limit.set_wait_reason(what);
         let own = self.waiter.stat.czxid;
         match &view.ready {
             Some((stat, ready)) if stat.czxid < own => {
-                return self.after_old_ready(stat, ready.as_ref()).await;
+                return self.handle_old_ready(stat, ready.as_ref()).await;
             }
             Some((stat, Some(ready))) => return self.enter_by_ready(stat, ready),
             Some((stat, None)) => return self.enter_by_foreign_ready(view, Some(stat)).await,
             // Without a deletion, no `ready` came and went: the event was a late one of an earlier round.
             None if self.was_ready
-                && deletes(&view.children.stat) != deletes(&self.first(view).stat)
-                && was_taken_by_others(own, self.first(view), &view.children) =>
+                && deletion_count(&view.children.stat)
+                    != deletion_count(&self.first_listing(view).stat)
+                && may_have_missed_foreign_ready(own, self.first_listing(view), &view.children) =>
             {
                 return self.enter_by_foreign_ready(view, None).await;
             }
@@ -308,7 +312,7 @@ impl<'a> Entrant<'a> {
         let before = members.iter().filter(|member| member.czxid < self.waiter.stat.czxid);
         for parties in before.filter_map(|member| member.parties) {
             if parties != ours {
-                return Err(self.disagreement(parties));
+                return Err(self.disagreement_error(parties));
             }
         }
         self.agreed = true;
@@ -316,37 +320,37 @@ impl<'a> Entrant<'a> {
         members.retain(|member| member.parties.is_none_or(|parties| parties == ours));
         let Some(dir) = dir.filter(|_| members.len() >= ours) else { return Ok(Next::Wait) };
         members.truncate(ours);
-        self.is_among(&members)?;
-        // The last member creates it, or the one that reads after each change; after a while, any member
-        // does.
+        self.check_admitted(&members)?;
+        // `ready` is created by the last member to arrive, or by the first by name. If it is overdue, any
+        // member creates it.
         let id = Some(&self.barrier.id);
         let is_last = members.last().map(|member| &member.name) == id;
         if !is_last && view.children.names.first() != id && !self.is_overdue {
             return Ok(Next::Wait);
         }
-        let dir = dir.await.map_err(|err| self.deleted(err))?;
-        self.make_ready(&members, &dir).await
+        let dir = dir.await.map_err(|err| self.no_node_as_revoked(err))?;
+        self.create_ready(&members, &dir).await
     }
 
-    /// An older `ready` belongs to an earlier round. If no member of that exists, a crash left it, and it is
-    /// deleted.
-    async fn after_old_ready(
+    /// Handles a `ready` of an earlier round. Steps back if a member of that round exists. Otherwise a crash
+    /// left `ready`, and this deletes it.
+    async fn handle_old_ready(
         &mut self,
         ready: &Stat,
-        made_for: Option<&Ready>,
+        ready_data: Option<&Ready>,
     ) -> Result<Next, Error> {
         // Each round writes the directory. Its version shows whether `ready` is still that of the earlier
         // round.
         let dir = self.waiter.conn.get(self.dir);
         let stat = self.waiter.conn.exists(self.dir.child(READY));
         let listed = self.waiter.conn.children(self.dir);
-        let dir = dir.await.map_err(|err| self.deleted(err))?;
+        let dir = dir.await.map_err(|err| self.no_node_as_revoked(err))?;
         if stat.await?.is_none_or(|stat| stat.czxid != ready.czxid) {
-            return Ok(Next::LookAgain);
+            return Ok(Next::ReadAgain);
         }
-        let names = listed.await.map_err(|err| self.deleted(err))?.names;
+        let names = listed.await.map_err(|err| self.no_node_as_revoked(err))?.names;
         let members = members(&self.waiter.conn, self.dir, &names).await?;
-        if members.iter().any(|member| Ready::is_for(made_for, ready, member)) {
+        if members.iter().any(|member| Ready::admits(ready_data, ready, member)) {
             return self.step_back(dir.stat.version).await;
         }
         let removal = Multi::new()
@@ -359,25 +363,28 @@ impl<'a> Entrant<'a> {
                     ErrorKind::BadVersion | ErrorKind::NoNode | ErrorKind::OutcomeUnknown
                 ) =>
             {
-                Err(err.with_detail("members that are gone have left it, and it is in the way"))
+                Err(err.with_detail("cannot delete the stale ready node of an earlier round"))
             }
-            _ => Ok(Next::LookAgain),
+            _ => Ok(Next::ReadAgain),
         }
     }
 
     /// The directory as it was read first.
-    fn first<'v>(&'v self, view: &'v View) -> &'v Children {
+    fn first_listing<'v>(&'v self, view: &'v View) -> &'v Children {
         self.first.as_ref().unwrap_or(&view.children)
     }
 
     fn enter_by_ready(&self, stat: &Stat, ready: &Ready) -> Result<Next, Error> {
         if ready.parties != self.barrier.parties {
-            return Err(self.disagreement(ready.parties));
+            return Err(self.disagreement_error(ready.parties));
         }
         if !ready.members.contains(&self.barrier.id) {
-            return Err(self.surplus());
+            return Err(self.surplus_error());
         }
-        Ok(Next::Inside(Round { by: Some(stat.czxid), members: Some(ready.members.clone()) }))
+        Ok(Next::Inside(Round {
+            ready_czxid: Some(stat.czxid),
+            members: Some(ready.members.clone()),
+        }))
     }
 
     /// Handles a `ready` that another library created, which does not list its members.
@@ -386,21 +393,21 @@ impl<'a> Entrant<'a> {
         view: &View,
         stat: Option<&Stat>,
     ) -> Result<Next, Error> {
-        let most = most_members(self.first(view), &view.children);
-        if most < self.barrier.parties {
-            return Err(self.disagreement(most));
+        let max = max_members(self.first_listing(view), &view.children);
+        if max < self.barrier.parties {
+            return Err(self.disagreement_error(max));
         }
         if let Some(stat) = stat {
             let mut members = members(&self.waiter.conn, self.dir, &view.children.names).await?;
             members.retain(|member| member.czxid < stat.czxid);
             members.truncate(self.barrier.parties);
-            self.is_among(&members)?;
+            self.check_admitted(&members)?;
         }
-        Ok(Next::Inside(Round { by: stat.map(|stat| stat.czxid), members: None }))
+        Ok(Next::Inside(Round { ready_czxid: stat.map(|stat| stat.czxid), members: None }))
     }
 
     /// Creates `ready` if all `members` exist.
-    async fn make_ready(&mut self, members: &[Member], dir: &Node) -> Result<Next, Error> {
+    async fn create_ready(&mut self, members: &[Member], dir: &Node) -> Result<Next, Error> {
         let ready = Ready {
             parties: self.barrier.parties,
             members: members.iter().map(|member| member.name.clone()).collect(),
@@ -409,16 +416,16 @@ impl<'a> Entrant<'a> {
         let options = CreateOptions::from(Mode::Persistent)
             .with_acl(self.barrier.acl.clone())
             .with_id(ready.id.as_str());
-        let mut making = Multi::new();
+        let mut ops = Multi::new();
         for member in members {
-            making = making.check(self.dir.child(&member.name), Version::Any);
+            ops = ops.check(self.dir.child(&member.name), Version::Any);
         }
-        let mut making = making.create(self.dir.child(READY), ready.to_json(), options);
+        let mut ops = ops.create(self.dir.child(READY), ready.to_json(), options);
         if self.may_write {
             // The version protects writes of other clients.
-            making = making.set(self.dir, &dir.data, Version::Exact(dir.stat.version));
+            ops = ops.set(self.dir, &dir.data, Version::Exact(dir.stat.version));
         }
-        match self.waiter.conn.multi(making).await {
+        match self.waiter.conn.multi(ops).await {
             Ok(_) => self.was_ready = true,
             Err(err) => match (err.kind(), err.index()) {
                 // Another member was faster.
@@ -430,22 +437,22 @@ impl<'a> Entrant<'a> {
                 _ => return Err(err),
             },
         }
-        Ok(Next::LookAgain)
+        Ok(Next::ReadAgain)
     }
 
-    fn is_among(&self, members: &[Member]) -> Result<(), Error> {
+    fn check_admitted(&self, members: &[Member]) -> Result<(), Error> {
         match members.iter().any(|member| member.name == self.barrier.id) {
             true => Ok(()),
-            false => Err(self.surplus()),
+            false => Err(self.surplus_error()),
         }
     }
 
-    fn surplus(&self) -> Error {
-        let why = format!("{} are there already", self.barrier.parties);
+    fn surplus_error(&self) -> Error {
+        let why = format!("{} parties are there already", self.barrier.parties);
         self.waiter.limit.error(ErrorKind::Disagreement).with_detail(why)
     }
 
-    fn disagreement(&self, theirs: usize) -> Error {
+    fn disagreement_error(&self, theirs: usize) -> Error {
         let why = format!("expected {} parties, and others expect {theirs}", self.barrier.parties);
         self.waiter.limit.error(ErrorKind::Disagreement).with_detail(why)
     }
@@ -453,12 +460,12 @@ impl<'a> Entrant<'a> {
 
 /// Waits for the end of a node of this party's session. Returns whether it is deleted.
 async fn is_deleted_soon(conn: &dyn Conn, session: &Session, own: &ZkPath) -> Result<bool, Error> {
-    match look::exists(conn, own.clone()).await? {
+    match watched_read::exists(conn, own.clone()).await? {
         (None, _) => Ok(true),
         (Some(stat), gone) if session.owns(&stat) => tokio::select! {
             biased;
             _ = gone.due() => Ok(true),
-            () = sleep(REMOVAL) => Ok(false),
+            () = sleep(OWN_NODE_DELETION_TIMEOUT) => Ok(false),
         },
         (Some(_), _) => Ok(false),
     }

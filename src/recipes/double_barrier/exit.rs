@@ -18,16 +18,16 @@ use crate::lease::Loss;
 use crate::node::{Children, Node, Version};
 use crate::recipes::grant::{Grant, loss_error};
 use crate::recipes::guard::Guard;
-use crate::recipes::look;
 use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::transient::{is_over, pause_after, pause_or_reopen};
+use crate::recipes::transient::{is_session_over, pause_after, pause_or_reopen};
 use crate::recipes::wait::{Wait, WaitLimit};
+use crate::recipes::watched_read;
 use crate::request::Multi;
 
 /// The operation name in error messages.
 const VERB: &str = "exit";
 /// How long clients of other libraries may take to delete `ready` after their own node.
-const TIDYING: Duration = Duration::from_millis(500);
+const FOREIGN_CLEANUP_GRACE: Duration = Duration::from_millis(500);
 
 /// The guard of a party inside a [`DoubleBarrier`].
 ///
@@ -49,7 +49,7 @@ struct Leaver {
     conn: PrimaryAckConn,
     round: Round,
     /// Children that are not members of this round.
-    passed_over: HashSet<String>,
+    non_members: HashSet<String>,
     limit: WaitLimit,
     held: Arc<Grant>,
     /// `None` once it is deleted.
@@ -81,8 +81,8 @@ impl Inside {
             if let Some(loss) = held.loss() {
                 return Err(loss_error(VERB, held.path(), loss));
             }
-            let (conn, passed_over, own_node) = (barrier.conn, HashSet::new(), Some(own_node));
-            Leaver { conn, round, passed_over, limit, held, own_node }.leave().await
+            let (conn, non_members, own_node) = (barrier.conn, HashSet::new(), Some(own_node));
+            Leaver { conn, round, non_members, limit, held, own_node }.leave().await
         })
     }
 }
@@ -109,12 +109,12 @@ impl Leaver {
                 return Err(loss_error(VERB, self.held.path(), loss));
             }
             (others, listed) = match self.conn.children(&self.limit.path).await {
-                Ok(children) if self.own_node.is_some() && !self.is_in(&children) => {
-                    return Err(self.lost());
+                Ok(children) if self.own_node.is_some() && !self.is_listed_in(&children) => {
+                    return Err(self.disown_node());
                 }
                 Ok(children) => (self.others(&children.names), Some(children)),
                 Err(err) if err.kind() == ErrorKind::NoNode => {
-                    return if self.own_node.is_none() { Ok(()) } else { Err(self.lost()) };
+                    return if self.own_node.is_none() { Ok(()) } else { Err(self.disown_node()) };
                 }
                 Err(err) => {
                     self.pause_after(err).await?;
@@ -124,12 +124,12 @@ impl Leaver {
         }
     }
 
-    fn is_in(&self, children: &Children) -> bool {
+    fn is_listed_in(&self, children: &Children) -> bool {
         children.names.iter().any(|name| name == self.held.path().name())
     }
 
-    /// One step out: deletes this party's node, unless its name sorts first, and waits for the next member to
-    /// leave.
+    /// Deletes this party's node and waits for `first`, the first of the other members by name. If this
+    /// party's name sorts before `first`, keeps the node and waits for `last` instead.
     async fn step(&mut self, first: &str, last: &str) -> Result<(), Error> {
         let held = self.held.clone();
         let is_first = self.own_node.is_some() && held.path().name() < first;
@@ -139,7 +139,7 @@ impl Leaver {
             tokio::select! {
                 biased;
                 removed = own.delete() => if removed != Removed::ByOwner {
-                    return Err(self.lost());
+                    return Err(self.disown_node());
                 },
                 () = denied => return Err(Error::new(VERB, held.path(), ErrorKind::NoAuth)),
                 () = sleep(until.remaining()) => {
@@ -158,7 +158,7 @@ impl Leaver {
         let own = self.held.path().name();
         let is_other = |name: &&String| {
             let is_known = self.round.members.as_ref().is_none_or(|known| known.contains(name));
-            is_known && *name != READY && *name != own && !self.passed_over.contains(*name)
+            is_known && *name != READY && *name != own && !self.non_members.contains(*name)
         };
         names.iter().filter(is_other).cloned().collect()
     }
@@ -166,61 +166,62 @@ impl Leaver {
     /// Waits until the member `next` has left, or something else may have changed.
     async fn wait_for(&mut self, next: &str) -> Result<(), Error> {
         let dir = &self.limit.path;
-        let (Some(stat), gone) = look::exists(&self.conn, dir.child(next)).await? else {
+        let (Some(stat), gone) = watched_read::exists(&self.conn, dir.child(next)).await? else {
             return Ok(());
         };
-        if !stat.is_ephemeral() || self.round.by.is_some_and(|begun| stat.czxid > begun) {
-            self.passed_over.insert(next.to_owned());
+        if !stat.is_ephemeral() || self.round.ready_czxid.is_some_and(|begun| stat.czxid > begun) {
+            self.non_members.insert(next.to_owned());
             return Ok(());
         }
-        self.limit.waits_for(format!("{next} is still inside"));
+        self.limit.set_wait_reason(format!("{next} is still inside"));
         let session = self.conn.session(dir).await?;
         tokio::select! {
             biased;
             loss = or_pending(self.own_node.as_ref().map(|_| self.held.lost())) => {
                 Err(loss_error(VERB, self.held.path(), loss))
             }
-            () = look::changed(&session, [gone]) => Ok(()),
+            () = watched_read::wait_for_change(&session, [gone]) => Ok(()),
         }
     }
 
-    /// The last one out: deletes this party's node, `ready` and the directory in one transaction, as far as
-    /// that is possible. If the directory stays, the transaction writes it: then newcomers know that the
-    /// round is over.
+    /// Run by the last member: deletes this party's node, `ready` and the directory in one transaction, as
+    /// far as that is possible. If the directory stays, the transaction writes it: then newcomers know that
+    /// the round is over.
     async fn tear_down(&mut self, children: &Children) -> Result<(), Error> {
         let (held, path) = (self.held.clone(), self.limit.path.clone());
-        let (mut ready, mut dir, mut writes, mut in_doubt) = (true, true, true, false);
+        let (mut delete_ready, mut delete_dir, mut write_dir, mut in_doubt) =
+            (true, true, true, false);
         loop {
             let torn_down = async {
                 let mut ops = Multi::new().delete(held.path(), Version::Any);
-                if ready {
+                if delete_ready {
                     ops = ops.delete(path.child(READY), Version::Any);
                 }
-                if dir {
+                if delete_dir {
                     ops = ops.delete(&path, Version::Exact(children.stat.version));
-                } else if ready && writes {
+                } else if delete_ready && write_dir {
                     let Node { data, stat, .. } = held.conn.get(&path).await?;
                     ops = ops.set(&path, data, Version::Exact(stat.version));
                 }
                 held.conn.multi(ops).await
             };
             let Err(err) = torn_down.await else {
-                self.lost();
+                self.disown_node();
                 return Ok(());
             };
             match (err.kind(), err.index()) {
                 // It was deleted before, by the transaction with the lost reply or by another client.
                 (ErrorKind::NoNode, None | Some(0)) => {
-                    let lost = self.lost();
+                    let lost = self.disown_node();
                     return if in_doubt { Ok(()) } else { Err(lost) };
                 }
-                (_, Some(1)) if ready => ready = false,
-                (_, Some(1..)) if dir => dir = false,
-                (ErrorKind::NoAuth, None | Some(2)) => writes = false,
+                (_, Some(1)) if delete_ready => delete_ready = false,
+                (_, Some(1..)) if delete_dir => delete_dir = false,
+                (ErrorKind::NoAuth, None | Some(2)) => write_dir = false,
                 // Another client wrote the directory.
                 (ErrorKind::BadVersion, Some(2)) => {}
-                (kind, _) if is_over(kind) || held.session().state().is_over() => {
-                    let lost = self.lost();
+                (kind, _) if is_session_over(kind) || held.session().state().is_over() => {
+                    let lost = self.disown_node();
                     if !in_doubt {
                         return Err(lost);
                     }
@@ -245,11 +246,11 @@ impl Leaver {
         }
         let (conn, dir) = (&self.conn, &self.limit.path);
         let ready = dir.child(READY);
-        // Clients of other libraries delete it soon, and fail if another client is faster.
-        if let Ok((Some(_), changed)) = look::exists(conn, ready.clone()).await {
+        // Clients of other libraries delete `ready` soon, and fail if another client is faster.
+        if let Ok((Some(_), changed)) = watched_read::exists(conn, ready.clone()).await {
             tokio::select! {
                 _ = changed.due() => return,
-                () = sleep(TIDYING) => {}
+                () = sleep(FOREIGN_CLEANUP_GRACE) => {}
             }
         }
         let ops = Multi::new()
@@ -261,15 +262,16 @@ impl Leaver {
 
     async fn pause_after(&mut self, err: Error) -> Result<(), Error> {
         match self.own_node {
-            Some(_) if self.held.session().state().is_over() => Err(self.lost()),
+            Some(_) if self.held.session().state().is_over() => Err(self.disown_node()),
             Some(_) => pause_after(err).await,
             // If this party has no node, any session will do.
             None => pause_or_reopen(&self.conn, err).await,
         }
     }
 
-    /// Why this party's node does not exist. A node of its name belongs to another client now.
-    fn lost(&mut self) -> Error {
+    /// Disowns this party's deleted node, because another client may reuse the name. Returns the error that
+    /// says why the node is gone.
+    fn disown_node(&mut self) -> Error {
         if let Some(mut own_node) = self.own_node.take() {
             own_node.disown();
         }

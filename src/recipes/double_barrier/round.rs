@@ -10,11 +10,11 @@ use crate::error::{Error, ErrorKind, if_exists};
 use crate::node::{Children, Stat};
 use crate::path::ZkPath;
 use crate::recipes::json::Json;
-use crate::recipes::look::{self, Hint};
 use crate::recipes::owner::Owner;
 use crate::recipes::primary_ack::PrimaryAckConn;
 use crate::recipes::read_nodes::read_nodes;
 use crate::recipes::transient::pause_or_reopen;
+use crate::recipes::watched_read::{self, Hint};
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,14 +34,18 @@ pub(super) struct Ready {
 }
 
 impl Ready {
-    /// Whether `member` is older than `ready`, which has this `stat`, and is listed in it, if it lists any.
-    pub(super) fn is_for(this: Option<&Ready>, stat: &Stat, member: &Member) -> bool {
-        let listed = this.is_none_or(|ready| ready.members.contains(&member.name));
+    /// Whether `member` belongs to the round of the `ready` with this `stat`. The member must be older than
+    /// `ready`, and listed in `ready_data`, which other libraries do not write.
+    pub(super) fn admits(ready_data: Option<&Ready>, stat: &Stat, member: &Member) -> bool {
+        let listed = ready_data.is_none_or(|ready| ready.members.contains(&member.name));
         listed && member.czxid < stat.czxid
     }
 }
 
-/// Reads `ready`, which was seen with `stat`. `None` if it is deleted.
+/// Reads the stat and the data of `ready`; `None` if it is deleted.
+///
+/// The data is `None` if it is unreadable or another library's. If it is unreadable, `stat` is returned as
+/// given.
 pub(super) async fn read_ready(
     conn: &dyn Conn,
     dir: &ZkPath,
@@ -57,8 +61,8 @@ pub(super) async fn read_ready(
 /// A round that this party's node belongs to.
 #[derive(Clone, Debug)]
 pub(super) struct Round {
-    /// The transaction that began it, if known.
-    pub(super) by: Option<i64>,
+    /// The czxid of its `ready`, if known.
+    pub(super) ready_czxid: Option<i64>,
     /// Its members, if known.
     pub(super) members: Option<Vec<String>>,
 }
@@ -95,33 +99,34 @@ pub(super) async fn members(
     Ok(members)
 }
 
-/// How many children a directory has ever had. Servers report twice that number, minus the current children.
-fn creates(dir: &Stat) -> i32 {
+/// How many children a directory has ever had. `cversion` is twice that number, minus the current children.
+fn creation_count(dir: &Stat) -> i32 {
     dir.cversion.wrapping_add(dir.num_children) / 2
 }
 
 /// The number of children that have been deleted from a directory.
-pub(super) fn deletes(dir: &Stat) -> i32 {
-    creates(dir).wrapping_sub(dir.num_children)
+pub(super) fn deletion_count(dir: &Stat) -> i32 {
+    creation_count(dir).wrapping_sub(dir.num_children)
 }
 
-/// How many members the `ready` that exists `now` can count at most: those of the `first` look, and all later
-/// ones.
-pub(super) fn most_members(first: &Children, now: &Children) -> usize {
-    let (seen, came) = if first.names.iter().any(|name| name == READY) {
-        (0, creates(&now.stat))
+/// How many members the `ready` that exists `now` can count at most: the children in the `first` listing, and
+/// all created since.
+pub(super) fn max_members(first: &Children, now: &Children) -> usize {
+    let (seen, created_since) = if first.names.iter().any(|name| name == READY) {
+        (0, creation_count(&now.stat))
     } else {
-        (first.names.len(), creates(&now.stat).wrapping_sub(creates(&first.stat)))
+        (first.names.len(), creation_count(&now.stat).wrapping_sub(creation_count(&first.stat)))
     };
     // One of the later ones is `ready`.
-    (seen + usize::try_from(came).unwrap_or(0)).saturating_sub(1)
+    (seen + usize::try_from(created_since).unwrap_or(0)).saturating_sub(1)
 }
 
-/// Whether a `ready` that came and went since transaction `czxid` created this party's node may have counted
-/// it, and a client of another library deleted it. The directory as it was at the `first` look and as it is
-/// `now` shows that: this crate writes it when it creates a `ready`, and again when all its members have
-/// left.
-pub(super) fn was_taken_by_others(czxid: i64, first: &Children, now: &Children) -> bool {
+/// Whether a `ready` that is already deleted may have admitted the party whose node has this `czxid`.
+///
+/// That requires that a client of another library deleted it. This crate writes the directory when it creates
+/// `ready`, and again when all members have left. So fewer than two writes between the `first` listing and
+/// `now` point to another library.
+pub(super) fn may_have_missed_foreign_ready(czxid: i64, first: &Children, now: &Children) -> bool {
     first.stat.mzxid < czxid && now.stat.version.wrapping_sub(first.stat.version) <= 1
 }
 
@@ -131,7 +136,7 @@ pub(super) async fn wait_for_round_end(conn: &PrimaryAckConn, dir: &ZkPath) -> R
     loop {
         let watched = async {
             let Some(hints) = watch_round(conn, dir, &mut round).await? else { return Ok(false) };
-            look::changed(&conn.session(dir).await?, hints).await;
+            watched_read::wait_for_change(&conn.session(dir).await?, hints).await;
             Ok(true)
         };
         match watched.await {
@@ -148,7 +153,7 @@ async fn watch_round(
     dir: &ZkPath,
     round: &mut Option<i64>,
 ) -> Result<Option<[Hint; 2]>, Error> {
-    let (Some(stat), changed) = look::exists(conn, dir.child(READY)).await? else {
+    let (Some(stat), changed) = watched_read::exists(conn, dir.child(READY)).await? else {
         return Ok(None);
     };
     let Some((stat, ready)) = read_ready(conn, dir, stat).await? else { return Ok(None) };
@@ -160,8 +165,8 @@ async fn watch_round(
     let mut members = members(conn, dir, &children.names).await?;
     members.sort_by(|one, other| one.name.cmp(&other.name));
     for member in members {
-        if Ready::is_for(ready.as_ref(), &stat, &member)
-            && let (Some(stat), gone) = look::exists(conn, dir.child(&member.name)).await?
+        if Ready::admits(ready.as_ref(), &stat, &member)
+            && let (Some(stat), gone) = watched_read::exists(conn, dir.child(&member.name)).await?
             && stat.czxid == member.czxid
         {
             return Ok(Some([changed, gone]));

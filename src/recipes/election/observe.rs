@@ -8,26 +8,28 @@ use crate::error::{Error, if_exists};
 use crate::path::ZkPath;
 use crate::recipes::contenders::{Contender, contenders};
 use crate::recipes::json::Json;
-use crate::recipes::look::{self, Hint};
 use crate::recipes::names::LockMode;
 use crate::recipes::primary_ack::PrimaryAckConn;
 use crate::recipes::token::Token;
+use crate::recipes::watched_read::{self, Hint};
 
-/// How long an observer trusts its watches.
-const RECHECK: Duration = Duration::from_secs(30);
+/// How long an observer waits for a watch before it reads again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a failed read.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// An observer of an election.
 #[derive(Debug)]
 pub(super) struct Observer {
     conn: PrimaryAckConn,
-    /// The node that describes the leader, if there is one.
+    /// The node `leader`; `None` in the layouts of other systems.
     leader: Option<ZkPath>,
     candidates: ZkPath,
+    /// The result that `next` returned last; `None` before the first one.
     last: Option<Option<Leader>>,
     /// The newest leadership that was returned.
     newest: Option<Token>,
+    /// Whether the last read failed, so that the next one pauses first.
     failed: bool,
 }
 
@@ -39,58 +41,60 @@ impl Observer {
     /// The current leader at first, then each next one.
     pub(super) async fn next(&mut self) -> Result<Option<Leader>, Error> {
         if std::mem::take(&mut self.failed) {
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
         loop {
-            let mut changes = Vec::new();
-            let found = self.look(&mut changes).await;
+            let mut hints = Vec::new();
+            let found = self.read_leader(&mut hints).await;
             self.failed = found.is_err();
             let leader = found?;
-            if self.last.as_ref() != Some(&leader) && !self.goes_back(&leader) {
+            if self.last.as_ref() != Some(&leader) && !self.is_outdated(&leader) {
                 self.last = Some(leader.clone());
                 let token = leader.as_ref().map(|leader| leader.token.clone());
                 self.newest = token.or(self.newest.take());
                 return Ok(leader);
             }
             tokio::select! {
-                () = look::any_due(changes) => {}
+                () = watched_read::any_due(hints) => {}
                 // A lost watch delays an observer by this time at most.
-                () = sleep(RECHECK.mul_f64(0.75 + fastrand::f64() / 2.0)) => {}
+                () = sleep(RECHECK_INTERVAL.mul_f64(0.75 + fastrand::f64() / 2.0)) => {}
             }
         }
     }
 
     /// Whether a server that lags returned an earlier leader.
-    fn goes_back(&self, leader: &Option<Leader>) -> bool {
+    fn is_outdated(&self, leader: &Option<Leader>) -> bool {
         match (&self.newest, leader) {
             (Some(newest), Some(leader)) => leader.token < *newest,
             _ => false,
         }
     }
 
-    /// Reads the leader, and adds the watches of these reads to `changes`.
-    pub(super) async fn look(&self, changes: &mut Vec<Hint>) -> Result<Option<Leader>, Error> {
+    /// Reads the leader, and adds the watches of these reads to `hints`.
+    pub(super) async fn read_leader(&self, hints: &mut Vec<Hint>) -> Result<Option<Leader>, Error> {
         let found = match &self.leader {
-            Some(leader) => self.announced(leader, changes).await,
-            None => self.first(changes).await,
+            Some(leader) => self.read_leader_node(leader, hints).await,
+            None => self.read_first_candidate(hints).await,
         };
         found.map_err(|err| err.with_op("observe"))
     }
 
     /// The leader that the node `leader` describes.
-    async fn announced(
+    async fn read_leader_node(
         &self,
         leader: &ZkPath,
-        changes: &mut Vec<Hint>,
+        hints: &mut Vec<Hint>,
     ) -> Result<Option<Leader>, Error> {
         let node = loop {
-            if let Some((node, changed)) = if_exists(look::get(&self.conn, leader.clone()).await)? {
-                changes.push(changed);
+            if let Some((node, changed)) =
+                if_exists(watched_read::get(&self.conn, leader.clone()).await)?
+            {
+                hints.push(changed);
                 break node;
             }
             // The watch reports its creation, unless it exists by now.
-            if let (None, created) = look::exists(&self.conn, leader.clone()).await? {
-                changes.push(created);
+            if let (None, created) = watched_read::exists(&self.conn, leader.clone()).await? {
+                hints.push(created);
                 return Ok(None);
             }
         };
@@ -100,37 +104,39 @@ impl Observer {
                 self.candidates.join(name).ok().map(|candidate| (candidate, token))
             }
             // Vitess writes host and process only.
-            _ => self.first_of(&record).await?,
+            _ => self.first_candidate_if_same_process(&record).await?,
         };
         let Some((candidate, token)) = found else { return Ok(None) };
-        let (stat, gone) = look::exists(&self.conn, candidate.clone()).await?;
-        changes.push(gone);
+        let (stat, gone) = watched_read::exists(&self.conn, candidate.clone()).await?;
+        hints.push(gone);
         let leads = stat.is_some_and(|stat| stat.czxid == token.zxid());
         let LeaderRecord { owner, info, .. } = record;
         Ok(leads.then_some(Leader { owner: Some(owner), info, token, candidate }))
     }
 
-    /// The first candidate. Without the node `leader`, it leads.
-    async fn first(&self, changes: &mut Vec<Hint>) -> Result<Option<Leader>, Error> {
+    /// Reads the first candidate, which leads in layouts without the node `leader`.
+    async fn read_first_candidate(&self, hints: &mut Vec<Hint>) -> Result<Option<Leader>, Error> {
         loop {
             // The watch is set before the candidates are read, so that it reports each new one.
-            let listed = look::children(&self.conn, self.candidates.clone()).await;
-            let Some((_, came)) = if_exists(listed)? else {
-                if let (None, created) = look::exists(&self.conn, self.candidates.clone()).await? {
-                    changes.push(created);
+            let listed = watched_read::children(&self.conn, self.candidates.clone()).await;
+            let Some((_, children_changed)) = if_exists(listed)? else {
+                if let (None, created) =
+                    watched_read::exists(&self.conn, self.candidates.clone()).await?
+                {
+                    hints.push(created);
                     return Ok(None);
                 }
                 continue;
             };
-            let line = contenders(&self.conn, &self.candidates).await?;
-            let Some(first) = line.into_iter().find(|one| one.holds) else {
-                changes.push(came);
+            let queue = contenders(&self.conn, &self.candidates).await?;
+            let Some(first) = queue.into_iter().find(|one| one.holds) else {
+                hints.push(children_changed);
                 return Ok(None);
             };
             // Later candidates queue after `first`, so only the deletion of `first` matters.
-            let (stat, gone) = look::exists(&self.conn, first.path.clone()).await?;
+            let (stat, gone) = watched_read::exists(&self.conn, first.path.clone()).await?;
             if stat.is_some_and(|stat| stat.czxid == first.stat.czxid) {
-                changes.push(gone);
+                hints.push(gone);
                 let Contender { owner, data, token, path: candidate, .. } = first;
                 let info = match &owner {
                     None if !data.is_empty() => Some(String::from_utf8_lossy(&data).into_owned()),
@@ -142,7 +148,10 @@ impl Observer {
     }
 
     /// The first candidate, if its host and process are those of `record`.
-    async fn first_of(&self, record: &LeaderRecord) -> Result<Option<(ZkPath, Token)>, Error> {
+    async fn first_candidate_if_same_process(
+        &self,
+        record: &LeaderRecord,
+    ) -> Result<Option<(ZkPath, Token)>, Error> {
         let first = contenders(&self.conn, &self.candidates).await?.into_iter().next();
         Ok(first.and_then(|Contender { owner, path, token, stat, .. }| {
             let owner = owner?;

@@ -48,9 +48,10 @@ impl Election {
     ///
     /// When the leadership is lost or `stop` completes, the task has to stop ([`Leadership::stopped`]). The
     /// run waits for it, so two tasks never run at once here, and a task that does not stop delays
-    /// everything. What the task must not do after a loss, it checks with
-    /// [`Lease::is_valid`](crate::Lease::is_valid), or writes by
-    /// [`Grant::multi`](crate::recipes::Grant::multi). If the task returns `Continue`, the run resigns and campaigns again.
+    /// everything. Before a step that must not happen after a loss, check
+    /// [`Lease::is_valid`](crate::Lease::is_valid), or write with
+    /// [`Grant::multi`](crate::recipes::Grant::multi). If the task returns `Continue`, the run resigns and
+    /// campaigns again.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -115,7 +116,7 @@ async fn lead<T, F: Future<Output = ControlFlow<T>>>(
     task: &mut impl FnMut(Leadership) -> F,
     mut stop: std::pin::Pin<&mut impl Future<Output = ()>>,
 ) -> (ControlFlow<T>, bool) {
-    let (tell, signal) = watch::channel(false);
+    let (stop_sender, signal) = watch::channel(false);
     let mut working = pin!(task(Leadership { held: leader.held().clone(), stop: signal }));
     let interrupted = tokio::select! {
         biased;
@@ -123,7 +124,7 @@ async fn lead<T, F: Future<Output = ControlFlow<T>>>(
         _ = leader.lost() => false,
         () = stop.as_mut() => true,
     };
-    tell.send_replace(true);
+    stop_sender.send_replace(true);
     if interrupted {
         return (working.await, true);
     }

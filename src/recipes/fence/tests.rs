@@ -105,7 +105,7 @@ async fn an_unknown_outcome_before_another_write_stays_unknown() {
         other.write(&mine, "a").await.unwrap();
         let mut fence = Fence { write: "theirs".into(), ..Fence::default() };
         fence.admit(&token(LockMode::Exclusive, newest)).unwrap();
-        let register = overtaken(&quorum, sealed(&fence, b"new"));
+        let register = overtaken(&quorum, encode(&fence, b"new"));
         let err = register.write(&mine, "b").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
         assert_eq!(other.read().await.unwrap().unwrap().data, "new");

@@ -78,9 +78,9 @@ fn foreign_names_are_not_contenders() {
 fn numbers_continue_after_the_overflow() {
     let names: Vec<String> =
         ["lock--2147483648", "lock-2147483646", "lock-2147483647", "x"].map(str::to_owned).into();
-    let at = |own: &str| standing(&names, own, Role::Lock);
-    assert_eq!(at("lock-2147483646"), Standing::First);
-    assert_eq!(at("lock-2147483647"), Standing::Behind("lock-2147483646".into(), 1));
-    assert_eq!(at("lock--2147483648"), Standing::Behind("lock-2147483647".into(), 2));
-    assert_eq!(at("lock-0000000001"), Standing::Missing);
+    let at = |own: &str| queue_position(&names, own, Role::Lock);
+    assert_eq!(at("lock-2147483646"), QueuePosition::First);
+    assert_eq!(at("lock-2147483647"), QueuePosition::Behind("lock-2147483646".into(), 1));
+    assert_eq!(at("lock--2147483648"), QueuePosition::Behind("lock-2147483647".into(), 2));
+    assert_eq!(at("lock-0000000001"), QueuePosition::Missing);
 }

@@ -13,7 +13,7 @@ use crate::recipes::names::{self, ContenderName, LockMode, LockNames, Role};
 use crate::recipes::owner::Owner;
 use crate::recipes::token::Token;
 use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, patient};
+use crate::recipes::waiting::{Waiter, with_long_timeout};
 use crate::request::Multi;
 
 /// The operation name in error messages.
@@ -50,8 +50,8 @@ impl WriteGuard {
     /// Turns the writer into a reader at the same position. No other writer gets in between, and readers that
     /// are next in the queue acquire the lock.
     ///
-    /// The [token](crate::recipes::Grant::token) keeps its transaction and becomes a shared one. So a
-    /// resource that has seen it refuses it only after a later writer.
+    /// The [token](crate::recipes::Grant::token) keeps its zxid and becomes a shared one. So a resource that
+    /// has seen it refuses it only after a later writer.
     ///
     /// # Errors
     ///
@@ -70,20 +70,21 @@ impl WriteGuard {
             return Err(loss_error(VERB, path, loss));
         }
         let id = names::random_id_for(names);
-        let (Some(dir), Some(named), Some(stem)) = (
+        let (Some(dir), Some(parsed), Some(stem)) = (
             path.parent(),
             ContenderName::parse(path.name()),
             names::stem(names, Role::Reader, &id),
         ) else {
             return Err(Error::new(VERB, path, ErrorKind::Unexpected));
         };
-        let reader = dir.child(&format!("{stem}{:010}", named.sequence));
+        let reader = dir.child(&format!("{stem}{:010}", parsed.sequence));
         let owner = Owner { granted: token.zxid(), ..Owner::here(&id) };
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl).with_id(id.as_str());
         let exchange =
             Multi::new().delete(path, Version::Any).create(&reader, owner.to_json(), options);
         let limit = WaitLimit::none(VERB, reader);
-        let created = OwnedNode::create_last(&patient(&writer.conn, session), session, exchange);
+        let created =
+            OwnedNode::create_last(&with_long_timeout(&writer.conn, session), session, exchange);
         let created = Waiter::new(&writer.conn, session, &limit, created).await;
         let mut waiter = created.map_err(|err| match (err.kind(), err.index()) {
             _ if session.state().is_over() => loss_error(VERB, path, Loss::SessionEnded),

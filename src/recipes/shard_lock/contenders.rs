@@ -83,7 +83,7 @@ pub async fn shard_contenders(
         let session = conn.session(&base).await?;
         let mut contenders = Vec::new();
         for group in &view.groups {
-            contenders.extend(of_group(conn, group, &session).await?);
+            contenders.extend(group_contenders(conn, group, &session).await?);
         }
         // The sort is stable, so waiters keep the order of groups and names.
         contenders.sort_by_cached_key(|one| {
@@ -94,7 +94,7 @@ pub async fn shard_contenders(
     listing.await.map_err(|err: Error| err.with_op(VERB))
 }
 
-async fn of_group(
+async fn group_contenders(
     conn: &dyn Conn,
     group: &Group,
     session: &Session,

@@ -17,13 +17,14 @@ use crate::recipes::transient::retry_pause;
 use crate::request::{Multi, Read, ReadReply};
 
 use super::list::decode;
-use super::names::{ACK, GROUP, NODE, number_in, number_of_group, wrapped};
+use super::names::{ACK, GROUP, NODE, number_in, number_of_group, overflow_error};
 
-/// The name prefix of the temporary node of `expect_creations`. It is no group, member or ack.
+/// The name prefix of the temporary node of `expect_creations`. Such a name is never taken for a group,
+/// member or ack.
 const PROBE: &str = "probe-";
 
 /// The pauses after failed attempts to delete a group.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const CLEANUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// A snapshot of the groups of a shard lock.
 #[derive(Debug)]
@@ -43,7 +44,7 @@ pub(super) struct Group {
     pub(super) members: Option<Vec<i32>>,
     pub(super) nodes: Nodes,
     /// Whether it has foreign children, and cannot be deleted.
-    has_others: bool,
+    has_foreign_children: bool,
 }
 
 /// The children of a group.
@@ -56,7 +57,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Sorts the children of the group at `path`. Foreign names are ignored.
+    /// Splits the children of the group at `path` into members and acks. Foreign names are ignored.
     ///
     /// The original takes any name with `node-` for a member. Every member here is a member there, too, with
     /// the same number, so both find the same leader if the first name is a member here. A foreign name in a
@@ -65,12 +66,12 @@ impl Nodes {
     ///
     /// # Errors
     ///
-    /// A number is after the last one.
+    /// `Unexpected` if the sequence counter has overflowed.
     pub(super) fn of(path: &ZkPath, names: &[String]) -> Result<Self, Error> {
         let mut nodes = Nodes::default();
         for name in names {
             if let Some(number) = number_in(name, NODE) {
-                let number = number.ok_or_else(|| wrapped(&path.child(name)))?;
+                let number = number.ok_or_else(|| overflow_error(&path.child(name)))?;
                 nodes.members.push((name.clone(), number));
             } else if number_in(name, ACK).is_some() {
                 nodes.acks.push(name.clone());
@@ -95,8 +96,8 @@ impl Group {
     fn of(path: ZkPath, node: &Node, names: &[String]) -> Result<Self, Error> {
         let nodes = Nodes::of(&path, names)?;
         let members = decode(&path, node)?;
-        let has_others = names.len() > nodes.members.len() + nodes.acks.len();
-        Ok(Group { path, stat: node.stat, members, nodes, has_others })
+        let has_foreign_children = names.len() > nodes.members.len() + nodes.acks.len();
+        Ok(Group { path, stat: node.stat, members, nodes, has_foreign_children })
     }
 
     /// The holders of ranges: members that are listed and exist.
@@ -155,7 +156,7 @@ impl View {
                 None => {}
                 Some(_) if own == Some(&path) => {}
                 Some(Some(_)) => paths.push(path),
-                Some(None) => return Err(wrapped(&path)),
+                Some(None) => return Err(overflow_error(&path)),
             }
         }
         // The data is read first. No member joins after the publication, so a listed member that is not among
@@ -183,24 +184,24 @@ impl View {
     ///
     /// There is usually one. Of two, it is the first by name, as in the original, unless that is empty and
     /// the other is not.
-    pub(super) fn awaiting(&self) -> Option<&Group> {
-        let peopled = self.groups.iter().find(|group| group.is_awaiting());
-        peopled.or_else(|| self.groups.iter().find(|group| group.members.is_none()))
+    pub(super) fn open_group(&self) -> Option<&Group> {
+        let with_members = self.groups.iter().find(|group| group.is_awaiting());
+        with_members.or_else(|| self.groups.iter().find(|group| group.members.is_none()))
     }
 
     /// Whether a member waits for a range. An empty group does not count.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         self.groups.iter().any(Group::is_awaiting)
     }
 
     /// Whether members wait in a group before `own`, which must be published first: a leader of the original
     /// there no longer reads other groups.
-    pub(super) fn is_awaited_before(&self, own: &ZkPath) -> bool {
+    pub(super) fn has_waiters_before(&self, own: &ZkPath) -> bool {
         self.groups.iter().any(|group| group.is_awaiting() && group.path.name() < own.name())
     }
 
     /// A group with a held range.
-    pub(super) fn held(&self) -> Option<&Group> {
+    pub(super) fn held_group(&self) -> Option<&Group> {
         self.groups.iter().find(|group| group.is_held())
     }
 
@@ -211,20 +212,20 @@ impl View {
     /// would fail. If the path was deleted and created again since it was read, the steps fail. Numbers of
     /// existing groups, as from a copied tree, are skipped in the server's count, too.
     ///
-    /// After the last number, names start again at 0. Then the server's numbers are negative, which its stat
-    /// does not show. `tried` keeps the count of the last attempt: at the same count, the next attempt uses
+    /// After an overflow, names start again at 0. Then the server's numbers are negative, which its stat does
+    /// not show. `tried_count` keeps the count of the last attempt: at the same count, the next attempt uses
     /// the other sign.
     pub(super) fn next(
         &self,
         base: &ZkPath,
         options: CreateOptions,
-        tried: &mut Option<i32>,
+        tried_count: &mut Option<i32>,
     ) -> (ZkPath, Multi) {
         let numbers = self.groups.iter().filter_map(|group| number_of_group(group.path.name())?);
         let taken: Vec<i32> = numbers.collect();
         let mut count = creations(&self.base);
-        let is_negative = *tried == Some(count);
-        *tried = (!is_negative).then_some(count);
+        let is_negative = *tried_count == Some(count);
+        *tried_count = (!is_negative).then_some(count);
         if is_negative {
             count |= i32::MIN;
         }
@@ -239,28 +240,28 @@ impl View {
     }
 
     /// Deletes groups that are over, and empty ones that are not needed.
-    pub(super) async fn tidy(&mut self, conn: &dyn Conn) {
-        let awaiting = self.awaiting().map(|group| group.path.clone());
-        let mut left = Vec::with_capacity(self.groups.len());
+    pub(super) async fn delete_unused(&mut self, conn: &dyn Conn) {
+        let awaiting = self.open_group().map(|group| group.path.clone());
+        let mut kept = Vec::with_capacity(self.groups.len());
         for group in std::mem::take(&mut self.groups) {
-            let in_vain = group.members.is_none()
+            let is_spare = group.members.is_none()
                 && awaiting.as_ref() != Some(&group.path)
                 && group.nodes.is_empty();
-            let vain = group.is_over() || in_vain;
-            if vain && !group.has_others {
+            let is_unused = group.is_over() || is_spare;
+            if is_unused && !group.has_foreign_children {
                 // If this fails, the next worker does it.
                 let Group { path, stat, nodes, .. } = &group;
                 if delete(conn, path, stat.version, &nodes.acks).await.is_ok() {
                     continue;
                 }
             }
-            left.push(group);
+            kept.push(group);
         }
-        self.groups = left;
+        self.groups = kept;
     }
 }
 
-/// Dropping it deletes the group, if that is empty: holders would be asked to reshard for nothing. If this
+/// Deletes the group on drop, if the group is empty: holders would be asked to reshard for nothing. If this
 /// fails, as after the end of the session, the next worker does it.
 #[derive(Debug)]
 pub(super) struct GroupCleanup {
@@ -281,7 +282,7 @@ impl GroupCleanup {
 
 impl Drop for GroupCleanup {
     fn drop(&mut self) {
-        let (conn, group, mut pauses) = (self.conn.clone(), self.group.clone(), PAUSES);
+        let (conn, group, mut pauses) = (self.conn.clone(), self.group.clone(), CLEANUP_BACKOFF);
         // Without a background thread, the next worker does it, too.
         let _ = BACKGROUND.spawn(async move {
             while let Err(err) = GroupCleanup::run(&conn, &group).await
@@ -300,9 +301,9 @@ async fn delete(
     version: i32,
     acks: &[String],
 ) -> Result<(), Error> {
-    let words =
+    let delete_acks =
         acks.iter().fold(Multi::new(), |ops, name| ops.delete(group.child(name), Version::Any));
-    conn.multi(words.delete(group, Version::Exact(version))).await.map(drop)
+    conn.multi(delete_acks.delete(group, Version::Exact(version))).await.map(drop)
 }
 
 /// The first group of a path that does not exist yet.
@@ -321,7 +322,7 @@ pub(super) fn expect_creations(steps: Multi, dir: &ZkPath, count: i32) -> Multi 
 }
 
 /// The number of the next sequential node in a directory, without its highest bit: the number of creations so
-/// far. Servers report twice that number, minus the children.
+/// far. `cversion` is twice that number, minus the children.
 pub(super) fn creations(dir: &Stat) -> i32 {
     (dir.cversion.wrapping_add(dir.num_children).cast_unsigned() >> 1).cast_signed()
 }

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use super::names::ACK;
-use super::shard::{Facts, Shard};
+use super::shard::{Assignment, Shard};
 use crate::node::{Acl, CreateOptions, Mode};
 use crate::path::ZkPath;
 use crate::recipes::guard::{Guard, Released};
@@ -45,8 +45,8 @@ impl Deref for ShardGuard {
 }
 
 impl ShardGuard {
-    pub(super) fn new(guard: Guard, facts: Facts, acl: Vec<Acl>) -> Self {
-        let shard = Shard::new(guard.held().clone(), facts);
+    pub(super) fn new(guard: Guard, assignment: Assignment, acl: Vec<Acl>) -> Self {
+        let shard = Shard::new(guard.held().clone(), assignment);
         ShardGuard { guard, shard, acl }
     }
 

@@ -4,8 +4,8 @@
 //!
 //! One transaction creates this worker's node and checks the group's data version, so no worker gets into a
 //! published group. If there is no group, the same transaction creates it, by name: of many workers one
-//! creates it, and the others join. Its number follows the server's count, which numbers the groups of
-//! originals ([`View::next`]).
+//! creates it, and the others join. The group gets the number that the server would give to a sequential
+//! node, because originals create their groups that way ([`View::next`]).
 //!
 //! A member that joins between a leader's read and its publication would be in no list. Leaders of this crate
 //! notice that themselves (`member/lead.rs`), so a join only checks the version, and any number of workers
@@ -39,28 +39,28 @@ use crate::request::Multi;
 use crate::session::Session;
 
 /// How often to try again after conflicts.
-const ROUNDS: u32 = 100;
+const MAX_JOIN_ATTEMPTS: u32 = 100;
 /// How long the connection may take to delete the node of a failed request.
-const DELETION: Duration = Duration::from_secs(1);
+const NODE_DELETION_GRACE: Duration = Duration::from_secs(1);
 
 /// The group to join, and the steps before the creation of this worker's node.
-struct Entry {
+struct JoinPlan {
     group: ZkPath,
     steps: Multi,
     /// Whether an older range was held at that moment.
-    is_behind: bool,
+    older_range_held: bool,
 }
 
 /// A request for this worker's node. Dropped before the answer, it deletes the node, and then the group if
 /// that is empty.
-struct Joining {
+struct PendingJoin {
     conn: BoundConn<PrimaryAckConn>,
     session: Session,
     group: ZkPath,
     requested: Option<Pending<Created>>,
 }
 
-impl Joining {
+impl PendingJoin {
     /// Waits until this worker's node exists. To be called once.
     async fn created(&mut self) -> Result<Created, Error> {
         let created = or_pending(self.requested.as_mut()).await;
@@ -69,7 +69,7 @@ impl Joining {
     }
 }
 
-impl Drop for Joining {
+impl Drop for PendingJoin {
     fn drop(&mut self) {
         let Some(requested) = self.requested.take() else { return };
         let session = self.session.clone();
@@ -80,7 +80,7 @@ impl Drop for Joining {
                 biased;
                 created = requested => if created.is_err() {
                     // If there is a node, the connection deletes it.
-                    sleep(DELETION).await;
+                    sleep(NODE_DELETION_GRACE).await;
                 },
                 // A request that is not sent yet is withdrawn.
                 () = session.disconnected() => {}
@@ -94,23 +94,23 @@ impl ShardLock {
     /// Creates this worker's node in a group that awaits members.
     pub(super) async fn join(&self, limit: &WaitLimit) -> Result<Member<'_>, Error> {
         let base = &limit.path;
-        let long = Deadline::after(Deadline::DEFAULT);
-        let mut tried = None;
-        for round in 0..ROUNDS {
-            backoff::after_conflicts(round, Duration::MAX).await;
-            // The session may have ended in an earlier round.
+        let retry_until = Deadline::after(Deadline::DEFAULT);
+        let mut tried_count = None;
+        for attempt in 0..MAX_JOIN_ATTEMPTS {
+            backoff::after_conflicts(attempt, Duration::MAX).await;
+            // The session may have ended in an earlier attempt.
             let session = session_of(&self.conn, limit).await?;
             let conn = BoundConn::new(self.conn.clone(), &session);
             let joined = async {
-                let entry = self.entry(&conn, base, &mut tried).await?;
-                let mut joining = self.enter(&conn, &session, &entry);
+                let plan = self.plan_join(&conn, base, &mut tried_count).await?;
+                let mut joining = self.send_join(&conn, &session, &plan);
                 match Waiter::new(&conn, &session, limit, joining.created()).await {
-                    Ok(waiter) => Member::new(self, waiter, entry.is_behind).await,
+                    Ok(waiter) => Member::new(self, waiter, plan.older_range_held).await,
                     Err(err)
                         if err.kind() == ErrorKind::NodeExists
-                            && err.index() == Some(entry.steps.len()) =>
+                            && err.index() == Some(plan.steps.len()) =>
                     {
-                        Err(Error::new(VERB, &entry.group, ErrorKind::NodeExists).with_detail(
+                        Err(Error::new(VERB, &plan.group, ErrorKind::NodeExists).with_detail(
                             "the number of its next member is taken by a node that no server \
                              numbered; delete that",
                         ))
@@ -127,63 +127,68 @@ impl ShardLock {
                 // The group was published, deleted, or created by another worker.
                 ErrorKind::BadVersion | ErrorKind::NodeExists => {}
                 ErrorKind::NoNode => self.check_parent(&conn, base).await?,
-                ErrorKind::SessionExpired if round == 0 => {}
+                ErrorKind::SessionExpired if attempt == 0 => {}
                 // The connection deletes the node, if there is one. The next node has another id.
-                kind if may_be_applied(kind) && !long.is_past() => {}
+                kind if may_be_applied(kind) && !retry_until.is_past() => {}
                 _ => return Err(err),
             }
         }
-        Err(limit.error(ErrorKind::Contended).with_detail("groups come and go"))
+        Err(limit.error(ErrorKind::Contended).with_detail("other workers keep changing the groups"))
     }
 
-    /// The group to join, and the conditions.
-    async fn entry(
+    /// Chooses the group to join, and the steps that the join depends on.
+    async fn plan_join(
         &self,
         conn: &BoundConn<PrimaryAckConn>,
         base: &ZkPath,
-        tried: &mut Option<i32>,
-    ) -> Result<Entry, Error> {
-        let open = |mode: Mode| CreateOptions::from(mode).with_acl(self.acl.clone());
+        tried_count: &mut Option<i32>,
+    ) -> Result<JoinPlan, Error> {
+        let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.acl.clone());
         let Some(mut view) = View::of(conn, base, None).await? else {
             let group = groups::first(base);
-            let steps = Multi::new().create(base, "", open(Mode::Persistent)).create(
+            let steps = Multi::new().create(base, "", options(Mode::Persistent)).create(
                 &group,
                 "",
-                open(Mode::Persistent),
+                options(Mode::Persistent),
             );
-            return Ok(Entry { group, steps, is_behind: false });
+            return Ok(JoinPlan { group, steps, older_range_held: false });
         };
-        view.tidy(conn).await;
-        let is_behind = view.held().is_some();
-        let Some(group) = view.awaiting() else {
-            let (group, steps) = view.next(base, open(Mode::Persistent), tried);
+        view.delete_unused(conn).await;
+        let older_range_held = view.held_group().is_some();
+        let Some(group) = view.open_group() else {
+            let (group, steps) = view.next(base, options(Mode::Persistent), tried_count);
             // No worker has published since, so this number never had a list.
             let steps = steps.check(base, Version::Exact(view.base.version));
-            return Ok(Entry { group, steps, is_behind });
+            return Ok(JoinPlan { group, steps, older_range_held });
         };
         let at = Version::Exact(group.stat.version);
         let steps = match is_led_by_an_original(conn, group).await? {
             true => Multi::new().set(&group.path, "", at),
             false => Multi::new().check(&group.path, at),
         };
-        Ok(Entry { group: group.path.clone(), steps, is_behind })
+        Ok(JoinPlan { group: group.path.clone(), steps, older_range_held })
     }
 
     /// Requests this worker's node.
-    fn enter(&self, conn: &BoundConn<PrimaryAckConn>, session: &Session, entry: &Entry) -> Joining {
+    fn send_join(
+        &self,
+        conn: &BoundConn<PrimaryAckConn>,
+        session: &Session,
+        plan: &JoinPlan,
+    ) -> PendingJoin {
         let id = names::random_id();
         let options = CreateOptions::from(Mode::EphemeralSequential)
             .with_acl(self.acl.clone())
             .with_id(id.as_str());
         let data = Owner::here(&id).to_json();
-        let steps = entry.steps.clone().create(entry.group.child(NODE), data, &options);
-        let (owner, group) = (conn.clone(), entry.group.clone());
+        let steps = plan.steps.clone().create(plan.group.child(NODE), data, &options);
+        let (owner, group) = (conn.clone(), plan.group.clone());
         let requested = OwnedNode::create_last(conn, session, steps).and_then(|mut created| {
             created.0.set_cleanup(GroupCleanup { conn: owner, group });
             Ok(created)
         });
-        let (conn, session, group) = (conn.clone(), session.clone(), entry.group.clone());
-        Joining { conn, session, group, requested: Some(requested) }
+        let (conn, session, group) = (conn.clone(), session.clone(), plan.group.clone());
+        PendingJoin { conn, session, group, requested: Some(requested) }
     }
 
     /// Returns an error if the path cannot be created.
@@ -197,7 +202,8 @@ impl ShardLock {
     }
 }
 
-/// Whether the leader of the group is an original: workers of this crate write their owner.
+/// Whether the leader of the group is an original: its node has no data, while workers of this crate write an
+/// `Owner`.
 async fn is_led_by_an_original(conn: &dyn Conn, group: &Group) -> Result<bool, Error> {
     let Some((first, _)) = group.nodes.members.first() else { return Ok(false) };
     let leader = conn.exists(group.path.child(first)).await?;

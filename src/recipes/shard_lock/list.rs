@@ -3,7 +3,7 @@
 //! The position of a member in the list decides its range.
 
 use super::VERB;
-use super::names::wrapped;
+use super::names::overflow_error;
 use crate::error::{Error, ErrorKind};
 use crate::node::Node;
 use crate::path::ZkPath;
@@ -22,7 +22,7 @@ pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>, Err
         return Ok(None);
     }
     let bad = |why: String| Error::new(VERB, path, ErrorKind::Unexpected).with_detail(why);
-    // As a list, these would be numbers from 741092396 on, which no group reaches.
+    // Read as int32, digits and commas give numbers of at least 741092396, which no group reaches.
     if data.iter().all(|byte| byte.is_ascii_digit() || *byte == b',') {
         return Err(bad(
             "its data is text, as of shard-lock 1.x; expected 4 bytes for each member, \
@@ -37,7 +37,7 @@ pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>, Err
     }
     let members: Vec<i32> = numbers.iter().map(|bytes| i32::from_le_bytes(*bytes)).collect();
     if members.iter().any(|number| *number < 0) {
-        return Err(wrapped(path));
+        return Err(overflow_error(path));
     }
     let mut sorted = members.clone();
     sorted.sort_unstable();

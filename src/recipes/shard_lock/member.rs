@@ -18,7 +18,7 @@ use super::groups::{Nodes, View};
 use super::guard::ShardGuard;
 use super::list::decode;
 use super::names;
-use super::shard::{Facts, Range};
+use super::shard::{Assignment, Range};
 use super::{ShardLock, VERB};
 use crate::background::sleep;
 use crate::conn::ConnExt;
@@ -35,17 +35,17 @@ pub(super) struct Member<'a> {
     waiter: Waiter,
     group: ZkPath,
     number: i32,
-    /// Whether no older range has been held since the join, as far as seen.
-    is_next: bool,
-    /// Whether the time for other members is over.
+    /// Whether the last read of the other groups found no held range.
+    older_ranges_ended: bool,
+    /// Whether this leader has waited `wait_time` for other members.
     has_waited: bool,
     /// How often its publication was refused.
-    refused: u32,
+    publish_conflicts: u32,
 }
 
 /// The next step of a `Member` after it has read its group.
 enum Next {
-    LookAgain,
+    ReadAgain,
     /// Members wait in an earlier group: this one joins them.
     JoinEarlier,
     /// The published list, the transaction that published it, and whether this member did.
@@ -53,13 +53,13 @@ enum Next {
 }
 
 /// How long to wait for the deletion of this worker's node before the next join.
-const LEAVE: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<'a> Member<'a> {
     pub(super) async fn new(
         lock: &'a ShardLock,
         mut waiter: Waiter,
-        is_behind: bool,
+        older_range_held: bool,
     ) -> Result<Self, Error> {
         let path = &waiter.path;
         let (Some(group), Some(number)) = (path.parent(), names::member_number(path.name())) else {
@@ -67,8 +67,16 @@ impl<'a> Member<'a> {
             return Err(err.with_detail("it has no number that can be listed"));
         };
         waiter.watch().await;
-        let (is_next, has_waited, refused) = (!is_behind, false, 0);
-        Ok(Member { lock, waiter, group, number, is_next, has_waited, refused })
+        let (older_ranges_ended, has_waited, publish_conflicts) = (!older_range_held, false, 0);
+        Ok(Member {
+            lock,
+            waiter,
+            group,
+            number,
+            older_ranges_ended,
+            has_waited,
+            publish_conflicts,
+        })
     }
 
     /// The path of the shard lock.
@@ -79,66 +87,66 @@ impl<'a> Member<'a> {
     /// Waits for this worker's range. `None` if this member has to join another group: the list does not
     /// contain it, another generation was published at the same time, or members wait in an earlier group.
     pub(super) async fn wait(mut self) -> Result<Option<ShardGuard>, Error> {
-        // The member with the first number leads without a look.
+        // The member with the first number leads without reading the group first.
         let mut is_first = self.number == 0;
         loop {
-            let looked = match std::mem::take(&mut is_first) {
+            let next = match std::mem::take(&mut is_first) {
                 true => self.lead().await,
-                false => self.look().await,
+                false => self.read_and_wait().await,
             };
-            match looked {
-                Ok(Next::Published(members, zxid, ours)) => {
+            match next {
+                Ok(Next::Published(members, zxid, published_here)) => {
                     let index = members.iter().position(|number| *number == self.number);
                     if let Some(index) = index
-                        && let Some(lease) = self.hold(ours).await?
+                        && let Some(lease) = self.acquire_lease(published_here).await?
                     {
                         let range = Range { index, of: members.len() };
-                        return Ok(Some(self.guard(lease, members, range, zxid)));
+                        return Ok(Some(self.into_guard(lease, members, range, zxid)));
                     }
                     break;
                 }
                 Ok(Next::JoinEarlier) => break,
-                Ok(Next::LookAgain) => {}
+                Ok(Next::ReadAgain) => {}
                 Err(err) => self.waiter.pause_after(err).await?,
             }
         }
         // If the deletion takes long, it goes on in the background.
         tokio::select! {
             _ = self.waiter.own_node.delete() => {}
-            () = sleep(LEAVE) => {}
+            () = sleep(LEAVE_TIMEOUT) => {}
         }
         Ok(None)
     }
 
     /// Reads the group, and waits for the next change.
-    async fn look(&mut self) -> Result<Next, Error> {
+    async fn read_and_wait(&mut self) -> Result<Next, Error> {
         let listed = self.waiter.conn.children(&self.group).await?;
         if listed.stat.data_length > 0 {
-            return self.published().await;
+            return self.read_published().await;
         }
         let nodes = Nodes::of(&self.group, &listed.names)?;
         let own = nodes.members.iter().position(|(name, _)| name == self.waiter.path.name());
         match own {
             None => Err(self.waiter.why_missing().await),
             Some(0) => self.lead().await,
-            Some(place) => {
+            Some(position) => {
                 self.has_waited = false;
-                let before = self.group.child(&nodes.members[place - 1].0);
-                self.follow(&before, place).await
+                let before = self.group.child(&nodes.members[position - 1].0);
+                self.follow(&before, position).await
             }
         }
     }
 
-    async fn published(&self) -> Result<Next, Error> {
+    async fn read_published(&self) -> Result<Next, Error> {
         let node = self.waiter.conn.get(&self.group).await?;
         Ok(match decode(&self.group, &node)? {
             Some(members) => Next::Published(members, node.stat.mzxid, false),
-            None => Next::LookAgain,
+            None => Next::ReadAgain,
         })
     }
 
-    /// Waits for the list, or for the end of the member before this one. So the end of a member wakes one,
-    /// and the list all.
+    /// Waits for the list, or for the end of the member before this one. So a deleted member wakes one
+    /// waiter, and the publication wakes all.
     async fn follow(&self, before: &ZkPath, ahead: usize) -> Result<Next, Error> {
         let group = self.waiter.conn.get_watch(&self.group);
         let member = self.waiter.conn.exists_watch(before);
@@ -148,7 +156,7 @@ impl<'a> Member<'a> {
                 match member.await? {
                     (None, _) => {}
                     (Some(stat), _) if stat.ephemeral_owner == 0 => {
-                        return Err(of_no_session(before));
+                        return Err(no_session_error(before));
                     }
                     (Some(_), watch) => drop(watch.await),
                 }
@@ -161,25 +169,25 @@ impl<'a> Member<'a> {
                 }
             };
             let group = self.group.name();
-            let what = format!("{group} is not published yet, and {ahead} are before");
-            self.waiter.limit.waits_for(what);
+            let what = format!("{group} is not published yet, and {ahead} are ahead");
+            self.waiter.limit.set_wait_reason(what);
             self.waiter.until(changed).await?;
         }
-        self.published().await
+        self.read_published().await
     }
 
     /// Acquires a lease on this worker's node, then reads the other groups. `None` if a range of another
     /// group is held: an original has published at the same time, and a worker without a guard gives way.
-    async fn hold(&mut self, ours: bool) -> Result<Option<Lease>, Error> {
+    async fn acquire_lease(&mut self, published_here: bool) -> Result<Option<Lease>, Error> {
         loop {
             let held = async {
-                let lease = match ours {
+                let lease = match published_here {
                     // The publication has just checked this worker's node.
                     true => self.waiter.lease().await?,
                     false => self.waiter.conn.lease(&self.waiter.path).await?,
                 };
                 let view = View::of(&self.waiter.conn, self.base(), Some(&self.group)).await?;
-                Ok(view.as_ref().and_then(View::held).is_none().then_some(lease))
+                Ok(view.as_ref().and_then(View::held_group).is_none().then_some(lease))
             };
             match held.await {
                 // The check was committed too late to prove anything.
@@ -190,16 +198,16 @@ impl<'a> Member<'a> {
         }
     }
 
-    fn guard(self, lease: Lease, members: Vec<i32>, range: Range, zxid: i64) -> ShardGuard {
+    fn into_guard(self, lease: Lease, members: Vec<i32>, range: Range, zxid: i64) -> ShardGuard {
         let Member { lock, waiter, group, .. } = self;
-        let facts = Facts { base: waiter.limit.path.clone(), group, members, range };
+        let assignment = Assignment { base: waiter.limit.path.clone(), group, members, range };
         let token = Token::of(&waiter.session, LockMode::Exclusive, zxid);
-        ShardGuard::new(waiter.into_guard(lease, token), facts, lock.acl.clone())
+        ShardGuard::new(waiter.into_guard(lease, token), assignment, lock.acl.clone())
     }
 }
 
 /// The error for a member without a session, as from a copied tree: it would never end.
-fn of_no_session(member: &ZkPath) -> Error {
+fn no_session_error(member: &ZkPath) -> Error {
     Error::new(VERB, member, ErrorKind::Unexpected)
-        .with_detail("it is of no session, so it never ends by itself; delete it")
+        .with_detail("it belongs to no session, so it never ends by itself; delete it")
 }

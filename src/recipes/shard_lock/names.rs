@@ -9,9 +9,9 @@ pub(super) const GROUP: &str = "group-";
 pub(super) const NODE: &str = "node-";
 pub(super) const ACK: &str = "ack-";
 /// The prefix of names with an id, by which the owner finds its node after a lost reply.
-const PROTECTED: &str = "_c_";
+const PROTECTED_PREFIX: &str = "_c_";
 
-/// The number in the name of a member; `None` if it is no member's.
+/// The number in the name of a member; `None` for other names, and after an overflow.
 pub(super) fn member_number(name: &str) -> Option<i32> {
     number_in(name, NODE).flatten()
 }
@@ -21,16 +21,16 @@ pub(super) fn number_of_group(name: &str) -> Option<Option<i32>> {
     number_of(name.strip_prefix(GROUP)?)
 }
 
-/// The number after `stem`, with nothing before `stem` or an id. `None` for other names, `Some(None)` after
-/// the last number.
+/// Parses the number in `<stem>N` or `_c_<id>-<stem>N`. `None` for other names, `Some(None)` if the counter
+/// has overflowed.
 pub(super) fn number_in(name: &str, stem: &str) -> Option<Option<i32>> {
     let (before, text) = name.rsplit_once(stem)?;
-    let id = before.strip_prefix(PROTECTED).and_then(|id| id.strip_suffix('-'));
-    let is_ours = before.is_empty() || id.is_some_and(|id| !id.is_empty());
-    is_ours.then(|| number_of(text)).flatten()
+    let id = before.strip_prefix(PROTECTED_PREFIX).and_then(|id| id.strip_suffix('-'));
+    let is_valid_prefix = before.is_empty() || id.is_some_and(|id| !id.is_empty());
+    is_valid_prefix.then(|| number_of(text)).flatten()
 }
 
-/// The number that a server wrote.
+/// Parses a sequence number. `None` for other text, `Some(None)` if the counter has overflowed.
 fn number_of(text: &str) -> Option<Option<i32>> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     if digits.len() < 10 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -40,9 +40,10 @@ fn number_of(text: &str) -> Option<Option<i32>> {
 }
 
 /// Returns the error for a sequence counter that has overflowed.
-pub(super) fn wrapped(path: &ZkPath) -> Error {
-    Error::new(VERB, path, ErrorKind::Unexpected)
-        .with_detail("numbers are used up; delete the path of the system while it is not in use")
+pub(super) fn overflow_error(path: &ZkPath) -> Error {
+    Error::new(VERB, path, ErrorKind::Unexpected).with_detail(
+        "numbers are used up; delete the path of the shard lock while it is not in use",
+    )
 }
 
 #[cfg(test)]

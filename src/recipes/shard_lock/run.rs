@@ -16,11 +16,11 @@ use crate::error::{Error, ErrorKind};
 use crate::recipes::transient::{acquire_with_retries, may_retry};
 
 /// The pause after a failed check.
-const PAUSE: Duration = Duration::from_millis(100);
+const CHECK_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl ShardLock {
-    /// Acquires a range, does `work` on it, and starts again while a reshard is requested. The original asks
-    /// its users to write this loop.
+    /// Acquires a range, does `work` on it, and starts again while a reshard is requested. Users of the Node
+    /// package `shard-lock` write this loop themselves.
     ///
     /// The work runs once for each range. Its result says whether this worker is done:
     ///
@@ -30,13 +30,13 @@ impl ShardLock {
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another one
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
     ///
-    /// When a reshard is requested or `stop` completes, the work has to stop. The run waits for it, so two of
-    /// them never run at once here, and work that does not stop delays all workers. Work that was asked to
+    /// When a reshard is requested or `stop` completes, the work has to stop. The run waits for it, so two
+    /// calls of `work` never overlap, and work that does not stop delays all workers. Work that was asked to
     /// stop ([`Shard::stopped`], [`Shard::requested`], [`Shard::check`]) may have left rows. So its `Break`
     /// ends nothing, and its range is released without an ack: the work runs again on the next range. When
-    /// the range is lost, the work is dropped at its next await, and another range is acquired. What the work
-    /// must not do after a loss, it checks with
-    /// [`Lease::is_valid`](crate::Lease::is_valid), writes by [`Grant::multi`](crate::recipes::Grant::multi), or marks with
+    /// the range is lost, the work is dropped at its next await, and another range is acquired. Before a step
+    /// that must not happen after a loss, check [`Lease::is_valid`](crate::Lease::is_valid), write with
+    /// [`Grant::multi`](crate::recipes::Grant::multi), or pass on
     /// [`Grant::token`](crate::recipes::Grant::token).
     ///
     /// So the work gets each row until it is done, and some rows more than once: it must mark rows that are
@@ -110,22 +110,23 @@ impl ShardLock {
         mut stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
     ) -> Result<Option<T>, Error> {
         loop {
-            let Some((ended, was_told)) = once(&guard, work, stop.as_mut()).await else {
+            let Some((ended, was_asked_to_stop)) = run_work_once(&guard, work, stop.as_mut()).await
+            else {
                 return Ok(None);
             };
-            let is_done = ended.is_break() && !was_told;
-            let stays = ended.is_continue() && !was_told;
-            let wanted = tokio::select! {
+            let is_done = ended.is_break() && !was_asked_to_stop;
+            let keeps_range = ended.is_continue() && !was_asked_to_stop;
+            let reshard = tokio::select! {
                 biased;
                 () = std::future::ready(()), if stop.is_terminated() && !is_done => None,
                 () = stop.as_mut(), if !is_done => None,
-                asked = guard.requested(), if stays => Some(asked.map(|()| true)),
-                wanted = is_reshard_requested(&guard), if !stays => Some(wanted),
+                asked = guard.requested(), if keeps_range => Some(asked.map(|()| true)),
+                reshard = is_reshard_requested(&guard), if !keeps_range => Some(reshard),
             };
-            let (acks, answer) = match (wanted, ended) {
+            let (acks, answer) = match (reshard, ended) {
                 // Without an ack, others take over what this work left if this worker dies before its next
                 // range.
-                (Some(Ok(true)), _) => (!was_told, Ok(None)),
+                (Some(Ok(true)), _) => (!was_asked_to_stop, Ok(None)),
                 (Some(Ok(false)), ControlFlow::Break(answer)) if is_done => {
                     (true, Ok(Some(answer)))
                 }
@@ -145,20 +146,20 @@ impl ShardLock {
 
 /// Does the work once, and signals `stop` to it. Returns its result, and whether it was asked to stop. `None`
 /// if the range was lost; then the work is dropped.
-async fn once<T, F: Future<Output = ControlFlow<T>>>(
+async fn run_work_once<T, F: Future<Output = ControlFlow<T>>>(
     guard: &ShardGuard,
     work: &mut impl FnMut(Shard) -> F,
     stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
 ) -> Option<(ControlFlow<T>, bool)> {
-    let (tell, call) = StopSignal::channel();
-    let mut working = pin!(work(guard.shard().with_signal(call.clone())));
+    let (stop_sender, stop_signal) = StopSignal::channel();
+    let mut working = pin!(work(guard.shard().with_signal(stop_signal.clone())));
     let mut lost = pin!(guard.lost());
     let ended = tokio::select! {
         biased;
         _ = &mut lost => return None,
         ended = &mut working => ended,
         () = stop => {
-            tell.send_replace(true);
+            stop_sender.send_replace(true);
             tokio::select! {
                 biased;
                 _ = lost => return None,
@@ -166,14 +167,14 @@ async fn once<T, F: Future<Output = ControlFlow<T>>>(
             }
         }
     };
-    Some((ended, call.was_noticed()))
+    Some((ended, stop_signal.was_noticed()))
 }
 
 /// Whether a reshard is requested. Transient errors do not end a range that is held.
 async fn is_reshard_requested(guard: &ShardGuard) -> Result<bool, Error> {
     loop {
         match guard.check().await {
-            Err(err) if guard.is_valid() && may_retry(err.kind()) => sleep(PAUSE).await,
+            Err(err) if guard.is_valid() && may_retry(err.kind()) => sleep(CHECK_RETRY_PAUSE).await,
             checked => return checked,
         }
     }

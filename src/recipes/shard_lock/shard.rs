@@ -13,8 +13,8 @@ use crate::conn::ConnExt;
 use crate::error::{Error, ErrorKind};
 use crate::path::ZkPath;
 use crate::recipes::grant::Grant;
-use crate::recipes::look;
-use crate::recipes::transient::{is_over, pause_after};
+use crate::recipes::transient::{is_session_over, pause_after};
+use crate::recipes::watched_read;
 
 /// One of several equal ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,16 +26,16 @@ pub(super) struct Range {
 impl Range {
     /// The start of the range.
     pub(super) fn from(self) -> f64 {
-        edge(self.index, self.of)
+        boundary(self.index, self.of)
     }
 
     /// The end of the range: exactly the start of the next one.
     pub(super) fn to(self) -> f64 {
-        edge(self.index + 1, self.of)
+        boundary(self.index + 1, self.of)
     }
 }
 
-fn edge(index: usize, of: usize) -> f64 {
+fn boundary(index: usize, of: usize) -> f64 {
     // The conversion is exact: a group's data has room for far fewer than 2^53 members.
     index as f64 / of as f64
 }
@@ -44,9 +44,9 @@ fn edge(index: usize, of: usize) -> f64 {
 #[derive(Clone)]
 pub struct Shard {
     held: Arc<Grant>,
-    facts: Arc<Facts>,
+    assignment: Arc<Assignment>,
     /// The signal to stop, in a run.
-    call: Option<StopSignal>,
+    stop_signal: Option<StopSignal>,
 }
 
 /// The signal of a run to stop the work, and whether the work has seen it.
@@ -59,8 +59,8 @@ pub(super) struct StopSignal {
 impl StopSignal {
     /// A signal and its sender.
     pub(super) fn channel() -> (watch::Sender<bool>, Self) {
-        let (tell, stop) = watch::channel(false);
-        (tell, StopSignal { stop, noticed: Arc::default() })
+        let (sender, stop) = watch::channel(false);
+        (sender, StopSignal { stop, noticed: Arc::default() })
     }
 
     /// Whether the work was asked to stop, by the run or by a reshard.
@@ -71,7 +71,7 @@ impl StopSignal {
 
 /// The position of a range, and the members of its generation.
 #[derive(Debug)]
-pub(super) struct Facts {
+pub(super) struct Assignment {
     pub(super) base: ZkPath,
     pub(super) group: ZkPath,
     pub(super) members: Vec<i32>,
@@ -79,23 +79,23 @@ pub(super) struct Facts {
 }
 
 impl Shard {
-    pub(super) fn new(held: Arc<Grant>, facts: Facts) -> Self {
-        Shard { held, facts: Arc::new(facts), call: None }
+    pub(super) fn new(held: Arc<Grant>, assignment: Assignment) -> Self {
+        Shard { held, assignment: Arc::new(assignment), stop_signal: None }
     }
 
     /// The group of the range.
     pub(super) fn group(&self) -> &ZkPath {
-        &self.facts.group
+        &self.assignment.group
     }
 
     /// The start of the range, inclusive: in [0, 1).
     pub fn from(&self) -> f64 {
-        self.facts.range.from()
+        self.assignment.range.from()
     }
 
     /// The end of the range, exclusive: in (0, 1]. The next range starts there.
     pub fn to(&self) -> f64 {
-        self.facts.range.to()
+        self.assignment.range.to()
     }
 
     /// Whether `position` is in the range.
@@ -106,7 +106,7 @@ impl Shard {
     /// The path of the shard lock. That of this worker's node is
     /// [`ShardGuard::node`](super::ShardGuard::node).
     pub fn path(&self) -> &ZkPath {
-        &self.facts.base
+        &self.assignment.base
     }
 
     /// The number of the range in its generation, from 0.
@@ -114,12 +114,12 @@ impl Shard {
     /// Together with the [`token`](Grant::token) it identifies the range forever. All ranges of a generation
     /// have the same token, and later generations greater ones. So the token alone fences a position.
     pub fn index(&self) -> usize {
-        self.facts.range.index
+        self.assignment.range.index
     }
 
     /// The number of ranges.
     pub fn of(&self) -> usize {
-        self.facts.range.of
+        self.assignment.range.of
     }
 
     /// Whether a reshard is requested: a worker waits for a range, or a member of the group is gone without
@@ -129,11 +129,11 @@ impl Shard {
     ///
     /// As `children`, while the range is held.
     pub async fn check(&self) -> Result<bool, Error> {
-        let wanted = self.or_lost(self.look().await)?;
-        if wanted {
-            self.noticed();
+        let is_requested = self.or_lost(self.read_reshard_request().await)?;
+        if is_requested {
+            self.mark_stop_noticed();
         }
-        Ok(wanted)
+        Ok(is_requested)
     }
 
     /// Waits until a reshard is requested or the range is lost.
@@ -161,58 +161,58 @@ impl Shard {
                 Err(err) => pause_after(err).await?,
             }
         }
-        self.noticed();
+        self.mark_stop_noticed();
         Ok(())
     }
 
     /// Waits until the work has to stop: a reshard is requested, the range is lost, or the
-    /// [run](super::ShardLock::run) was stopped. It also returns if requests can no longer be read;
+    /// [run](super::ShardLock::run) was stopped. It also returns if the check for a reshard fails for good;
     /// [`check`](Self::check) returns the reason.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
     pub async fn stopped(&self) {
-        let mut stop = self.call.as_ref().map(|call| call.stop.clone());
+        let mut stop = self.stop_signal.as_ref().map(|signal| signal.stop.clone());
         tokio::select! {
             // Without a sender, the run was dropped.
             _ = or_pending(stop.as_mut().map(|stop| stop.wait_for(|stop| *stop))) => {}
             // The run reports the error after the work.
             _ = self.requested() => {}
         }
-        self.noticed();
+        self.mark_stop_noticed();
     }
 
-    pub(super) fn with_signal(&self, call: StopSignal) -> Self {
-        Shard { call: Some(call), ..self.clone() }
+    pub(super) fn with_signal(&self, stop_signal: StopSignal) -> Self {
+        Shard { stop_signal: Some(stop_signal), ..self.clone() }
     }
 
     /// Records that the work knows that it has to stop.
-    fn noticed(&self) {
-        if let Some(call) = &self.call {
-            call.noticed.store(true, Ordering::SeqCst);
+    fn mark_stop_noticed(&self) {
+        if let Some(stop_signal) = &self.stop_signal {
+            stop_signal.noticed.store(true, Ordering::SeqCst);
         }
     }
 
     /// Returns `true` if a reshard is requested. Otherwise waits until something may have changed.
     async fn wait_for_change(&self) -> Result<bool, Error> {
-        let Facts { base, group, .. } = &*self.facts;
+        let Assignment { base, group, .. } = &*self.assignment;
         let conn = &self.held.conn;
-        let members = look::children(conn, group.clone());
-        let groups = look::children(conn, base.clone());
+        let members = watched_read::children(conn, group.clone());
+        let groups = watched_read::children(conn, base.clone());
         let ((listed, member), (names, other)) = (members.await?, groups.await?);
-        if self.is_left(&listed.names)? {
+        if self.has_unacked_departure(&listed.names)? {
             return Ok(true);
         }
         // The watch is set, so later changes are reported.
         let view = View::listed(conn, base, names, Some(group)).await?;
-        if view.is_awaited() {
+        if view.has_waiters() {
             return Ok(true);
         }
         let mut hints = vec![member, other];
         // A join of an empty group does not change the path.
-        if let Some(vacant) = view.awaiting() {
-            match look::children(conn, vacant.path.clone()).await {
+        if let Some(vacant) = view.open_group() {
+            match watched_read::children(conn, vacant.path.clone()).await {
                 Ok((found, joined)) if Nodes::of(&vacant.path, &found.names)?.is_empty() => {
                     hints.push(joined);
                 }
@@ -220,36 +220,36 @@ impl Shard {
                 _ => return Ok(false),
             }
         }
-        look::changed(self.held.session(), hints).await;
+        watched_read::wait_for_change(self.held.session(), hints).await;
         Ok(false)
     }
 
     /// Whether a reshard is requested now.
-    async fn look(&self) -> Result<bool, Error> {
-        let Facts { base, group, .. } = &*self.facts;
+    async fn read_reshard_request(&self) -> Result<bool, Error> {
+        let Assignment { base, group, .. } = &*self.assignment;
         let conn = &self.held.conn;
         let listed = conn.children(group).await?;
-        if self.is_left(&listed.names)? {
+        if self.has_unacked_departure(&listed.names)? {
             return Ok(true);
         }
         let view = View::of(conn, base, Some(group)).await?;
-        Ok(view.is_none_or(|view| view.is_awaited()))
+        Ok(view.is_none_or(|view| view.has_waiters()))
     }
 
     /// Whether a member is gone without an ack. Nodes of members that came too late do not count.
-    fn is_left(&self, names: &[String]) -> Result<bool, Error> {
-        let Facts { group, members, .. } = &*self.facts;
+    fn has_unacked_departure(&self, names: &[String]) -> Result<bool, Error> {
+        let Assignment { group, members, .. } = &*self.assignment;
         let nodes = Nodes::of(group, names)?;
-        let there = members.iter().filter(|number| nodes.has(**number)).count();
-        Ok(there + nodes.acks.len() < members.len())
+        let present = members.iter().filter(|number| nodes.has(**number)).count();
+        Ok(present + nodes.acks.len() < members.len())
     }
 
     /// A lost range always needs a reshard.
-    fn or_lost(&self, looked: Result<bool, Error>) -> Result<bool, Error> {
-        match looked {
+    fn or_lost(&self, result: Result<bool, Error>) -> Result<bool, Error> {
+        match result {
             _ if !self.is_valid() => Ok(true),
-            Err(err) if err.kind() == ErrorKind::NoNode || is_over(err.kind()) => Ok(true),
-            looked => looked.map_err(|err| err.with_op("check")),
+            Err(err) if err.kind() == ErrorKind::NoNode || is_session_over(err.kind()) => Ok(true),
+            result => result.map_err(|err| err.with_op("check")),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The gateway's state for one client session.
 //!
 //! A `Client` has a `Link` (its current TCP connection) and a `Queue` (its ordered queue of requests). A
-//! client that creates ephemeral nodes also has `Own`: dedicated upstream sessions. The module `requests`
+//! client that creates ephemeral nodes also has `Dedicated` upstream sessions. The module `requests`
 //! processes the queue.
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::translate::{Call, Form, Prefix};
-use super::upstream::{Credentials, Earlier, Upstream};
+use super::translate::{Call, Prefix, ReplyForm};
+use super::upstream::{Credentials, SavedWatch, Upstream};
 use crate::conn::Pending;
 use crate::conn::memory::served::watch_event;
 use crate::conn::meta::MetaConn;
@@ -26,7 +26,7 @@ use crate::wire::watches::Kinds;
 use crate::wire::{ErrorCode, Request, Response};
 
 /// The minimum timeout of an upstream request. A busy cell needs this long to open a session.
-const PATIENCE: Duration = Duration::from_secs(3);
+const MIN_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The session of a client with this server.
 pub(super) struct Client {
@@ -35,10 +35,10 @@ pub(super) struct Client {
     /// The negotiated session timeout in milliseconds.
     pub(super) timeout: AtomicU64,
     /// When its last request came, in milliseconds since the start of the server.
-    pub(super) heard: AtomicU64,
+    pub(super) last_request: AtomicU64,
     pub(super) received: AtomicU64,
     /// Whether the client has a dedicated session with any cell.
-    pub(super) has_own: AtomicBool,
+    pub(super) has_dedicated: AtomicBool,
     queue: Mutex<Queue>,
     link: Mutex<Option<Link>>,
 }
@@ -60,27 +60,27 @@ pub(super) struct Queue {
     pub(super) steps: VecDeque<Step>,
     /// Whether a task is processing `steps`.
     pub(super) is_running: bool,
-    /// Whether this task has a request that later ones must not overtake.
+    /// Whether that task is handling a request that later requests must not overtake.
     pub(super) is_exclusive: bool,
     pub(super) credentials: Credentials,
     pub(super) upstream: Arc<Upstream>,
     /// The upstream of the last read. A different upstream may lag behind it.
     pub(super) read_from: Option<Arc<Upstream>>,
     /// The watches of the previous connection, kept for `setWatches`.
-    pub(super) earlier: HashMap<Arc<str>, Earlier>,
+    pub(super) saved_watches: HashMap<Arc<str>, SavedWatch>,
     /// The client's dedicated sessions, which own its ephemeral nodes.
-    pub(super) own: Option<Arc<Own>>,
+    pub(super) dedicated: Option<Arc<Dedicated>>,
     /// The route of the requests in flight.
     pub(super) route: Route,
     /// The cells in which reads could miss a write of this client.
-    pub(super) behind: HashSet<CellName>,
+    pub(super) unsynced: HashSet<CellName>,
     /// The cells in which a write without a reply may still take effect.
-    pub(super) unsettled: HashSet<CellName>,
+    pub(super) unknown_outcomes: HashSet<CellName>,
 }
 
 /// The sessions of one client with cells in which it has had ephemeral nodes.
-pub(super) struct Own {
-    pub(super) tree: Arc<MetaConn>,
+pub(super) struct Dedicated {
+    pub(super) conn: Arc<MetaConn>,
     pub(super) credentials: Credentials,
     pub(super) sessions: Mutex<HashMap<CellName, Session>>,
 }
@@ -91,8 +91,8 @@ pub(super) enum Route {
     /// A session shared with other clients.
     #[default]
     Shared,
-    /// The client's own session with a cell.
-    Own(CellName),
+    /// The client's dedicated session with a cell.
+    Dedicated(CellName),
 }
 
 /// One queued request. Replies are sent in queue order.
@@ -118,19 +118,19 @@ pub(super) enum Work {
 
 /// A request in flight to a cell, with the data needed to translate its reply.
 pub(super) struct Sent {
-    pub(super) form: Form,
+    pub(super) form: ReplyForm,
     pub(super) path: ZkPath,
     pub(super) route: Route,
-    pub(super) watch: Option<Asked>,
+    pub(super) watch: Option<RequestedWatch>,
     pub(super) upstream: Arc<Upstream>,
     pub(super) reply: Pending<Reply>,
 }
 
 /// A watch that a request asks for.
-pub(super) struct Asked {
+pub(super) struct RequestedWatch {
     pub(super) path: Arc<str>,
     pub(super) kinds: Kinds,
-    /// Whether the client did not have it before.
+    /// Whether the client did not have this watch before.
     pub(super) is_new: bool,
 }
 
@@ -143,19 +143,19 @@ impl Client {
             credentials: Credentials::new(),
             upstream,
             read_from: None,
-            earlier: HashMap::new(),
-            own: None,
+            saved_watches: HashMap::new(),
+            dedicated: None,
             route: Route::Shared,
-            behind: HashSet::new(),
-            unsettled: HashSet::new(),
+            unsynced: HashSet::new(),
+            unknown_outcomes: HashSet::new(),
         };
         Client {
             id,
             password,
             timeout: AtomicU64::new(timeout),
-            heard: AtomicU64::new(0),
+            last_request: AtomicU64::new(0),
             received: AtomicU64::new(0),
-            has_own: AtomicBool::new(false),
+            has_dedicated: AtomicBool::new(false),
             queue: Mutex::new(queue),
             link: Mutex::new(None),
         }
@@ -170,16 +170,16 @@ impl Client {
     }
 
     /// Returns the timeout of an upstream request. An unreachable cell delays later replies by this long.
-    pub(super) fn patience(&self) -> Duration {
-        Duration::from_millis(self.timeout.load(Ordering::Relaxed) / 3).max(PATIENCE)
+    pub(super) fn upstream_timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout.load(Ordering::Relaxed) / 3).max(MIN_UPSTREAM_TIMEOUT)
     }
 
     /// Whether a dedicated session is disconnected. The client must then be disconnected too, or it would
     /// trust its locks for too long.
-    pub(super) fn is_cut_off(&self) -> bool {
-        let own = self.queue().own.clone();
-        own.is_some_and(|own| {
-            own.sessions().values().any(|session| session.state() != SessionState::Connected)
+    pub(super) fn is_dedicated_disconnected(&self) -> bool {
+        let dedicated = self.queue().dedicated.clone();
+        dedicated.is_some_and(|dedicated| {
+            dedicated.sessions().values().any(|session| session.state() != SessionState::Connected)
         })
     }
 
@@ -194,7 +194,7 @@ impl Client {
     pub(super) fn notify(&self, kind: EventKind, path: &ZkPath) {
         let mut link = self.link();
         let Some(link) = link.as_mut() else { return };
-        if link.unanswered.iter().any(|(asked, _)| **asked == *path.as_str()) {
+        if link.unanswered.iter().any(|(requested, _)| **requested == *path.as_str()) {
             link.held.push((kind, path.clone()));
         } else {
             link.send(kind, path);
@@ -202,61 +202,63 @@ impl Client {
     }
 
     /// Holds back events for `path` until the request that sets this watch is answered.
-    pub(super) fn will_watch(&self, path: &Arc<str>, kinds: Kinds) {
+    pub(super) fn hold_events(&self, path: &Arc<str>, kinds: Kinds) {
         if let Some(link) = self.link().as_mut() {
             link.unanswered.push((path.clone(), kinds));
         }
     }
 
-    /// Takes back [`will_watch`](Self::will_watch).
-    pub(super) fn will_not_watch(&self, path: &Arc<str>, kinds: Kinds) {
+    /// Undoes [`hold_events`](Self::hold_events) for a watch that was refused.
+    pub(super) fn cancel_hold(&self, path: &Arc<str>, kinds: Kinds) {
         if let Some(link) = self.link().as_mut() {
-            link.unanswered.retain(|asked| *asked != (path.clone(), kinds));
+            link.unanswered.retain(|requested| *requested != (path.clone(), kinds));
         }
     }
 
-    /// Whether another read may leave the same watch: one without a reply, or one of a later connection than that of
-    /// `out`.
-    pub(super) fn waits_for(&self, path: &str, out: &Outbox) -> bool {
+    /// Whether another read may need the watch on `path`.
+    ///
+    /// That is so while a read of `path` is unanswered, or if `out` is no longer the client's connection.
+    pub(super) fn may_need_watch(&self, path: &str, out: &Outbox) -> bool {
         self.link().as_ref().is_none_or(|link| {
             !std::ptr::eq(&*link.out, out)
-                || link.unanswered.iter().any(|(asked, _)| **asked == *path)
+                || link.unanswered.iter().any(|(requested, _)| **requested == *path)
         })
     }
 
-    pub(super) fn has_own(&self) -> bool {
-        self.has_own.load(Ordering::Relaxed)
+    pub(super) fn has_dedicated(&self) -> bool {
+        self.has_dedicated.load(Ordering::Relaxed)
     }
 
-    /// Sends a reply, and then the events that had to wait for it. `watch` is the watch of the request,
-    /// and whether it exists now.
+    /// Sends a reply, and then the events that were held back for it.
+    ///
+    /// `watch` is the watch that the request asked for, and whether the request has set it.
     pub(super) fn reply(
         &self,
         out: &Outbox,
         xid: i32,
         zxid: i64,
         response: &Result<Response, ErrorCode>,
-        watch: Option<(&Asked, bool)>,
+        watch: Option<(&RequestedWatch, bool)>,
     ) {
         let mut link = self.link();
         out.reply(xid, zxid, response);
-        let (Some(link), Some((asked, exists))) = (link.as_mut(), watch) else { return };
-        let place = link
+        let (Some(link), Some((requested, is_set))) = (link.as_mut(), watch) else { return };
+        let index = link
             .unanswered
             .iter()
-            .position(|(path, kinds)| *path == asked.path && *kinds == asked.kinds);
-        if let Some(place) = place {
-            link.unanswered.swap_remove(place);
+            .position(|(path, kinds)| *path == requested.path && *kinds == requested.kinds);
+        if let Some(index) = index {
+            link.unanswered.swap_remove(index);
         }
-        if link.unanswered.iter().any(|(path, _)| *path == asked.path) {
+        if link.unanswered.iter().any(|(path, _)| *path == requested.path) {
             return;
         }
         let (due, held) = std::mem::take(&mut link.held)
             .into_iter()
-            .partition(|(_, path): &(_, ZkPath)| path.as_str() == &*asked.path);
+            .partition(|(_, path): &(_, ZkPath)| path.as_str() == &*requested.path);
         link.held = held;
         let due: Vec<_> = due;
-        if exists || !asked.is_new {
+        if is_set || !requested.is_new {
             due.iter().for_each(|(kind, path)| link.send(*kind, path));
         }
     }
@@ -274,11 +276,11 @@ impl Link {
     }
 
     fn send(&self, kind: EventKind, path: &ZkPath) {
-        self.out.event(-1, &watch_event(kind, self.prefix.seen(path.as_str())));
+        self.out.event(-1, &watch_event(kind, self.prefix.strip(path.as_str())));
     }
 }
 
-impl Own {
+impl Dedicated {
     pub(super) fn sessions(&self) -> MutexGuard<'_, HashMap<CellName, Session>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }

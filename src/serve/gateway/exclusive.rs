@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use tokio::time::timeout;
 
-use super::client::{Asked, Client};
+use super::client::{Client, RequestedWatch};
 use super::port::Port;
 use super::{Core, top, translate};
 use crate::cells::Cells;
@@ -18,7 +18,7 @@ use crate::node::Stat;
 use crate::path::{CellName, ZkPath};
 use crate::request::{self, Op, Read, ReadReply, Reply};
 use crate::tree;
-use crate::watch::{EventKind, List};
+use crate::watch::{EventKind, WatchKind};
 use crate::wire::outbox::{End, Outbox};
 use crate::wire::watches::Kinds;
 use crate::wire::{ClientInfo, ErrorCode, Request, Response};
@@ -28,7 +28,7 @@ const MAX_CREDENTIALS: usize = 1000;
 
 impl Port {
     /// Executes a `Work::Exclusive` request and writes the reply to `out`.
-    pub(super) async fn exclusive(
+    pub(super) async fn run_exclusive(
         &self,
         client: &Arc<Client>,
         xid: i32,
@@ -54,12 +54,12 @@ impl Port {
                 return;
             }
             Request::Sasl { .. } => {
-                // The proof is for this server only, so no quorum would accept it.
+                // A SASL proof is valid only for the server that asked for it, so it cannot be forwarded.
                 out.sasl_failed(xid);
                 return out.end(End::WhenSent);
             }
             Request::CloseSession {} => {
-                // Its ephemeral nodes are gone before the reply.
+                // The reply waits until the client's ephemeral nodes are deleted.
                 let closing = core.remove(client.id).and_then(|(_, closing)| closing);
                 if let Some(closing) = closing {
                     let _ = closing.await;
@@ -68,11 +68,11 @@ impl Port {
                 return out.end(End::WhenSent);
             }
             Request::SetWatches { data, exist, child, .. } => {
-                self.watch_again(client, [data, exist, child], [Vec::new(), Vec::new()]).await;
+                self.restore_watches(client, [data, exist, child], [Vec::new(), Vec::new()]).await;
                 Ok(Response::SetWatches {})
             }
             Request::SetWatches2 { data, exist, child, persistent, recursive, .. } => {
-                self.watch_again(client, [data, exist, child], [persistent, recursive]).await;
+                self.restore_watches(client, [data, exist, child], [persistent, recursive]).await;
                 Ok(Response::SetWatches2 {})
             }
             Request::AddWatch { path, mode } => {
@@ -102,7 +102,7 @@ impl Port {
                 had.then_some(Response::RemoveWatches {}).ok_or(ErrorCode::NO_WATCHER)
             }),
             Request::GetEphemerals { prefix } => self.ephemerals(client, &prefix).await,
-            Request::GetAllChildrenNumber { path } => self.count(client, &path).await,
+            Request::GetAllChildrenNumber { path } => self.count_descendants(client, &path).await,
             Request::WhoAmI {} => {
                 let address = client.link().as_ref().map(|link| link.address.ip().to_string());
                 let address = ClientInfo { scheme: "ip".into(), user: address };
@@ -135,62 +135,68 @@ impl Port {
         match top::is_above_cells(&path) {
             true => {
                 for cell in self.core.cells().known() {
-                    // Starts the watch of the cell. One that does not answer delays no other.
+                    // Starts the upstream watch without waiting, so that an unreachable cell delays nothing.
                     let _ = upstream.conn.watched(Cells::path_of(&cell)).now_or_never();
                 }
             }
             false => {
-                let _ = timeout(client.patience(), upstream.conn.watched(&path)).await;
+                let _ = timeout(client.upstream_timeout(), upstream.conn.watched(&path)).await;
                 if !ZkPath::new(&path).is_ok_and(|path| upstream.conn.is_watched(&path)) {
                     reply = Err(ErrorCode::CONNECTION_LOSS);
                 }
             }
         }
-        client.will_watch(&path, kinds);
-        let mut asked = Asked { path, kinds, is_new: true };
+        client.hold_events(&path, kinds);
+        let mut requested = RequestedWatch { path, kinds, is_new: true };
         if reply.is_ok() {
-            match upstream.watch(client.id, &asked.path, kinds, self.core.options.max_watches) {
-                Some(is_new) => asked.is_new = is_new,
+            match upstream.watch(client.id, &requested.path, kinds, self.core.options.max_watches) {
+                Some(is_new) => requested.is_new = is_new,
                 None => reply = Err(ErrorCode::THROTTLED_OP),
             }
         }
-        client.reply(out, xid, self.zxid(client), &reply, Some((&asked, reply.is_ok())));
+        client.reply(out, xid, self.zxid(client), &reply, Some((&requested, reply.is_ok())));
     }
 
     /// Sets the watches of an earlier connection again. Those that have missed a change fire at once.
-    async fn watch_again(
+    async fn restore_watches(
         &self,
         client: &Client,
         once: [Vec<String>; 3],
         persistent: [Vec<String>; 2],
     ) {
         let limit = self.core.options.max_watches;
-        let (upstream, earlier) = {
+        let (upstream, saved) = {
             let mut queue = client.queue();
-            (queue.upstream.clone(), std::mem::take(&mut queue.earlier))
+            (queue.upstream.clone(), std::mem::take(&mut queue.saved_watches))
         };
         for (paths, kinds) in persistent.into_iter().zip([Kinds::PERSISTENT, Kinds::RECURSIVE]) {
             for path in paths {
                 upstream.watch(client.id, &self.prefix.full(&path), kinds, limit);
             }
         }
-        let rules: [(Kinds, List, Unknown); 3] = [
-            (Kinds::DATA, List::Data, |now| {
+        let rules: [(Kinds, WatchKind, FallbackEvent); 3] = [
+            (Kinds::DATA, WatchKind::Data, |now| {
                 Some(if now { EventKind::DataChanged } else { EventKind::Deleted })
             }),
-            (Kinds::DATA, List::Data, |now| now.then_some(EventKind::Created)),
-            (Kinds::CHILDREN, List::Children, |now| {
+            (Kinds::DATA, WatchKind::Data, |now| now.then_some(EventKind::Created)),
+            (Kinds::CHILDREN, WatchKind::Children, |now| {
                 Some(if now { EventKind::ChildrenChanged } else { EventKind::Deleted })
             }),
         ];
         let mut compared = Vec::new();
-        for (paths, (kinds, list, unknown)) in once.into_iter().zip(rules) {
+        for (paths, (kinds, list, fallback)) in once.into_iter().zip(rules) {
             for path in paths {
                 let full = self.prefix.full(&path);
                 upstream.watch(client.id, &full, kinds, limit);
                 if let (false, Ok(path)) = (top::is_above_cells(&full), ZkPath::new(&full)) {
-                    let before = earlier.get(&*full).filter(|(_, had, _)| had.has(kinds));
-                    compared.push((path, kinds, list, unknown, before.and_then(|before| before.2)));
+                    let before = saved.get(&*full).filter(|(_, had, _)| had.has(kinds));
+                    compared.push((
+                        path,
+                        kinds,
+                        list,
+                        fallback,
+                        before.and_then(|before| before.2),
+                    ));
                 }
             }
         }
@@ -199,18 +205,18 @@ impl Port {
             .filter_map(|(path, ..)| Some((path.as_str().split('/').nth(2)?, path)))
             .collect();
         let watched = cells.into_values().map(|path| upstream.conn.watched(path));
-        let _ = timeout(client.patience(), futures::future::join_all(watched)).await;
+        let _ = timeout(client.upstream_timeout(), futures::future::join_all(watched)).await;
         let reads: Vec<_> = compared.iter().map(|(path, ..)| Read::Exists(path.clone())).collect();
         // Without a reply, the watches stay. They are compared when the cell is back.
         let found = upstream.conn.read_many(reads).await.unwrap_or_default();
-        for ((path, kinds, list, unknown, before), now) in compared.into_iter().zip(found) {
+        for ((path, kinds, list, fallback, before), now) in compared.into_iter().zip(found) {
             let Ok(ReadReply::Exists(now)) = now else { continue };
             let missed = match before {
                 Some(before) => list.missed(before, now),
-                None => unknown(now.is_some()),
+                None => fallback(now.is_some()),
             };
             match missed {
-                None => upstream.saw(path.as_str(), now),
+                None => upstream.record_stat(path.as_str(), now),
                 Some(kind) if upstream.unwatch(client.id, path.as_str(), kinds) => {
                     client.notify(kind, &path);
                 }
@@ -221,39 +227,41 @@ impl Port {
     }
 
     async fn ephemerals(&self, client: &Client, prefix: &str) -> Result<Response, ErrorCode> {
-        let own = client.queue().own.clone();
-        let cells: Vec<CellName> =
-            own.iter().flat_map(|own| own.sessions().keys().cloned().collect::<Vec<_>>()).collect();
+        let dedicated = client.queue().dedicated.clone();
+        let cells: Vec<CellName> = dedicated
+            .iter()
+            .flat_map(|dedicated| dedicated.sessions().keys().cloned().collect::<Vec<_>>())
+            .collect();
         let full = self.prefix.full(prefix);
         let mut paths = Vec::new();
         for cell in cells {
-            let Some(own) = &own else { break };
+            let Some(dedicated) = &dedicated else { break };
             let request = request::Request::new(Op::Ephemerals, Cells::path_of(&cell));
-            match own.tree.call(request.with_timeout(client.patience())).await {
+            match dedicated.conn.call(request.with_timeout(client.upstream_timeout())).await {
                 Ok(Reply::Paths(found)) => paths.extend(found),
                 Ok(_) => return Err(ErrorCode::SYSTEM),
                 Err(err) => return Err(translate::code(&err)),
             }
         }
         paths.retain(|path| path.as_str().starts_with(&full));
-        let paths = paths.iter().map(|path| self.prefix.seen(path.as_str()).to_string());
+        let paths = paths.iter().map(|path| self.prefix.strip(path.as_str()).to_string());
         Ok(Response::GetEphemerals { paths: paths.collect() })
     }
 
     /// Counts the nodes below a path.
-    async fn count(&self, client: &Client, path: &str) -> Result<Response, ErrorCode> {
+    async fn count_descendants(&self, client: &Client, path: &str) -> Result<Response, ErrorCode> {
         let full = self.prefix.full(path);
         let (top, above) = if full == "/" { (Cells::PREFIX, 1) } else { (&*full, 0) };
         let upstream = client.queue().upstream.clone();
-        let found = timeout(client.patience(), tree::walk(&upstream.conn, top)).await;
+        let found = timeout(client.upstream_timeout(), tree::walk(&upstream.conn, top)).await;
         let found = found.map_err(|_| ErrorCode::CONNECTION_LOSS)?;
         let total = found.map_err(|err| translate::code(&err))?.len() + above;
         Ok(Response::GetAllChildrenNumber { total: total.try_into().unwrap_or(i32::MAX) })
     }
 }
 
-/// The event for a watch if the earlier state of its node is unknown. The argument is whether the node exists.
-type Unknown = fn(bool) -> Option<EventKind>;
+/// Returns the event for a restored watch whose node has no saved stat, given whether the node exists now.
+type FallbackEvent = fn(bool) -> Option<EventKind>;
 
 impl Core {
     /// Adds a credential. From now on, the client shares sessions with clients that have the same
@@ -273,18 +281,18 @@ impl Core {
             queue.credentials = credentials;
             std::mem::replace(&mut queue.upstream, upstream.clone())
         };
-        let moved = before.end(client.id);
+        let moved = before.remove_watches(client.id);
         for (path, kinds, seen) in &moved {
             upstream.watch(client.id, path, *kinds, usize::MAX);
             if let Some(stat) = seen {
-                upstream.saw(path, *stat);
+                upstream.record_stat(path, *stat);
             }
         }
         let states =
             moved.iter().filter_map(|(path, _, seen)| Some((ZkPath::new(path).ok()?, (*seen)?)));
         let states: Vec<(ZkPath, Option<Stat>)> = states.collect();
         if let (false, Some(core)) = (states.is_empty(), self.this.upgrade()) {
-            // A change between the two watches is in neither.
+            // A change during the move to the new upstream may have fired the watch on neither.
             self.runtime.spawn(async move { core.compare(&upstream, states).await });
         }
         Ok(Response::Auth {})

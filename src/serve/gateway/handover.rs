@@ -1,8 +1,8 @@
 //! Replaces the process of a gateway, while its clients keep their sessions.
 //!
-//! The successor listens at the same ports. Each client without ephemeral nodes comes back there, and takes its session
-//! along. Sessions with ephemeral nodes cannot move, so the old process serves them until they end. If such a client
-//! loses its connection, the successor passes the next one on.
+//! The successor listens at the same ports. A client without ephemeral nodes reconnects there, and its
+//! session moves along. Sessions with ephemeral nodes cannot move, so the old process serves them until
+//! they end. If such a client reconnects, the successor proxies its connection to the old process.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,13 +15,13 @@ use tokio::task::AbortHandle;
 use super::Gateway;
 use super::port::Port;
 use crate::error::{Error, ErrorKind};
-use crate::serve::not_bound;
+use crate::serve::listen_error;
 
 /// How often to check for clients that can move to the successor.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a busy client may wait for its replies before it is disconnected anyway.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The TCP listen backlog.
 const BACKLOG: u32 = 1024;
@@ -29,7 +29,7 @@ const BACKLOG: u32 = 1024;
 /// The ports of the old gateway process, passed to its successor as JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Predecessor {
-    /// The clients' ports, and the addresses where the process still accepts its own clients.
+    /// Each client port, with the private address at which the old process accepts forwarded connections.
     pub(super) ports: Vec<(u16, SocketAddr)>,
     pub(super) http: Option<u16>,
 }
@@ -38,27 +38,28 @@ impl Predecessor {
     pub(super) fn parse(text: &str) -> Result<Self, Error> {
         serde_json::from_str(text).map_err(|err| {
             let error = Error::new("listen", "", ErrorKind::Input).with_cause(err);
-            error.with_detail("expected the text of a gateway for its successor")
+            error.with_detail("expected the text that Gateway::successor returns")
         })
     }
 }
 
-/// Listens at `address`, and lets a successor listen there, too.
+/// Listens at `address` with `SO_REUSEPORT`, so that a successor process can listen there, too.
 ///
-/// A successor itself gets `Some`, and the port of its predecessor instead of a free one.
+/// `predecessor_port` is `None` without a predecessor: the address must then be free. `Some` allows a port
+/// that is in use. `Some(Some(port))` also replaces port 0 in `address` by `port`.
 pub(in crate::serve) async fn listen(
     address: impl ToSocketAddrs,
-    before: Option<Option<u16>>,
+    predecessor_port: Option<Option<u16>>,
 ) -> io::Result<(TcpListener, SocketAddr)> {
-    let mut last = None;
+    let mut last_error = None;
     for mut address in lookup_host(address).await? {
-        match before {
+        match predecessor_port {
             Some(Some(port)) if address.port() == 0 => address.set_port(port),
             // Fails if another server listens there.
             None if address.port() != 0 => match TcpListener::bind(address).await {
                 Ok(free) => drop(free),
                 Err(err) => {
-                    last = Some(err);
+                    last_error = Some(err);
                     continue;
                 }
             },
@@ -72,15 +73,15 @@ pub(in crate::serve) async fn listen(
                 let address = listener.local_addr()?;
                 return Ok((listener, address));
             }
-            Err(err) => last = Some(err),
+            Err(err) => last_error = Some(err),
         }
     }
-    Err(last.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into()))
+    Err(last_error.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into()))
 }
 
 impl Gateway {
-    /// Prepares another process to take over from this one. Returns the text for
-    /// [`GatewayOptions::with_predecessor`](super::GatewayOptions::with_predecessor) there. When the other process
+    /// Prepares a handover to another process. Returns the text that the other process passes to
+    /// [`GatewayOptions::with_predecessor`](super::GatewayOptions::with_predecessor). When that process
     /// listens, call [`hand_over`](Self::hand_over).
     ///
     /// ```
@@ -107,11 +108,14 @@ impl Gateway {
     pub async fn successor(&mut self) -> Result<String, Error> {
         let mut ports = Vec::new();
         for (prefix, address) in self.ports.clone() {
-            let listener = TcpListener::bind("127.0.0.1:0").await.map_err(not_bound)?;
-            ports.push((address.port(), listener.local_addr().map_err(not_bound)?));
+            let listener = TcpListener::bind("127.0.0.1:0").await.map_err(listen_error)?;
+            ports.push((address.port(), listener.local_addr().map_err(listen_error)?));
             let core = self.core.clone();
-            self.leaving.push(
-                self.accept(listener, Port { core, prefix, elsewhere: None, is_leaving: true }),
+            self.handover_tasks.push(
+                self.accept(
+                    listener,
+                    Port { core, prefix, previous_owner: None, is_handover: true },
+                ),
             );
         }
         let successor = Predecessor { ports, http: self.http.map(|http| http.port()) };
@@ -119,8 +123,8 @@ impl Gateway {
             .map_err(|err| Error::new("listen", "", ErrorKind::Unexpected).with_cause(err))
     }
 
-    /// Gives all clients to the successor. Returns when the last session has moved or ended. A session with ephemeral
-    /// nodes ends only with its client.
+    /// Gives all clients to the successor. Returns when the last session has moved or ended. A session with
+    /// ephemeral nodes ends only with its client.
     ///
     /// If the future is dropped, the remaining sessions end.
     pub async fn hand_over(self) {
@@ -131,10 +135,10 @@ impl Gateway {
             if clients.is_empty() {
                 return;
             }
-            let is_late = begun.elapsed() > PATIENCE;
-            let leaving = clients.iter().filter(|client| !client.has_own());
+            let is_late = begun.elapsed() > DRAIN_TIMEOUT;
+            let leaving = clients.iter().filter(|client| !client.has_dedicated());
             leaving.filter(|client| is_late || client.is_idle()).for_each(|client| client.cut());
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -36,16 +36,16 @@ use crate::path::ZkPath;
 use crate::request::{Read, ReadReply};
 use crate::who::{self, Found, shards_item};
 
-/// The paths of one request, at most.
+/// The maximum number of paths in one request, and of children listed with their stats.
 const MAX_PATHS: usize = 1000;
 
 /// How long a cell may take to show that it is reachable.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of concurrent change streams. A stream may keep its nodes in memory.
 const MAX_STREAMS: usize = 100;
 
-/// The characters of decoded data in a reply, at most.
+/// The maximum number of characters of decoded data in a reply.
 const MAX_TEXT: usize = 2 << 20;
 
 /// Returns the metrics of this process in the format of Prometheus.
@@ -53,7 +53,7 @@ pub(in crate::serve) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The state shared by the HTTP handlers.
 #[derive(Clone)]
-struct Served {
+struct AppState {
     core: Arc<Core>,
     metrics: Metrics,
     streams: Arc<Semaphore>,
@@ -102,8 +102,8 @@ pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metri
         .route("/metrics", get(metrics_of))
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(async || "ok\n"))
-        .with_state(Served { core, metrics, streams });
-    // It only ends with its task.
+        .with_state(AppState { core, metrics, streams });
+    // `axum::serve` never returns; the gateway ends by aborting this task.
     let _ = axum::serve(listener, routes).await;
 }
 
@@ -120,7 +120,7 @@ fn file(kind: &str, text: &'static str) -> impl IntoResponse + use<> {
     (headers, text)
 }
 
-fn refused(err: &Error) -> (StatusCode, Json<Value>) {
+fn error_reply(err: &Error) -> (StatusCode, Json<Value>) {
     let status = match err.kind() {
         ErrorKind::NoNode | ErrorKind::UnknownCell => StatusCode::NOT_FOUND,
         ErrorKind::NoAuth => StatusCode::FORBIDDEN,
@@ -131,7 +131,7 @@ fn refused(err: &Error) -> (StatusCode, Json<Value>) {
     (status, Json(json!({ "error": err.to_string() })))
 }
 
-impl Served {
+impl AppState {
     fn upstream(&self) -> Arc<Upstream> {
         self.core.upstream(&Credentials::new(), 0)
     }
@@ -148,10 +148,10 @@ fn data(bytes: &Bytes) -> (&'static str, String) {
 /// Returns the `formats` and the `text` of data. Returns `None` if the runtime is ending.
 async fn decoded(path: ZkPath, data: Bytes) -> Option<Value> {
     // Unpacked data can be large, so one node is decoded at a time, and on another thread.
-    static TURN: Semaphore = Semaphore::const_new(1);
-    let turn = TURN.acquire().await.ok()?;
+    static DECODER: Semaphore = Semaphore::const_new(1);
+    let permit = DECODER.acquire().await.ok()?;
     let decode = move || {
-        let _turn = turn;
+        let _permit = permit;
         let decoded = Decoded::new(&path, &data);
         let mut text = decoded.text();
         if let Some((end, _)) = text.char_indices().nth(MAX_TEXT) {
@@ -207,13 +207,13 @@ async fn read(upstream: &Upstream, path: &str, listing: Listing) -> Result<Value
 }
 
 /// The configured cells, and whether a server of each one answers.
-async fn state_of_cells(State(served): State<Served>) -> Json<Value> {
-    let (cells, upstream) = (served.core.cells(), served.upstream());
+async fn state_of_cells(State(app): State<AppState>) -> Json<Value> {
+    let (cells, upstream) = (app.core.cells(), app.upstream());
     let local = cells.local().ok();
     let known = cells.known().into_iter().filter_map(|name| cells.cell(&name).ok());
     let states = known.map(async |cell| {
         let read = upstream.conn.read(Read::Exists(Cells::path_of(&cell.name)));
-        let why = match timeout(PATIENCE, read).await {
+        let why = match timeout(REACHABILITY_TIMEOUT, read).await {
             Ok(Ok(found)) if found.is_reachable => None,
             Ok(Err(err)) if matches!(err.kind(), ErrorKind::NoAuth) => None,
             Ok(Err(err)) => Some(err.to_string()),
@@ -228,15 +228,14 @@ async fn state_of_cells(State(served): State<Served>) -> Json<Value> {
         })
     });
     let states = join_all(states).await;
-    Json(json!({ "cells": states, "writable": served.core.options.allows_http_writes }))
+    Json(json!({ "cells": states, "writable": app.core.options.allows_http_writes }))
 }
 
-/// The holders and waiters at a path, in the form of `zk who --json`, and the workers of a shard lock in that of
-/// `zk shards --json`.
-async fn who(State(served): State<Served>, Path(path): Path<String>) -> Reply<Response> {
+/// Serves `/v1/who/…`: holders and waiters as in `zk who --json`, or workers as in `zk shards --json`.
+async fn who(State(app): State<AppState>, Path(path): Path<String>) -> Reply<Response> {
     let found = async {
         let path = ZkPath::new(format!("{}/{path}", Cells::PREFIX))?;
-        let found = who::find(&served.upstream().conn, &path).await?;
+        let found = who::find(&app.upstream().conn, &path).await?;
         Ok(match &found {
             Found::Queue(queue) => {
                 queue.contenders.iter().map(|one| queue.item(&path, one).to_string()).collect()
@@ -246,34 +245,34 @@ async fn who(State(served): State<Served>, Path(path): Path<String>) -> Reply<Re
             Found::Other(foreign) => foreign.items().iter().map(ToString::to_string).collect(),
         })
     };
-    let found: Vec<String> = found.await.map_err(|err: Error| refused(&err))?;
+    let found: Vec<String> = found.await.map_err(|err: Error| error_reply(&err))?;
     let headers = [(header::CONTENT_TYPE, "application/json")];
     Ok((headers, format!("[{}]", found.join(","))).into_response())
 }
 
-async fn cells(State(served): State<Served>) -> Json<Value> {
-    let names: Vec<String> = served.core.cells().known().iter().map(ToString::to_string).collect();
+async fn cells(State(app): State<AppState>) -> Json<Value> {
+    let names: Vec<String> = app.core.cells().known().iter().map(ToString::to_string).collect();
     Json(json!({ "path": Cells::PREFIX, "children": names }))
 }
 
 async fn node(
-    State(served): State<Served>,
+    State(app): State<AppState>,
     Path(path): Path<String>,
     Query(listing): Query<Listing>,
 ) -> Reply<Json<Value>> {
-    let found = read(&served.upstream(), &format!("{}/{path}", Cells::PREFIX), listing).await;
-    found.map(Json).map_err(|err| refused(&err))
+    let found = read(&app.upstream(), &format!("{}/{path}", Cells::PREFIX), listing).await;
+    found.map(Json).map_err(|err| error_reply(&err))
 }
 
 async fn nodes(
-    State(served): State<Served>,
+    State(app): State<AppState>,
     Json(Paths { paths }): Json<Paths>,
 ) -> Reply<Json<Value>> {
     if paths.len() > MAX_PATHS {
         let error = json!({ "error": format!("at most {MAX_PATHS} paths") });
         return Err((StatusCode::PAYLOAD_TOO_LARGE, Json(error)));
     }
-    let upstream = served.upstream();
+    let upstream = app.upstream();
     let found = join_all(paths.iter().map(|path| read(&upstream, path, Listing::default()))).await;
     let found = paths.iter().zip(found).map(|(path, found)| {
         found.unwrap_or_else(|err| json!({ "path": path, "error": err.to_string() }))
@@ -282,10 +281,11 @@ async fn nodes(
 }
 
 /// Serves `/metrics`: gateway statistics under ZooKeeper's metric names, then the process's metrics.
-async fn metrics_of(State(served): State<Served>) -> String {
-    let core = &served.core;
+async fn metrics_of(State(app): State<AppState>) -> String {
+    let core = &app.core;
     let connections = core.clients().values().filter(|client| client.link().is_some()).count();
-    let upstreams: Vec<_> = core.upstreams().values().map(|known| known.upstream.clone()).collect();
+    let upstreams: Vec<_> =
+        core.upstreams().values().map(|pooled| pooled.upstream.clone()).collect();
     let watches: usize = upstreams.iter().map(|upstream| upstream.watches()).sum();
     let sessions = core.clients().len();
     let received = core.received.load(Ordering::Relaxed);
@@ -298,5 +298,5 @@ async fn metrics_of(State(served): State<Served>) -> String {
     ] {
         text += &format!("# TYPE {name} {kind}\n{name} {value}\n");
     }
-    text + &(served.metrics)()
+    text + &(app.metrics)()
 }

@@ -10,7 +10,7 @@ use tokio::sync::broadcast;
 
 use super::handover::Predecessor;
 use super::translate::Prefix;
-use super::{CHANGES, Core, Gateway, rights};
+use super::{Core, Gateway, MAX_BUFFERED_CHANGES, rights};
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
 use crate::deadline::Deadline;
@@ -73,8 +73,9 @@ impl GatewayOptions {
         self
     }
 
-    /// Allows writes by [HTTP](Gateway::http), and so by its page. Anyone who can connect may then write nodes that
-    /// clients without credentials may write.
+    /// Allows writes through [HTTP](Gateway::http) and the web page.
+    ///
+    /// Anyone who can connect may then write the nodes that clients without credentials may write.
     pub fn with_http_writes(mut self) -> Self {
         self.allows_http_writes = true;
         self
@@ -86,22 +87,24 @@ impl GatewayOptions {
         self
     }
 
-    /// Takes over from the gateway that has returned `successor` from [`Gateway::successor`]: listens at the same
-    /// ports, and gets its clients.
+    /// Takes over the ports and clients of a running gateway.
+    ///
+    /// `successor` is the text that [`Gateway::successor`] has returned in that gateway.
     ///
     /// # Errors
     ///
-    /// `Input` if the text is not from there.
+    /// `Input` if `successor` is not such a text.
     pub fn with_predecessor(mut self, successor: &str) -> Result<Self, Error> {
         self.predecessor = Some(Predecessor::parse(successor)?);
         Ok(self)
     }
 
-    /// Reads the access lists of all nodes that it can list. Returns an error for each cell in which one gives rights
-    /// to the address or the certificate of this machine: all clients would have them, because servers see only the
-    /// gateway. Cells that cannot be read are errors, too.
+    /// Checks that no access list gives rights to the address or the certificate of this machine.
     ///
-    /// It takes some seconds for 100,000 nodes.
+    /// Servers see only the gateway, so all its clients would have those rights. Returns an error for each
+    /// cell that has such a list or cannot be read. Only nodes that the gateway can list are checked.
+    ///
+    /// The check takes some seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
         rights::check(&self.cells).await
     }
@@ -110,7 +113,8 @@ impl GatewayOptions {
     ///
     /// # Errors
     ///
-    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), or `Input` if the address cannot be used.
+    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), or `Input` if the address cannot be
+    /// used.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let prefix = match &self.root {
             None => Prefix("".into()),
@@ -129,7 +133,7 @@ impl GatewayOptions {
             owners: RwLock::default(),
             connections: AtomicU64::new(0),
             received: AtomicU64::new(0),
-            changes: broadcast::Sender::new(CHANGES),
+            changes: broadcast::Sender::new(MAX_BUFFERED_CHANGES),
             this: this.clone(),
         });
         let ticking = core.clone();
@@ -146,7 +150,7 @@ impl GatewayOptions {
             ports: Vec::new(),
             http: None,
             accepting: Vec::new(),
-            leaving: Vec::new(),
+            handover_tasks: Vec::new(),
             ticking: tokio::spawn(ticks).abort_handle(),
         };
         gateway.address = gateway.listen(address, prefix).await?;

@@ -13,7 +13,7 @@ use super::translate::Prefix;
 use super::upstream::Credentials;
 use super::{Core, HAS_EPHEMERALS};
 use crate::conn::memory::served::{Attached, Status};
-use crate::serve::backend::{Backend, given_away};
+use crate::serve::backend::{Backend, handover_reply};
 use crate::wire::outbox::{End, Outbox};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
 
@@ -23,9 +23,9 @@ pub(super) struct Port {
     pub(super) core: Arc<Core>,
     pub(super) prefix: Prefix,
     /// The address of the previous gateway process, which may still own sessions after a handover.
-    pub(super) elsewhere: Option<SocketAddr>,
+    pub(super) previous_owner: Option<SocketAddr>,
     /// Whether this port releases clients without dedicated sessions to a successor process.
-    pub(super) is_leaving: bool,
+    pub(super) is_handover: bool,
 }
 
 impl Backend for Port {
@@ -40,25 +40,26 @@ impl Backend for Port {
         let timeout = u64::try_from(request.timeout).unwrap_or_default().clamp(2 * tick, 20 * tick);
         let client = match request.session_id {
             0 => {
-                // The first byte is one that no quorum uses, so owners of nodes are never confused.
+                // The first byte is 0. Quorums put their server id there, so the ids do not collide.
                 let id = (fastrand::i64(..) & 0x00ff_ffff_ffff_ffff).max(1);
                 let password = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
-                core.add(id, password, timeout)
+                core.add_client(id, password, timeout)
             }
             id => {
                 let known = core.client(id);
                 match known.filter(|known| request.passwd.0.as_ref() == Some(&known.password)) {
-                    // Without a reply, the client tries again.
-                    Some(client) if client.is_cut_off() => return None,
-                    Some(client) if self.is_leaving && !client.has_own() => {
+                    // Closing the connection without a reply makes the client try again.
+                    Some(client) if client.is_dedicated_disconnected() => return None,
+                    Some(client) if self.is_handover && !client.has_dedicated() => {
                         if client.is_idle() {
-                            core.end(id, End::Now);
-                            out.payload(&given_away(request).encode());
+                            core.end_session(id, End::Now);
+                            out.payload(&handover_reply(request).encode());
                         }
                         return None;
                     }
                     Some(client) => client,
-                    // Its ephemeral nodes may still exist: this server was restarted a moment ago.
+                    // The gateway has just restarted, and the client's ephemeral nodes may still exist.
+                    // The client is refused without a reply until they have expired.
                     None if request.last_zxid_seen & HAS_EPHEMERALS != 0
                         && core.now() < 20 * tick =>
                     {
@@ -72,13 +73,13 @@ impl Backend for Port {
             }
         };
         client.timeout.store(timeout, Ordering::Relaxed);
-        client.heard.store(core.now(), Ordering::Relaxed);
+        client.last_request.store(core.now(), Ordering::Relaxed);
         let connection = core.connections.fetch_add(1, Ordering::Relaxed) + 1;
         let older =
             client.link().replace(Link::new(connection, address, self.prefix.clone(), out.clone()));
         if let Some(older) = older {
             older.out.end(End::Now);
-            client.disconnected(core);
+            client.on_disconnect(core);
         }
         let response = ConnectResponse {
             protocol_version: 0,
@@ -91,20 +92,20 @@ impl Backend for Port {
         Some(Attached { session: client.id, connection })
     }
 
-    fn elsewhere(&self, request: &ConnectRequest) -> Option<SocketAddr> {
+    fn previous_owner(&self, request: &ConnectRequest) -> Option<SocketAddr> {
         let id = request.session_id;
-        self.elsewhere.filter(|_| id != 0 && self.core.client(id).is_none())
+        self.previous_owner.filter(|_| id != 0 && self.core.client(id).is_none())
     }
 
     fn adopt(&self, request: &ConnectRequest) {
         if let Some(password) = request.passwd.0.clone() {
-            // Its timeout follows at once, with the connection.
-            self.core.add(request.session_id, password, u32::MAX.into());
+            // `attach` follows at once, and sets the real timeout.
+            self.core.add_client(request.session_id, password, u32::MAX.into());
         }
     }
 
     fn answer(&self, from: Attached, payload: Bytes, out: &Arc<Outbox>) {
-        self.take(from, payload, out);
+        self.receive(from, payload, out);
     }
 
     fn is_busy(&self, from: Attached) -> bool {
@@ -117,7 +118,7 @@ impl Backend for Port {
         if link.as_ref().is_some_and(|link| link.connection == from.connection) {
             *link = None;
             drop(link);
-            client.disconnected(&self.core);
+            client.on_disconnect(&self.core);
         }
     }
 
@@ -126,7 +127,7 @@ impl Backend for Port {
     fn status(&self) -> Status {
         let core = &self.core;
         let upstreams: Vec<_> =
-            core.upstreams().values().map(|known| known.upstream.clone()).collect();
+            core.upstreams().values().map(|pooled| pooled.upstream.clone()).collect();
         let clients = core.clients();
         let connections = clients.values().filter_map(|client| {
             let link = client.link();
@@ -148,10 +149,10 @@ impl Backend for Port {
 
 impl Core {
     /// Adds a client that has no connection yet.
-    fn add(&self, id: i64, password: Bytes, timeout: u64) -> Arc<Client> {
+    fn add_client(&self, id: i64, password: Bytes, timeout: u64) -> Arc<Client> {
         let upstream = self.upstream(&Credentials::new(), id);
         let client = Arc::new(Client::new(id, password, timeout, upstream));
-        client.heard.store(self.now(), Ordering::Relaxed);
+        client.last_request.store(self.now(), Ordering::Relaxed);
         self.clients.write().unwrap_or_else(PoisonError::into_inner).insert(id, client.clone());
         client
     }

@@ -1,6 +1,6 @@
 //! The gateway's request pipeline: forwards client requests to the cells and replies in request order.
 //!
-//! `Port::take` decodes and queues a request, and `Port::run` processes the queue. A request uses a
+//! `Port::receive` decodes and queues a request, and `Port::run` processes the queue. A request uses a
 //! shared session or the client's dedicated one (`Route`). After a write through the dedicated session, the
 //! next read of that cell waits for a `sync`, so that the client sees its own write.
 
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::time::timeout;
 
-use super::client::{Asked, Client, Own, Queue, Route, Sent, Step, Work};
+use super::client::{Client, Dedicated, Queue, RequestedWatch, Route, Sent, Step, Work};
 use super::port::Port;
 use super::translate::{self, Call};
 use super::upstream::{self, Upstream};
@@ -29,11 +29,11 @@ use crate::wire::watches::Kinds;
 use crate::wire::{ErrorCode, OpCode, Request, Response, xid};
 
 /// The maximum number of queued requests per client.
-const WINDOW: usize = 1000;
+const MAX_QUEUED_REQUESTS: usize = 1000;
 
 impl Client {
     pub(super) fn is_busy(&self) -> bool {
-        self.queue().steps.len() >= WINDOW
+        self.queue().steps.len() >= MAX_QUEUED_REQUESTS
     }
 
     /// Whether all requests have their replies.
@@ -42,36 +42,39 @@ impl Client {
     }
 
     /// Drops the credentials, watches and unsent requests of a closed connection. The session stays open.
-    pub(super) fn disconnected(&self, core: &Core) {
+    pub(super) fn on_disconnect(&self, core: &Core) {
         let anonymous = core.upstream(&super::Credentials::new(), self.id);
         let queue = &mut *self.queue();
         // Requests that were sent may still take effect. Those of the next connection must come after them.
         queue.steps.retain(|step| matches!(step.work, Work::Sent(_)));
         queue.credentials.clear();
         let before = std::mem::replace(&mut queue.upstream, anonymous);
-        queue.earlier =
-            before.end(self.id).into_iter().map(|earlier| (earlier.0.clone(), earlier)).collect();
+        queue.saved_watches = before
+            .remove_watches(self.id)
+            .into_iter()
+            .map(|saved| (saved.0.clone(), saved))
+            .collect();
     }
 }
 
 impl Queue {
     /// Whether all requests of the client go through shared sessions that show all its writes.
-    fn is_plain(&self) -> bool {
-        self.own.is_none()
-            && self.behind.is_empty()
+    fn is_shared_only(&self) -> bool {
+        self.dedicated.is_none()
+            && self.unsynced.is_empty()
             && self.read_from.as_ref().is_none_or(|last| Arc::ptr_eq(last, &self.upstream))
     }
 
     /// Whether a read in `cell` could show an older state than the client has seen or written.
-    fn is_behind(&mut self, cell: &CellName, cells: &Cells) -> bool {
+    fn needs_sync(&mut self, cell: &CellName, cells: &Cells) -> bool {
         if self.read_from.as_ref().is_some_and(|last| !Arc::ptr_eq(last, &self.upstream)) {
-            self.behind.extend(cells.known());
+            self.unsynced.extend(cells.known());
             self.read_from = Some(self.upstream.clone());
         }
-        self.behind.contains(cell)
+        self.unsynced.contains(cell)
     }
 
-    /// Whether the last request in the queue waits. Then a later one waits, too.
+    /// Whether the newest request is unsent or exclusive. A later request must then wait, too.
     fn is_waiting(&self) -> bool {
         self.is_exclusive
             || matches!(
@@ -114,21 +117,22 @@ impl Core {
 
     /// The session through which a request has to go.
     fn route(&self, queue: &Queue, call: &Call) -> Result<Route, ErrorCode> {
-        if !call.op.is_write() || queue.own.is_none() && !creates_ephemeral(&call.op) {
+        if !call.op.is_write() || queue.dedicated.is_none() && !creates_ephemeral(&call.op) {
             return Ok(Route::Shared);
         }
         let cell = self.cell_of(&call.path)?;
-        let has_own = queue.own.as_ref().is_some_and(|own| own.session(&cell).is_some());
-        Ok(match has_own || creates_ephemeral(&call.op) {
-            true => Route::Own(cell),
+        let has_dedicated =
+            queue.dedicated.as_ref().is_some_and(|dedicated| dedicated.session(&cell).is_some());
+        Ok(match has_dedicated || creates_ephemeral(&call.op) {
+            true => Route::Dedicated(cell),
             false => Route::Shared,
         })
     }
 
     /// The route of a request, if it can be sent now.
-    fn ready(&self, queue: &mut Queue, call: &Call) -> Option<Route> {
+    fn ready_route(&self, queue: &mut Queue, call: &Call) -> Option<Route> {
         let is_watched = call.watch.is_none() || queue.upstream.conn.is_watched(&call.path);
-        if queue.is_plain() && !creates_ephemeral(&call.op) {
+        if queue.is_shared_only() && !creates_ephemeral(&call.op) {
             return is_watched.then_some(Route::Shared);
         }
         let route = self.route(queue, call).ok()?;
@@ -136,14 +140,14 @@ impl Core {
             return None;
         }
         let is_ready = match &route {
-            Route::Own(cell) => queue.own.as_ref().is_some_and(|own| {
-                own.credentials == queue.credentials && own.session(cell).is_some()
+            Route::Dedicated(cell) => queue.dedicated.as_ref().is_some_and(|dedicated| {
+                dedicated.credentials == queue.credentials && dedicated.session(cell).is_some()
             }),
             Route::Shared if call.op.is_write() => true,
             Route::Shared => {
                 let cells = self.cells();
                 is_watched
-                    && !self.cells_read(call).iter().any(|cell| queue.is_behind(cell, &cells))
+                    && !self.cells_read(call).iter().any(|cell| queue.needs_sync(cell, &cells))
             }
         };
         is_ready.then_some(route)
@@ -155,23 +159,23 @@ impl Core {
         client: &Arc<Client>,
         call: &Call,
     ) -> Result<Route, ErrorCode> {
-        let patience = client.patience();
+        let upstream_timeout = client.upstream_timeout();
         let (route, upstream) = {
             let queue = client.queue();
             (self.route(&queue, call)?, queue.upstream.clone())
         };
         match &route {
-            Route::Own(cell) => self.open_own(client, cell).await?,
+            Route::Dedicated(cell) => self.open_dedicated(client, cell).await?,
             Route::Shared if call.op.is_write() => {}
             Route::Shared => {
                 for cell in self.cells_read(call) {
-                    let is_behind = client.queue().is_behind(&cell, &self.cells());
-                    if is_behind {
+                    let needs_sync = client.queue().needs_sync(&cell, &self.cells());
+                    if needs_sync {
                         self.catch_up(client, &upstream, &cell).await?;
                     }
                 }
                 if call.watch.is_some() {
-                    let _ = timeout(patience, upstream.conn.watched(&call.path)).await;
+                    let _ = timeout(upstream_timeout, upstream.conn.watched(&call.path)).await;
                     if !upstream.conn.is_watched(&call.path) {
                         // A server before 3.6, or a cell that does not answer.
                         return Err(ErrorCode::CONNECTION_LOSS);
@@ -190,55 +194,56 @@ impl Core {
         cell: &CellName,
     ) -> Result<(), ErrorCode> {
         let sync = request::Request::new(Op::Sync, Cells::path_of(cell));
-        let sync = sync.with_timeout(client.patience());
-        let own = {
+        let sync = sync.with_timeout(client.upstream_timeout());
+        let dedicated = {
             let queue = client.queue();
-            queue.own.clone().filter(|_| queue.unsettled.contains(cell))
+            queue.dedicated.clone().filter(|_| queue.unknown_outcomes.contains(cell))
         };
-        if let Some(own) = own {
-            // It comes after the write in the same session.
-            own.tree.call(sync.clone()).await.map_err(|err| translate::code(&err))?;
+        if let Some(dedicated) = dedicated {
+            // This sync follows the write with the unknown outcome in the same session.
+            dedicated.conn.call(sync.clone()).await.map_err(|err| translate::code(&err))?;
         }
         upstream.conn.call(sync).await.map_err(|err| translate::code(&err))?;
         let queue = &mut *client.queue();
-        queue.behind.remove(cell);
-        queue.unsettled.remove(cell);
+        queue.unsynced.remove(cell);
+        queue.unknown_outcomes.remove(cell);
         Ok(())
     }
 
-    /// Opens the client's own session with a cell, if there is none.
-    async fn open_own(
+    /// Opens the client's dedicated session with `cell`, if there is none.
+    async fn open_dedicated(
         self: &Arc<Self>,
         client: &Arc<Client>,
         cell: &CellName,
     ) -> Result<(), ErrorCode> {
-        let own = {
+        let dedicated = {
             let queue = &mut *client.queue();
             let credentials = queue.credentials.clone();
-            let own = queue.own.get_or_insert_with(|| {
+            let dedicated = queue.dedicated.get_or_insert_with(|| {
                 let timeout = client.timeout.load(Ordering::Relaxed);
                 let timeout = Some(std::time::Duration::from_millis(timeout));
-                let tree = upstream::connect(self.cells(), &credentials, timeout);
-                Arc::new(Own { tree, credentials, sessions: Default::default() })
+                let conn = upstream::connect(self.cells(), &credentials, timeout);
+                Arc::new(Dedicated { conn, credentials, sessions: Default::default() })
             });
-            own.clone()
+            dedicated.clone()
         };
-        // It has the rights of the credentials with which it was opened.
-        if own.credentials != client.queue().credentials {
+        // A dedicated session keeps the credentials with which it was opened, so they must still match.
+        if dedicated.credentials != client.queue().credentials {
             return Err(ErrorCode::NO_AUTH);
         }
-        if own.session(cell).is_some() {
+        if dedicated.session(cell).is_some() {
             return Ok(());
         }
-        let opened = timeout(client.patience(), own.tree.session(Cells::path_of(cell))).await;
+        let opened =
+            timeout(client.upstream_timeout(), dedicated.conn.session(Cells::path_of(cell))).await;
         let session = match opened {
             Ok(Ok(session)) => session,
             _ => return Err(ErrorCode::CONNECTION_LOSS),
         };
         self.owners.write().unwrap_or_else(PoisonError::into_inner).insert(session.id(), client.id);
-        client.has_own.store(true, Ordering::Relaxed);
-        own.sessions().insert(cell.clone(), session.clone());
-        tokio::spawn(follow(self.this.clone(), Arc::downgrade(client), session));
+        client.has_dedicated.store(true, Ordering::Relaxed);
+        dedicated.sessions().insert(cell.clone(), session.clone());
+        tokio::spawn(mirror_session(self.this.clone(), Arc::downgrade(client), session));
         Ok(())
     }
 
@@ -247,26 +252,27 @@ impl Core {
         let Call { op, path, watch, form } = call;
         let upstream = queue.upstream.clone();
         let is_read = !op.is_write();
-        let mut request = request::Request::new(op, path.clone()).with_timeout(client.patience());
-        let asked = match watch {
+        let mut request =
+            request::Request::new(op, path.clone()).with_timeout(client.upstream_timeout());
+        let requested = match watch {
             None => None,
             Some(kinds) => {
                 let watched: Arc<str> = path.as_str().into();
-                client.will_watch(&watched, kinds);
+                client.hold_events(&watched, kinds);
                 let limit = self.options.max_watches;
                 let Some(is_new) = upstream.watch(client.id, &watched, kinds, limit) else {
-                    client.will_not_watch(&watched, kinds);
+                    client.cancel_hold(&watched, kinds);
                     return Work::Known(Err(ErrorCode::THROTTLED_OP));
                 };
-                Some(Asked { path: watched, kinds, is_new })
+                Some(RequestedWatch { path: watched, kinds, is_new })
             }
         };
-        let reply = match (&route, &queue.own) {
-            (Route::Own(cell), Some(own)) => {
-                // No other one: its ephemeral nodes would be gone.
-                request.session = own.session(cell).map(|session| session.id());
-                queue.behind.insert(cell.clone());
-                own.tree.call(request)
+        let reply = match (&route, &queue.dedicated) {
+            (Route::Dedicated(cell), Some(dedicated)) => {
+                // Binds the write to this session: in a newer one, the ephemeral nodes would be gone.
+                request.session = dedicated.session(cell).map(|session| session.id());
+                queue.unsynced.insert(cell.clone());
+                dedicated.conn.call(request)
             }
             _ => {
                 if is_read && queue.read_from.is_none() {
@@ -276,12 +282,16 @@ impl Core {
             }
         };
         queue.route = route.clone();
-        Work::Sent(Sent { form, path, route, watch: asked, upstream, reply })
+        Work::Sent(Sent { form, path, route, watch: requested, upstream, reply })
     }
 }
 
 /// Mirrors the state of a dedicated `session`: a disconnect or an expiry does the same to `client`.
-async fn follow(core: std::sync::Weak<Core>, client: std::sync::Weak<Client>, session: Session) {
+async fn mirror_session(
+    core: std::sync::Weak<Core>,
+    client: std::sync::Weak<Client>,
+    session: Session,
+) {
     loop {
         match session.state() {
             SessionState::Connected => session.disconnected().await,
@@ -296,7 +306,7 @@ async fn follow(core: std::sync::Weak<Core>, client: std::sync::Weak<Client>, se
             }
             _ => {
                 if let (Some(core), Some(client)) = (core.upgrade(), client.upgrade()) {
-                    core.end(client.id, End::Now);
+                    core.end_session(client.id, End::Now);
                 }
                 return;
             }
@@ -306,7 +316,7 @@ async fn follow(core: std::sync::Weak<Core>, client: std::sync::Weak<Client>, se
 
 impl Port {
     /// Decodes a request and queues it. Pings are answered at once.
-    pub(super) fn take(&self, from: Attached, mut payload: Bytes, out: &Arc<Outbox>) {
+    pub(super) fn receive(&self, from: Attached, mut payload: Bytes, out: &Arc<Outbox>) {
         let core = &self.core;
         let header = payload.get(..8).and_then(|head| {
             let (xid, op) = head.split_at(4);
@@ -323,21 +333,22 @@ impl Port {
         client.received.fetch_add(1, Ordering::Relaxed);
         let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         if !matches!(known, Some(OpCode::Auth | OpCode::Sasl)) {
-            client.heard.store(core.now(), Ordering::Relaxed);
+            client.last_request.store(core.now(), Ordering::Relaxed);
         }
         let work = match known.map(|op| Request::decode_start(op, payload)) {
             None => Work::Last(Err(ErrorCode::UNIMPLEMENTED)),
             Some(Err(_)) => Work::Known(Err(ErrorCode::MARSHALLING)),
             Some(Ok(Request::Ping {})) => {
-                let zxid = core.zxid(client.has_own());
+                let zxid = core.zxid(client.has_dedicated());
                 return out.reply(xid::PING, zxid, &Ok(Response::Ping {}));
             }
-            Some(Ok(request)) => self.work(request),
+            Some(Ok(request)) => self.classify(request),
         };
-        self.push(&client, Step { xid, work, out: out.clone() });
+        self.enqueue(&client, Step { xid, work, out: out.clone() });
     }
 
-    fn work(&self, request: Request) -> Work {
+    /// Decides whether a request is answered by the gateway, run exclusively, or forwarded to a cell.
+    fn classify(&self, request: Request) -> Work {
         let watch = match &request {
             Request::Auth { .. }
             | Request::Sasl { .. }
@@ -373,11 +384,11 @@ impl Port {
     }
 
     /// Sends a request if possible, and replies at once if the reply is known.
-    fn push(&self, client: &Arc<Client>, mut step: Step) {
+    fn enqueue(&self, client: &Arc<Client>, mut step: Step) {
         let core = &self.core;
         let mut queue = client.queue();
         if let Work::Waiting(call) = step.work {
-            let route = if queue.is_waiting() { None } else { core.ready(&mut queue, &call) };
+            let route = if queue.is_waiting() { None } else { core.ready_route(&mut queue, &call) };
             step.work = match route {
                 Some(route) => core.send(client, &mut queue, call, route),
                 None => Work::Waiting(call),
@@ -392,7 +403,7 @@ impl Port {
                 Work::Sent(mut sent) => match (&mut sent.reply).now_or_never() {
                     Some(reply) => {
                         drop(queue);
-                        return self.conclude(client, step.xid, &step.out, sent, reply);
+                        return self.send_reply(client, step.xid, &step.out, sent, reply);
                     }
                     None => step.work = Work::Sent(sent),
                 },
@@ -407,10 +418,10 @@ impl Port {
     }
 
     pub(super) fn zxid(&self, client: &Client) -> i64 {
-        self.core.zxid(client.has_own())
+        self.core.zxid(client.has_dedicated())
     }
 
-    /// Replies to the requests of a client until there are none.
+    /// Processes the client's queue in order, until it is empty.
     async fn run(self, client: Arc<Client>) {
         let mut last: Option<Arc<Outbox>> = None;
         loop {
@@ -445,19 +456,19 @@ impl Port {
                     let reply = match (&mut sent.reply).now_or_never() {
                         Some(reply) => reply,
                         None => {
-                            // All replies so far go out together.
+                            // Flushes the replies so far before waiting.
                             out.wake();
                             (&mut sent.reply).await
                         }
                     };
-                    self.settle(&client, &sent, &reply).await;
-                    self.conclude(&client, xid, &out, sent, reply);
+                    self.sync_if_watched(&client, &sent, &reply).await;
+                    self.send_reply(&client, xid, &out, sent, reply);
                 }
                 Work::Exclusive(request) => {
                     out.wake();
-                    self.exclusive(&client, xid, &out, request).await;
+                    self.run_exclusive(&client, xid, &out, request).await;
                 }
-                // It was sent above.
+                // Unreachable: a waiting request was sent or refused above.
                 Work::Waiting(_) => {}
             }
             last = Some(out);
@@ -476,7 +487,7 @@ impl Port {
             let placeholder = Work::Known(Err(ErrorCode::SYSTEM));
             let work = std::mem::replace(&mut queue.steps[index].work, placeholder);
             let (work, is_sent) = match work {
-                Work::Waiting(call) => match self.core.ready(queue, &call) {
+                Work::Waiting(call) => match self.core.ready_route(queue, &call) {
                     Some(route) => (self.core.send(client, queue, call, route), true),
                     None => (Work::Waiting(call), false),
                 },
@@ -491,22 +502,22 @@ impl Port {
     }
 
     /// Syncs after a write through a dedicated session, so that the client's watch fires before the reply.
-    async fn settle(&self, client: &Client, sent: &Sent, reply: &Result<Reply, Error>) {
-        let Route::Own(cell) = &sent.route else { return };
+    async fn sync_if_watched(&self, client: &Client, sent: &Sent, reply: &Result<Reply, Error>) {
+        let Route::Dedicated(cell) = &sent.route else { return };
         if reply.as_ref().is_err_and(|err| translate::code(err) == ErrorCode::CONNECTION_LOSS) {
-            client.queue().unsettled.insert(cell.clone());
+            client.queue().unknown_outcomes.insert(cell.clone());
         }
         let paths = [Some(sent.path.clone()), sent.path.parent()];
         let is_watched =
             |path: &ZkPath| sent.upstream.has_watch(client.id, path.as_str(), Kinds::ANY);
         if reply.is_ok() && paths.iter().flatten().any(is_watched) {
-            // Without it, the event is late, and the next read waits.
+            // If the sync fails, the event comes after the reply, and the next read syncs again.
             let _ = self.core.catch_up(client, &sent.upstream, cell).await;
         }
     }
 
     /// Translates a cell's reply and sends it to the client. Removes the new watch of a failed read.
-    fn conclude(
+    fn send_reply(
         &self,
         client: &Client,
         xid: i32,
@@ -521,22 +532,22 @@ impl Port {
             Ok(Reply::Exists(stat, _)) => Some(*stat),
             _ => None,
         };
-        if let (Some(asked), Some(stat)) = (&watch, seen) {
-            upstream.saw(&asked.path, stat);
+        if let (Some(requested), Some(stat)) = (&watch, seen) {
+            upstream.record_stat(&requested.path, stat);
         }
         let owner = |session: i64| {
             let owners = self.core.owners.read().unwrap_or_else(PoisonError::into_inner);
             owners.get(&session).copied().unwrap_or(session)
         };
         let response = translate::response(form, reply, &self.prefix, owner);
-        let watch = watch.as_ref().map(|asked| (asked, seen.is_some()));
+        let watch = watch.as_ref().map(|requested| (requested, seen.is_some()));
         client.reply(out, xid, self.zxid(client), &response, watch);
         // A later connection may have set the same watch.
-        if let Some((asked, false)) = watch
-            && asked.is_new
-            && !client.waits_for(&asked.path, out)
+        if let Some((requested, false)) = watch
+            && requested.is_new
+            && !client.may_need_watch(&requested.path, out)
         {
-            upstream.unwatch(client.id, &asked.path, asked.kinds);
+            upstream.unwatch(client.id, &requested.path, requested.kinds);
         }
     }
 }

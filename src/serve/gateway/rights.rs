@@ -16,11 +16,11 @@ use crate::path::{CellName, ZkPath};
 use crate::tree;
 
 /// The maximum number of concurrent ACL reads per cell.
-const READS: usize = 1000;
+const MAX_CONCURRENT_READS: usize = 1000;
 
 /// Reads all ACLs. Returns an error for each cell that grants rights to the gateway or cannot be read.
 pub(super) async fn check(cells: &Cells) -> Vec<Error> {
-    let dialers = dialer::all(Some(std::time::Duration::ZERO));
+    let dialers = dialer::defaults(Some(std::time::Duration::ZERO));
     let conn = MetaConn::with_dialers(cells.clone(), dialers);
     let known = cells.known();
     let checked = join_all(known.iter().map(|cell| check_cell(&conn, cells, cell))).await;
@@ -44,10 +44,10 @@ async fn check_cell(conn: &MetaConn, cells: &Cells, cell: &CellName) -> Result<(
     paths.push(top);
     let mut lists = stream::iter(paths)
         .map(|path| async move { (conn.acl(&path).await, path) })
-        .buffer_unordered(READS);
+        .buffer_unordered(MAX_CONCURRENT_READS);
     while let Some((acl, path)) = lists.next().await {
         match acl {
-            Ok((acl, _)) => refuse(&acl, &path, &config, &addresses)?,
+            Ok((acl, _)) => check_acl(&acl, &path, &config, &addresses)?,
             // The node was deleted meanwhile, or the gateway may not read its ACL.
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {}
             Err(err) => return Err(err),
@@ -57,7 +57,7 @@ async fn check_cell(conn: &MetaConn, cells: &Cells, cell: &CellName) -> Result<(
 }
 
 /// Fails if an `ip` entry matches `addresses`. With a client certificate, any `x509` entry fails too.
-fn refuse(
+fn check_acl(
     acl: &[Acl],
     path: &ZkPath,
     config: &CellConfig,

@@ -10,7 +10,7 @@ use crate::wire::{Acl, ErrorCode, Request, Response};
 pub(super) fn is_above_cells(path: &str) -> bool {
     match path.strip_prefix("/zk/") {
         None => true,
-        // Clients of Curator would replace the address of this server by those in this node.
+        // Curator would read this node, and replace the gateway's address by the servers listed in it.
         Some(rest) => rest.split_once('/').is_some_and(|(_, rest)| rest == "zookeeper/config"),
     }
 }

@@ -13,7 +13,7 @@ use crate::wire::watches::Kinds;
 use crate::wire::{Acl, ErrorCode, MultiResult, OpCode, Request, Response};
 
 /// The longest time to live: servers store it in five bytes.
-const LONGEST_TTL: i64 = (1 << 40) - 1;
+const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
 
 /// The part of the tree that clients of one port see as their root: empty for the whole tree.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ impl Prefix {
     }
 
     /// Converts a path in the whole tree to the client's path.
-    pub(super) fn seen<'a>(&self, path: &'a str) -> &'a str {
+    pub(super) fn strip<'a>(&self, path: &'a str) -> &'a str {
         match path.strip_prefix(&*self.0) {
             Some("") => "/",
             Some(rest) => rest,
@@ -45,12 +45,12 @@ pub(super) struct Call {
     pub(super) op: Op,
     pub(super) path: ZkPath,
     pub(super) watch: Option<Kinds>,
-    pub(super) form: Form,
+    pub(super) form: ReplyForm,
 }
 
 /// The details of the wire request that are needed to build its reply.
 #[derive(Debug)]
-pub(super) enum Form {
+pub(super) enum ReplyForm {
     Of(OpCode),
     Sync(String),
     /// The operations of a multi.
@@ -60,14 +60,14 @@ pub(super) enum Form {
 /// Translates a wire request. For an invalid request, `Err` holds the reply to send.
 pub(super) fn call(request: Request, prefix: &Prefix) -> Result<Call, Result<Response, ErrorCode>> {
     if let Request::Multi { ops } = request {
-        let form = Form::Multi(ops.0.iter().map(Request::op).collect());
+        let form = ReplyForm::Multi(ops.0.iter().map(Request::op).collect());
         let count = ops.0.len();
         let mut translated = Vec::with_capacity(count);
         for (index, op) in ops.0.into_iter().enumerate() {
             match write(op, prefix) {
                 Ok(op) => translated.push(op),
                 Err(ErrorCode::MARSHALLING) => return Err(Err(ErrorCode::MARSHALLING)),
-                Err(error) => return Err(Ok(failed(count, index, error))),
+                Err(error) => return Err(Ok(failed_multi(count, index, error))),
             }
         }
         let path = translated.first().map_or_else(ZkPath::root, |op| op.path().clone());
@@ -77,7 +77,7 @@ pub(super) fn call(request: Request, prefix: &Prefix) -> Result<Call, Result<Res
 }
 
 /// The reply to a multi of which the operation `index` has failed.
-fn failed(count: usize, index: usize, error: ErrorCode) -> Response {
+fn failed_multi(count: usize, index: usize, error: ErrorCode) -> Response {
     let results = (0..count).map(|each| match each.cmp(&index) {
         std::cmp::Ordering::Less => Err(ErrorCode::OK),
         std::cmp::Ordering::Equal => Err(error),
@@ -87,7 +87,7 @@ fn failed(count: usize, index: usize, error: ErrorCode) -> Response {
 }
 
 fn single(request: Request, prefix: &Prefix) -> Result<Call, ErrorCode> {
-    let form = Form::Of(request.op());
+    let form = ReplyForm::Of(request.op());
     let read = |path: &str, op: fn(LeaveWatch) -> Op, watch: bool, kinds: Kinds| {
         // Servers do not check the paths of reads.
         let path = ZkPath::new(prefix.full(path)).map_err(|_| ErrorCode::NO_NODE)?;
@@ -102,11 +102,15 @@ fn single(request: Request, prefix: &Prefix) -> Result<Call, ErrorCode> {
         Request::GetAcl { path } => read(&path, |_| Op::Acl, false, Kinds::DATA)?,
         Request::Sync { path } => {
             let full = ZkPath::new(prefix.full(&path)).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
-            return Ok(Call { op: Op::Sync, path: full, watch: None, form: Form::Sync(path) });
+            return Ok(Call { op: Op::Sync, path: full, watch: None, form: ReplyForm::Sync(path) });
         }
         Request::SetAcl { path, acl, version } => {
-            let acl = entries(acl)?;
-            (Op::SetAcl { acl, version: expected(version)? }, written(&path, prefix)?, None)
+            let acl = acl_entries(acl)?;
+            (
+                Op::SetAcl { acl, version: expected_version(version)? },
+                write_path(&path, prefix)?,
+                None,
+            )
         }
         Request::MultiRead { ops } => {
             let reads = ops.0.into_iter().map(|op| {
@@ -114,7 +118,7 @@ fn single(request: Request, prefix: &Prefix) -> Result<Call, ErrorCode> {
                     ZkPath::new(prefix.full(path)).map_err(|_| ErrorCode::BAD_ARGUMENTS)
                 };
                 Ok(match op {
-                    // It leaves no watch.
+                    // A read in a multi-read leaves no watch.
                     Request::GetData { path: read, .. } => Read::Get(path(&read)?),
                     Request::GetChildren { path: read, .. } => Read::Children(path(&read)?),
                     _ => return Err(ErrorCode::MARSHALLING),
@@ -137,7 +141,7 @@ fn single(request: Request, prefix: &Prefix) -> Result<Call, ErrorCode> {
     Ok(Call { op, path, watch, form })
 }
 
-fn written(path: &str, prefix: &Prefix) -> Result<ZkPath, ErrorCode> {
+fn write_path(path: &str, prefix: &Prefix) -> Result<ZkPath, ErrorCode> {
     ZkPath::new(prefix.full(path)).map_err(|_| ErrorCode::BAD_ARGUMENTS)
 }
 
@@ -156,42 +160,44 @@ fn write(request: Request, prefix: &Prefix) -> Result<MultiOp, ErrorCode> {
         Ok(MultiOp::Create {
             path: path.map_err(|_| ErrorCode::BAD_ARGUMENTS)?,
             data: data.unwrap_or_default(),
-            options: CreateOptions::from(mode).with_acl(entries(acl)?),
+            options: CreateOptions::from(mode).with_acl(acl_entries(acl)?),
         })
     };
     match request {
         Request::Create { path, data, acl, flags }
         | Request::Create2 { path, data, acl, flags }
         | Request::CreateContainer { path, data, acl, flags } => {
-            create(&path, data, acl, mode(flags, -1)?)
+            create(&path, data, acl, create_mode(flags, -1)?)
         }
         Request::CreateTtl { path, data, acl, flags, ttl } => {
-            create(&path, data, acl, mode(flags, ttl)?)
+            create(&path, data, acl, create_mode(flags, ttl)?)
         }
-        Request::Delete { path, version } => {
-            Ok(MultiOp::Delete { path: written(&path, prefix)?, version: expected(version)? })
-        }
-        Request::SetData { path, data, version } => Ok(MultiOp::Set {
-            path: written(&path, prefix)?,
-            data: data.unwrap_or_default(),
-            version: expected(version)?,
+        Request::Delete { path, version } => Ok(MultiOp::Delete {
+            path: write_path(&path, prefix)?,
+            version: expected_version(version)?,
         }),
-        Request::Check { path, version } => {
-            Ok(MultiOp::Check { path: written(&path, prefix)?, version: expected(version)? })
-        }
+        Request::SetData { path, data, version } => Ok(MultiOp::Set {
+            path: write_path(&path, prefix)?,
+            data: data.unwrap_or_default(),
+            version: expected_version(version)?,
+        }),
+        Request::Check { path, version } => Ok(MultiOp::Check {
+            path: write_path(&path, prefix)?,
+            version: expected_version(version)?,
+        }),
         _ => Err(ErrorCode::MARSHALLING),
     }
 }
 
-fn entries(acl: Option<Vec<Acl>>) -> Result<Vec<node::Acl>, ErrorCode> {
+fn acl_entries(acl: Option<Vec<Acl>>) -> Result<Vec<node::Acl>, ErrorCode> {
     let acl: Vec<_> = acl.unwrap_or_default().into_iter().map(node::Acl::from).collect();
     // An empty list would mean the default of the connection.
     if acl.is_empty() { Err(ErrorCode::INVALID_ACL) } else { Ok(acl) }
 }
 
 /// The mode that `flags` and a time to live in milliseconds mean. -1 is no time to live.
-fn mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
-    if matches!(flags, 5 | 6) && !(1..=LONGEST_TTL).contains(&ttl) {
+fn create_mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
+    if matches!(flags, 5 | 6) && !(1..=MAX_TTL_MILLIS).contains(&ttl) {
         return Err(ErrorCode::BAD_ARGUMENTS);
     }
     let ttl = Duration::from_millis(ttl.try_into().unwrap_or_default());
@@ -207,7 +213,7 @@ fn mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
     })
 }
 
-fn expected(version: i32) -> Result<Version, ErrorCode> {
+fn expected_version(version: i32) -> Result<Version, ErrorCode> {
     match version {
         -1 => Ok(Version::Any),
         0.. => Ok(Version::Exact(version)),
@@ -218,79 +224,80 @@ fn expected(version: i32) -> Result<Version, ErrorCode> {
 
 /// Translates a reply. `owner` maps the owner of an ephemeral node to the session that clients know.
 pub(super) fn response(
-    form: Form,
+    form: ReplyForm,
     reply: Result<Reply, Error>,
     prefix: &Prefix,
     owner: impl Fn(i64) -> i64,
 ) -> Result<Response, ErrorCode> {
-    let own = |stat: Stat| match stat.ephemeral_owner {
+    let map_owner = |stat: Stat| match stat.ephemeral_owner {
         0 => stat,
         session => Stat { ephemeral_owner: owner(session), ..stat },
     };
-    let seen = |path: &ZkPath| prefix.seen(path.as_str()).to_string();
+    let client_path = |path: &ZkPath| prefix.strip(path.as_str()).to_string();
     let (op, reply) = match (form, reply) {
-        (Form::Multi(ops), Ok(Reply::Multi(replies))) => {
+        (ReplyForm::Multi(ops), Ok(Reply::Multi(replies))) => {
             let results = ops.into_iter().zip(replies).map(|(op, reply)| {
                 Ok(match (op, reply) {
                     (OpCode::Create, MultiReply::Created { path, .. })
                     // Servers before 3.8.2 answer all creates in this way.
                     | (_, MultiReply::Created { path, stat: None }) => {
-                        Response::Create { path: seen(&path) }
+                        Response::Create { path: client_path(&path) }
                     }
                     (_, MultiReply::Created { path, stat: Some(stat) }) => {
-                        Response::Create2 { path: seen(&path), stat: own(stat) }
+                        Response::Create2 { path: client_path(&path), stat: map_owner(stat) }
                     }
-                    (_, MultiReply::Set(stat)) => Response::SetData { stat: own(stat) },
+                    (_, MultiReply::Set(stat)) => Response::SetData { stat: map_owner(stat) },
                     (_, MultiReply::Deleted) => Response::Delete {},
                     (_, MultiReply::Checked) => Response::Check { stat: Stat::default() },
                 })
             });
             return Ok(Response::Multi { results: MultiResult(results.collect()) });
         }
-        (Form::Multi(ops), Err(err)) => {
+        (ReplyForm::Multi(ops), Err(err)) => {
             let index = err.index().ok_or_else(|| code(&err))?;
-            return Ok(failed(ops.len(), index, code(&err)));
+            return Ok(failed_multi(ops.len(), index, code(&err)));
         }
-        (Form::Sync(path), reply) => {
+        (ReplyForm::Sync(path), reply) => {
             return reply.map(|_| Response::Sync { path }).map_err(|err| code(&err));
         }
-        (Form::Of(op), Ok(reply)) => (op, reply),
+        (ReplyForm::Of(op), Ok(reply)) => (op, reply),
         (_, Err(err)) => return Err(code(&err)),
         _ => return Err(ErrorCode::SYSTEM),
     };
     Ok(match (op, reply.claimed()) {
-        (OpCode::Create, Reply::Created(path, _)) => Response::Create { path: seen(&path) },
+        (OpCode::Create, Reply::Created(path, _)) => Response::Create { path: client_path(&path) },
         (OpCode::Create2, Reply::Created(path, stat)) => {
-            Response::Create2 { path: seen(&path), stat: own(stat) }
+            Response::Create2 { path: client_path(&path), stat: map_owner(stat) }
         }
         (OpCode::CreateContainer, Reply::Created(path, stat)) => {
-            Response::CreateContainer { path: seen(&path), stat: own(stat) }
+            Response::CreateContainer { path: client_path(&path), stat: map_owner(stat) }
         }
         (OpCode::CreateTtl, Reply::Created(path, stat)) => {
-            Response::CreateTtl { path: seen(&path), stat: own(stat) }
+            Response::CreateTtl { path: client_path(&path), stat: map_owner(stat) }
         }
         (OpCode::Delete, Reply::Done) => Response::Delete {},
         (OpCode::Exists, Reply::Exists(stat, _)) => {
-            Response::Exists { stat: own(stat.ok_or(ErrorCode::NO_NODE)?) }
+            Response::Exists { stat: map_owner(stat.ok_or(ErrorCode::NO_NODE)?) }
         }
         (OpCode::GetData, Reply::Node(node, _)) => {
-            Response::GetData { data: Some(node.data), stat: own(node.stat) }
+            Response::GetData { data: Some(node.data), stat: map_owner(node.stat) }
         }
-        (OpCode::SetData, Reply::Stat(stat)) => Response::SetData { stat: own(stat) },
-        (OpCode::SetAcl, Reply::Stat(stat)) => Response::SetAcl { stat: own(stat) },
-        (OpCode::GetAcl, Reply::Acl(acl, stat)) => {
-            Response::GetAcl { acl: acl.into_iter().map(Acl::from).collect(), stat: own(stat) }
-        }
+        (OpCode::SetData, Reply::Stat(stat)) => Response::SetData { stat: map_owner(stat) },
+        (OpCode::SetAcl, Reply::Stat(stat)) => Response::SetAcl { stat: map_owner(stat) },
+        (OpCode::GetAcl, Reply::Acl(acl, stat)) => Response::GetAcl {
+            acl: acl.into_iter().map(Acl::from).collect(),
+            stat: map_owner(stat),
+        },
         (OpCode::GetChildren, Reply::Children(children, _)) => {
             Response::GetChildren { children: children.names }
         }
         (OpCode::GetChildren2, Reply::Children(children, _)) => {
-            Response::GetChildren2 { children: children.names, stat: own(children.stat) }
+            Response::GetChildren2 { children: children.names, stat: map_owner(children.stat) }
         }
         (OpCode::MultiRead, Reply::Many(replies)) => {
             let results = replies.into_iter().map(|reply| match reply {
                 Ok(ReadReply::Node(node)) => {
-                    Ok(Response::GetData { data: Some(node.data), stat: own(node.stat) })
+                    Ok(Response::GetData { data: Some(node.data), stat: map_owner(node.stat) })
                 }
                 Ok(ReadReply::Children(children)) => Ok(Response::GetChildren { children }),
                 Ok(ReadReply::Exists(_)) => Err(ErrorCode::SYSTEM),
@@ -304,7 +311,8 @@ pub(super) fn response(
 
 /// Returns the ZooKeeper error code for `err`.
 ///
-/// Numbers that concern a whole session would end that of the client, so other errors stand for them.
+/// Errors of the upstream session become `CONNECTION_LOSS`. A code such as `SESSION_EXPIRED` would make the
+/// client give up its own session.
 pub(super) fn code(err: &Error) -> ErrorCode {
     match err.kind() {
         ErrorKind::NoNode | ErrorKind::UnknownCell => ErrorCode::NO_NODE,
@@ -320,7 +328,7 @@ pub(super) fn code(err: &Error) -> ErrorCode {
         | ErrorKind::TooLarge => ErrorCode::BAD_ARGUMENTS,
         ErrorKind::Unsupported => ErrorCode::UNIMPLEMENTED,
         ErrorKind::QuotaExceeded => ErrorCode::QUOTA_EXCEEDED,
-        // No server has answered, or the outcome is unknown. Clients know what to do then.
+        // For example, no server has answered or the outcome is unknown. Clients handle this code.
         _ => ErrorCode::CONNECTION_LOSS,
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn connect(
 ) -> Arc<MetaConn> {
     let digest = |credential: &String| Auth::new("digest", Secret::new(credential));
     let auth: Vec<Auth> = credentials.iter().map(digest).collect();
-    let dialers = dialer::all(None).into_iter().map(|dialer| {
+    let dialers = dialer::defaults(None).into_iter().map(|dialer| {
         let dialer: Arc<dyn Dialer> =
             Arc::new(ClientDialer { dialer, auth: auth.clone(), timeout });
         dialer
@@ -51,9 +51,9 @@ pub(super) fn connect(
     Arc::new(MetaConn::with_dialers(cells, dialers.collect()))
 }
 
-/// A shared connection to all cells. `tree` is uncached; `conn` is the cache in front of it.
+/// A shared connection to all cells. `uncached` is uncached; `conn` is the cache in front of it.
 pub(super) struct Upstream {
-    pub(super) tree: Arc<MetaConn>,
+    pub(super) uncached: Arc<MetaConn>,
     pub(super) conn: CachedConn,
     watched: Mutex<Watched>,
 }
@@ -62,12 +62,12 @@ pub(super) struct Upstream {
 #[derive(Default)]
 struct Watched {
     watches: Watches,
-    /// The newest state of each watched node that a client has seen. A later one means an event.
+    /// The newest stat of each watched node that a client has seen. `None` means that the node was absent.
     seen: HashMap<Arc<str>, Option<Stat>>,
 }
 
-/// The watches of a client on one path, and the state of the node then, if it is known.
-pub(super) type Earlier = (Arc<str>, Kinds, Option<Option<Stat>>);
+/// A client's watches on one path, with the last seen stat of the node if one was recorded.
+pub(super) type SavedWatch = (Arc<str>, Kinds, Option<Option<Stat>>);
 
 impl Upstream {
     pub(super) fn new(
@@ -76,9 +76,9 @@ impl Upstream {
         cache: CacheOptions,
         listener: Listener,
     ) -> Upstream {
-        let tree = connect(cells, credentials, None);
-        let conn = CachedConn::with_listener(tree.clone(), cache, listener);
-        Upstream { tree, conn, watched: Mutex::default() }
+        let uncached = connect(cells, credentials, None);
+        let conn = CachedConn::with_listener(uncached.clone(), cache, listener);
+        Upstream { uncached, conn, watched: Mutex::default() }
     }
 
     fn watched(&self) -> MutexGuard<'_, Watched> {
@@ -112,7 +112,7 @@ impl Upstream {
     }
 
     /// Remembers the state of a watched node that a client sees.
-    pub(super) fn saw(&self, path: &str, stat: Option<Stat>) {
+    pub(super) fn record_stat(&self, path: &str, stat: Option<Stat>) {
         let Watched { watches, seen } = &mut *self.watched();
         if !watches.is_watched(path) {
             return;
@@ -126,7 +126,7 @@ impl Upstream {
     }
 
     /// Removes all watches of a client, and returns them.
-    pub(super) fn end(&self, client: i64) -> Vec<Earlier> {
+    pub(super) fn remove_watches(&self, client: i64) -> Vec<SavedWatch> {
         let Watched { watches, seen } = &mut *self.watched();
         let ended = watches.end(client).into_iter();
         ended
@@ -151,7 +151,7 @@ impl Upstream {
     }
 
     /// The watched nodes at and below `root`, with the states that clients have seen.
-    pub(super) fn seen(&self, root: &ZkPath) -> Vec<(ZkPath, Option<Stat>)> {
+    pub(super) fn recorded_stats(&self, root: &ZkPath) -> Vec<(ZkPath, Option<Stat>)> {
         let watched = self.watched();
         let paths =
             watched.seen.iter().filter_map(|(path, stat)| Some((ZkPath::new(path).ok()?, *stat)));
@@ -159,7 +159,7 @@ impl Upstream {
     }
 
     /// Returns the clients with persistent watches at, above or below `root`.
-    pub(super) fn persistent(&self, root: &ZkPath) -> BTreeSet<i64> {
+    pub(super) fn persistent_watchers(&self, root: &ZkPath) -> BTreeSet<i64> {
         let watched = self.watched();
         let concerned = watched.watches.persistent().filter(|(path, _)| {
             ZkPath::new(path).is_ok_and(|path| path.is_in(root) || root.is_in(&path))

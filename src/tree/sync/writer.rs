@@ -10,10 +10,10 @@ use crate::node::{Acl, CreateOptions, Perms, Version};
 use crate::path::ZkPath;
 use crate::request::{Multi, MultiOp, MultiReply};
 use crate::tree::batch::{Batch, counter_step};
-use crate::tree::{Entry, IN_FLIGHT, ensure_path};
+use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
 
-/// How many access lists wait to be set, and how many results of probes are remembered.
-const ACLS: usize = 1000;
+/// The maximum number of queued access lists, and of cached results of `missing_rights`.
+const MAX_ACLS: usize = 1000;
 
 /// Sends writes and reports each `Step` once it is confirmed. In a dry run, it only reports.
 pub(super) struct Writer<'a> {
@@ -26,6 +26,7 @@ pub(super) struct Writer<'a> {
     sent: VecDeque<(Pending<Vec<MultiReply>>, Vec<Step>)>,
     /// Access lists to set. They wait for all earlier writes, which they may forbid.
     acls: Vec<(ZkPath, Vec<Acl>)>,
+    /// The cached results of `missing_rights`, by access list.
     missing_rights: HashMap<Vec<Acl>, Option<Acl>>,
 }
 
@@ -55,25 +56,26 @@ impl<'a> Writer<'a> {
         if !self.dry_run {
             self.push([op]).await?;
         }
-        self.completes(step);
+        self.report_when_confirmed(step);
         Ok(())
     }
 
     pub(super) async fn raise_counter(&mut self, path: &ZkPath, by: u32) -> Result<(), Error> {
-        // The list of cells is no node.
+        // `/zk` may be the virtual list of cells, which has no counter.
         if by == 0 || (*path == "/zk" && self.conn.session(path).await.is_err()) {
             return Ok(());
         }
         if !self.dry_run {
-            // If an earlier batch fails, its nodes are created later and raise the counter once more.
-            self.wait_until(0).await?;
+            // Earlier creates must be confirmed first. If they fail and a later run repeats them, the
+            // counter would end up too high.
+            self.await_replies(0).await?;
             for _ in 0..by {
                 if self.push(counter_step(path)).await? {
-                    self.wait_until(0).await?;
+                    self.await_replies(0).await?;
                 }
             }
         }
-        self.completes(Step::CounterRaised(path.clone(), by));
+        self.report_when_confirmed(Step::CounterRaised(path.clone(), by));
         Ok(())
     }
 
@@ -82,7 +84,7 @@ impl<'a> Writer<'a> {
             true => self.report(Step::AclSet(path)),
             false => self.acls.push((path, acl)),
         }
-        if self.acls.len() < ACLS { Ok(()) } else { self.flush().await }
+        if self.acls.len() < MAX_ACLS { Ok(()) } else { self.flush().await }
     }
 
     /// Adds the entries of `acl` to the list of `node`, because the next writes may need them.
@@ -133,7 +135,7 @@ impl<'a> Writer<'a> {
                 Ok(_) => return Err(Error::unexpected_reply(VERB, path)),
             }
         }
-        if self.missing_rights.len() == ACLS {
+        if self.missing_rights.len() == MAX_ACLS {
             self.missing_rights.clear();
         }
         self.missing_rights.insert(acl.to_vec(), missing.clone());
@@ -143,7 +145,7 @@ impl<'a> Writer<'a> {
     /// Sends everything, and waits for the replies.
     pub(super) async fn flush(&mut self) -> Result<(), Error> {
         self.send();
-        self.wait_until(0).await?;
+        self.await_replies(0).await?;
         let conn = self.conn;
         let acls =
             self.acls.drain(..).map(|(path, acl)| (conn.set_acl(&path, acl, Version::Any), path));
@@ -154,17 +156,18 @@ impl<'a> Writer<'a> {
         done
     }
 
-    fn completes(&mut self, step: Step) {
+    /// Reports `step` once the current batch is confirmed, or at once in a dry run.
+    fn report_when_confirmed(&mut self, step: Step) {
         if self.dry_run { self.report(step) } else { self.steps.push(step) }
     }
 
-    /// Adds `ops` to one batch. Returns whether the batch before was sent for that.
+    /// Adds `ops` to one batch. Returns whether the previous batch was sent to make room.
     async fn push<const N: usize>(&mut self, ops: [MultiOp; N]) -> Result<bool, Error> {
         let cell = |ops: &[MultiOp]| Cells::cell_of(ops.first()?.path()).ok();
-        let is_full = !self.batch.takes(&ops) || cell(&self.batch.ops) != cell(&ops);
+        let is_full = !self.batch.can_add(&ops) || cell(&self.batch.ops) != cell(&ops);
         if is_full {
             self.send();
-            self.wait_until(IN_FLIGHT).await?;
+            self.await_replies(MAX_IN_FLIGHT).await?;
         }
         self.batch.extend(ops);
         Ok(is_full)
@@ -177,10 +180,12 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Waits until `left` batches are unanswered. After an error it waits for all, and drops unsent writes.
-    async fn wait_until(&mut self, left: usize) -> Result<(), Error> {
+    /// Waits until at most `max_pending` batches are unanswered.
+    ///
+    /// After an error, waits for all batches and drops the unsent writes.
+    async fn await_replies(&mut self, max_pending: usize) -> Result<(), Error> {
         let mut done = Ok(());
-        while (self.sent.len() > left || done.is_err())
+        while (self.sent.len() > max_pending || done.is_err())
             && let Some((reply, steps)) = self.sent.pop_front()
         {
             done = done.and(reply.await.map(|_| steps.into_iter().for_each(&mut *self.report)));

@@ -5,7 +5,7 @@ fn node(czxid: i64, mzxid: i64) -> Option<Node> {
     Some(Node { stat: Stat { czxid, mzxid, ..Stat::default() }, data: "x".into() })
 }
 
-fn news(nodes: &[(&str, Option<Node>)]) -> News {
+fn news(nodes: &[(&str, Option<Node>)]) -> Updates {
     let node = |(path, node): &(&str, Option<Node>)| (ZkPath::new(path).unwrap(), node.clone());
     let mut news = nodes.iter().map(node).collect();
     sort(&mut news);
@@ -49,7 +49,7 @@ fn nodes_that_were_not_found_are_deleted() {
     let mut nodes = Nodes::default();
     nodes.update(news(&[("/a", node(1, 1)), ("/b", node(2, 2))]));
     let mut all = news(&[("/b", node(2, 2))]);
-    nodes.complete(&mut all);
+    nodes.mark_missing_as_deleted(&mut all);
     assert_eq!(shown(nodes.update(all)), ["-/a"]);
 }
 

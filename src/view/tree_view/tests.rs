@@ -61,14 +61,14 @@ async fn a_slow_reader_starts_again() {
     let (mut changes, mut nodes) = (view.changes(), BTreeMap::new());
     changes.next().await.unwrap().apply(&mut nodes);
     // Each change is a message of its own, because the view reads in between.
-    for number in 0..BATCHES + 10 {
+    for number in 0..MAX_QUEUED_BATCHES + 10 {
         conn.set("/a", number.to_string(), Version::Any).await.unwrap();
         while view.get("/a").unwrap().data != number.to_string() {
             tokio::task::yield_now().await;
         }
     }
     let mut resets = 0;
-    let newest = (BATCHES + 9).to_string();
+    let newest = (MAX_QUEUED_BATCHES + 9).to_string();
     while nodes.get("/a").is_none_or(|node: &Node| node.data != newest) {
         let change = changes.next().await.unwrap();
         resets += usize::from(matches!(change, Change::Reset(_)));

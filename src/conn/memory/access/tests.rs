@@ -1,12 +1,12 @@
 use super::*;
 
 fn digest(secret: &str) -> Identity {
-    Identity::prove("digest", secret).unwrap()
+    Identity::authenticate("digest", secret).unwrap()
 }
 
 #[test]
 fn acls_are_refused_as_by_servers() {
-    let own = [Identity::here()];
+    let own = [Identity::localhost()];
     let id = |scheme, id| vec![Acl::new(Perms::ALL, scheme, id)];
     for good in [
         id("world", "anyone"),
@@ -36,7 +36,7 @@ fn acls_are_refused_as_by_servers() {
 
 #[test]
 fn auth_stands_for_every_authenticated_identity() {
-    let own = [Identity::here(), digest("a:1"), digest("b:2")];
+    let own = [Identity::localhost(), digest("a:1"), digest("b:2")];
     let list = [Acl::creator(Perms::READ), Acl::creator(Perms::READ)];
     let fixed = fix_up(&list, &own, false).unwrap();
     assert_eq!(*fixed, [Acl::digest(Perms::READ, "a", "1"), Acl::digest(Perms::READ, "b", "2")]);
@@ -45,7 +45,7 @@ fn auth_stands_for_every_authenticated_identity() {
 #[test]
 fn one_of_the_wanted_permissions_is_enough() {
     let acl = [Acl::digest(Perms::ADMIN, "a", "1"), Acl::new(Perms::WRITE, "ip", "127.0.0.0/8")];
-    let me = [Identity::here()];
+    let me = [Identity::localhost()];
     assert!(allows(&acl, Perms::WRITE, &me));
     assert!(!allows(&acl, Perms::READ | Perms::ADMIN, &me));
     assert!(allows(&acl, Perms::READ | Perms::ADMIN, &[digest("a:1")]));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 
 use super::{Inner, Link, LinkState};
-use crate::conn::owned_node::Caller;
+use crate::conn::owned_node::CallbackConn;
 use crate::conn::{Pending, outcome};
 use crate::error::ErrorKind;
 use crate::request::Request;
@@ -16,7 +16,7 @@ use crate::session::SessionState;
 impl Link {
     /// Ends the session, also while the link is broken.
     pub(super) fn end_session(&self, inner: &mut Inner) {
-        self.quorum.state().end(inner.session.id(), SessionState::Expired);
+        self.quorum.state().end_session(inner.session.id(), SessionState::Expired);
         if let LinkState::Lost(client) = &mut inner.state
             && let Some(client) = client.take()
         {
@@ -24,31 +24,33 @@ impl Link {
         }
     }
 
-    /// Breaks the link, and restores it at once unless that is refused.
-    pub(in crate::conn::memory) fn break_off(&self, inner: &mut Inner) -> bool {
+    /// Breaks the link, and restores it at once unless `Faults::refusing` is set.
+    ///
+    /// Returns `false` if the link was not up.
+    pub(in crate::conn::memory) fn disconnect(&self, inner: &mut Inner) -> bool {
         if !matches!(inner.state, LinkState::Up) {
             return false;
         }
         inner.state = LinkState::Lost(self.quorum.state().disconnect(inner.session.id()));
         for it in std::mem::take(&mut inner.delayed) {
-            inner.put_back(it.seq, it.job);
+            inner.requeue(it.seq, it.job);
         }
         if !inner.faults.refusing {
-            self.attach(inner);
+            self.reconnect(inner);
         }
         true
     }
 
     /// Restores the link.
-    pub(in crate::conn::memory) fn attach(&self, inner: &mut Inner) {
+    pub(in crate::conn::memory) fn reconnect(&self, inner: &mut Inner) {
         let LinkState::Lost(client) = &mut inner.state else { return };
         let client = client.take();
         inner.state = LinkState::Up;
         // Delayed events are delivered with the changes that were missed.
-        self.events.release();
+        self.events.flush();
         let session = inner.session.id();
-        let over = client.and_then(|it| self.quorum.state().reconnect(session, it).err());
-        if let Some(client) = over {
+        let expired = client.and_then(|it| self.quorum.state().reconnect(session, it).err());
+        if let Some(client) = expired {
             client.end(SessionState::Expired);
             inner.count_end();
         }
@@ -60,18 +62,19 @@ impl Link {
         let mut unresolved = std::mem::take(&mut inner.unresolved);
         unresolved.retain(|_, job| job.is_needed());
         if !unresolved.is_empty() && inner.session.state().is_over() {
-            self.open_next(inner);
+            self.open_next_session(inner);
         }
         let (quorum, session) = (self.quorum.clone(), inner.session.id());
-        let reader = Caller(Arc::new(move |request: Request| {
+        let reader = CallbackConn(Arc::new(move |request: Request| {
             Pending::ready(quorum.state().execute(session, &request.op, &request.path))
         }));
         for (seq, job) in unresolved {
             // Never pending: the quorum answers at once.
-            let outcome = outcome::resolve(&reader, &job.request, job.before).now_or_never();
-            let broke = || Err(job.request.error(ErrorKind::ConnectionLoss));
-            let outcome = outcome.unwrap_or_else(broke);
-            inner.latest = inner.latest.max(outcome.as_ref().map_or(0, outcome::Outcome::latest));
+            let outcome = outcome::resolve(&reader, &job.request, job.zxid_before).now_or_never();
+            let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
+            let outcome = outcome.unwrap_or_else(connection_loss);
+            inner.last_zxid =
+                inner.last_zxid.max(outcome.as_ref().map_or(0, outcome::Outcome::max_zxid));
             inner.waiting.extend(job.resolved(outcome).map(|job| (seq, job)));
         }
     }
@@ -91,7 +94,7 @@ impl Link {
         }
         match before {
             LinkState::Up => {
-                self.quorum.state().end(inner.session.id(), SessionState::Closed);
+                self.quorum.state().end_session(inner.session.id(), SessionState::Closed);
             }
             // The quorum ends the session by its timeout.
             LinkState::Lost(Some(client)) => client.end(SessionState::Closed),
@@ -103,8 +106,8 @@ impl Link {
 impl Inner {
     /// Counts the end of the session, once.
     pub(in crate::conn::memory) fn count_end(&mut self) {
-        if self.ended != self.session.id() {
-            self.ended = self.session.id();
+        if self.counted_session != self.session.id() {
+            self.counted_session = self.session.id();
             self.counts.ended += 1;
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::super::access::{self, Identity};
-use super::super::lives::Life;
+use super::super::expiry::Lifetime;
 use super::super::quorum::MemoryQuorum;
 use super::super::state::State;
 use super::super::transaction::Transaction;
@@ -25,7 +25,7 @@ use crate::wire::{
 };
 
 /// The longest time to live: servers store it in five bytes.
-const LONGEST_TTL: i64 = (1 << 40) - 1;
+const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
 
 /// The session and the identities of the client that sent a request.
 struct Caller {
@@ -36,7 +36,7 @@ struct Caller {
 impl MemoryQuorum {
     /// Answers the payload of a request. The reply is in `out` when this returns.
     pub(crate) fn answer(&self, from: Attached, mut payload: Bytes, out: &Outbox) {
-        let Some((xid, op)) = header(&mut payload) else { return out.end(End::Now) };
+        let Some((xid, op)) = read_header(&mut payload) else { return out.end(End::Now) };
         let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let request = known.map(|op| Request::decode_start(op, payload));
         let mut state = self.state();
@@ -45,7 +45,7 @@ impl MemoryQuorum {
         // The session has ended, or has moved to another connection.
         let Some(client) = state.served.client(from) else { return out.end(End::Now) };
         if !matches!(known, Some(OpCode::Auth | OpCode::Sasl)) {
-            client.heard = now;
+            client.last_request = now;
         }
         let Some(link) = client.link.as_mut() else { return out.end(End::Now) };
         link.received += 1;
@@ -73,7 +73,7 @@ impl MemoryQuorum {
                 }
             },
             Some(Ok(Request::CloseSession {})) => {
-                // Its own events come before the reply, and nothing after it.
+                // Events for the session's ephemeral nodes come before the reply, and nothing after it.
                 let closed = state.close(&caller);
                 out.reply(xid, state.zxid, &Ok(closed));
                 out.end(End::WhenSent);
@@ -87,7 +87,7 @@ impl MemoryQuorum {
 }
 
 /// The xid and the operation at the start of a request.
-fn header(payload: &mut Bytes) -> Option<(i32, i32)> {
+fn read_header(payload: &mut Bytes) -> Option<(i32, i32)> {
     let head = payload.split_to_checked(8)?;
     let (xid, op) = head.split_at_checked(4)?;
     Some((i32::from_be_bytes(xid.try_into().ok()?), i32::from_be_bytes(op.try_into().ok()?)))
@@ -105,8 +105,8 @@ impl SplitChecked for Bytes {
 
 impl State {
     fn close(&mut self, caller: &Caller) -> Response {
-        let paths: Vec<ZkPath> = self.tree.lives.ephemerals(caller.session).cloned().collect();
-        self.end_nodes(&paths);
+        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(caller.session).cloned().collect();
+        self.delete_nodes(&paths);
         self.served.watches.end(caller.session);
         self.served.clients.remove(&caller.session);
         Response::CloseSession {}
@@ -132,7 +132,7 @@ impl State {
             proved.push(Identity::superuser());
         }
         if let Some(link) = self.served.link(from) {
-            link.add(proved);
+            link.add_identities(proved);
         }
         Ok(Response::Auth {})
     }
@@ -146,7 +146,7 @@ impl State {
         let link = self.served.link(from).ok_or(ErrorCode::AUTH_FAILED)?;
         let token = token.0.as_deref().unwrap_or_default();
         let answer = match link.nonce.take() {
-            // Servers complete one exchange.
+            // Servers allow only one successful exchange per connection.
             None if link.identities.iter().any(|known| known.scheme == "sasl") => {
                 return Err(ErrorCode::AUTH_FAILED);
             }
@@ -157,7 +157,7 @@ impl State {
             Some(nonce) => {
                 let checked = sasl::check(&String::from_utf8_lossy(token), &nonce, &users);
                 let (user, proof) = checked.ok_or(ErrorCode::AUTH_FAILED)?;
-                link.add(vec![Identity { scheme: "sasl", id: user }]);
+                link.add_identities(vec![Identity { scheme: "sasl", id: user }]);
                 proof
             }
         };
@@ -177,7 +177,7 @@ impl State {
                 if found == Err(ErrorCode::NO_AUTH) && self.exists_needs_read() {
                     return Err(ErrorCode::NO_AUTH);
                 }
-                // Also on a node that does not exist.
+                // `exists` also leaves a watch on a node that does not exist.
                 self.watch_if(watch, caller, &path, Kinds::DATA)?;
                 let stat = self.tree.get(or_root(&path)).map(Record::stat);
                 Response::Exists { stat: stat.ok_or(ErrorCode::NO_NODE)? }
@@ -210,12 +210,12 @@ impl State {
                 self.readable(caller, &path)?;
                 let below = format!("{}/", path.trim_end_matches('/'));
                 let below = self.tree.nodes.keys().filter(|path| path.as_str().starts_with(&below));
-                // The root is below itself by text.
+                // The path `/` starts with its own prefix, but is not its own descendant.
                 let total = below.count() - usize::from(or_root(&path) == "/");
                 Response::GetAllChildrenNumber { total: i32::try_from(total).unwrap_or(i32::MAX) }
             }
             Request::GetEphemerals { prefix } => {
-                let own = self.tree.lives.ephemerals(caller.session).map(ZkPath::as_str);
+                let own = self.tree.expiry.ephemerals(caller.session).map(ZkPath::as_str);
                 let paths = own.filter(|path| path.starts_with(&prefix)).map(String::from);
                 Response::GetEphemerals { paths: paths.collect() }
             }
@@ -247,11 +247,11 @@ impl State {
                 had.then_some(Response::RemoveWatches {}).ok_or(ErrorCode::NO_WATCHER)?
             }
             Request::SetWatches { relative_zxid, data, exist, child } => {
-                self.watch_again(caller, relative_zxid, data, exist, child)?;
+                self.restore_watches(caller, relative_zxid, data, exist, child)?;
                 Response::SetWatches {}
             }
             Request::SetWatches2 { relative_zxid, data, exist, child, persistent, recursive } => {
-                self.watch_again(caller, relative_zxid, data, exist, child)?;
+                self.restore_watches(caller, relative_zxid, data, exist, child)?;
                 for (paths, kinds) in
                     [(persistent, Kinds::PERSISTENT), (recursive, Kinds::RECURSIVE)]
                 {
@@ -264,8 +264,8 @@ impl State {
             Request::SetAcl { path, acl, version } => {
                 self.write_as(&caller.identities, caller.session, |writes| {
                     let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
-                    let stat = writes.set_acl(&path, &entries(acl), expected(version));
-                    Ok(Response::SetAcl { stat: stat.map_err(code)? })
+                    let stat = writes.set_acl(&path, &acl_entries(acl), expected_version(version));
+                    Ok(Response::SetAcl { stat: stat.map_err(error_code)? })
                 })?
             }
             Request::Multi { ops } => self.multi_reply(caller, ops)?,
@@ -277,7 +277,7 @@ impl State {
                     return Err(ErrorCode::MARSHALLING);
                 }
                 let reads = ops.0.into_iter().map(|op| match op {
-                    // It leaves no watch.
+                    // A read in a multi-read leaves no watch.
                     Request::GetData { path, .. } => {
                         self.reply(caller, Request::GetData { path, watch: false })
                     }
@@ -298,13 +298,15 @@ impl State {
                 {
                     return Err(ErrorCode::QUOTA_EXCEEDED);
                 }
-                self.write_as(&caller.identities, caller.session, |writes| step(writes, write))?
+                self.write_as(&caller.identities, caller.session, |writes| {
+                    apply_write(writes, write)
+                })?
             }
         })
     }
 
     fn multi_reply(&mut self, caller: &Caller, ops: MultiRequest) -> Result<Response, ErrorCode> {
-        // Before 3.8.2, a multi took all creates for the same operation.
+        // Before 3.8.2, a multi treated `create2` as `create`, which returns no stat.
         let has_create2 = self.version >= [3, 8, 2];
         let is_malformed = |op: &Request| match op {
             Request::GetData { .. } | Request::GetChildren { .. } => true,
@@ -322,7 +324,8 @@ impl State {
         let done = self.write_as(&caller.identities, caller.session, |writes| {
             let steps = ops.0.into_iter().enumerate().map(|(index, op)| {
                 let op = match op {
-                    // Here, the flags say what to create, and a time to live does not.
+                    // In a multi, `flags` decide the kind of node, not the opcode: 4 is a container, 5 and 6
+                    // have a TTL.
                     Request::Create { path, data, acl, flags: 4 }
                     | Request::Create2 { path, data, acl, flags: 4 }
                     | Request::CreateTtl { path, data, acl, flags: 4, .. } => {
@@ -345,7 +348,7 @@ impl State {
                     }
                     op => op,
                 };
-                let made = step(writes, op).map_err(|error| (index, error))?;
+                let made = apply_write(writes, op).map_err(|error| (index, error))?;
                 Ok(match made {
                     Response::Create2 { path, .. } if !has_create2 => Response::Create { path },
                     Response::CreateContainer { path, stat }
@@ -394,7 +397,7 @@ impl State {
     }
 
     /// Sets the watches of an earlier connection again. Those that have missed a change fire at once.
-    fn watch_again(
+    fn restore_watches(
         &mut self,
         caller: &Caller,
         since: i64,
@@ -402,7 +405,7 @@ impl State {
         exist: Vec<String>,
         child: Vec<String>,
     ) -> Result<(), ErrorCode> {
-        let lists: [(Vec<String>, Kinds, Missed); 3] = [
+        let lists: [(Vec<String>, Kinds, MissedEvent); 3] = [
             (data, Kinds::DATA, |stat, since| match stat {
                 None => Some(EventKind::Deleted),
                 Some(stat) => (stat.mzxid > since).then_some(EventKind::DataChanged),
@@ -431,40 +434,40 @@ impl State {
 }
 
 /// A function that returns the event that a watch has missed, given the current stat and the last seen zxid.
-type Missed = fn(Option<Stat>, i64) -> Option<EventKind>;
+type MissedEvent = fn(Option<Stat>, i64) -> Option<EventKind>;
 
 /// Applies one write request within the transaction `writes`.
-fn step(writes: &mut Transaction<'_>, request: Request) -> Result<Response, ErrorCode> {
+fn apply_write(writes: &mut Transaction<'_>, request: Request) -> Result<Response, ErrorCode> {
     Ok(match request {
         Request::Create { path, data, acl, flags } => {
-            let (path, _) = create(writes, &path, data, acl, mode(flags, -1)?, None)?;
+            let (path, _) = create(writes, &path, data, acl, create_mode(flags, -1)?, None)?;
             Response::Create { path }
         }
         Request::Create2 { path, data, acl, flags } => {
-            let (path, stat) = create(writes, &path, data, acl, mode(flags, -1)?, None)?;
+            let (path, stat) = create(writes, &path, data, acl, create_mode(flags, -1)?, None)?;
             Response::Create2 { path, stat }
         }
         Request::CreateContainer { path, data, acl, flags } => {
-            let life = Some(Life::Container);
-            let (path, stat) = create(writes, &path, data, acl, mode(flags, -1)?, life)?;
+            let lifetime = Some(Lifetime::Container);
+            let (path, stat) = create(writes, &path, data, acl, create_mode(flags, -1)?, lifetime)?;
             Response::CreateContainer { path, stat }
         }
         Request::CreateTtl { path, data, acl, flags, ttl } => {
-            let (path, stat) = create(writes, &path, data, acl, mode(flags, ttl)?, None)?;
+            let (path, stat) = create(writes, &path, data, acl, create_mode(flags, ttl)?, None)?;
             Response::CreateTtl { path, stat }
         }
         Request::Delete { path, version } => {
-            writes.delete(&path, expected(version)).map_err(code)?;
+            writes.delete(&path, expected_version(version)).map_err(error_code)?;
             Response::Delete {}
         }
         Request::SetData { path, data, version } => {
             let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
-            let stat = writes.set(&path, data, expected(version)).map_err(code)?;
+            let stat = writes.set(&path, data, expected_version(version)).map_err(error_code)?;
             Response::SetData { stat }
         }
         Request::Check { path, version } => {
             let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
-            writes.check(&path, expected(version)).map_err(code)?;
+            writes.check(&path, expected_version(version)).map_err(error_code)?;
             Response::Check { stat: Stat::default() }
         }
         _ => return Err(ErrorCode::UNIMPLEMENTED),
@@ -477,27 +480,27 @@ fn create(
     data: Option<Bytes>,
     acl: Option<Vec<Acl>>,
     mode: Mode,
-    life: Option<Life>,
+    lifetime: Option<Lifetime>,
 ) -> Result<(String, Stat), ErrorCode> {
-    let life = life.unwrap_or_else(|| Life::of(mode, writes.session));
-    let made = writes.create_with(path, data, &entries(acl), life, mode.is_sequential());
-    let (path, stat) = made.map_err(code)?;
+    let lifetime = lifetime.unwrap_or_else(|| Lifetime::of(mode, writes.session));
+    let made = writes.create_with(path, data, &acl_entries(acl), lifetime, mode.is_sequential());
+    let (path, stat) = made.map_err(error_code)?;
     Ok((path.as_str().to_string(), stat))
 }
 
-fn entries(acl: Option<Vec<Acl>>) -> Vec<node::Acl> {
+fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<node::Acl> {
     acl.unwrap_or_default().into_iter().map(node::Acl::from).collect()
 }
 
 /// The mode that `flags` and a time to live in milliseconds mean. -1 is no time to live.
-fn mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
+fn create_mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
     let is_ttl = matches!(flags, 5 | 6);
-    if is_ttl && !(1..=LONGEST_TTL).contains(&ttl) || !is_ttl && ttl >= 0 {
+    if is_ttl && !(1..=MAX_TTL_MILLIS).contains(&ttl) || !is_ttl && ttl >= 0 {
         return Err(ErrorCode::BAD_ARGUMENTS);
     }
     let ttl = Duration::from_millis(ttl.try_into().unwrap_or_default());
     Ok(match flags {
-        // The operation makes a container, not the flag 4.
+        // Only the opcode `createContainer` makes a container. The flag 4 alone does not.
         0 | 4 => Mode::Persistent,
         1 => Mode::Ephemeral,
         2 => Mode::PersistentSequential,
@@ -508,7 +511,7 @@ fn mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
     })
 }
 
-fn expected(version: i32) -> Version {
+fn expected_version(version: i32) -> Version {
     if version == -1 { Version::Any } else { Version::Exact(version) }
 }
 
@@ -526,7 +529,7 @@ fn or_root(path: &str) -> &str {
 }
 
 /// Converts the error of a write to its wire code.
-fn code(err: Error) -> ErrorCode {
+fn error_code(err: Error) -> ErrorCode {
     match err.kind() {
         ErrorKind::NoNode => ErrorCode::NO_NODE,
         ErrorKind::NoAuth => ErrorCode::NO_AUTH,

@@ -18,10 +18,10 @@ pub(super) fn check(answer: &str, nonce: &str, users: &[Secret]) -> Option<(Stri
     let known = users
         .iter()
         .find(|known| known.expose().split_once(':').is_some_and(|(known, _)| known == user))?;
-    let is_ours = field(answer, "realm")? == REALM && field(answer, "nonce")? == nonce;
+    let matches_challenge = field(answer, "realm")? == REALM && field(answer, "nonce")? == nonce;
     let is_proved = proof(answer, known, "AUTHENTICATE")? == field(answer, "response")?;
     let rspauth = proof(answer, known, "")?;
-    (is_ours && is_proved).then(|| (user, format!("rspauth={rspauth}")))
+    (matches_challenge && is_proved).then(|| (user, format!("rspauth={rspauth}")))
 }
 
 /// The hash that proves knowledge of the password in `credential`, which is `user:password`.
@@ -30,14 +30,14 @@ fn proof(answer: &str, credential: &Secret, method: &str) -> Option<String> {
     let (user, password) = credential.expose().split_once(':')?;
     let (nonce, cnonce) = (field("nonce")?, field("cnonce")?);
     let secret = md5::compute(format!("{user}:{}:{password}", field("realm")?));
-    let mut first = secret.to_vec();
-    first.extend(format!(":{nonce}:{cnonce}").bytes());
-    if let Some(other) = field("authzid") {
-        first.extend(format!(":{other}").bytes());
+    let mut a1 = secret.to_vec();
+    a1.extend(format!(":{nonce}:{cnonce}").bytes());
+    if let Some(authzid) = field("authzid") {
+        a1.extend(format!(":{authzid}").bytes());
     }
-    let second = format!("{method}:{}", field("digest-uri")?);
-    let mut text = format!("{:x}:{nonce}:{}:{cnonce}:", md5::compute(first), field("nc")?);
-    let _ = write!(text, "{}:{:x}", field("qop").unwrap_or("auth".into()), md5::compute(second));
+    let a2 = format!("{method}:{}", field("digest-uri")?);
+    let mut text = format!("{:x}:{nonce}:{}:{cnonce}:", md5::compute(a1), field("nc")?);
+    let _ = write!(text, "{}:{:x}", field("qop").unwrap_or("auth".into()), md5::compute(a2));
     Some(format!("{:x}", md5::compute(text)))
 }
 

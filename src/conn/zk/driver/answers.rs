@@ -9,43 +9,43 @@ use crate::error::{Error, ErrorKind};
 use crate::node::{Stat, Version};
 use crate::request::{MultiOp, Op, ReadReply, Reply};
 
-/// How often a read is repeated if the node changed while its watch was set.
-const REREADS: u32 = 3;
+/// The limit for repeats of a read whose node changed while its watch was set.
+const MAX_REREADS: u32 = 3;
 
 impl Driver {
-    pub(super) fn signal(&mut self, signal: Signal) {
+    pub(super) fn handle_signal(&mut self, signal: Signal) {
         match signal {
-            Signal::Answered { seq, sent, answer } => self.answered(seq, sent, answer),
-            Signal::Then(handler) => handler(self),
+            Signal::Answered { seq, sent, answer } => self.on_answer(seq, sent, answer),
+            Signal::Callback(handler) => handler(self),
         }
     }
 
-    fn answered(&mut self, seq: u64, sent: Deadline, answer: Result<Answer, Error>) {
+    fn on_answer(&mut self, seq: u64, sent: Deadline, answer: Result<Answer, Error>) {
         let Some(mut job) = self.sent.remove(&seq) else { return };
         if let Some(closing) = &mut self.closing {
-            closing.is_answered();
+            closing.extend_deadline();
         }
         let path = job.request.path.clone();
-        let list = job.request.op.list();
-        let fed = !job.state.watched && list.is_some();
+        let watch_kind = job.request.op.watch_kind();
+        let fed = !job.state.watched && watch_kind.is_some();
         let raced = fed && self.watches.feed_answered(&path, seq);
         if job.state.watched
             && !matches!(&answer, Ok(Answer { watcher: Some(_), .. }))
-            && let Some(list) = list
+            && let Some(watch_kind) = watch_kind
         {
-            self.watches.release(&path, list);
+            self.watches.release(&path, watch_kind);
         }
         match answer {
-            Ok(_) if raced && job.state.rereads < REREADS => {
+            Ok(_) if raced && job.state.rereads < MAX_REREADS => {
                 job.state.rereads += 1;
                 self.requeue(seq, job);
             }
             Ok(answer) => {
-                self.latest = self.latest.max(outcome::latest(&answer.reply));
+                self.last_zxid = self.last_zxid.max(outcome::max_zxid(&answer.reply));
                 if is_committed(&job.request.op)
-                    && let Some(alive) = &self.alive
+                    && let Some(live) = &self.live_session
                 {
-                    alive.sender.committed(sent);
+                    live.sender.committed(sent);
                 }
                 // If the caller has gone, the reply is dropped, and a watch in it is removed.
                 let mut reply = match job.request.op {
@@ -64,17 +64,17 @@ impl Driver {
                 job.answer(Ok(reply));
             }
             Err(err) => {
-                self.suspect |= err.kind() == ErrorKind::ConnectionLoss;
+                self.needs_reconnect |= err.kind() == ErrorKind::ConnectionLoss;
                 if matches!(job.request.op, Op::WatchTree) {
                     self.watches.tree_failed(&path);
                 }
-                self.failed(seq, job, err);
+                self.on_failure(seq, job, err);
             }
         }
     }
 
     /// Handles the failure of a sent call. `err` has no operation and path yet.
-    pub(super) fn failed(&mut self, seq: u64, mut job: Job, err: Error) {
+    pub(super) fn on_failure(&mut self, seq: u64, mut job: Job, err: Error) {
         let request = &job.request;
         if err.kind() == ErrorKind::ConnectionLoss {
             return match request.op.is_write() {
@@ -94,7 +94,7 @@ impl Driver {
             ErrorKind::InvalidAcl => {
                 Some("the server does not know a scheme or an id; auth needs credentials".into())
             }
-            ErrorKind::Unsupported => Some(needs(&request.op).into()),
+            ErrorKind::Unsupported => Some(required_version(&request.op).into()),
             ErrorKind::BadVersion => expected_version(&request.op, failed)
                 .map(|version| format!("expected version {version}")),
             _ => None,
@@ -137,7 +137,7 @@ fn is_committed(op: &Op) -> bool {
     }
 }
 
-/// The version that a write expects; for a multi, the operation that `failed`.
+/// The version that a write expects. For a multi, `failed` is the operation that failed.
 fn expected_version(op: &Op, failed: Option<&MultiOp>) -> Option<Version> {
     match (op, failed) {
         (Op::Set { version, .. } | Op::Delete { version } | Op::SetAcl { version, .. }, _)
@@ -154,7 +154,7 @@ fn expected_version(op: &Op, failed: Option<&MultiOp>) -> Option<Version> {
 }
 
 /// The stat of the node that a reply shows, if it exists.
-pub(super) fn seen_in(reply: &Reply) -> Option<Stat> {
+pub(super) fn stat_in(reply: &Reply) -> Option<Stat> {
     match reply {
         Reply::Node(node, _) => Some(node.stat),
         Reply::Children(children, _) => Some(children.stat),
@@ -163,8 +163,8 @@ pub(super) fn seen_in(reply: &Reply) -> Option<Stat> {
     }
 }
 
-/// Which version of ZooKeeper has an operation.
-fn needs(op: &Op) -> &'static str {
+/// The error detail that names the ZooKeeper version that `op` needs.
+fn required_version(op: &Op) -> &'static str {
     match op {
         Op::Create { .. } | Op::Multi(_) => "creates need ZooKeeper 3.5 or later",
         Op::WatchTree => "recursive watches need ZooKeeper 3.6 or later",

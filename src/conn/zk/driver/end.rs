@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Driver;
 use super::leases::Leases;
-use super::life::{Alive, Link};
+use super::life::{Link, LiveSession};
 use crate::conn::zk::queue::Job;
 use crate::conn::{CLOSE_TIMEOUT, Responder};
 use crate::deadline::Deadline;
@@ -17,23 +17,23 @@ use crate::reports;
 use crate::session::SessionState;
 
 /// The least time that a server gets to confirm the end of the session.
-const MIN_TIMEOUT: Duration = Duration::from_millis(100);
+const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long to try to end the session after all callers have been answered.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a connection that is being closed.
 pub(super) struct Closing {
-    pub(super) by: Deadline,
+    pub(super) deadline: Deadline,
     waiting: Vec<Responder<()>>,
 }
 
 impl Closing {
-    /// Extends the time for earlier calls, because the server answers.
-    pub(super) fn is_answered(&mut self) {
-        self.by = Deadline::after(CLOSE_TIMEOUT);
+    /// Gives the remaining calls more time. Called for each reply, because the server still answers.
+    pub(super) fn extend_deadline(&mut self) {
+        self.deadline = Deadline::after(CLOSE_TIMEOUT);
     }
 
-    pub(super) fn wait(&mut self, responder: Responder<()>) {
+    pub(super) fn add_waiter(&mut self, responder: Responder<()>) {
         self.waiting.push(responder);
     }
 }
@@ -43,9 +43,9 @@ impl Driver {
         if self.closing.is_some() {
             return;
         }
-        let by = Deadline::after(CLOSE_TIMEOUT);
-        self.closing = Some(Closing { by, waiting: Vec::new() });
-        self.check_by(by);
+        let deadline = Deadline::after(CLOSE_TIMEOUT);
+        self.closing = Some(Closing { deadline, waiting: Vec::new() });
+        self.schedule_timer(deadline);
         // Earlier calls are still sent, if there is a connection.
         if self.link.client().is_none() {
             self.refuse_queued();
@@ -59,7 +59,7 @@ impl Driver {
         let is_done = self.queue.is_empty()
             && self.unresolved.is_empty()
             && self.sent.values().all(Job::is_withdrawn);
-        is_done || closing.by.is_past() || self.link.client().is_none()
+        is_done || closing.deadline.is_past() || self.link.client().is_none()
     }
 
     fn refuse_queued(&mut self) {
@@ -72,26 +72,26 @@ impl Driver {
         self.refuse_queued();
         self.drain();
         for (seq, job) in std::mem::take(&mut self.sent) {
-            self.failed(seq, job, ErrorKind::ConnectionLoss.into());
+            self.on_failure(seq, job, ErrorKind::ConnectionLoss.into());
         }
         self.give_up_unresolved();
         // Watches are dropped before the session, so that they report its end.
         self.running.clear();
         self.watches.clear();
         self.leases = Leases::default();
-        let Some(by) = self.closing.as_ref().map(|closing| closing.by) else { return };
-        let (link, mut alive) = (std::mem::take(&mut self.link), self.alive.take());
-        let session = alive.as_ref().map(|alive| alive.session.clone());
-        let is_away = alive.is_some();
+        let Some(deadline) = self.closing.as_ref().map(|closing| closing.deadline) else { return };
+        let (link, mut live) = (std::mem::take(&mut self.link), self.live_session.take());
+        let session = live.as_ref().map(|live| live.session.clone());
+        let has_session = live.is_some();
         let end = async move {
             match link {
                 Link::Up(transport, _) => {
                     timeout(END_TIMEOUT, transport.close()).await.unwrap_or(false)
                 }
-                _ => !is_away,
+                _ => !has_session,
             }
         };
-        let late = sleep(by.remaining().max(MIN_TIMEOUT));
+        let late = sleep(deadline.remaining().max(MIN_CONFIRM_TIMEOUT));
         tokio::pin!(end, late);
         let mut is_late = false;
         // Meanwhile, calls are refused, and further calls of `close` wait for the same end.
@@ -99,10 +99,10 @@ impl Driver {
             tokio::select! {
                 confirmed = &mut end => break confirmed,
                 () = &mut late, if !is_late => is_late = true,
-                Some(command) = self.commands.recv() => self.command(command),
+                Some(command) = self.commands.recv() => self.handle_command(command),
             }
             if is_late {
-                self.is_over(alive.take());
+                self.finish_close(live.take());
             }
         };
         if let Some(session) = session {
@@ -110,18 +110,19 @@ impl Driver {
             // A process that exits after `close` still logs its last lines.
             reports::flush().await;
         }
-        self.is_over(alive);
+        self.finish_close(live);
         self.commands.close();
         while let Ok(command) = self.commands.try_recv() {
-            self.command(command);
+            self.handle_command(command);
         }
-        self.is_over(None);
+        self.finish_close(None);
     }
 
-    /// Answers all callers of `close`. A missing confirmation by the server is no error.
-    fn is_over(&mut self, alive: Option<Alive>) {
-        if let Some(alive) = alive {
-            alive.sender.set(SessionState::Closed);
+    /// Marks the session as closed and answers all callers of `close`, even without a confirmation by the
+    /// server.
+    fn finish_close(&mut self, live: Option<LiveSession>) {
+        if let Some(live) = live {
+            live.sender.set(SessionState::Closed);
         }
         let waiting = self.closing.iter_mut().flat_map(|closing| closing.waiting.drain(..));
         waiting.for_each(|responder| responder.send(Ok(())));

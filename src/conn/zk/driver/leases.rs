@@ -1,8 +1,8 @@
 //! Renews and ends the leases of a `ZkConn`. A lease proves until a deadline that a node and its session
 //! live.
 //!
-//! In every twelfth of the session timeout, one write checks all leased nodes. Each node is also
-//! watched, so a deletion ends its lease at once. Short leases cost neither.
+//! In every twelfth of the session timeout, one write checks all leased nodes. Each node is also watched, so
+//! a deletion ends its lease at once. A lease that is released soon needs neither a check nor a watch.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -24,15 +24,15 @@ use crate::path::ZkPath;
 use crate::request::{LeaseFrom, LeaveWatch, MultiOp, Op, Reply, Request};
 use crate::watch::EventKind;
 
-/// Renewals per session timeout.
-const RENEWALS: u32 = 12;
+/// How often leases are renewed within one session timeout.
+const RENEWALS_PER_TIMEOUT: u32 = 12;
 /// How long after its start a lease gets a watch.
-const WATCH_AFTER: Duration = Duration::from_millis(50);
+const WATCH_DELAY: Duration = Duration::from_millis(50);
 /// The longest time between two checks of deadlines. Timers stop while the machine is suspended;
 /// the clock of deadlines does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Nodes checked by one write, at most.
-const BATCH: usize = 1000;
+/// The limit for nodes that one renewal write checks.
+const MAX_CHECKS_PER_WRITE: usize = 1000;
 
 /// All leases of a session, and the schedule of their renewal.
 #[derive(Default)]
@@ -42,8 +42,8 @@ pub(super) struct Leases {
     /// When the next renewal is due.
     due: Option<Deadline>,
     /// Writes of the current renewal that are not answered.
-    under_way: usize,
-    watching: FuturesUnordered<BoxFuture<'static, (u64, Watched)>>,
+    in_flight: usize,
+    watching: FuturesUnordered<BoxFuture<'static, (u64, WatchOutcome)>>,
 }
 
 /// One lease on a node.
@@ -67,9 +67,9 @@ enum NodeWatch {
 }
 
 /// An event of the watch on a leased node.
-pub(super) enum Watched {
+pub(super) enum WatchOutcome {
     Gone,
-    /// The node, created by this transaction, has changed.
+    /// The node has changed. The number is its `czxid`.
     Changed(i64),
     Failed,
     Withdrawn,
@@ -89,12 +89,12 @@ impl Leases {
 
     /// Resets the state after the connection broke. The next connection renews at once.
     pub(super) fn disconnected(&mut self) {
-        self.under_way = 0;
+        self.in_flight = 0;
         self.due = None;
     }
 
     /// The next event of a watch on a leased node. Never resolves if there is no watch.
-    pub(super) async fn watched(&mut self) -> (u64, Watched) {
+    pub(super) async fn next_outcome(&mut self) -> (u64, WatchOutcome) {
         match self.watching.next().await {
             Some(watched) => watched,
             None => std::future::pending().await,
@@ -104,9 +104,9 @@ impl Leases {
 
 impl Driver {
     /// The reply to a request for a lease, if no server is needed.
-    pub(super) fn lease_at_once(&mut self, request: &Request) -> Option<Reply> {
+    pub(super) fn local_lease(&mut self, request: &Request) -> Option<Reply> {
         let Op::Lease { from, czxid } = request.op else { return None };
-        let session = self.alive.as_ref().map(|alive| alive.session.clone())?;
+        let session = self.live_session.as_ref().map(|live| live.session.clone())?;
         let sent = session.last_commit();
         match from {
             LeaseFrom::Nothing => {
@@ -114,7 +114,9 @@ impl Driver {
                 self.add_lease(&request.path, czxid, None, sender);
                 Some(Reply::Lease(lease))
             }
-            LeaseFrom::LastWrite if !sent.plus(session.timeout() / RENEWALS).is_past() => {
+            LeaseFrom::LastWrite
+                if !sent.plus(session.timeout() / RENEWALS_PER_TIMEOUT).is_past() =>
+            {
                 Some(self.lease(&request.path, czxid, sent))
             }
             LeaseFrom::LastWrite | LeaseFrom::Check => None,
@@ -123,14 +125,14 @@ impl Driver {
 
     /// Creates a lease on the node at `path`, based on a committed write that was sent at `sent`.
     pub(super) fn lease(&mut self, path: &ZkPath, czxid: Option<i64>, sent: Deadline) -> Reply {
-        let Some(alive) = &self.alive else { return Reply::Done };
-        let session = alive.session.clone();
-        let next = sent.plus(session.timeout() / RENEWALS);
+        let Some(live) = &self.live_session else { return Reply::Done };
+        let session = live.session.clone();
+        let next = sent.plus(session.timeout() / RENEWALS_PER_TIMEOUT);
         let until = session.valid_until();
         let (sender, lease) = Lease::channel(path.clone(), session, Some(until));
         self.add_lease(path, czxid, Some(sent), sender);
         self.leases.due = Some(self.leases.due.map_or(next, |due| due.min(next)));
-        self.check_by(next);
+        self.schedule_timer(next);
         Reply::Lease(lease)
     }
 
@@ -142,16 +144,16 @@ impl Driver {
         sender: LeaseSender,
     ) {
         self.leases.next_id += 1;
-        let (id, at) = (self.leases.next_id, Deadline::after(WATCH_AFTER));
+        let (id, at) = (self.leases.next_id, Deadline::after(WATCH_DELAY));
         let watch = NodeWatch::At(at);
         self.leases.entries.push(Entry { id, path: path.clone(), czxid, checked, sender, watch });
-        self.check_by(at);
+        self.schedule_timer(at);
     }
 
     /// Ends expired leases, renews the others when due, and watches new ones. Returns when to call
     /// it again.
     pub(super) fn check_leases(&mut self) -> Option<Deadline> {
-        self.lose(Loss::Unproven, |entry| {
+        self.end_leases_if(Loss::Unproven, |entry| {
             entry.sender.valid_until().is_some_and(Deadline::is_past)
         });
         self.leases.entries.retain(|entry| !entry.sender.is_released());
@@ -162,7 +164,7 @@ impl Driver {
         if self.leases.due.is_some_and(Deadline::is_past) {
             self.renew();
         }
-        if let Some(session) = self.alive.as_ref().map(|alive| alive.session.id()) {
+        if let Some(session) = self.live_session.as_ref().map(|live| live.session.id()) {
             self.watch_leases(session);
         }
         let entries = self.leases.entries.iter();
@@ -173,50 +175,57 @@ impl Driver {
             };
             entry.sender.valid_until().into_iter().chain(watch)
         });
-        let look = Deadline::after(CHECK_INTERVAL);
-        times.chain(self.leases.due).chain([look]).filter(|at| !at.is_past()).min().or(Some(look))
+        let next_check = Deadline::after(CHECK_INTERVAL);
+        times
+            .chain(self.leases.due)
+            .chain([next_check])
+            .filter(|at| !at.is_past())
+            .min()
+            .or(Some(next_check))
     }
 
     /// Checks all leased nodes, unless such a check is pending.
     pub(super) fn renew(&mut self) {
-        let Some(alive) = &self.alive else { return };
-        if self.leases.under_way > 0 || self.link.client().is_none() {
+        let Some(live) = &self.live_session else { return };
+        if self.leases.in_flight > 0 || self.link.client().is_none() {
             return;
         }
-        let gap = alive.session.timeout() / RENEWALS;
-        let (mut paths, mut next) = (Vec::new(), Deadline::after(gap));
+        let interval = live.session.timeout() / RENEWALS_PER_TIMEOUT;
+        let (mut paths, mut next) = (Vec::new(), Deadline::after(interval));
         for entry in &self.leases.entries {
             match entry.checked.filter(|_| !entry.sender.is_released()) {
-                // A new lease may end before its check arrives. Then the check would fail for all
-                // nodes.
-                Some(checked) if !checked.plus(gap / 2).is_past() => {
-                    next = next.min(checked.plus(gap))
+                // Skip a recently checked lease. A new one may be released before the check arrives, and its
+                // missing node would fail the whole multi.
+                Some(checked) if !checked.plus(interval / 2).is_past() => {
+                    next = next.min(checked.plus(interval))
                 }
                 Some(_) => paths.push(entry.path.clone()),
                 None => {}
             }
         }
         self.leases.due = Some(next);
-        for batch in paths.chunks(BATCH) {
-            self.leases.under_way += 1;
+        for batch in paths.chunks(MAX_CHECKS_PER_WRITE) {
+            self.leases.in_flight += 1;
             let (sent, paths) = (Deadline::now(), batch.to_vec());
             let check =
                 |path: &ZkPath| MultiOp::Check { path: path.clone(), version: Version::Any };
             let checks = Op::Multi(paths.iter().map(check).collect());
-            self.ask(checks, ZkPath::root(), move |driver, answer| {
+            self.send_internal(checks, ZkPath::root(), move |driver, answer| {
                 driver.renewed(sent, &paths, answer);
             });
         }
-        self.check_by(next);
+        self.schedule_timer(next);
     }
 
     fn renewed(&mut self, sent: Deadline, paths: &[ZkPath], answer: Result<Answer, Error>) {
-        self.leases.under_way = self.leases.under_way.saturating_sub(1);
-        let Some(session) = self.alive.as_ref().map(|alive| alive.session.clone()) else { return };
+        self.leases.in_flight = self.leases.in_flight.saturating_sub(1);
+        let Some(session) = self.live_session.as_ref().map(|live| live.session.clone()) else {
+            return;
+        };
         match answer {
             Ok(_) => {
-                if let Some(alive) = &self.alive {
-                    alive.sender.committed(sent);
+                if let Some(live) = &self.live_session {
+                    live.sender.committed(sent);
                 }
                 let until = session.valid_until();
                 let paths: HashSet<&ZkPath> = paths.iter().collect();
@@ -243,15 +252,15 @@ impl Driver {
 
     /// Ends the leases on the node at `path`.
     pub(super) fn end_leases(&mut self, path: &str, why: Loss) {
-        self.lose(why, |entry| entry.path.as_str() == path);
+        self.end_leases_if(why, |entry| entry.path.as_str() == path);
     }
 
     /// Ends leases. Reports the loss of those that were not released before.
-    fn lose(&mut self, why: Loss, is_lost: impl Fn(&Entry) -> bool) {
-        let session = self.alive.as_ref().map(|alive| &alive.session);
+    fn end_leases_if(&mut self, why: Loss, is_lost: impl Fn(&Entry) -> bool) {
+        let session = self.live_session.as_ref().map(|live| &live.session);
         for entry in self.leases.entries.extract_if(.., |entry| is_lost(entry)) {
             if !entry.sender.is_released() && entry.checked.is_some() {
-                self.report.hold_lost(session, &entry.path, why);
+                self.report.lease_lost(session, &entry.path, why);
             }
             entry.sender.lose(why);
         }
@@ -263,7 +272,7 @@ impl Driver {
         let entries = self.leases.entries.iter();
         let active = entries.filter(|entry| matches!(entry.watch, NodeWatch::Active { .. }));
         let mut watched: HashSet<ZkPath> = active.map(|entry| entry.path.clone()).collect();
-        let mut asked = Vec::new();
+        let mut to_watch = Vec::new();
         for entry in &mut self.leases.entries {
             if !matches!(entry.watch, NodeWatch::At(at) if at.is_past()) {
                 continue;
@@ -274,10 +283,10 @@ impl Driver {
             } else {
                 let (keep, withdrawn) = oneshot::channel();
                 entry.watch = NodeWatch::Active { _keep: keep };
-                asked.push((entry.id, entry.path.clone(), entry.czxid, withdrawn));
+                to_watch.push((entry.id, entry.path.clone(), entry.czxid, withdrawn));
             }
         }
-        for (id, path, czxid, withdrawn) in asked {
+        for (id, path, czxid, withdrawn) in to_watch {
             let mut request = Request::new(Op::Exists(LeaveWatch::Yes), path);
             request.session = Some(session);
             let (mut job, answer) = Job::new(request, None);
@@ -288,8 +297,8 @@ impl Driver {
                 async move {
                     tokio::select! {
                         biased;
-                        _ = withdrawn => (id, Watched::Withdrawn),
-                        watched = watch(answer, czxid) => (id, watched),
+                        _ = withdrawn => (id, WatchOutcome::Withdrawn),
+                        watched = await_change(answer, czxid) => (id, watched),
                     }
                 }
                 .boxed(),
@@ -298,46 +307,46 @@ impl Driver {
     }
 
     /// Ends the lease if its node is gone; otherwise sets the next watch.
-    pub(super) fn lease_watched(&mut self, id: u64, watched: Watched) {
-        let Some(session) = self.alive.as_ref().map(|alive| &alive.session) else { return };
+    pub(super) fn on_lease_watch(&mut self, id: u64, watched: WatchOutcome) {
+        let Some(session) = self.live_session.as_ref().map(|live| &live.session) else { return };
         let Some(entry) = self.leases.entries.iter_mut().find(|entry| entry.id == id) else {
             return;
         };
         let next = match watched {
-            Watched::Gone => {
+            WatchOutcome::Gone => {
                 let path = entry.path.clone();
                 return self.end_leases(path.as_str(), Loss::Deleted);
             }
-            Watched::Changed(czxid) => {
+            WatchOutcome::Changed(czxid) => {
                 entry.czxid = Some(czxid);
                 Deadline::now()
             }
-            Watched::Failed => Deadline::after(session.timeout() / 6),
-            Watched::Withdrawn => return,
+            WatchOutcome::Failed => Deadline::after(session.timeout() / 6),
+            WatchOutcome::Withdrawn => return,
         };
         entry.watch = NodeWatch::At(next);
-        self.check_by(next);
+        self.schedule_timer(next);
     }
 }
 
-/// Waits until the node created by `czxid` changes.
-async fn watch(answer: Pending<Reply>, czxid: Option<i64>) -> Watched {
+/// Waits for the watch in `answer` to fire. A node with another `czxid` counts as gone.
+async fn await_change(answer: Pending<Reply>, czxid: Option<i64>) -> WatchOutcome {
     match answer.await {
         Ok(Reply::Exists(Some(stat), Some(watch)))
             if czxid.is_none_or(|czxid| czxid == stat.czxid) =>
         {
             match watch.await.kind {
-                EventKind::Deleted => Watched::Gone,
+                EventKind::Deleted => WatchOutcome::Gone,
                 // The end of the session ends all leases.
-                EventKind::SessionEnded => Watched::Withdrawn,
-                _ => Watched::Changed(stat.czxid),
+                EventKind::SessionEnded => WatchOutcome::Withdrawn,
+                _ => WatchOutcome::Changed(stat.czxid),
             }
         }
-        Ok(_) => Watched::Gone,
+        Ok(_) => WatchOutcome::Gone,
         Err(err) if matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::Closed) => {
-            Watched::Withdrawn
+            WatchOutcome::Withdrawn
         }
         // Without a watch (no `READ`, or too many watches), renewals detect the end of the node.
-        Err(_) => Watched::Failed,
+        Err(_) => WatchOutcome::Failed,
     }
 }

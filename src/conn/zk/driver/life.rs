@@ -1,6 +1,6 @@
 //! The session life cycle in the `ZkConn` driver: connect, disconnect, reconnect with backoff, and expiry.
 //!
-//! `Link` is the state of the network connection. `Alive` is the session, which can outlive a connection.
+//! `Link` is the state of the network connection. `LiveSession` is the session, which can outlive a `Link`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
 use zookeeper_client as zk;
 
-use super::{Driver, Signal, then};
+use super::{Driver, Signal, callback};
 use crate::conn::zk::dial::{DialError, Dialled, Wanted, dial, version};
 use crate::conn::zk::transport::Transport;
 use crate::deadline::Deadline;
@@ -19,10 +19,10 @@ use crate::error::ErrorKind;
 use crate::hosts::Hosts;
 use crate::session::{Session, SessionSender, SessionState};
 
-/// Delays between dials: doubling from the first to the last, with jitter. The last one limits how
-/// long a restarted server waits for clients.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LAST_PAUSE: Duration = Duration::from_millis(500);
+/// The delay between dials is this, doubled for each failure in a row, with jitter.
+const BASE_DIAL_DELAY: Duration = Duration::from_millis(50);
+/// The longest delay between dials. It limits how long a restarted server waits for clients.
+const MAX_DIAL_DELAY: Duration = Duration::from_millis(500);
 
 /// The connection to a server.
 #[derive(Default)]
@@ -36,7 +36,7 @@ pub(super) enum Link {
 }
 
 /// A session that has not ended, as far as this process knows.
-pub(super) struct Alive {
+pub(super) struct LiveSession {
     pub(super) session: Session,
     pub(super) sender: SessionSender,
     /// What servers need to resume the session.
@@ -52,7 +52,7 @@ impl Link {
             Link::Up(_, states) => loop {
                 let state = states.changed().await;
                 if state != zk::SessionState::SyncConnected {
-                    return then(move |driver| driver.broke(state));
+                    return callback(move |driver| driver.on_link_down(state));
                 }
             },
         }
@@ -76,17 +76,17 @@ impl Driver {
         self.drain();
         let link = std::mem::take(&mut self.link);
         self.disconnected();
-        self.session_over();
+        self.on_session_end();
         if let Link::Up(transport, _) = link {
             tokio::spawn(tokio::time::timeout(Deadline::DEFAULT, transport.close()));
         }
     }
 
     /// Handles a broken connection, or the end of the session by a server.
-    fn broke(&mut self, state: zk::SessionState) {
+    fn on_link_down(&mut self, state: zk::SessionState) {
         self.disconnected();
         match state {
-            zk::SessionState::Expired => self.session_over(),
+            zk::SessionState::Expired => self.on_session_end(),
             _ => self.dial(),
         }
     }
@@ -94,14 +94,14 @@ impl Driver {
     pub(super) fn dial(&mut self) {
         self.report.dialling(&self.hosts);
         let (names, options) = (self.names.clone(), self.options.clone());
-        let wanted = match &self.alive {
-            Some(alive) => Wanted::Again(alive.info.clone()),
+        let wanted = match &self.live_session {
+            Some(live) => Wanted::Resume(live.info.clone()),
             None if self.generation > 0 => Wanted::Next,
             None => Wanted::First,
         };
         let dialling = async move {
             let dialled = dial(&names, &options, wanted).await;
-            then(|driver| match dialled {
+            callback(|driver| match dialled {
                 Ok(dialled) => driver.dialled(dialled),
                 Err(err) => driver.dial_failed(err),
             })
@@ -112,20 +112,20 @@ impl Driver {
     fn dialled(&mut self, dialled: Dialled) {
         self.failed_dials = 0;
         self.last_failure = None;
-        self.unreached_since = None;
+        self.unreachable_since = None;
         let Dialled { transport, sent } = dialled;
         let client = &transport.client;
         let id = client.session_id().0;
-        if self.alive.as_ref().is_some_and(|alive| alive.session.id() != id) {
+        if self.live_session.as_ref().is_some_and(|live| live.session.id() != id) {
             // The server gave another session, so the old one has ended.
-            self.session_over();
+            self.on_session_end();
         }
-        match &mut self.alive {
-            Some(alive) => {
-                alive.info = client.session().clone();
-                alive.sender.committed(sent);
-                alive.sender.set(SessionState::Connected);
-                self.report.attached(&alive.session);
+        match &mut self.live_session {
+            Some(live) => {
+                live.info = client.session().clone();
+                live.sender.committed(sent);
+                live.sender.set(SessionState::Connected);
+                self.report.attached(&live.session);
             }
             None => {
                 self.generation += 1;
@@ -135,29 +135,30 @@ impl Driver {
                     sender.set_tick(tick);
                 }
                 self.report.opened(&session);
-                self.alive = Some(Alive { session, sender, info: client.session().clone() });
+                self.live_session =
+                    Some(LiveSession { session, sender, info: client.session().clone() });
             }
         }
-        if let Some(Alive { sender, .. }) = &self.alive {
+        if let Some(LiveSession { sender, .. }) = &self.live_session {
             let (names, options) = (self.names.clone(), self.options.clone());
             sender.on_version_request(move || version(names.clone(), options.clone()));
         }
         let states = client.state_watcher();
         self.link = Link::Up(transport, states);
-        self.leave_again();
+        self.restore_watches();
         self.resolve_outcomes();
         self.renew();
     }
 
     /// Replaces the server list. An open connection switches later, in `try_switch_servers`.
     pub(super) fn move_to(&mut self, hosts: Arc<Hosts>) {
-        self.names = self.names.replaced(&hosts);
+        self.names = self.names.with_hosts(&hosts);
         self.hosts = hosts;
-        self.unreached_since = None;
+        self.unreachable_since = None;
         self.failed_dials = 0;
         match self.link {
             Link::Idle => {}
-            Link::Up(..) => self.moving = true,
+            Link::Up(..) => self.is_move_pending = true,
             Link::Dialling(_) => self.dial(),
         }
     }
@@ -167,7 +168,7 @@ impl Driver {
         if !self.sent.is_empty() || !self.unresolved.is_empty() {
             return false;
         }
-        self.moving = false;
+        self.is_move_pending = false;
         if matches!(self.link, Link::Up(..)) {
             self.disconnected();
             self.dial();
@@ -178,45 +179,48 @@ impl Driver {
     /// Replaces a connection that is up but does not work: its server has lost the quorum, or the
     /// task of the client crate has died.
     pub(super) fn reconnect_if_unhealthy(&mut self) {
-        if std::mem::take(&mut self.suspect) && self.link.client().is_some() {
+        if std::mem::take(&mut self.needs_reconnect) && self.link.client().is_some() {
             self.disconnected();
             self.dial();
         }
     }
 
-    /// Plans the next dial. Calls wait until their deadlines, unless a quorum that has never
-    /// answered is given up early (`give_up_after`).
+    /// Schedules the next dial.
+    ///
+    /// Queued calls wait until their deadlines. They fail now if authentication failed, or if a quorum that
+    /// has never answered refuses connections for `give_up_after`.
     fn dial_failed(&mut self, err: DialError) {
         self.report.dial_failed(&err);
         self.failed_dials += 1;
-        let doubled = FIRST_PAUSE.saturating_mul(1 << self.failed_dials.min(8)).min(LAST_PAUSE);
+        let doubled =
+            BASE_DIAL_DELAY.saturating_mul(1 << self.failed_dials.min(8)).min(MAX_DIAL_DELAY);
         let pause = sleep(doubled.mul_f64(0.5 + fastrand::f64() / 2.0));
         let paused = |driver: &mut Driver| {
             driver.link = Link::Idle;
             // An existing session needs a connection even if there are no calls.
-            if driver.alive.is_some() {
+            if driver.live_session.is_some() {
                 driver.dial();
             }
         };
-        self.link = Link::Dialling(pause.map(move |()| then(paused)).boxed());
+        self.link = Link::Dialling(pause.map(move |()| callback(paused)).boxed());
         let kind = err.kind;
         let mut give_up = kind == ErrorKind::AuthFailed;
         if self.generation == 0 && kind == ErrorKind::NotSent {
-            if self.unreached_since.is_none() {
+            if self.unreachable_since.is_none() {
                 self.report.unreached(&err);
             }
-            let since = *self.unreached_since.get_or_insert_with(Deadline::now);
+            let since = *self.unreachable_since.get_or_insert_with(Deadline::now);
             let wait = self.options.give_up_after;
             give_up = err.is_refusal && wait.is_some_and(|wait| since.plus(wait).is_past());
         }
         if kind == ErrorKind::SessionExpired {
-            self.session_over();
+            self.on_session_end();
             return;
         }
         self.last_failure = Some(err);
         if give_up {
             while let Some((_, job)) = self.queue.pop() {
-                self.not_sent(job);
+                self.fail_unsent(job);
             }
         }
     }
@@ -227,29 +231,29 @@ impl Driver {
         // Polling the client crate's watchers after its task has ended would panic.
         self.running = FuturesUnordered::new();
         self.link = Link::Idle;
-        self.moving = false;
-        self.suspect = false;
+        self.is_move_pending = false;
+        self.needs_reconnect = false;
         self.watches.disconnected();
         self.leases.disconnected();
-        if let Some(alive) = &self.alive {
-            alive.sender.set(SessionState::Disconnected);
-            self.report.disconnected(&alive.session);
+        if let Some(live) = &self.live_session {
+            live.sender.set(SessionState::Disconnected);
+            self.report.disconnected(&live.session);
         }
         let mut broken: Vec<_> = std::mem::take(&mut self.sent).into_iter().collect();
         broken.sort_unstable_by_key(|(seq, _)| *seq);
         for (seq, job) in broken {
-            self.failed(seq, job, ErrorKind::ConnectionLoss.into());
+            self.on_failure(seq, job, ErrorKind::ConnectionLoss.into());
         }
     }
 
-    /// Handles the end of the session. Dropped watches report it.
-    fn session_over(&mut self) {
+    /// Handles the end of the session. Its watches and leases are dropped, which reports the end to callers.
+    fn on_session_end(&mut self) {
         self.link = Link::Idle;
         self.watches.clear();
         let leases = std::mem::take(&mut self.leases);
-        if let Some(alive) = self.alive.take() {
-            self.report.expired(&alive.session, leases.into_paths());
-            alive.sender.set(SessionState::Expired);
+        if let Some(live) = self.live_session.take() {
+            self.report.expired(&live.session, leases.into_paths());
+            live.sender.set(SessionState::Expired);
         }
     }
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use futures::{FutureExt as _, TryFutureExt as _};
 
 use super::life::Link;
-use super::{Driver, then};
+use super::{Driver, callback};
 use crate::conn::Pending;
 use crate::conn::outcome::{self, Outcome};
-use crate::conn::owned_node::Caller;
+use crate::conn::owned_node::CallbackConn;
 use crate::conn::zk::exec::{self, commit};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::translate;
@@ -24,7 +24,7 @@ impl Driver {
     /// Keeps a write whose reply was lost.
     pub(super) fn keep_unresolved(&mut self, seq: u64, job: Job) {
         if job.is_needed() {
-            self.check_by(job.request.deadline);
+            self.schedule_timer(job.request.deadline);
             self.unresolved.insert(seq, job);
         }
     }
@@ -37,24 +37,24 @@ impl Driver {
         let unresolved: Vec<_> = self
             .unresolved
             .iter()
-            .map(|(seq, job)| (*seq, job.request.clone(), job.before))
+            .map(|(seq, job)| (*seq, job.request.clone(), job.zxid_before))
             .collect();
-        for (seq, request, before) in unresolved {
+        for (seq, request, zxid_before) in unresolved {
             let client = client.clone();
             let resolving = async move {
                 let outcome = match commit(&client, "/").await {
                     Ok(()) => {
-                        let reader = Caller(Arc::new(move |read: Request| {
+                        let reader = CallbackConn(Arc::new(move |read: Request| {
                             let answer = exec::run(&client, Arc::new(read), false, |answer| answer);
                             Pending::new(answer.map_ok(|answer| answer.reply))
                         }));
-                        outcome::resolve(&reader, &request, before).await
+                        outcome::resolve(&reader, &request, zxid_before).await
                     }
                     Err(err) => Err(translate::error(err)),
                 };
-                then(move |driver| driver.resolved(seq, outcome))
+                callback(move |driver| driver.resolved(seq, outcome))
             };
-            self.push(resolving.boxed());
+            self.start_task(resolving.boxed());
         }
     }
 
@@ -71,7 +71,7 @@ impl Driver {
             Ok(Outcome::Unknown(_)) | Err(_) => UNKNOWN,
         };
         self.report.resolved(&job.request, name);
-        self.latest = self.latest.max(outcome.as_ref().map_or(0, Outcome::latest));
+        self.last_zxid = self.last_zxid.max(outcome.as_ref().map_or(0, Outcome::max_zxid));
         if let Some(job) = job.resolved(outcome) {
             self.requeue(seq, job);
         }

@@ -7,27 +7,28 @@ use futures::FutureExt as _;
 use tokio::sync::oneshot;
 use zookeeper_client as zk;
 
-use super::answers::seen_in;
-use super::{Driver, then};
+use super::answers::stat_in;
+use super::{Driver, callback};
 use crate::conn::zk::exec::{Answer, Watcher};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::translate;
-use crate::conn::zk::watches::{Firing, OnceId};
+use crate::conn::zk::watches::{OneShotId, PendingEvent};
 use crate::error::{Error, ErrorKind};
 use crate::lease::Loss;
 use crate::path::ZkPath;
 use crate::request::{LeaveWatch, Op, Reply};
-use crate::watch::{Event, EventKind, List, TreeSender, TreeWatch, Watch};
+use crate::watch::{Event, EventKind, TreeSender, TreeWatch, Watch, WatchKind};
 
 /// The consumer of the events of a tree watch.
 pub(super) enum Follower {
     Caller(TreeSender),
-    /// One-shot watches on the same path, until this resolves. The caller has gone.
+    /// The caller has dropped the tree watch. It feeds the one-shot watches on its path until the receiver
+    /// resolves.
     OneShots(oneshot::Receiver<()>),
 }
 
 impl Follower {
-    async fn left(&mut self) {
+    async fn dropped(&mut self) {
         match self {
             Follower::Caller(sender) => sender.withdrawn().await,
             Follower::OneShots(stopped) => drop(stopped.await),
@@ -38,7 +39,8 @@ impl Follower {
 impl Driver {
     /// Adds the watch to the reply of a read that asked for one.
     ///
-    /// `fed` says that a tree watch feeds it, `raced` that the node may have changed since the read.
+    /// `fed` says that a tree watch feeds the new watch. `raced` says that the node may have changed since
+    /// the read.
     pub(super) fn with_watch(
         &mut self,
         job: &Job,
@@ -55,9 +57,9 @@ impl Driver {
             self.check_feed(path);
             return Reply::Tree(tree);
         }
-        let Some(list) = job.request.op.list() else { return reply };
+        let Some(watch_kind) = job.request.op.watch_kind() else { return reply };
         let (sender, watch) = Watch::channel(path.clone());
-        let id = self.watches.wait(&path, list, sender, seen_in(&reply));
+        let id = self.watches.add_one_shot(&path, watch_kind, sender, stat_in(&reply));
         match watcher {
             Some(Watcher::Once(watcher)) => {
                 self.follow_once(id, watcher);
@@ -67,7 +69,7 @@ impl Driver {
                 }
             }
             // The node changes faster than it can be read, so firing the watch is correct.
-            _ if fed && raced => self.fire(&id, list.any_change()),
+            _ if fed && raced => self.fire(&id, watch_kind.any_change()),
             _ => self.follow_fed(id),
         }
         match reply {
@@ -82,42 +84,43 @@ impl Driver {
     ///
     /// These requests are sent before any waiting call, so no reply shows a change before its
     /// event.
-    pub(super) fn leave_again(&mut self) {
+    pub(super) fn restore_watches(&mut self) {
         for (path, id, sender) in self.watches.trees() {
             let at = path.clone();
-            self.ask(Op::WatchTree, path.clone(), move |driver, answer| match answer {
+            self.send_internal(Op::WatchTree, path.clone(), move |driver, answer| match answer {
                 Ok(Answer { watcher: Some(Watcher::Tree(watcher)), .. }) => {
                     sender.gap();
                     driver.follow_tree(at, id, Follower::Caller(sender), watcher);
                 }
                 // After another break, the watch is set again.
                 Err(err) if err.kind() == ErrorKind::ConnectionLoss => {}
-                // The tree watch ends, and its one-shot watches must find out themselves what they
-                // missed.
+                // The tree watch ends. Its one-shot watches fire, so that their callers read again.
                 _ => driver.watches.tree_lost(&at, id),
             });
             self.check_feed(path);
         }
-        let (fed, alone) = self.watches.one_shots();
+        let (fed, unfed) = self.watches.one_shots();
         for id in fed {
             self.follow_fed(id);
         }
-        for id in alone {
-            // It fitted before the reconnect, so it fits now.
-            self.watches.reserve(&id.path, id.list);
-            let op = match id.list {
-                // `exists` also works for missing nodes and needs no permission.
-                List::Data => Op::Exists(LeaveWatch::Yes),
-                List::Children => Op::Children(LeaveWatch::Yes),
+        for id in unfed {
+            // Cannot fail: the same paths were within the limit before the reconnect.
+            self.watches.reserve(&id.path, id.watch_kind);
+            let op = match id.watch_kind {
+                // Unlike `get`, `exists` also sets a watch on a missing node.
+                WatchKind::Data => Op::Exists(LeaveWatch::Yes),
+                WatchKind::Children => Op::Children(LeaveWatch::Yes),
             };
-            self.ask(op, id.path.clone(), move |driver, answer| driver.left_again(id, answer));
+            self.send_internal(op, id.path.clone(), move |driver, answer| {
+                driver.on_watch_restored(id, answer)
+            });
         }
     }
 
-    /// Fires a one-shot watch that was set again, if the node has changed. Otherwise follows it.
-    fn left_again(&mut self, id: OnceId, answer: Result<Answer, Error>) {
+    /// Fires a restored one-shot watch if its node has changed. Otherwise waits for its event.
+    fn on_watch_restored(&mut self, id: OneShotId, answer: Result<Answer, Error>) {
         let now = match &answer {
-            Ok(answer) => seen_in(&answer.reply),
+            Ok(answer) => stat_in(&answer.reply),
             Err(err) => match err.kind() {
                 ErrorKind::NoNode => None,
                 // The watch will be set again.
@@ -125,13 +128,13 @@ impl Driver {
                 _ => {
                     // The node can no longer be read. Nothing more can be learned, so report a
                     // change.
-                    self.watches.release(&id.path, id.list);
-                    return self.fire(&id, id.list.any_change());
+                    self.watches.release(&id.path, id.watch_kind);
+                    return self.fire(&id, id.watch_kind.any_change());
                 }
             },
         };
-        let waiting = self.watches.waiting(&id);
-        let missed = waiting.and_then(|before| id.list.missed(before, now));
+        let waiting = self.watches.seen_by_caller(&id);
+        let missed = waiting.and_then(|before| id.watch_kind.missed(before, now));
         match answer {
             Ok(Answer { watcher: Some(Watcher::Once(watcher)), .. })
                 if waiting.is_some() && missed.is_none() =>
@@ -141,7 +144,7 @@ impl Driver {
             answer => {
                 // Dropping the client crate's watcher removes it from the server.
                 drop(answer);
-                self.watches.release(&id.path, id.list);
+                self.watches.release(&id.path, id.watch_kind);
                 match missed {
                     Some(kind) => self.fire(&id, kind),
                     None => drop(self.watches.take(&id)),
@@ -151,35 +154,37 @@ impl Driver {
     }
 
     /// Waits until a one-shot watch fires or is dropped.
-    fn follow_once(&mut self, id: OnceId, watcher: zk::OneshotWatcher) {
+    fn follow_once(&mut self, id: OneShotId, watcher: zk::OneshotWatcher) {
         let withdrawal = self.watches.withdrawal(&id);
         let waiting = async move {
-            let mut firing: Firing = watcher.changed().boxed();
+            let mut pending_event: PendingEvent = watcher.changed().boxed();
             tokio::select! {
                 biased;
-                event = &mut firing => then(move |driver| {
-                    driver.watches.release(&id.path, id.list);
+                event = &mut pending_event => callback(move |driver| {
+                    driver.watches.release(&id.path, id.watch_kind);
                     if let Some(kind) = translate::event(&event) {
                         driver.fire(&id, kind);
                     }
                 }),
-                () = withdrawal => then(move |driver| {
+                () = withdrawal => callback(move |driver| {
                     driver.watches.take(&id);
                     // Removing it from the server would also remove a tree watch on the path.
-                    if let Some(rest) = driver.watches.park(&id, firing) {
-                        drop(rest);
-                        driver.watches.release(&id.path, id.list);
+                    if let Some(unparked) = driver.watches.park(&id, pending_event) {
+                        drop(unparked);
+                        driver.watches.release(&id.path, id.watch_kind);
                     }
                 }),
             }
         };
-        self.push(waiting.boxed());
+        self.start_task(waiting.boxed());
     }
 
-    /// Waits until a one-shot watch that a tree watch feeds is dropped.
-    fn follow_fed(&mut self, id: OnceId) {
+    /// Removes a fed one-shot watch from the table when its caller drops it.
+    fn follow_fed(&mut self, id: OneShotId) {
         let withdrawal = self.watches.withdrawal(&id);
-        self.push(withdrawal.map(|()| then(move |driver| drop(driver.watches.take(&id)))).boxed());
+        self.start_task(
+            withdrawal.map(|()| callback(move |driver| drop(driver.watches.take(&id)))).boxed(),
+        );
     }
 
     /// Waits until a tree watch has events or is not needed any more.
@@ -194,7 +199,7 @@ impl Driver {
             let events = tokio::select! {
                 biased;
                 events = next_events(&mut watcher) => events,
-                () = follower.left() => return then(move |driver| {
+                () = follower.dropped() => return callback(move |driver| {
                     if let Follower::Caller(_) = follower
                         && let Some(stopped) = driver.watches.tree_withdrawn(&path, id)
                     {
@@ -202,7 +207,7 @@ impl Driver {
                     }
                 }),
             };
-            then(move |driver| {
+            callback(move |driver| {
                 for event in &events {
                     if translate::is_end(event) {
                         return;
@@ -212,7 +217,7 @@ impl Driver {
                 driver.follow_tree(path, id, follower, watcher);
             })
         };
-        self.push(waiting.boxed());
+        self.start_task(waiting.boxed());
     }
 
     /// Passes an event of a tree watch on to its caller, to leases and to one-shot watches.
@@ -225,8 +230,7 @@ impl Driver {
     ) {
         let Some(kind) = translate::event(event) else { return };
         if let Follower::Caller(sender) = follower {
-            // Another client created a path that this crate does not accept, but the tree has
-            // changed.
+            // A path that `ZkPath` rejects cannot be in an event, so the change is reported as a gap.
             match ZkPath::new(&event.path) {
                 Ok(at) => sender.changed(Event::new(kind, at)),
                 Err(_) => sender.gap(),
@@ -235,7 +239,7 @@ impl Driver {
         if kind == EventKind::Deleted {
             self.end_leases(&event.path, Loss::Deleted);
         }
-        self.watches.tree_events(path, id, kind, &event.path);
+        self.watches.on_tree_event(path, id, kind, &event.path);
     }
 
     /// Checks the node again after a tree watch was set on `path`, if it has one-shot watches.
@@ -243,16 +247,16 @@ impl Driver {
     /// The server may drop one-shot watches on that path, so the tree watch fires them from now on.
     /// Another read shows what changed since each of them was set.
     fn check_feed(&mut self, path: ZkPath) {
-        if self.watches.is_awaited(&path) {
-            self.ask(Op::Exists(LeaveWatch::No), path.clone(), move |driver, answer| {
+        if self.watches.has_one_shots(&path) {
+            self.send_internal(Op::Exists(LeaveWatch::No), path.clone(), move |driver, answer| {
                 if let Ok(Answer { reply, .. }) = answer {
-                    driver.watches.checked(&path, seen_in(&reply));
+                    driver.watches.fire_missed(&path, stat_in(&reply));
                 }
             });
         }
     }
 
-    fn fire(&mut self, id: &OnceId, kind: EventKind) {
+    fn fire(&mut self, id: &OneShotId, kind: EventKind) {
         if kind == EventKind::Deleted {
             self.end_leases(id.path.as_str(), Loss::Deleted);
         }

@@ -19,8 +19,8 @@ fn calls_leave_in_order_or_at_their_deadlines() {
         waiting.insert(seq, job(wait));
     }
     assert!(waiting.deadline().unwrap().is_past());
-    assert!(waiting.pop_past().is_some() && waiting.pop_past().is_some());
-    assert!(waiting.pop_past().is_none());
+    assert!(waiting.pop_overdue().is_some() && waiting.pop_overdue().is_some());
+    assert!(waiting.pop_overdue().is_none());
     let left = waiting.deadline().unwrap().remaining();
     assert!(left > Duration::from_secs(20) && left <= Duration::from_secs(30));
     assert_eq!(waiting.pop().map(|(seq, _)| seq), Some(1));
@@ -34,14 +34,16 @@ fn abandoned_calls_do_not_fill_the_queue() {
     let mut waiting = Waiting::default();
     let request = Request::new(Op::Sync, ZkPath::root());
     let kept = queue.push(request.clone());
-    for seq in 0..2 * WAITING as u64 {
+    for seq in 0..2 * MAX_CALLS as u64 {
         if let Ok(Command::Call(job)) = commands.try_recv() {
             waiting.insert(seq, job);
         }
         let answer = futures::FutureExt::now_or_never(queue.push(request.clone()));
         assert!(answer.is_none(), "refused after {seq}: {answer:?}");
     }
-    assert!(waiting.calls.len() <= SWEEP.calls && waiting.deadlines.len() <= SWEEP.calls);
+    assert!(
+        waiting.calls.len() <= SWEEP_AFTER.calls && waiting.deadlines.len() <= SWEEP_AFTER.calls
+    );
     assert_eq!(waiting.pop().map(|(seq, _)| seq), Some(0));
     drop(kept);
 }
@@ -52,7 +54,7 @@ fn queued_requests_are_limited_by_bytes() {
     let data = bytes::Bytes::from(vec![0; 1 << 20]);
     let set = Op::Set { data, version: crate::node::Version::Any };
     let request = Request::new(set, ZkPath::root());
-    let most = BYTES / request.wire_size();
+    let most = MAX_BYTES / request.wire_size();
     let _answers: Vec<_> = (0..most).map(|_| queue.push(request.clone())).collect();
     let refused = futures::FutureExt::now_or_never(queue.push(request));
     assert_eq!(refused.unwrap().unwrap_err().kind(), ErrorKind::NotSent);
@@ -65,7 +67,7 @@ fn queued_requests_are_limited_by_bytes() {
 fn a_place_is_released_with_its_call() {
     let (queue, mut commands) = Queue::new(Arc::new(Meters::new("nyc")));
     let request = Request::new(Op::Sync, ZkPath::root());
-    let _answers: Vec<_> = (0..WAITING).map(|_| queue.push(request.clone())).collect();
+    let _answers: Vec<_> = (0..MAX_CALLS).map(|_| queue.push(request.clone())).collect();
     let refused = futures::FutureExt::now_or_never(queue.push(request.clone()));
     assert_eq!(refused.unwrap().unwrap_err().kind(), ErrorKind::NotSent);
     drop(commands.try_recv());

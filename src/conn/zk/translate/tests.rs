@@ -22,6 +22,6 @@ fn all_errors_of_a_broken_connection_leave_the_outcome_open() {
 fn permissions_keep_their_bits() {
     for bits in 0..=31 {
         let perms = Perms::from_bits(bits);
-        assert_eq!(perms_from(perms_to(perms)), perms);
+        assert_eq!(perms_from_crate(perms_to_crate(perms)), perms);
     }
 }

@@ -13,19 +13,19 @@ fn arrival(id: &str) -> Arrival {
 fn a_generation_opens_with_its_last_arrival() {
     let state = state(2).arrive(arrival("a"));
     assert_eq!(
-        (state.generation, state.place("a"), state.outcome(0)),
+        (state.generation, state.position("a"), state.outcome(0)),
         (0, Some(0), Outcome::Waiting)
     );
     let state = state.arrive(arrival("b"));
     assert_eq!((state.generation, state.arrived.len()), (1, 0));
     assert_eq!((state.outcome(0), state.outcome(1)), (Outcome::Opened, Outcome::Waiting));
-    assert_eq!((state.place("a"), state.place_in_opened("b")), (None, Some(1)));
+    assert_eq!((state.position("a"), state.position_in_opened("b")), (None, Some(1)));
     assert_eq!(State::parse(&state.to_json()), Some(state));
 }
 
 #[test]
 fn a_break_is_reported_to_its_generation_only() {
-    let state = state(2).arrive(arrival("a")).break_off("a gave up");
+    let state = state(2).arrive(arrival("a")).to_broken("a gave up");
     assert_eq!(state.outcome(0), Outcome::Broken("a gave up".into()));
     let state = state.reset("a client reset it");
     assert_eq!((state.generation, state.broken.as_ref()), (1, None));
@@ -45,7 +45,7 @@ fn a_reset_without_waiters_breaks_nothing() {
 #[test]
 fn old_generations_are_forgotten() {
     let mut state = state(2);
-    for _ in 0..=BREAKS {
+    for _ in 0..=MAX_RECORDED_BREAKS {
         state = state.arrive(arrival("a")).reset("reset");
     }
     assert_eq!(state.outcome(0), Outcome::Forgotten);

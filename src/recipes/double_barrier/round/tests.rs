@@ -10,11 +10,11 @@ fn children(names: &[&str], cversion: i32) -> Children {
 fn departed_members_are_counted() {
     // a and b were there; c and `ready` came, and a has left: 4 creations, 3 children.
     let (first, now) = (children(&["a", "b"], 2), children(&["b", "c", READY], 5));
-    assert_eq!(most_members(&first, &now), 3);
+    assert_eq!(max_members(&first, &now), 3);
     // `ready` existed at the first look, so it may count every child there ever was.
-    assert_eq!(most_members(&now, &now), 3);
+    assert_eq!(max_members(&now, &now), 3);
     // Only `ready` was created.
-    assert_eq!(most_members(&first, &children(&["a", "b", READY], 3)), 2);
+    assert_eq!(max_members(&first, &children(&["a", "b", READY], 3)), 2);
 }
 
 #[test]
@@ -25,10 +25,10 @@ fn a_ready_deleted_by_this_crate_did_not_count_current_members() {
     };
     let first = dir(5, 2);
     // No client of this crate wrote the directory, or one created `ready`.
-    assert!(was_taken_by_others(7, &first, &first));
-    assert!(was_taken_by_others(7, &first, &dir(8, 3)));
+    assert!(may_have_missed_foreign_ready(7, &first, &first));
+    assert!(may_have_missed_foreign_ready(7, &first, &dir(8, 3)));
     // Clients of this crate created and deleted it.
-    assert!(!was_taken_by_others(7, &first, &dir(9, 4)));
+    assert!(!may_have_missed_foreign_ready(7, &first, &dir(9, 4)));
     // It may have been created and deleted before the first look.
-    assert!(!was_taken_by_others(4, &first, &first));
+    assert!(!may_have_missed_foreign_ready(4, &first, &first));
 }

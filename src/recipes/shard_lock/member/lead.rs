@@ -1,9 +1,14 @@
 //! The leader of a group: it waits for older ranges to end and for other members, then publishes the list.
 //!
-//! The publication is one transaction. It checks four things: this worker's node exists; the path is as it
-//! was before the read that found no older range, since publications raise its version; no member has joined
-//! since the members were read; the group is not published. So publications of this crate come one after the
-//! other, each after the end of the one before, even if servers lag.
+//! The publication is one transaction. It checks four things:
+//!
+//! - This worker's node exists.
+//! - The path has the version at which no older range was found. Each publication raises that version.
+//! - No member has joined since the members were read.
+//! - The group is not published.
+//!
+//! So publications of this crate come one after the other, each after the end of the one before, even if
+//! servers lag.
 //!
 //! Joins are detected by the server's count of creations, which deletions do not reduce. The transaction
 //! creates a sequential node, and deletes it by the number that the members' stat predicts. After a join the
@@ -13,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Member, Next, of_no_session};
+use super::{Member, Next, no_session_error};
 use crate::backoff;
 use crate::conn::ConnExt;
 use crate::error::{Error, ErrorKind};
@@ -35,11 +40,11 @@ impl Member<'_> {
     /// Waits until no older range is held, then for other members, and publishes the list.
     pub(super) async fn lead(&mut self) -> Result<Next, Error> {
         loop {
-            if self.is_next && !self.has_waited {
+            if self.older_ranges_ended && !self.has_waited {
                 let wait = self.lock.wait_time;
                 if !wait.is_zero() {
                     let what = format!("it leads, and waits {wait:?} for others to join");
-                    self.waiter.limit.waits_for(what);
+                    self.waiter.limit.set_wait_reason(what);
                     self.waiter.pause(wait).await?;
                 }
                 self.has_waited = true;
@@ -55,18 +60,18 @@ impl Member<'_> {
             let view = View::of(&self.waiter.conn, self.base(), Some(&self.group));
             let (view, member_list) = tokio::try_join!(view, member_list)?;
             let Some(view) = view else { return Err(self.waiter.why_missing().await) };
-            if let Some(held) = view.held() {
-                (self.is_next, self.has_waited) = (false, false);
+            if let Some(held) = view.held_group() {
+                (self.older_ranges_ended, self.has_waited) = (false, false);
                 self.wait_for_release(held).await?;
-                return Ok(Next::LookAgain);
+                return Ok(Next::ReadAgain);
             }
-            if view.is_awaited_before(&self.group) {
+            if view.has_waiters_before(&self.group) {
                 return Ok(Next::JoinEarlier);
             }
             match member_list {
-                Some(None) => return self.published().await,
+                Some(None) => return self.read_published().await,
                 Some(Some(member_list)) => return self.publish(&view, member_list).await,
-                None => self.is_next = true,
+                None => self.older_ranges_ended = true,
             }
         }
     }
@@ -86,7 +91,7 @@ impl Member<'_> {
         for (other, found) in others.iter().zip(found) {
             match found? {
                 ReadReply::Exists(Some(stat)) if stat.ephemeral_owner == 0 => {
-                    return Err(of_no_session(other));
+                    return Err(no_session_error(other));
                 }
                 ReadReply::Exists(Some(_)) => {}
                 _ => gone.push(other.name()),
@@ -121,7 +126,7 @@ impl Member<'_> {
             _ => {
                 let base = self.waiter.conn.get(self.base()).await?;
                 if base.stat.version != view.base.version {
-                    return Ok(Next::LookAgain);
+                    return Ok(Next::ReadAgain);
                 }
                 base.data
             }
@@ -142,15 +147,15 @@ impl Member<'_> {
         match self.waiter.conn.multi(steps).await {
             Ok(mut replies) => match replies.pop() {
                 Some(MultiReply::Set(stat)) => Ok(Next::Published(members, stat.mzxid, true)),
-                _ => Ok(Next::LookAgain),
+                _ => Ok(Next::ReadAgain),
             },
             // A member joined or left, or another leader published: read again.
             Err(err) => match err.kind() {
                 ErrorKind::BadVersion | ErrorKind::NodeExists | ErrorKind::NoNode => {
                     // The random pause finds a gap between workers that come and go.
-                    self.refused += 1;
-                    backoff::after_conflicts(self.refused, Duration::MAX).await;
-                    Ok(Next::LookAgain)
+                    self.publish_conflicts += 1;
+                    backoff::after_conflicts(self.publish_conflicts, Duration::MAX).await;
+                    Ok(Next::ReadAgain)
                 }
                 _ => Err(err),
             },

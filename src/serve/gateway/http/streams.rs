@@ -17,15 +17,15 @@ use serde_json::json;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 
-use super::{Reply, Served, data, refused};
+use super::{AppState, Reply, data, error_reply};
 use crate::error::Error;
 use crate::path::ZkPath;
 use crate::view::{self, Change, ViewOptions};
 
 /// Changed paths are sent together if they come within this time.
-const TOGETHER: Duration = Duration::from_millis(100);
+const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
-/// The changed paths in one event, at most.
+/// The maximum number of paths in one event. With more, the event names only the watched path.
 const MAX_CHANGED: usize = 100;
 
 #[derive(Deserialize)]
@@ -34,15 +34,15 @@ pub(super) struct Pattern {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Below {
+pub(super) struct PathQuery {
     path: String,
 }
 
 type Events<S> = Reply<Sse<axum::response::sse::KeepAliveStream<S>>>;
 
 /// Reserves a slot for a stream. Fails with status 503 if all slots are taken.
-fn place(served: &Served) -> Reply<OwnedSemaphorePermit> {
-    served.streams.clone().try_acquire_owned().map_err(|_| {
+fn reserve_slot(app: &AppState) -> Reply<OwnedSemaphorePermit> {
+    app.streams.clone().try_acquire_owned().map_err(|_| {
         let error = json!({ "error": format!("there are {} streams already", super::MAX_STREAMS) });
         (StatusCode::SERVICE_UNAVAILABLE, Json(error))
     })
@@ -50,15 +50,15 @@ fn place(served: &Served) -> Reply<OwnedSemaphorePermit> {
 
 /// Sends the nodes that match a pattern, and then each change, as server-sent events.
 pub(super) async fn watch(
-    State(served): State<Served>,
+    State(app): State<AppState>,
     Query(Pattern { pattern }): Query<Pattern>,
 ) -> Events<impl Stream<Item = Result<Event, Infallible>>> {
-    let place = place(&served)?;
-    let changes = view::watch(served.upstream().tree.clone(), pattern, ViewOptions::default());
-    let changes = changes.map_err(|err| refused(&err))?;
+    let slot = reserve_slot(&app)?;
+    let changes = view::watch(app.upstream().uncached.clone(), pattern, ViewOptions::default());
+    let changes = changes.map_err(|err| error_reply(&err))?;
     let events = changes.map(move |change| {
-        // The stream ends with its client.
-        let _ = &place;
+        // The closure holds the slot until the client ends the stream.
+        let _ = &slot;
         let path = change.path().as_str();
         let (event, body) = match &change {
             Change::Created(_, node) | Change::Updated(_, node) => {
@@ -76,35 +76,37 @@ pub(super) async fn watch(
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }
 
-/// Sends which nodes at, above and below `path` have changed, as lists of paths. All below a path may have changed,
-/// too. The first event is `path` itself, because anything may have changed before.
+/// Streams lists of the changed paths at, above and below `path`.
+///
+/// Any node below a listed path may have changed, too. The first event lists `path` itself, because
+/// anything may have changed before.
 pub(super) async fn changes(
-    State(served): State<Served>,
-    Query(Below { path }): Query<Below>,
+    State(app): State<AppState>,
+    Query(PathQuery { path }): Query<PathQuery>,
 ) -> Events<impl Stream<Item = Result<Event, Infallible>>> {
-    let place = place(&served)?;
-    let path = ZkPath::new(path).map_err(|err: Error| refused(&err))?;
-    let upstream = served.upstream();
-    let heard = served.core.changes.subscribe();
+    let slot = reserve_slot(&app)?;
+    let path = ZkPath::new(path).map_err(|err: Error| error_reply(&err))?;
+    let upstream = app.upstream();
+    let receiver = app.core.changes.subscribe();
     let first = stream::iter([vec![path.clone()]]);
-    let later = stream::unfold(heard, move |mut heard| {
-        // The cell is watched as long as its connection is used.
-        let _ = (&place, Arc::strong_count(&upstream));
+    let later = stream::unfold(receiver, move |mut receiver| {
+        // The closure holds the slot and the upstream. An unused upstream would be dropped with its watches.
+        let _ = (&slot, Arc::strong_count(&upstream));
         let path = path.clone();
         async move {
             let mut changed = BTreeSet::new();
             let concerns = |one: &ZkPath| one.is_in(&path) || path.is_in(one);
             while changed.is_empty() {
-                match heard.recv().await {
+                match receiver.recv().await {
                     Ok(one) if concerns(&one) => drop(changed.insert(one)),
                     Ok(_) => {}
                     Err(RecvError::Lagged(_)) => drop(changed.insert(path.clone())),
                     Err(RecvError::Closed) => return None,
                 }
             }
-            tokio::time::sleep(TOGETHER).await;
+            tokio::time::sleep(BATCH_WINDOW).await;
             loop {
-                match heard.try_recv() {
+                match receiver.try_recv() {
                     Ok(one) => changed.extend(concerns(&one).then_some(one)),
                     Err(TryRecvError::Lagged(_)) => drop(changed.insert(path.clone())),
                     Err(_) => break,
@@ -113,7 +115,7 @@ pub(super) async fn changes(
             if changed.len() > MAX_CHANGED {
                 changed = BTreeSet::from([path]);
             }
-            Some((changed.into_iter().collect::<Vec<_>>(), heard))
+            Some((changed.into_iter().collect::<Vec<_>>(), receiver))
         }
     });
     let events = first.chain(later).map(|changed| {

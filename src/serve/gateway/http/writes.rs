@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Reply, Served, refused};
+use super::{AppState, Reply, error_reply};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::node::{Mode, Version};
@@ -33,9 +33,9 @@ impl Expected {
 
 /// Whether `Host` is an IP address, `localhost`, or this machine's full or short name.
 ///
-/// The page of another site cannot send a `PUT` or `DELETE` to this server, unless its own name leads here. Then the
-/// browser takes both for the same site, and sends that name.
-fn is_known(headers: &HeaderMap) -> bool {
+/// This prevents DNS rebinding. A page of another site can send a `PUT` or `DELETE` here only if the name of
+/// that site resolves to this server. The browser then sends that name as `Host`.
+fn is_local_host(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(header::HOST).and_then(|host| host.to_str().ok()) else {
         return false;
     };
@@ -53,7 +53,7 @@ fn is_known(headers: &HeaderMap) -> bool {
 
 /// Refuses requests that a page of another site may have sent.
 pub(super) async fn guard(request: Request, next: Next) -> Response {
-    if is_known(request.headers()) {
+    if is_local_host(request.headers()) {
         return next.run(request).await;
     }
     let error = "writes need an IP address, localhost, or the output of `hostname` in the URL";
@@ -62,29 +62,29 @@ pub(super) async fn guard(request: Request, next: Next) -> Response {
 
 /// Sets the data of a node; without a version, creates it.
 pub(super) async fn put(
-    State(served): State<Served>,
+    State(app): State<AppState>,
     Path(path): Path<String>,
     Query(expected): Query<Expected>,
     body: Bytes,
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
-    let conn = &served.upstream().conn;
+    let conn = &app.upstream().conn;
     let stat = match expected.version {
         Some(_) => conn.set(&path, body, expected.version()).await,
         None => conn.create(&path, body, Mode::Persistent).await.map(|created| created.1),
     };
-    stat.map(|stat| Json(json!({ "path": path, "stat": stat }))).map_err(|err| refused(&err))
+    stat.map(|stat| Json(json!({ "path": path, "stat": stat }))).map_err(|err| error_reply(&err))
 }
 
 /// Deletes a node without children.
 pub(super) async fn delete(
-    State(served): State<Served>,
+    State(app): State<AppState>,
     Path(path): Path<String>,
     Query(expected): Query<Expected>,
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
-    let deleted = served.upstream().conn.delete(&path, expected.version()).await;
-    deleted.map(|()| Json(json!({ "path": path }))).map_err(|err| refused(&err))
+    let deleted = app.upstream().conn.delete(&path, expected.version()).await;
+    deleted.map(|()| Json(json!({ "path": path }))).map_err(|err| error_reply(&err))
 }
 
 #[cfg(test)]

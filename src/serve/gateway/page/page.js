@@ -2,10 +2,10 @@
 
 /** The root of all cells. */
 const TOP = "/zk";
-/** The listed children of a node, at most. */
-const LISTED = 500;
-/** How often cells are asked whether they are reachable, and how soon to try again, in milliseconds. */
-const PAUSE = 2000;
+/** The maximum number of listed children of a node. */
+const MAX_LISTED = 500;
+/** How often the state of the cells is read, in milliseconds. */
+const POLL_INTERVAL = 2000;
 
 const byId = (id) => document.getElementById(id);
 
@@ -28,12 +28,12 @@ const state = {
   events: null,
 };
 
-/** The number of the last request for each thing. Replies can overtake one another, and an older one is no news. */
+/** The number of the last request for each key. Replies can overtake one another; older ones are ignored. */
 const requested = new Map();
-const newest = (thing) => {
-  const number = (requested.get(thing) ?? 0) + 1;
-  requested.set(thing, number);
-  return () => requested.get(thing) === number;
+const newest = (key) => {
+  const number = (requested.get(key) ?? 0) + 1;
+  requested.set(key, number);
+  return () => requested.get(key) === number;
 };
 
 // --- paths and requests
@@ -122,7 +122,7 @@ const list = async (path) => {
   const isNewest = newest(path);
   let listing;
   try {
-    const { list, children } = await request(`${url("zk", path)}?list=${LISTED}`);
+    const { list, children } = await request(`${url("zk", path)}?list=${MAX_LISTED}`);
     listing = { list, total: children.length };
   } catch (error) {
     listing = { list: [], total: 0, error: error.message };
@@ -320,7 +320,7 @@ const show = async () => {
 
 const go = (path, isMove = false) => {
   const hash = `#${path.split("/").map(encodeURIComponent).join("/")}`;
-  // The way back must not lead through each row that an arrow key has passed.
+  // Moving by keyboard must not add each row to the browser's history.
   if (isMove) {
     history.replaceState(null, "", hash);
     show();
@@ -413,7 +413,7 @@ const readCells = async () => {
   }
 };
 
-/** Reads again what the changed paths concern. */
+/** Reloads the listings and the selected node if the changed paths affect them. */
 const update = async (changed) => {
   const concerns = (directory) => changed.some((path) =>
     isIn(directory, path) || directory === parent(path) || directory === parent(parent(path)));
@@ -452,7 +452,7 @@ const start = async () => {
   await readCells();
   await show();
   for (;;) {
-    await new Promise((resolve) => setTimeout(resolve, PAUSE));
+    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL));
     if (!document.hidden) await readCells();
   }
 };

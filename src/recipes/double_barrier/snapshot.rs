@@ -7,23 +7,23 @@ use crate::error::{Error, if_exists};
 use crate::node::Stat;
 use crate::path::ZkPath;
 use crate::recipes::json::Json;
-use crate::recipes::read_nodes::{Attendee, read_nodes};
+use crate::recipes::read_nodes::{PartyInfo, read_nodes};
 
 /// The state of a double barrier.
 #[derive(Clone, Debug)]
-pub(crate) struct Roster {
+pub(crate) struct DoubleSnapshot {
     /// The number of parties: that of `ready`, or of the first member that gives one.
     pub(crate) parties: Option<usize>,
     /// `ready`, during a round.
     pub(crate) ready: Option<Stat>,
     /// In the order of arrival.
-    pub(crate) members: Vec<Attendee>,
+    pub(crate) members: Vec<PartyInfo>,
 }
 
-impl Roster {
+impl DoubleSnapshot {
     /// The number of waiting members that count for the next round.
     pub(crate) fn waiting(&self) -> usize {
-        let agrees = |one: &&Attendee| one.parties.is_none() || one.parties == self.parties;
+        let agrees = |one: &&PartyInfo| one.parties.is_none() || one.parties == self.parties;
         self.members.iter().filter(|one| !one.inside).filter(agrees).count()
     }
 }
@@ -33,37 +33,40 @@ impl Roster {
 /// # Errors
 ///
 /// As `children`, except `NoNode`.
-pub(crate) async fn roster(conn: &dyn Conn, dir: &ZkPath) -> Result<Option<Roster>, Error> {
+pub(crate) async fn read_double_snapshot(
+    conn: &dyn Conn,
+    dir: &ZkPath,
+) -> Result<Option<DoubleSnapshot>, Error> {
     let Some(children) = if_exists(conn.children(dir).await)? else { return Ok(None) };
     let names = children.names;
     let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
     let found = read_nodes(conn, &paths).await?;
-    let (mut ready, mut said, mut members) = (None, None, Vec::new());
+    let (mut ready, mut ready_data, mut members) = (None, None, Vec::new());
     for (name, found) in names.iter().zip(found) {
         let Some((data, stat)) = found.into_parts() else { continue };
         if name == READY {
-            (ready, said) = (Some(stat), Ready::from_json(&data));
+            (ready, ready_data) = (Some(stat), Ready::from_json(&data));
             continue;
         }
-        let card = MemberData::from_json(&data);
-        if card.is_some() || stat.is_ephemeral() {
-            let (owner, parties) = card.map(|card| (card.owner, card.parties)).unzip();
+        let member_data = MemberData::from_json(&data);
+        if member_data.is_some() || stat.is_ephemeral() {
+            let (owner, parties) = member_data.map(|data| (data.owner, data.parties)).unzip();
             let (id, stat) = (name.clone(), Some(stat));
-            members.push(Attendee { id, owner, parties, stat, inside: false });
+            members.push(PartyInfo { id, owner, parties, stat, inside: false });
         }
     }
     if ready.is_none() && members.iter().all(|one| one.parties.is_none()) {
         return Ok(None);
     }
-    let czxid = |one: &Attendee| one.stat.map(|stat| stat.czxid);
+    let czxid = |one: &PartyInfo| one.stat.map(|stat| stat.czxid);
     members.sort_by_key(czxid);
     for one in &mut members {
-        let named = said.as_ref().is_none_or(|said| said.members.contains(&one.id));
-        one.inside = named && ready.is_some_and(|ready| czxid(one) < Some(ready.czxid));
+        let is_listed = ready_data.as_ref().is_none_or(|data| data.members.contains(&one.id));
+        one.inside = is_listed && ready.is_some_and(|ready| czxid(one) < Some(ready.czxid));
     }
     let first = members.iter().find_map(|one| one.parties);
-    let parties = said.map(|said| said.parties).or(first);
-    Ok(Some(Roster { parties, ready, members }))
+    let parties = ready_data.map(|data| data.parties).or(first);
+    Ok(Some(DoubleSnapshot { parties, ready, members }))
 }
 
 #[cfg(test)]

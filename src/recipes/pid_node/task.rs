@@ -1,4 +1,4 @@
-//! `Keeper`: the background task of a `PidNode`. It creates the node, and creates it again after each loss.
+//! `PidTask`: the background task of a `PidNode`. It creates the node, and creates it again after each loss.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tracing::info;
 
-use super::{Now, PidLoss, PidNode, PidPolicy, VERB, taken};
+use super::{PidLoss, PidNode, PidPolicy, TaskState, VERB, taken_error};
 use crate::background::{or_pending, sleep};
 use crate::backoff::Backoff;
 use crate::conn::ConnExt;
@@ -20,71 +20,83 @@ use crate::path::ZkPath;
 use crate::recipes::directory;
 use crate::recipes::grant::Grant;
 use crate::recipes::guard::{Guard, Released};
-use crate::recipes::look;
 use crate::recipes::names::LockMode;
 use crate::recipes::owner::Owner;
 use crate::recipes::primary_ack::PrimaryAckConn;
 use crate::recipes::token::Token;
 use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, patient};
+use crate::recipes::waiting::{Waiter, with_long_timeout};
+use crate::recipes::watched_read;
 use crate::request::Multi;
 use crate::session::Session;
 
 /// The pauses after failed attempts.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
-/// Creates and keeps a node.
-pub(super) struct Keeper {
+/// Creates the node of a `PidNode`, and creates it again after each loss.
+pub(super) struct PidTask {
     node: PidNode,
     path: ZkPath,
     /// The limit of the wait until the node exists for the first time.
     limit: WaitLimit,
-    /// The session and the transaction that created the node last.
-    own: Option<(i64, i64)>,
+    /// The session id and the czxid of the node that this task created last.
+    own_node_id: Option<(i64, i64)>,
     /// The guard of the last node, which may still exist.
     guard: Option<Guard>,
     /// Whether another node was waited for.
     waited: bool,
-    /// When the node of a former process must have ended.
-    patience: Option<Deadline>,
+    /// When the node of a dead process must have expired. A node that lasts longer is in use.
+    stale_node_deadline: Option<Deadline>,
 }
 
-impl Keeper {
+impl PidTask {
     pub(super) fn new(node: &PidNode, limit: &WaitLimit) -> Self {
         let (node, path, limit) = (node.clone(), limit.path.clone(), limit.clone());
-        Keeper { node, path, limit, own: None, guard: None, waited: false, patience: None }
+        PidTask {
+            node,
+            path,
+            limit,
+            own_node_id: None,
+            guard: None,
+            waited: false,
+            stale_node_deadline: None,
+        }
     }
 
     /// Keeps the node until `stop` resolves or the node is given up.
-    pub(super) async fn run(mut self, now: watch::Sender<Now>, stop: oneshot::Receiver<()>) {
+    pub(super) async fn run(
+        mut self,
+        task_state: watch::Sender<TaskState>,
+        stop: oneshot::Receiver<()>,
+    ) {
         let lost = tokio::select! {
             biased;
             // A dropped guard stops it, too.
             _ = stop => None,
-            why = self.keep(&now) => Some(why),
+            why = self.maintain(&task_state) => Some(why),
         };
         let ended = match (lost, self.guard) {
-            (Some(why), _) => Now::Ended(why, Released::WasLost),
-            (None, Some(guard)) => Now::Ended(PidLoss::Released, guard.release().await),
-            (None, None) => Now::Ended(PidLoss::Released, Released::WasLost),
+            (Some(why), _) => TaskState::Ended(why, Released::WasLost),
+            (None, Some(guard)) => TaskState::Ended(PidLoss::Released, guard.release().await),
+            (None, None) => TaskState::Ended(PidLoss::Released, Released::WasLost),
         };
-        now.send_replace(ended);
+        task_state.send_replace(ended);
     }
 
     /// Creates the node again after each loss. Returns why it is given up.
-    async fn keep(&mut self, now: &watch::Sender<Now>) -> PidLoss {
+    async fn maintain(&mut self, task_state: &watch::Sender<TaskState>) -> PidLoss {
         loop {
             let held = match self.create().await {
                 Ok(held) => held,
                 Err(why) => return why,
             };
-            now.send_replace(Now::Held(held.clone()));
+            task_state.send_replace(TaskState::Held(held.clone()));
             let loss = tokio::select! {
                 biased;
                 loss = held.lost() => loss,
                 never = self.follow_contents(&held) => match never {},
             };
-            now.send_replace(Now::Away);
+            task_state.send_replace(TaskState::Away);
             // Without a renewal in time, the node may still exist.
             if loss != Loss::Unproven {
                 self.guard = None;
@@ -97,13 +109,13 @@ impl Keeper {
 
     /// Creates the node, unless it is held, or waits until that is possible.
     pub(super) async fn create(&mut self) -> Result<Arc<Grant>, PidLoss> {
-        let mut pauses = PAUSES;
+        let mut pauses = RETRY_BACKOFF;
         loop {
             if let Some(guard) = self.guard.as_ref().filter(|guard| guard.is_valid()) {
                 return Ok(guard.held().clone());
             }
             match self.attempt().await {
-                Err(PidLoss::Failed(err)) if self.continues_after(err.kind()) => {
+                Err(PidLoss::Failed(err)) if self.should_retry(err.kind()) => {
                     sleep(pauses.next_delay()).await;
                 }
                 attempted => attempted?,
@@ -113,7 +125,7 @@ impl Keeper {
 
     /// Whether another attempt makes sense after the error. Unreachable servers are only waited for with a
     /// deadline, or if they were reachable before.
-    fn continues_after(&self, kind: ErrorKind) -> bool {
+    fn should_retry(&self, kind: ErrorKind) -> bool {
         match kind {
             ErrorKind::SessionExpired | ErrorKind::Revoked | ErrorKind::OutcomeUnknown => true,
             ErrorKind::NotSent
@@ -121,7 +133,7 @@ impl Keeper {
             | ErrorKind::ConnectionLoss
             | ErrorKind::Contended
             | ErrorKind::UnknownCell => {
-                self.own.is_some() || self.waited || self.limit.deadline.is_some()
+                self.own_node_id.is_some() || self.waited || self.limit.deadline.is_some()
             }
             _ => false,
         }
@@ -132,63 +144,66 @@ impl Keeper {
         let session = self.node.conn.session(&self.path).await?;
         let conn = BoundConn::new(self.node.conn.clone(), &session);
         let node = if_exists(conn.get(&self.path).await)?;
-        // This client's node is either found here or deleted.
+        // The old guard must not delete the node: the node is either adopted below, or deleted already.
         if let Some(mut guard) = self.guard.take() {
             guard.own_node_mut().disown();
         }
-        let Some(node) = node else { return self.make(&conn, &session, None).await };
-        if self.own == Some((session.id(), node.stat.czxid)) {
+        let Some(node) = node else { return self.create_node(&conn, &session, None).await };
+        if self.own_node_id == Some((session.id(), node.stat.czxid)) {
             return self.hold(Waiter::existing(&conn, &session, &self.limit, node.stat)).await;
         }
-        let made_here = self.own.is_some_and(|(id, _)| id == node.stat.ephemeral_owner);
-        let patience = match self.node.policy {
-            _ if made_here && !session.owns(&node.stat) => None,
+        let is_from_own_session =
+            self.own_node_id.is_some_and(|(id, _)| id == node.stat.ephemeral_owner);
+        let stale_node_deadline = match self.node.policy {
+            _ if is_from_own_session && !session.owns(&node.stat) => None,
             PidPolicy::Wait => None,
-            PidPolicy::Replace if self.own.is_none() => {
-                return self.make(&conn, &session, Some(&node)).await;
+            PidPolicy::Replace if self.own_node_id.is_none() => {
+                return self.create_node(&conn, &session, Some(&node)).await;
             }
-            PidPolicy::Fail if self.may_be_former(&session, &node) => {
+            PidPolicy::Fail if self.may_be_stale(&session, &node) => {
                 // Servers end a session within its timeout and two ticks.
-                let longest = || Deadline::after(session.timeout() * 3 / 2);
-                Some(*self.patience.get_or_insert_with(longest))
+                let max_lifetime = || Deadline::after(session.timeout() * 3 / 2);
+                Some(*self.stale_node_deadline.get_or_insert_with(max_lifetime))
             }
             PidPolicy::Fail | PidPolicy::Replace => return Err(PidLoss::Taken(node.data)),
         };
-        let late = match self.node.policy {
+        let kind_at_deadline = match self.node.policy {
             PidPolicy::Fail => ErrorKind::NodeExists,
             PidPolicy::Wait | PidPolicy::Replace => ErrorKind::Timeout,
         };
-        self.limit.fails_with(taken(&self.limit, late, &node.data));
+        self.limit.set_timeout_error(taken_error(&self.limit, kind_at_deadline, &node.data));
         if !std::mem::replace(&mut self.waited, true) {
             info!(target: "zkcells::recipes", cell = session.cell(), path = %self.path,
                 "waiting for the end of the session that has this node");
         }
-        let (Some(_), gone) = look::exists(&conn, self.path.clone()).await? else { return Ok(()) };
+        let (Some(_), gone) = watched_read::exists(&conn, self.path.clone()).await? else {
+            return Ok(());
+        };
         tokio::select! {
-            () = look::changed(&session, [gone]) => Ok(()),
+            () = watched_read::wait_for_change(&session, [gone]) => Ok(()),
             _ = session.lost() => Ok(()),
-            () = or_pending(patience.map(|by| sleep(by.remaining()))) => {
+            () = or_pending(stale_node_deadline.map(|by| sleep(by.remaining()))) => {
                 Err(PidLoss::Taken(node.data))
             }
         }
     }
 
-    /// Whether it may be the node of a process that has ended: then its session ends soon.
-    fn may_be_former(&self, session: &Session, node: &Node) -> bool {
+    /// Whether `node` may belong to a process that has ended: then its session expires soon.
+    fn may_be_stale(&self, session: &Session, node: &Node) -> bool {
         let runs = Owner::parse(&node.data).and_then(|owner| owner.is_running());
         let is_same = node.data == self.node.contents;
         node.stat.is_ephemeral()
             && !session.owns(&node.stat)
             && runs != Some(true)
-            && (is_same || self.own.is_none())
+            && (is_same || self.own_node_id.is_none())
     }
 
     /// Remembers the contents of the node, so that the next node has them.
     async fn follow_contents(&mut self, held: &Grant) -> std::convert::Infallible {
         loop {
-            match look::get(&held.conn, self.path.clone()).await {
+            match watched_read::get(&held.conn, self.path.clone()).await {
                 Ok((node, changed)) => {
-                    if self.own.is_some_and(|(_, czxid)| czxid == node.stat.czxid) {
+                    if self.own_node_id.is_some_and(|(_, czxid)| czxid == node.stat.czxid) {
                         self.node.contents = node.data;
                     }
                     changed.due().await;
@@ -199,7 +214,7 @@ impl Keeper {
     }
 
     /// Creates the node. If there is an `other` node, the same transaction deletes that.
-    async fn make(
+    async fn create_node(
         &mut self,
         conn: &BoundConn<PrimaryAckConn>,
         session: &Session,
@@ -210,14 +225,14 @@ impl Keeper {
         if let Ok(contents) = std::str::from_utf8(&contents) {
             options = options.with_id(contents);
         }
-        let patient = patient(conn, session);
+        let long_conn = with_long_timeout(conn, session);
         let created = match other {
-            None => OwnedNode::create(&patient, session, path, contents, &options),
+            None => OwnedNode::create(&long_conn, session, path, contents, &options),
             Some(other) => {
                 let replacing = Multi::new()
                     .delete(path, Version::Exact(other.stat.version))
                     .create(path, contents, options);
-                OwnedNode::create_last(&patient, session, replacing)
+                OwnedNode::create_last(&long_conn, session, replacing)
             }
         };
         let err = match Waiter::new(conn, session, &self.limit, created).await {
@@ -235,8 +250,9 @@ impl Keeper {
         }
     }
 
+    /// Acquires a lease on the node of `waiter`, and stores its guard.
     async fn hold(&mut self, mut waiter: Waiter) -> Result<(), PidLoss> {
-        self.own = Some((waiter.session.id(), waiter.stat.czxid));
+        self.own_node_id = Some((waiter.session.id(), waiter.stat.czxid));
         let lease = waiter.lease().await?;
         let token = Token::of(&waiter.session, LockMode::Exclusive, waiter.stat.czxid);
         self.guard = Some(waiter.into_guard(lease, token));

@@ -7,7 +7,7 @@
 use futures::future::select_all;
 
 use super::transient::LONG_PAUSE;
-use super::waiting::recheck;
+use super::waiting::recheck_interval;
 use crate::background::sleep;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::error::{Error, ErrorKind};
@@ -22,8 +22,8 @@ use crate::watch::{EventKind, Watch};
 pub(crate) enum Hint {
     /// When the watch fires.
     Watch(Watch),
-    /// After a while: there is no watch.
-    Later,
+    /// After about `LONG_PAUSE`, because the watch was refused.
+    Poll,
 }
 
 impl Hint {
@@ -31,7 +31,7 @@ impl Hint {
     pub(crate) async fn due(self) -> Option<EventKind> {
         match self {
             Hint::Watch(watch) => Some(watch.await.kind),
-            Hint::Later => {
+            Hint::Poll => {
                 // The random part spreads the reads of many waiters.
                 sleep(LONG_PAUSE.mul_f64(0.75 + fastrand::f64() / 2.0)).await;
                 None
@@ -46,10 +46,10 @@ pub(crate) async fn any_due(hints: impl IntoIterator<Item = Hint>) {
 }
 
 /// Waits until one of the `hints` is due, or for about a session timeout, because events can be lost.
-pub(crate) async fn changed(session: &Session, hints: impl IntoIterator<Item = Hint>) {
+pub(crate) async fn wait_for_change(session: &Session, hints: impl IntoIterator<Item = Hint>) {
     tokio::select! {
         () = any_due(hints) => {}
-        () = sleep(recheck(session)) => {}
+        () = sleep(recheck_interval(session)) => {}
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn exists(
     conn: &dyn Conn,
     path: ZkPath,
 ) -> impl Future<Output = Result<(Option<Stat>, Hint), Error>> + Send {
-    or_plain(conn.exists_watch(&path), move || conn.exists(&path))
+    or_unwatched(conn.exists_watch(&path), move || conn.exists(&path))
 }
 
 /// As [`ConnExt::get_watch`]: the request is queued before this returns.
@@ -66,7 +66,7 @@ pub(crate) fn get(
     conn: &dyn Conn,
     path: ZkPath,
 ) -> impl Future<Output = Result<(Node, Hint), Error>> + Send {
-    or_plain(conn.get_watch(&path), move || conn.get(&path))
+    or_unwatched(conn.get_watch(&path), move || conn.get(&path))
 }
 
 /// As [`ConnExt::children_watch`]: the request is queued before this returns.
@@ -74,16 +74,16 @@ pub(crate) fn children(
     conn: &dyn Conn,
     path: ZkPath,
 ) -> impl Future<Output = Result<(Children, Hint), Error>> + Send {
-    or_plain(conn.children_watch(&path), move || conn.children(&path))
+    or_unwatched(conn.children_watch(&path), move || conn.children(&path))
 }
 
-async fn or_plain<T: Send + 'static>(
+async fn or_unwatched<T: Send + 'static>(
     watched: Pending<(T, Watch)>,
-    plain: impl FnOnce() -> Pending<T> + Send,
+    unwatched: impl FnOnce() -> Pending<T> + Send,
 ) -> Result<(T, Hint), Error> {
     match watched.await {
         Ok((found, watch)) => Ok((found, Hint::Watch(watch))),
-        Err(err) if err.kind() == ErrorKind::TooManyWatches => Ok((plain().await?, Hint::Later)),
+        Err(err) if err.kind() == ErrorKind::TooManyWatches => Ok((unwatched().await?, Hint::Poll)),
         Err(err) => Err(err),
     }
 }

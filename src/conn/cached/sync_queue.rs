@@ -14,19 +14,19 @@ type SharedSync = Shared<BoxFuture<'static, Result<(), Error>>>;
 
 /// The syncs of each subtree.
 ///
-/// A sync that was sent before a call says nothing about writes just before that call. So callers
-/// share the next one, which starts when the one under way has ended.
+/// A sync that was sent before a call may miss writes that were confirmed in between. So callers share the
+/// next sync, which starts when the one in flight has ended.
 #[derive(Default)]
-pub(super) struct Barriers(Mutex<HashMap<Box<str>, Barrier>>);
+pub(super) struct SyncQueues(Mutex<HashMap<Box<str>, SyncQueue>>);
 
 /// The sync in flight for one subtree, and the next sync, which new callers join.
 #[derive(Default)]
-struct Barrier {
+struct SyncQueue {
     running: Option<SharedSync>,
     next: Option<SharedSync>,
 }
 
-impl Barriers {
+impl SyncQueues {
     /// Answers `request`, a sync in `subtree`.
     pub(super) fn wait(
         self: &Arc<Self>,
@@ -34,37 +34,37 @@ impl Barriers {
         subtree: &str,
         request: Request,
     ) -> Pending<Reply> {
-        let mut barriers = self.lock();
-        let barrier = barriers.entry(subtree.into()).or_default();
+        let mut sync_queues = self.lock();
+        let queue = sync_queues.entry(subtree.into()).or_default();
         let is_over = |sync: &SharedSync| sync.peek().is_some();
-        let shared = match (&barrier.next, barrier.running.clone().filter(|sync| !is_over(sync))) {
+        let shared = match (&queue.next, queue.running.clone().filter(|sync| !is_over(sync))) {
             (Some(next), _) => next.clone(),
             (None, None) => {
                 // Queued here, before this function returns.
                 let sync = conn.call(request.clone()).and_then(|_| Ok(())).boxed().shared();
-                barrier.running = Some(sync.clone());
+                queue.running = Some(sync.clone());
                 sync
             }
             (None, Some(running)) => {
-                let (barriers, conn) = (self.clone(), conn.clone());
+                let (sync_queues, conn) = (self.clone(), conn.clone());
                 let (subtree, request): (Box<str>, _) = (subtree.into(), request.clone());
                 let next = async move {
-                    // Whatever it returned, it was sent too early.
+                    // The result is ignored: that sync was sent before these calls.
                     let _ = running.await;
                     let sync = {
-                        let mut barriers = barriers.lock();
-                        let barrier = barriers.entry(subtree).or_default();
-                        barrier.running = barrier.next.take();
+                        let mut sync_queues = sync_queues.lock();
+                        let queue = sync_queues.entry(subtree).or_default();
+                        queue.running = queue.next.take();
                         conn.call(request)
                     };
                     sync.await.map(drop)
                 };
                 let next = next.boxed().shared();
-                barrier.next = Some(next.clone());
+                queue.next = Some(next.clone());
                 next
             }
         };
-        drop(barriers);
+        drop(sync_queues);
         let conn = conn.clone();
         Pending::new(async move {
             match shared.await {
@@ -76,7 +76,7 @@ impl Barriers {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, Barrier>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, SyncQueue>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

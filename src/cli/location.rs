@@ -1,4 +1,4 @@
-//! `Place`: a tree named on the command line of `zk backup`, `restore`, `sync` or `diff`.
+//! `Location`: a tree named on the command line of `zk backup`, `restore`, `sync` or `diff`.
 //!
 //! The argument is a node path, `zk://SERVERS/PATH`, or a backup file.
 
@@ -15,13 +15,13 @@ use super::context::Context;
 use super::output::Stop;
 use super::{names, target};
 
-/// What a comparison leaves out.
+/// The options that leave subtrees or properties out of a comparison.
 #[derive(Debug, clap::Args)]
 pub(super) struct Filter {
     /// Leave out this subtree on both sides; a relative path, without wildcards
     #[arg(long, value_name = "SUBPATH")]
     exclude: Vec<String>,
-    /// Ignore access lists, which is faster; new nodes get the default of their cell
+    /// Ignore access lists, which is faster
     #[arg(long)]
     no_acl: bool,
     /// Ignore sequence counters
@@ -30,41 +30,41 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Removes the excluded subtrees from `source`, and returns what is compared.
-    pub(super) fn apply(&self, source: &mut Place) -> Result<Aspects, Stop> {
+    /// Removes the excluded subtrees from `source`, and returns the properties to compare.
+    pub(super) fn apply(&self, source: &mut Location) -> Result<Aspects, Stop> {
         source.exclude(&self.exclude)?;
         Ok(Aspects { acl: !self.no_acl, counters: !self.no_counters })
     }
 }
 
 /// A source or destination: subtrees in a cell, in a quorum given by address, or in a backup file.
-pub(super) struct Place {
+pub(super) struct Location {
     scope: Scope,
     store: Store,
 }
 
-/// The storage of a `Place`: live servers or a backup file.
+/// The storage of a `Location`: live servers or a backup file.
 enum Store {
     Nodes(Arc<dyn Conn>),
     File(Archive),
 }
 
-impl Place {
+impl Location {
     /// Opens a path, `zk://SERVERS/PATH`, or a file.
-    pub(super) fn open(context: &mut Context, text: &str) -> Result<Place, Error> {
+    pub(super) fn open(context: &mut Context, text: &str) -> Result<Location, Error> {
         if let Some(rest) = text.strip_prefix("zk://") {
             let (servers, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
             let scope = Scope::new([target::literal(path)?]);
-            return Ok(Place { scope, store: Store::Nodes(context.quorum(servers)?) });
+            return Ok(Location { scope, store: Store::Nodes(context.connect_quorum(servers)?) });
         }
         match names::is_node(text) || text == "/" {
-            true => Ok(Place::nodes(context, vec![target::literal(text)?])),
-            false => Place::file(text, None),
+            true => Ok(Location::nodes(context, vec![target::literal(text)?])),
+            false => Location::file(text, None),
         }
     }
 
     /// Selects the live subtrees at `roots`, on the connection of `context`.
-    pub(super) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Place {
+    pub(super) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Location {
         let mut scope = Scope::new(roots);
         // A cell with the root `/` exposes the quorum's reserved nodes, which must be left out.
         for name in context.cells.known().into_iter().chain([crate::path::CellName::local()]) {
@@ -75,18 +75,18 @@ impl Place {
                 scope.excluded.extend(Scope::reserved(&top));
             }
         }
-        Place { scope, store: Store::Nodes(context.conn.clone()) }
+        Location { scope, store: Store::Nodes(context.conn.clone()) }
     }
 
     /// Opens a backup, or only its `subtree`.
-    pub(super) fn file(name: &str, subtree: Option<&str>) -> Result<Place, Error> {
+    pub(super) fn file(name: &str, subtree: Option<&str>) -> Result<Location, Error> {
         let name =
             if name == "-" { "/dev/stdin" } else { name.strip_prefix("file:").unwrap_or(name) };
         let mut archive = Archive::open(name)?;
         if let Some(path) = subtree {
             archive = archive.subtree(target::literal(path)?)?;
         }
-        Ok(Place { scope: archive.scope().clone(), store: Store::File(archive) })
+        Ok(Location { scope: archive.scope().clone(), store: Store::File(archive) })
     }
 
     /// Leaves out the relative `paths` below each root.
@@ -108,8 +108,8 @@ impl Place {
         Ok(())
     }
 
-    /// Returns the number of nodes; 0 if it is not known.
-    pub(super) fn total(&self) -> usize {
+    /// Returns the number of nodes in a backup file, or 0 for live nodes, whose number is unknown.
+    pub(super) fn node_count(&self) -> usize {
         if let Store::File(archive) = &self.store { archive.nodes() } else { 0 }
     }
 
@@ -119,7 +119,7 @@ impl Place {
     }
 }
 
-impl Source for Place {
+impl Source for Location {
     fn scope(&self) -> &Scope {
         &self.scope
     }

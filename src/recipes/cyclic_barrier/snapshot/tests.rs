@@ -10,7 +10,7 @@ async fn waiters_and_breaks_are_shown() {
     let path = ZkPath::new("/phase").unwrap();
     let seen = || async {
         let data = conn.get(&path).await.unwrap().data;
-        census(&conn, &path, &data).await.unwrap().unwrap()
+        read_cyclic_snapshot(&conn, &path, &data).await.unwrap().unwrap()
     };
     let barrier = CyclicBarrier::new(conn.clone(), &path, 2);
     let first = tokio::spawn({
@@ -32,5 +32,5 @@ async fn waiters_and_breaks_are_shown() {
     let two = seen().await;
     assert!(two.broken.unwrap().contains("gave up"));
     assert!(two.arrived.is_empty());
-    assert!(census(&conn, &path, b"{}").await.unwrap().is_none());
+    assert!(read_cyclic_snapshot(&conn, &path, b"{}").await.unwrap().is_none());
 }

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::{Inner, LOST, Link, LinkState};
+use super::{Inner, LOST_UNTIL_DEADLINE, Link, LinkState};
 use crate::background::SESSION_IO;
 use crate::conn::memory::events::Events;
 use crate::deadline::Deadline;
@@ -16,36 +16,38 @@ use crate::error::ErrorKind;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Link {
-    /// Starts the task if it is needed, or wakes it.
-    pub(super) fn keep(self: &Arc<Self>, inner: &mut Inner) {
-        if inner.keeping {
-            // It may be sleeping for longer than needed now.
+    /// Wakes the timer task, or starts it if there is something to wait for.
+    pub(super) fn start_or_wake_timer(self: &Arc<Self>, inner: &mut Inner) {
+        if inner.is_timer_running {
+            // The task may be sleeping past a new, earlier deadline.
             return self.events.wake.notify_one();
         }
         if self.check_due(inner).is_none() {
             return;
         }
-        inner.keeping = true;
-        if let Err(why) = SESSION_IO.spawn(keep(Arc::downgrade(self), self.events.clone())) {
-            inner.keeping = false;
+        inner.is_timer_running = true;
+        if let Err(why) = SESSION_IO.spawn(run_timer(Arc::downgrade(self), self.events.clone())) {
+            inner.is_timer_running = false;
             for (_, mut job) in std::mem::take(&mut inner.waiting) {
                 job.fail(ErrorKind::NotSent, why.clone());
             }
         }
     }
 
-    /// Does everything that is due. Returns when to check again; `None` if nothing is waiting.
+    /// Times out calls and leases, and delivers the replies and events that are due.
+    ///
+    /// Returns when to check again; `None` if nothing is waiting.
     fn check_due(&self, inner: &mut Inner) -> Option<Deadline> {
         let mut next = None;
-        let mut by = |deadline: Deadline| {
+        let mut schedule = |deadline: Deadline| {
             next = Some(next.map_or(deadline, |next: Deadline| next.min(deadline)));
         };
         inner.waiting.retain(|_, job| {
             let past = job.request.deadline.is_past();
             if past {
-                job.fail(ErrorKind::NotSent, LOST);
+                job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
             } else {
-                by(job.request.deadline);
+                schedule(job.request.deadline);
             }
             !past
         });
@@ -54,7 +56,7 @@ impl Link {
             if job.request.deadline.is_past() {
                 job.unanswered("no answer by the deadline");
             } else {
-                by(job.request.deadline);
+                schedule(job.request.deadline);
             }
         }
         inner.unresolved.retain(|_, job| job.is_needed());
@@ -65,32 +67,32 @@ impl Link {
                 it.job.answer(it.answer);
             }
             if let Some(first) = inner.delayed.front() {
-                by(first.due);
+                schedule(first.due);
             }
             if let Some(due) = self.events.check_due() {
-                by(due);
+                schedule(due);
             }
-            if self.events.is_armed() {
-                by(Deadline::after(CHECK_INTERVAL));
+            if self.events.has_delay() {
+                schedule(Deadline::after(CHECK_INTERVAL));
             }
         }
         if let LinkState::Lost(Some(client)) = &inner.state
             && let Some(due) = client.check_due()
         {
-            by(due);
+            schedule(due);
         }
         next
     }
 
-    /// Does everything that is due, and notes whether the task must continue.
-    fn check_again(&self) -> Option<Deadline> {
+    /// Runs `check_due` for the timer task, and records whether the task continues.
+    fn tick(&self) -> Option<Deadline> {
         let mut inner = self.inner();
         let next = self.check_due(&mut inner);
-        inner.keeping = next.is_some();
+        inner.is_timer_running = next.is_some();
         next
     }
 
-    /// Moves delays by `by`, because the clock of the quorum was advanced.
+    /// Shortens delays and leases by `by`, because the clock of the quorum was advanced.
     pub(in crate::conn::memory) fn clock_advanced(&self, by: Duration) {
         let mut inner = self.inner();
         for it in &mut inner.delayed {
@@ -104,9 +106,9 @@ impl Link {
     }
 }
 
-async fn keep(link: Weak<Link>, events: Arc<Events>) {
+async fn run_timer(link: Weak<Link>, events: Arc<Events>) {
     loop {
-        let Some(next) = link.upgrade().and_then(|link| link.check_again()) else { return };
+        let Some(next) = link.upgrade().and_then(|link| link.tick()) else { return };
         tokio::select! {
             () = tokio::time::sleep(next.remaining().min(CHECK_INTERVAL)) => {}
             () = events.wake.notified() => {}

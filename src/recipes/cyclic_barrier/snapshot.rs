@@ -5,41 +5,42 @@ use crate::conn::Conn;
 use crate::error::Error;
 use crate::path::ZkPath;
 use crate::recipes::owner::Owner;
-use crate::recipes::read_nodes::{Attendee, read_nodes};
+use crate::recipes::read_nodes::{PartyInfo, read_nodes};
 
 /// A snapshot of the current generation of a cyclic barrier.
 #[derive(Clone, Debug)]
-pub(crate) struct Census {
+pub(crate) struct CyclicSnapshot {
     pub(crate) generation: u64,
     pub(crate) parties: usize,
     pub(crate) tolerant: bool,
     /// Why it is broken, if it is.
     pub(crate) broken: Option<String>,
     /// In the order of arrival.
-    pub(crate) arrived: Vec<Attendee>,
+    pub(crate) arrived: Vec<PartyInfo>,
 }
 
-/// The state in the node at `path` with this `data`; `None` if it is not a cyclic barrier.
+/// Parses the `data` of the node at `path`, and reads its parties. `None` if it is not a cyclic barrier.
 ///
 /// # Errors
 ///
 /// As `read_many`.
-pub(crate) async fn census(
+pub(crate) async fn read_cyclic_snapshot(
     conn: &dyn Conn,
     path: &ZkPath,
     data: &[u8],
-) -> Result<Option<Census>, Error> {
+) -> Result<Option<CyclicSnapshot>, Error> {
     let Some(state) = State::parse(data) else { return Ok(None) };
     // The nodes of a broken generation are deleted, and no party waits.
     let waiting = if state.broken.is_some() { &[][..] } else { &state.arrived[..] };
-    let paths: Vec<ZkPath> = waiting.iter().map(|arrival| path.child(&arrival.node())).collect();
+    let paths: Vec<ZkPath> =
+        waiting.iter().map(|arrival| path.child(&arrival.node_name())).collect();
     let found = read_nodes(conn, &paths).await?;
     let arrived = waiting.iter().zip(found).map(|(arrival, found)| {
         let (data, stat) = found.into_parts().unzip();
         let owner = data.and_then(|data| Owner::parse(&data));
-        Attendee { id: arrival.node(), owner, parties: None, stat, inside: false }
+        PartyInfo { id: arrival.node_name(), owner, parties: None, stat, inside: false }
     });
-    Ok(Some(Census {
+    Ok(Some(CyclicSnapshot {
         arrived: arrived.collect(),
         generation: state.generation,
         parties: state.parties,

@@ -24,7 +24,7 @@ impl MemoryConn {
     /// ```
     pub fn fault_counts(&self) -> FaultCounts {
         let mut counts = self.link.inner().counts.clone();
-        self.link.events.count(&mut counts);
+        self.link.events.add_counts(&mut counts);
         counts
     }
 
@@ -46,12 +46,12 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn cut(&self) {
-        self.link.change(|link, inner| inner.counts.cut += u64::from(link.break_off(inner)));
+        self.link.update(|link, inner| inner.counts.cut += u64::from(link.disconnect(inner)));
     }
 
     /// Keeps the connection from being restored after it breaks, until [`join`](Self::join).
     ///
-    /// Nothing changes before it breaks. So a test can act between a fault and the reconnect:
+    /// A connection that is up stays up. A test can thus act between a fault and the reconnect:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -69,7 +69,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn refuse(&self) {
-        self.link.change(|_, inner| inner.faults.refusing = true);
+        self.link.update(|_, inner| inner.faults.refusing = true);
     }
 
     /// Breaks the connection until [`join`](Self::join), as if no server answered.
@@ -123,14 +123,15 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn join(&self) {
-        self.link.change(|link, inner| {
+        self.link.update(|link, inner| {
             inner.faults.refusing = false;
-            link.attach(inner);
+            link.reconnect(inner);
         });
     }
 
-    /// Delays replies by this much, in order. Requests are executed at once. Zero ends it for later
-    /// calls.
+    /// Delays each reply by `delay`, in order. Requests are still executed at once.
+    ///
+    /// A `delay` of zero turns the fault off for later calls.
     ///
     /// Watch events are not delayed. The delay uses the clock of the quorum, so a test can advance
     /// it instead of waiting. Deadlines of calls use real time.
@@ -149,7 +150,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn delay(&self, delay: Duration) {
-        self.link.change(|_, inner| inner.faults.delay = delay);
+        self.link.update(|_, inner| inner.faults.delay = delay);
     }
 
     // --- requests
@@ -174,9 +175,9 @@ impl MemoryConn {
     /// assert_eq!(conn.fault_counts().swallowed, 1);
     /// # Ok(()) }
     /// ```
-    pub fn swallow_reply(&self, of: impl Into<Target>) {
-        let of = of.into();
-        self.link.change(|_, inner| inner.faults.swallow.push(of));
+    pub fn swallow_reply(&self, target: impl Into<Target>) {
+        let target = target.into();
+        self.link.update(|_, inner| inner.faults.swallow.push(target));
     }
 
     /// Loses the next matching request before it is applied, and breaks the connection as
@@ -196,9 +197,9 @@ impl MemoryConn {
     /// assert_eq!(conn.fault_counts().dropped, 1);
     /// # Ok(()) }
     /// ```
-    pub fn drop_request(&self, of: impl Into<Target>) {
-        let of = of.into();
-        self.link.change(|_, inner| inner.faults.drop.push(of));
+    pub fn drop_request(&self, target: impl Into<Target>) {
+        let target = target.into();
+        self.link.update(|_, inner| inner.faults.drop.push(target));
     }
 
     // --- events
@@ -222,8 +223,8 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn late_event(&self, delay: Duration) {
-        self.link.events.late(delay);
-        self.link.change(|_, _| {});
+        self.link.events.delay_next(delay);
+        self.link.update(|_, _| {});
     }
 
     /// Delivers the next watch event twice.
@@ -243,14 +244,14 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn duplicate_event(&self) {
-        self.link.events.twice();
+        self.link.events.duplicate_next();
     }
 
     // --- the session
 
     /// Ends this session as servers do after its timeout. The next call opens another one.
     ///
-    /// A connection that is [lost](Self::lose_connection) learns of it when it is restored.
+    /// A [lost](Self::lose_connection) connection learns of the expiry when it is restored.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -263,7 +264,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn expire(&self) {
-        self.link.change(|link, inner| {
+        self.link.update(|link, inner| {
             if link.quorum.expire(inner.session.id()) {
                 inner.count_end();
             }

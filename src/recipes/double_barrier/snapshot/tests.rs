@@ -6,9 +6,9 @@ use crate::node::Mode;
 use crate::recipes::DoubleBarrier;
 
 async fn seen(conn: &MemoryConn) -> Option<(Option<usize>, bool, Vec<(String, bool)>)> {
-    let roster = roster(conn, &ZkPath::new("/step").unwrap()).await.unwrap()?;
-    let members = roster.members.iter().map(|one| (one.id.clone(), one.inside)).collect();
-    Some((roster.parties, roster.ready.is_some(), members))
+    let double = read_double_snapshot(conn, &ZkPath::new("/step").unwrap()).await.unwrap()?;
+    let members = double.members.iter().map(|one| (one.id.clone(), one.inside)).collect();
+    Some((double.parties, double.ready.is_some(), members))
 }
 
 #[tokio::test]
