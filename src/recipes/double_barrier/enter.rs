@@ -10,12 +10,13 @@ use super::round::{
     Member, MemberData, Ready, Round, deletion_count, max_members, may_have_missed_foreign_ready,
     members, read_ready,
 };
-use super::{DoubleBarrier, READY, VERB};
+use super::{DoubleBarrier, READY};
 use crate::background::{or_pending, sleep};
 use crate::backoff;
 use crate::conn::bound::BoundConn;
 use crate::conn::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
+use crate::deadline::Deadline;
 use crate::error::{Error, ErrorKind};
 use crate::lease::Lease;
 use crate::node::{Children, CreateOptions, Mode, Node, Stat, Version};
@@ -85,13 +86,14 @@ impl<'a> Entrant<'a> {
         let card = MemberData { owner: Owner::here(&id), parties: barrier.parties };
         let options =
             CreateOptions::from(Mode::Ephemeral).with_acl(barrier.acl.clone()).with_id(id.as_str());
-        let mut waited = false;
+        // All attempts use one session. Others may have counted a node of an earlier one, and passed.
+        let session = barrier.conn.session(dir).await?;
+        let conn = BoundConn::new(barrier.conn.clone(), &session);
+        let long_conn = with_long_timeout(&conn, &session);
+        let (mut waited, retry_until) = (false, Deadline::after(session.timeout()));
         for round in 0..ROUNDS {
             backoff::after_conflicts(round, Duration::MAX).await;
-            let session = barrier.conn.session(dir).await?;
-            let conn = BoundConn::new(barrier.conn.clone(), &session);
-            let patient = with_long_timeout(&conn, &session);
-            let created = OwnedNode::create(&patient, &session, own, card.to_json(), &options);
+            let created = OwnedNode::create(&long_conn, &session, own, card.to_json(), &options);
             let err = match Waiter::new(&conn, &session, limit, created).await {
                 Ok(mut waiter) => {
                     waiter.watch().await;
@@ -114,10 +116,9 @@ impl<'a> Entrant<'a> {
                 ErrorKind::NoNode => {
                     directory::make(&conn, dir, "", &barrier.acl, Mode::Container).await?;
                 }
-                // No retry: the others may have counted the node, and a second one would count again.
-                ErrorKind::OutcomeUnknown if session.state().is_over() => {
-                    return Err(Error::new(VERB, own, ErrorKind::SessionExpired));
-                }
+                // Before the deadline of the create, this means that the node is absent or the session over.
+                // After it, the connection deletes a node that others may have counted.
+                ErrorKind::OutcomeUnknown if !retry_until.is_past() => {}
                 ErrorKind::NodeExists => {
                     // It may belong to an earlier attempt of this process that was dropped.
                     if waited || !is_deleted_soon(&conn, &session, own).await? {

@@ -97,16 +97,20 @@ async fn one_enter_counts_for_one_round_at_most() {
         [(true, ErrorKind::SessionExpired), (false, ErrorKind::OutcomeUnknown)]
     {
         let quorum = MemoryQuorum::new();
-        let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+        let timeout = if expires { MINUTE } else { Duration::from_millis(200) };
+        let (conn, other) = (connect(&quorum, timeout), connect(&quorum, MINUTE));
         other.create("/step", "", Mode::Persistent).await.unwrap();
         let (inner, reply) = (conn.clone(), Held::default());
         let mut first = Some(reply.clone());
         let forgetful = Intercept::new(conn.clone()).on(move |request| {
             let reply = first.take_if(|_| matches!(request.op, Op::Create { .. }))?;
             let unknown = request.error(ErrorKind::OutcomeUnknown);
-            let created = inner.call(request.clone());
+            let (created, deadline) = (inner.call(request.clone()), request.deadline);
             Some(Pending::new(async move {
                 reply.wait().await;
+                if !expires {
+                    tokio::time::sleep(deadline.remaining()).await;
+                }
                 drop(created);
                 Err(unknown)
             }))
