@@ -16,6 +16,7 @@
 //!
 //! After Vitess's `ObtainQueueLock`.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::guard::Guard;
@@ -73,8 +74,11 @@ pub struct QueueLock {
     path: Result<ZkPath, Error>,
 }
 
-/// Deletes the lock's node in the background on drop. Set to `None` once `look_up` has a definite result.
-struct LookupCleanup(Option<QueueLock>);
+/// Deletes the lock's node in the background if a wait ends before `look_up` has a definite result.
+struct LookupCleanup<'a> {
+    lock: &'a QueueLock,
+    is_armed: AtomicBool,
+}
 
 impl QueueLock {
     /// A lock for the existing node at `path`. It sends no request.
@@ -96,7 +100,9 @@ impl QueueLock {
     /// Dropping the future gives up the turn; the node is deleted in the background.
     pub fn wait(&self) -> Wait<'_, Guard> {
         Wait::new(VERB, &self.path, async move |limit| {
-            retry_after_expiry(&limit, || self.acquire_once(&limit)).await
+            // It outlives the attempts, because the next attempt needs the node.
+            let cleanup = LookupCleanup { lock: self, is_armed: AtomicBool::new(false) };
+            retry_after_expiry(&limit, || self.acquire_once(&limit, &cleanup)).await
         })
     }
 
@@ -134,12 +140,16 @@ impl QueueLock {
         })
     }
 
-    async fn acquire_once(&self, limit: &WaitLimit) -> Result<Guard, Error> {
-        let mut cleanup = LookupCleanup(Some(self.clone()));
+    async fn acquire_once(
+        &self,
+        limit: &WaitLimit,
+        cleanup: &LookupCleanup<'_>,
+    ) -> Result<Guard, Error> {
+        cleanup.is_armed.store(true, Ordering::Relaxed);
         let found = self.look_up(limit).await;
         // A node that does not exist or cannot have a turn is not to be deleted later.
         if !found.as_ref().is_err_and(|err| may_retry(err.kind())) {
-            cleanup.0 = None;
+            cleanup.is_armed.store(false, Ordering::Relaxed);
         }
         let (mut waiter, dir) = found?;
         if belongs_to_other_session(&waiter) {
@@ -193,9 +203,12 @@ enum Position {
     Missing,
 }
 
-impl Drop for LookupCleanup {
+impl Drop for LookupCleanup<'_> {
     fn drop(&mut self) {
-        let Some(lock) = self.0.take() else { return };
+        if !*self.is_armed.get_mut() {
+            return;
+        }
+        let lock = self.lock.clone();
         let Ok(path) = lock.path.clone() else { return };
         let removal = async move {
             let limit = WaitLimit::none(VERB, path);

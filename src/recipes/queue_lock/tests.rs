@@ -6,6 +6,8 @@ use super::*;
 use crate::conn::{MemoryConn, MemoryQuorum};
 use crate::node::{Mode, Version};
 use crate::recipes::guard::Released;
+use crate::request::Op;
+use crate::spy::Spy;
 
 async fn queue(quorum: &MemoryQuorum) -> Arc<MemoryConn> {
     let conn = Arc::new(quorum.connect());
@@ -150,4 +152,18 @@ async fn a_failed_wait_does_not_delete_a_later_node() {
     BACKGROUND.spawn(async { drop(tell) }).unwrap();
     assert!(dropped.await.is_err());
     assert_eq!(spy.take(), ["session /queue/a", "exists /queue/a"], "looked for to be removed");
+}
+
+#[tokio::test]
+async fn a_wait_that_retries_its_first_read_keeps_its_node() {
+    let quorum = MemoryQuorum::new();
+    let conn = queue(&quorum).await;
+    conn.create("/queue/a", "", Mode::Persistent).await.unwrap();
+    let mut is_first = true;
+    let spy = Spy::meddling(quorum.connect(), move |request, _| {
+        let fails = matches!(request.op, Op::Exists(_)) && std::mem::take(&mut is_first);
+        fails.then(|| request.error(ErrorKind::NotSent))
+    });
+    let lock = QueueLock::new(spy, "/queue/a");
+    assert!(lock.wait().within(Duration::from_secs(60)).await.unwrap().is_valid());
 }
