@@ -253,6 +253,7 @@ impl PidTask {
     /// Acquires a lease on the node of `waiter`, and stores its guard.
     async fn hold(&mut self, mut waiter: Waiter) -> Result<(), PidLoss> {
         self.own_node_id = Some((waiter.session.id(), waiter.stat.czxid));
+        self.stale_node_deadline = None;
         let lease = waiter.lease().await?;
         let token = Token::of(&waiter.session, LockMode::Exclusive, waiter.stat.czxid);
         self.guard = Some(waiter.into_guard(lease, token));

@@ -1,9 +1,11 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::conn::options::SessionOptions;
 use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
 use crate::fault::OpKind;
 use crate::node::{Mode, Version};
+use crate::request::{Multi, Op};
 use crate::spy::Spy;
 
 const PATH: &str = "/app/pid";
@@ -232,4 +234,29 @@ async fn each_change_is_returned_once() {
     let _guard = second.with_policy(PidPolicy::Replace).hold().await.unwrap();
     while displaced.changed().await != PidState::Lost {}
     assert!(futures::FutureExt::now_or_never(displaced.changed()).is_none());
+}
+
+#[tokio::test]
+async fn each_stale_node_gets_the_full_time_to_expire() {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let quorum = MemoryQuorum::new();
+    let other = quorum.connect();
+    crate::tree::create_all(&other, PATH, "same", Mode::Ephemeral).await.unwrap();
+    let conn = quorum.connect_with(SessionOptions::default().with_session_timeout(TIMEOUT));
+    // The first stale node is deleted when it is watched.
+    let mut is_first = true;
+    let spy = Spy::meddling(conn, move |request, other| {
+        if matches!(request.op, Op::Exists(_)) && std::mem::take(&mut is_first) {
+            drop(other.delete(PATH, Version::Any));
+        }
+        None
+    });
+    let node = PidNode::new(spy, PATH).with_contents("same").with_jitter(Duration::ZERO);
+    let mut guard = node.hold().await.unwrap();
+    tokio::time::sleep(TIMEOUT).await;
+    let start = std::time::Instant::now();
+    let replace = Multi::new().delete(PATH, Version::Any).create(PATH, "same", Mode::Ephemeral);
+    other.multi(replace).await.unwrap();
+    until(&mut guard, PidState::Lost).await;
+    assert!(start.elapsed() >= TIMEOUT, "{:?}", start.elapsed());
 }
