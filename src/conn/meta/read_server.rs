@@ -119,9 +119,10 @@ impl Conn for ReadServer {
                 reply.await
             });
         }
-        let synced = sync_first.then(|| self.0.through_server(sync(&request)));
         let timeout = (request.deadline.remaining() / 2).min(READ_SERVER_TIMEOUT);
-        let reply = self.0.through_server(request.clone().with_timeout(timeout));
+        let attempt = request.clone().with_timeout(timeout);
+        let synced = sync_first.then(|| self.0.through_server(sync(&attempt)));
+        let reply = self.0.through_server(attempt);
         let inner = self.0.clone();
         Pending::new(async move {
             let is_fresh = match synced {
