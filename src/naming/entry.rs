@@ -311,7 +311,7 @@ fn parse_curator_instance(object: &Map<String, Value>) -> Result<Option<Entry>, 
 fn parse_tablet(object: &Map<String, Value>) -> Result<Entry, String> {
     let entry = Entry {
         host: host(object, "hostname")?,
-        ipv4: ip(object, "ipaddr").or_else(|_| ip(object, "ip"))?,
+        ipv4: ip(object, "ipaddr")?.or(ip(object, "ip")?),
         ports: ports(field(object, "portmap").or(field(object, "port_map")), "_")?,
         weight: 1,
         ..Entry::default()
@@ -360,6 +360,7 @@ mod tests {
         let tablet = r#"{"Cell":"nyc","Uid":1,"Hostname":"db1","IPAddr":"10.0.0.2","Portmap":{"vt":1,"mysql":3306}}"#;
         let (found, bad) = parse(tablet);
         assert_eq!((found[0].port("_mysql"), bad), (Some(3306), vec![]));
+        assert_eq!(parse(&tablet.replace("IPAddr", "ip")).0, found);
     }
 
     #[test]
