@@ -209,7 +209,7 @@ impl ServerOptions {
 
     /// The size limit of all paths and data; by default 4 GiB.
     ///
-    /// Above the limit, creates and sets outside a multi get `QuotaExceeded`.
+    /// Above the limit, creates, sets and multis that contain them get `QuotaExceeded`.
     pub fn with_max_bytes(mut self, bytes: usize) -> Self {
         self.settings.max_bytes = bytes;
         self

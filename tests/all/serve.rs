@@ -8,10 +8,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::serve::{Limits, Server};
-use zkcells::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, frame};
+use zkcells::serve::{Gateway, Limits, Server};
+use zkcells::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, frame};
 use zkcells::{
-    Acl, Auth, ConnExt as _, CreateOptions, ErrorKind, Mode, Perms, Secret, SessionOptions, ZkConn,
+    Acl, Auth, Cells, ConnExt as _, CreateOptions, ErrorKind, Mode, Multi, Perms, Secret,
+    SessionOptions, Version, ZkConn,
 };
 
 use crate::support::command::{signal, zk};
@@ -150,6 +151,40 @@ async fn limits_have_the_errors_of_zookeeper() {
         let reply = raw.payload().await.unwrap();
         assert_eq!(reply[12..16], i32::to_be_bytes(code));
     }
+}
+
+#[tokio::test]
+async fn a_full_server_takes_only_transactions_that_write_no_data() {
+    let server = Server::memory().with_max_bytes(1000).bind("127.0.0.1:0").await.unwrap();
+    let address = server.address().to_string();
+    let conn = ZkConn::connect(&address, SessionOptions::default()).await.unwrap();
+    conn.create("/big", vec![0; 1000], Mode::Persistent).await.unwrap();
+    let create = || conn.multi(Multi::new().create("/more", "", Mode::Persistent));
+    assert_eq!(create().await.unwrap_err().kind(), ErrorKind::QuotaExceeded);
+    conn.multi(Multi::new().delete("/big", Version::Any)).await.unwrap();
+    create().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
+    let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let gateway = Gateway::to(cells).with_max_watches(1).bind("127.0.0.1:0").await.unwrap();
+    let (mut raw, _) = Raw::connect(&gateway.address().to_string(), 0, Hidden(None)).await;
+    let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
+    let (data, exist, child) = (vec![], vec!["/zk/nyc/a".into()], vec![]);
+    let acl = Some(vec![Acl::world(Perms::ALL).into()]);
+    let create = Request::Create { path: "/zk/nyc/b/".into(), data: None, acl, flags: 0 };
+    let mut codes = Vec::new();
+    for (op, request) in [
+        (OpCode::Exists, watch("/")),
+        (OpCode::Exists, watch("/zk")),
+        (OpCode::SetWatches, Request::SetWatches { relative_zxid: 0, data, exist, child }),
+        (OpCode::Create, create),
+    ] {
+        raw.send(1, op.number(), &request.encode()).await;
+        codes.push(i32::from_be_bytes(raw.payload().await.unwrap()[12..16].try_into().unwrap()));
+    }
+    assert_eq!(codes, [0, -127, -127, -8]);
 }
 
 #[tokio::test]

@@ -211,7 +211,7 @@ impl Client {
     /// Undoes [`hold_events`](Self::hold_events) for a watch that was refused.
     pub(super) fn cancel_hold(&self, path: &Arc<str>, kinds: Kinds) {
         if let Some(link) = self.link().as_mut() {
-            link.unanswered.retain(|requested| *requested != (path.clone(), kinds));
+            link.end_hold(path, kinds);
         }
     }
 
@@ -243,13 +243,7 @@ impl Client {
         let mut link = self.link();
         out.reply(xid, zxid, response);
         let (Some(link), Some((requested, is_set))) = (link.as_mut(), watch) else { return };
-        let index = link
-            .unanswered
-            .iter()
-            .position(|(path, kinds)| *path == requested.path && *kinds == requested.kinds);
-        if let Some(index) = index {
-            link.unanswered.swap_remove(index);
-        }
+        link.end_hold(&requested.path, requested.kinds);
         if link.unanswered.iter().any(|(path, _)| *path == requested.path) {
             return;
         }
@@ -275,6 +269,14 @@ impl Link {
         Link { connection, address, prefix, out, unanswered, held }
     }
 
+    /// Removes the hold of one request. Other requests may hold back the same events.
+    fn end_hold(&mut self, path: &str, kinds: Kinds) {
+        let index = self.unanswered.iter().position(|hold| (&*hold.0, hold.1) == (path, kinds));
+        if let Some(index) = index {
+            self.unanswered.swap_remove(index);
+        }
+    }
+
     fn send(&self, kind: EventKind, path: &ZkPath) {
         self.out.event(-1, &watch_event(kind, self.prefix.strip(path.as_str())));
     }
@@ -287,5 +289,28 @@ impl Dedicated {
 
     pub(super) fn session(&self, cell: &CellName) -> Option<Session> {
         self.sessions().get(cell).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cells::Cells;
+    use crate::conn::cached::CacheOptions;
+
+    #[tokio::test]
+    async fn a_refused_watch_does_not_let_an_event_overtake_an_earlier_reply() {
+        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+        let upstream =
+            Upstream::new(cells, &Credentials::new(), CacheOptions::default(), Box::new(|_| {}));
+        let client = Client::new(1, Bytes::new(), 1000, Arc::new(upstream));
+        let (out, path) = (Arc::<Outbox>::default(), Arc::from("/zk/nyc/a"));
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        *client.link() = Some(Link::new(1, address, Prefix("".into()), out.clone()));
+        client.hold_events(&path, Kinds::DATA);
+        client.hold_events(&path, Kinds::DATA);
+        client.cancel_hold(&path, Kinds::DATA);
+        client.notify(EventKind::DataChanged, &ZkPath::new(&*path).unwrap());
+        assert_eq!(out.len(), 0);
     }
 }

@@ -68,12 +68,13 @@ impl Port {
                 return out.end(End::WhenSent);
             }
             Request::SetWatches { data, exist, child, .. } => {
-                self.restore_watches(client, [data, exist, child], [Vec::new(), Vec::new()]).await;
-                Ok(Response::SetWatches {})
+                let restored = self.restore_watches(client, [data, exist, child], [vec![], vec![]]);
+                restored.await.map(|()| Response::SetWatches {})
             }
             Request::SetWatches2 { data, exist, child, persistent, recursive, .. } => {
-                self.restore_watches(client, [data, exist, child], [persistent, recursive]).await;
-                Ok(Response::SetWatches2 {})
+                let restored =
+                    self.restore_watches(client, [data, exist, child], [persistent, recursive]);
+                restored.await.map(|()| Response::SetWatches2 {})
             }
             Request::AddWatch { path, mode } => {
                 let kinds = match mode {
@@ -121,8 +122,10 @@ impl Port {
                     _ => Kinds::DATA,
                 };
                 let upstream = client.queue().upstream.clone();
-                upstream.watch(client.id, &full, kinds, core.options.max_watches);
-                top::answer(&request, &full, &core.cells())
+                match upstream.watch(client.id, &full, kinds, core.options.max_watches) {
+                    Some(_) => top::answer(&request, &full, &core.cells()),
+                    None => Err(ErrorCode::THROTTLED_OP),
+                }
             }
         };
         client.reply(out, xid, self.zxid(client), &reply, None);
@@ -158,20 +161,27 @@ impl Port {
     }
 
     /// Sets the watches of an earlier connection again. Those that have missed a change fire at once.
+    ///
+    /// Watches beyond the client's limit are refused. The others are set all the same.
     async fn restore_watches(
         &self,
         client: &Client,
         once: [Vec<String>; 3],
         persistent: [Vec<String>; 2],
-    ) {
-        let limit = self.core.options.max_watches;
+    ) -> Result<(), ErrorCode> {
         let (upstream, saved) = {
             let mut queue = client.queue();
             (queue.upstream.clone(), std::mem::take(&mut queue.saved_watches))
         };
+        let mut result = Ok(());
+        let mut watch = |path: &str, kinds| {
+            if upstream.watch(client.id, path, kinds, self.core.options.max_watches).is_none() {
+                result = Err(ErrorCode::THROTTLED_OP);
+            }
+        };
         for (paths, kinds) in persistent.into_iter().zip([Kinds::PERSISTENT, Kinds::RECURSIVE]) {
             for path in paths {
-                upstream.watch(client.id, &self.prefix.full(&path), kinds, limit);
+                watch(&self.prefix.full(&path), kinds);
             }
         }
         let rules: [(Kinds, WatchKind, FallbackEvent); 3] = [
@@ -187,7 +197,7 @@ impl Port {
         for (paths, (kinds, list, fallback)) in once.into_iter().zip(rules) {
             for path in paths {
                 let full = self.prefix.full(&path);
-                upstream.watch(client.id, &full, kinds, limit);
+                watch(&full, kinds);
                 if let (false, Ok(path)) = (top::is_above_cells(&full), ZkPath::new(&full)) {
                     let before = saved.get(&*full).filter(|(_, had, _)| had.has(kinds));
                     compared.push((
@@ -224,6 +234,7 @@ impl Port {
                 Some(_) => {}
             }
         }
+        result
     }
 
     async fn ephemerals(&self, client: &Client, prefix: &str) -> Result<Response, ErrorCode> {

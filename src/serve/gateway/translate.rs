@@ -148,14 +148,10 @@ fn write_path(path: &str, prefix: &Prefix) -> Result<ZkPath, ErrorCode> {
 /// Translates one write.
 fn write(request: Request, prefix: &Prefix) -> Result<MultiOp, ErrorCode> {
     let create = |path: &str, data: Option<bytes::Bytes>, acl, mode: Mode| {
-        let full = if path == "/" && !prefix.0.is_empty() {
-            format!("{}/", prefix.0)
-        } else {
-            prefix.full(path)
-        };
         let path = match mode.is_sequential() {
-            true => ZkPath::sequence_prefix(full),
-            false => ZkPath::new(full.trim_end_matches('/')),
+            true if path == "/" => ZkPath::sequence_prefix(format!("{}/", prefix.0)),
+            true => ZkPath::sequence_prefix(prefix.full(path)),
+            false => ZkPath::new(prefix.full(path)),
         };
         Ok(MultiOp::Create {
             path: path.map_err(|_| ErrorCode::BAD_ARGUMENTS)?,

@@ -268,6 +268,9 @@ impl State {
                     Ok(Response::SetAcl { stat: stat.map_err(error_code)? })
                 })?
             }
+            write if self.tree.bytes > self.served.settings.max_bytes && stores_data(&write) => {
+                return Err(ErrorCode::QUOTA_EXCEEDED);
+            }
             Request::Multi { ops } => self.multi_reply(caller, ops)?,
             Request::MultiRead { ops } => {
                 let is_read = |op: &Request| {
@@ -292,16 +295,9 @@ impl State {
                 self.stamp();
                 return Err(ErrorCode::RECONFIG_DISABLED);
             }
-            write => {
-                if self.tree.bytes > self.served.settings.max_bytes
-                    && !matches!(write, Request::Delete { .. })
-                {
-                    return Err(ErrorCode::QUOTA_EXCEEDED);
-                }
-                self.write_as(&caller.identities, caller.session, |writes| {
-                    apply_write(writes, write)
-                })?
-            }
+            write => self.write_as(&caller.identities, caller.session, |writes| {
+                apply_write(writes, write)
+            })?,
         })
     }
 
@@ -539,5 +535,18 @@ fn error_code(err: Error) -> ErrorCode {
         ErrorKind::NoChildrenForEphemerals => ErrorCode::NO_CHILDREN_FOR_EPHEMERALS,
         ErrorKind::InvalidAcl => ErrorCode::INVALID_ACL,
         _ => ErrorCode::BAD_ARGUMENTS,
+    }
+}
+
+/// Whether `request` may make the tree larger.
+fn stores_data(request: &Request) -> bool {
+    match request {
+        Request::Multi { ops } => ops.0.iter().any(stores_data),
+        Request::Create { .. }
+        | Request::Create2 { .. }
+        | Request::CreateContainer { .. }
+        | Request::CreateTtl { .. }
+        | Request::SetData { .. } => true,
+        _ => false,
     }
 }
