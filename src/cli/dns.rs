@@ -1,6 +1,7 @@
 //! `zk dns`: lists, edits, resolves and registers the service names of the module `naming`.
 
 use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt as _;
 
 use clap::{Args, Subcommand};
 use rustix::process::{Pid, kill_process};
@@ -200,7 +201,9 @@ async fn register(context: &mut Context, args: Register) -> Result<(), Stop> {
             let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
             tokio::select! {
                 status = child.wait() => {
-                    break status.ok().and_then(|status| status.code()).map_or(FAILED, |code| code as u8);
+                    // As in shells, a signal gives 128 plus its number.
+                    let code = status.ok().and_then(|it| it.code().or(Some(128 + it.signal()?)));
+                    break code.map_or(FAILED, |code| code as u8);
                 }
                 signal = signals.recv() => if let Some(id) = id {
                     // Fails if the command has just ended.

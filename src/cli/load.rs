@@ -42,7 +42,8 @@ pub(super) struct Load {
     /// How long to send requests
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// The percentage of requests that are writes. They go to temporary nodes below the first path
+    /// The percentage of requests that are writes. They go to new nodes load-… below the first path,
+    /// which are deleted at the end unless zk is interrupted
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=100))]
     sets: u8,
     /// The data size of each write

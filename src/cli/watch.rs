@@ -40,9 +40,9 @@ Each line has a change and a path:
   reset     forget the nodes at and below this path; those that exist follow
 With --json, each line is an object, with the data of the node.
 
-With a COMMAND, zk prints nothing. It runs the command for the initial state, and
-again after changes. $ZK_CHANGE and $ZK_PATH contain the last change, and standard
-input contains all lines since the last run.
+With a COMMAND, zk prints nothing. It runs the command when the nodes of a cell are
+read, and again after changes. $ZK_CHANGE and $ZK_PATH contain the last change, and
+standard input contains all lines since the last run.
 
 Examples:
   zk watch '/zk/*/vt/tablets/*'
@@ -105,7 +105,7 @@ fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<L
         },
         Change::Created(_, node) => {
             let is_new = !subtrees.iter().any(|(root, is_loading)| *is_loading && path.is_in(root));
-            (if is_new { "created" } else { "exists" }, Some(node), true)
+            (if is_new { "created" } else { "exists" }, Some(node), is_new)
         }
         Change::Updated(_, node) => ("updated", Some(node), true),
         Change::Deleted(_) => ("deleted", None, true),
@@ -228,5 +228,21 @@ async fn run_after_changes(
             Ok(status) => print_message(format_args!("watch: {}: {status}", program.display())),
             Err(err) => print_message(format_args!("watch: {}: {err}", program.display())),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::{ConnExt as _, MemoryConn};
+
+    #[tokio::test]
+    async fn the_command_does_not_run_for_a_part_of_the_first_state() {
+        let (root, node) = (ZkPath::root(), MemoryConn::new().get("/").await.unwrap());
+        let mut subtrees = HashMap::from([(root.clone(), true)]);
+        let created = Change::Created(root.child("a"), node);
+        let triggers = [created.clone(), Change::State(root, State::Live), created]
+            .map(|change| line(&mut subtrees, change).unwrap().unwrap().triggers_command);
+        assert_eq!(triggers, [false, true, true]);
     }
 }
