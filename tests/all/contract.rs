@@ -361,15 +361,30 @@ contract_suite!(
     )
 );
 
-/// Its parts, `MetaConn` and `GlobalConn`, are tested above. This test also sends credentials and roots
-/// through both to real servers.
+/// The short form of `global_zk`, which is a long test. It goes through a `MetaConn`, too.
 mod listed_zk {
     use super::*;
     contract_suite! {
         @tests Global::zk().listed();
         acls::a_digest_entry_admits_only_its_user,
         acls::an_auth_entry_becomes_the_creators_digest,
+        create::a_container_is_deleted_after_its_last_child,
+        create::a_ttl_node_is_deleted_when_it_expires,
+        create::an_abandoned_ephemeral_node_is_deleted,
+        delete::delete_with_a_wrong_version_is_refused,
+        ephemerals::an_ephemeral_ends_with_its_session,
+        limits::a_million_bytes_fit_into_a_node,
+        multi::a_create_in_a_multi_returns_its_stat_or_none,
         multi::multi_applies_all_operations_and_replies_in_order,
+        multi::the_first_failed_operation_is_named,
+        order::operations_of_all_kinds_keep_their_order,
+        read_many::read_many_reports_errors_per_read,
+        sequences::all_prefixes_modes_and_sessions_share_the_numbers,
+        sessions::a_lease_ends_with_its_node,
+        sessions::calls_made_before_close_are_answered,
+        stats::all_reads_return_the_same_stat,
+        tree_watches::a_tree_watch_reports_changes_by_others,
         watches::watches_of_all_kinds_on_a_path_fire,
+        write::set_acl_compares_the_acl_version,
     }
 }

@@ -12,7 +12,7 @@ use zkcells::{
 };
 
 use crate::support::clients::connect;
-use crate::support::random::rounds;
+use crate::support::random::{pause, rounds};
 use crate::support::shared::{ensemble, heal};
 use crate::support::{soon, within};
 
@@ -45,6 +45,7 @@ impl Shared {
             if self.is_over.load(Ordering::SeqCst) {
                 return;
             }
+            pause().await;
         }
     }
 
@@ -52,6 +53,7 @@ impl Shared {
     async fn read(&self, conn: &CachedConn) {
         while !self.is_over.load(Ordering::SeqCst) {
             self.read_once(conn).await;
+            pause().await;
         }
     }
 

@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use crate::support::random::pace;
 use crate::support::shared::Taken;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply};
@@ -312,7 +313,7 @@ async fn history_under_faults(seed: u64, seconds: u64) -> Result<(), String> {
     let nemesis = Nemesis::new(seed).await;
     let addrs = nemesis.addrs();
     let rage = nemesis.rage(Duration::from_secs(seconds));
-    let workload = Workload::new(seed).with_clients(7);
+    let workload = Workload::new(seed).with_clients(7).with_pause(pace());
     let connect = |number| client(&addrs, number);
     let (history, faults) =
         workload.run(&format!("/zk/{CELL}/registers-{seed}"), connect, rage).await.unwrap();

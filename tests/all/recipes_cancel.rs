@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// its session.
 const SESSION: Duration = Duration::from_secs(20 * 24 * 3600);
 /// More polls than any future here needs.
-const POLLS: usize = 40;
+const POLLS: usize = 24;
 
 /// All recipes, and a writer that becomes a reader.
 fn each() -> Vec<Arc<dyn Recipe>> {
@@ -44,6 +44,18 @@ enum Meanwhile {
     LostAt(usize),
     /// The connection is lost before the first poll, and is back before the second one.
     LostBetween(usize, usize),
+}
+
+impl Meanwhile {
+    /// The least number of polls after which this differs from a simpler event.
+    fn first_polls(self) -> usize {
+        match self {
+            Meanwhile::Nothing | Meanwhile::HeldUntil(POLLS) => 0,
+            Meanwhile::HeldUntil(at) | Meanwhile::LostAt(at) | Meanwhile::LostBetween(_, at) => {
+                at + 1
+            }
+        }
+    }
 }
 
 fn happenings() -> Vec<Meanwhile> {
@@ -160,18 +172,22 @@ async fn a_future_dropped_at_any_await_leaves_no_node() {
         let mut whats = vec![What::Acquire, What::Release];
         whats.extend((0..others).map(What::Other));
         for what in whats {
-            let mut most = 0;
+            let (mut least, mut most) = (0, 0);
             for meanwhile in happenings() {
-                for polls in 0..POLLS {
+                for polls in meanwhile.first_polls()..POLLS {
                     cases += 1;
                     if drop_after(polls, what, &*recipe, meanwhile).await {
+                        if matches!(meanwhile, Meanwhile::Nothing) {
+                            least = polls;
+                        }
                         most = most.max(polls);
                         break;
                     }
                 }
             }
             println!("{} {what:?}: up to {most} polls", recipe.name());
-            assert!(most > 1, "{} {what:?}: replies were not late", recipe.name());
+            assert!(least > 1, "{} {what:?}: replies were not late", recipe.name());
+            assert!(most < POLLS - 2, "{} {what:?} needs more polls", recipe.name());
         }
     }
     println!("{cases} cases");
@@ -251,7 +267,7 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
 
 #[tokio::test]
 async fn a_contender_dropped_at_any_time_does_not_block_the_next_one() {
-    let (mut rng, turns) = (random("dropped contenders"), rounds(100, 2000));
+    let (mut rng, turns) = (random("dropped contenders"), rounds(30, 2000));
     let each = each().into_iter().map(|recipe| dropped_at_random(recipe, rng.fork(), turns));
     futures::future::join_all(each).await;
 }

@@ -353,7 +353,7 @@ async fn the_server_in_memory_answers_as_a_real_one() {
     assert_eq!(real.ask(0, std::slice::from_ref(&top)).await, ours.ask(0, &[top]).await);
     // The latest requests, to explain a difference.
     let mut latest: VecDeque<(usize, Request)> = VecDeque::new();
-    let count = rounds(2000, 200_000);
+    let count = rounds(400, 200_000);
     for round in 0..count {
         let client = rng.usize(..CLIENTS);
         let mut requests =

@@ -28,12 +28,13 @@ pub struct Workload {
     clients: usize,
     keys: usize,
     calls_per_key: usize,
+    pause: Duration,
 }
 
 impl Workload {
     /// Six clients that use three nodes at a time. Each node is replaced after 400 calls.
     pub fn new(seed: u64) -> Self {
-        Workload { seed, clients: 6, keys: 3, calls_per_key: 400 }
+        Workload { seed, clients: 6, keys: 3, calls_per_key: 400, pause: Duration::ZERO }
     }
 
     /// Sets the number of clients, from 1 to 9.
@@ -54,6 +55,13 @@ impl Workload {
     #[must_use]
     pub fn with_calls_per_key(mut self, calls: usize) -> Self {
         self.calls_per_key = calls.clamp(1, 10_000);
+        self
+    }
+
+    /// Sets the mean pause of each client between its calls. By default there is none.
+    #[must_use]
+    pub fn with_pause(mut self, pause: Duration) -> Self {
+        self.pause = pause;
         self
     }
 
@@ -95,7 +103,7 @@ impl Workload {
                 written: 0,
                 known: None,
             };
-            client.run(&nodes, &over)
+            client.run(&nodes, self.pause, &over)
         });
         let meanwhile = async {
             let result = meanwhile.await;
@@ -180,10 +188,14 @@ struct Client {
 }
 
 impl Client {
-    async fn run(mut self, nodes: &Nodes, over: &AtomicBool) {
+    async fn run(mut self, nodes: &Nodes, pause: Duration, over: &AtomicBool) {
         while !over.load(Ordering::Relaxed) {
             // A quorum in memory answers at once, so other tasks would never run.
             tokio::task::yield_now().await;
+            // Calls come in bursts of ten on average, so that those of different clients overlap.
+            if !pause.is_zero() && self.random.u8(..10) == 0 {
+                tokio::time::sleep(pause.mul_f64(20.0 * self.random.f64())).await;
+            }
             let place = self.random.usize(..nodes.count());
             let Err(kind) = self.call(&nodes.take(place)).await else { continue };
             if leaves_open(kind) {

@@ -18,7 +18,7 @@ use zkcells::{SessionOptions, ZkConn, ZkPath};
 
 use super::*;
 use crate::support::command::{Workdir, done, signal};
-use crate::support::random::{random, rounds};
+use crate::support::random::{pace, random, rounds};
 use crate::support::shared::Pool;
 
 /// A new replicated cell on three servers, each behind a proxy. One replica confirms a write.
@@ -147,6 +147,7 @@ async fn keeps_confirmed_writes(
     let (confirmed, is_over) = (RefCell::new(Vec::new()), Cell::new(false));
     let writer = async |kind| {
         while !is_over.get() {
+            sleep(5 * pace()).await;
             let path = format!("{}/{}", sites.top, fresh_root());
             match conn.create(&path, "", Mode::Persistent).await.is_ok()
                 && write(conn, kind, &path).await.is_ok()
@@ -292,12 +293,13 @@ async fn a_stopped_or_killed_replicator_is_replaced() {
 async fn random_faults_and_other_tools_leave_equal_trees_and_a_valid_history() {
     let (sites, mut random) = (Sites::new().await, random("replicated cell"));
     let seconds = std::env::var("ZKCELLS_SECONDS").map_or(4, |it| it.parse().unwrap());
-    let (workload, mut choices) = (Workload::new(random.u64(..)).with_clients(4), random.fork());
+    let (workload, mut choices) =
+        (Workload::new(random.u64(..)).with_clients(4).with_pause(pace()), random.fork());
     let (tool, is_over) = (sites.direct(0), Cell::new(false));
     let foreign = async {
         while !is_over.get() {
             random_write(&tool, &sites.top, &mut choices).await;
-            sleep(Duration::from_millis(5)).await;
+            sleep(Duration::from_millis(5) + pace()).await;
         }
     };
     let probe = sites.client(Replicate::IfNeeded);

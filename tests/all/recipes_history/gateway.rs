@@ -129,7 +129,7 @@ async fn no_acknowledged_write_is_lost_while_the_gateway_and_servers_are_killed(
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         };
-        let workload = Workload::new(fastrand::u64(..)).with_clients(6);
+        let workload = Workload::new(fastrand::u64(..)).with_clients(6).with_pause(pace());
         let root = format!("/killed-{round}");
         let (history, ()) = workload.run(&root, connect, faults).await.unwrap();
         let report = history.check();

@@ -19,7 +19,7 @@ use crate::support::clients::connect;
 use crate::support::contest::{Contest, Style};
 use crate::support::flawed::{Flaw, FlawedLock};
 use crate::support::grants::{Grants, Verdict};
-use crate::support::random::{random, rounds};
+use crate::support::random::{pace, random, rounds};
 use crate::support::recipes::rw::ReadersAndWriters;
 use crate::support::recipes::{Recipe, TheLock, all};
 use crate::support::shared::{FAULTS, ensemble, fault_of_server};

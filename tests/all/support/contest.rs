@@ -12,6 +12,7 @@ use zkcells::recipes::{FencedRegister, Token};
 use zkcells::{Conn, Deadline, ErrorKind, WithTimeout};
 
 use super::grants::{Grant, Grants, Verdict};
+use super::random::pace;
 use super::recipes::{AnyGuard, Recipe};
 use super::soon;
 
@@ -176,7 +177,8 @@ impl Client {
         };
         let until = match long {
             true => Duration::from_millis(self.rng.u64(1500..3000)),
-            false => Duration::from_millis(self.rng.u64(..20)),
+            false if self.style == Style::Impatient => Duration::from_millis(self.rng.u64(..20)),
+            false => Duration::from_millis(self.rng.u64(..20)) + 5 * pace(),
         };
         let until = start.plus(if self.style == Style::Long { 4 * until } else { until });
         let token = held.token().clone();

@@ -1,5 +1,7 @@
 //! Random input that can be repeated, and its amount.
 
+use std::time::Duration;
+
 /// Returns a random number generator, and prints its seed. `ZKCELLS_SEED` repeats a run.
 pub fn random(test: &str) -> fastrand::Rng {
     let seed = match std::env::var("ZKCELLS_SEED") {
@@ -15,5 +17,19 @@ pub fn rounds(short: usize, long: usize) -> usize {
     match std::env::var("ZKCELLS_LONG") {
         Ok(times) => long * times.parse::<usize>().unwrap(),
         Err(_) => short,
+    }
+}
+
+/// The pause between the calls of a client that runs until the faults of its test are over.
+///
+/// Without it, the client takes all processor time from the servers of other tests. Long runs have none.
+pub fn pace() -> Duration {
+    Duration::from_millis(rounds(20, 0) as u64)
+}
+
+/// Waits for [`pace`].
+pub async fn pause() {
+    if !pace().is_zero() {
+        tokio::time::sleep(pace()).await;
     }
 }
