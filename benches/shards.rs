@@ -148,7 +148,7 @@ async fn assign<T>(
         .collect();
     let shards = try_join_all(locks.iter().map(ShardLock::acquire)).await?;
     let seen = look().await?;
-    if shards.iter().any(|shard| shard.of() != conns.len()) {
+    if shards.iter().any(|shard| shard.count() != conns.len()) {
         return Err(format!("{} workers did not come at once", conns.len()).into());
     }
     for shard in shards {

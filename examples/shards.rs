@@ -150,7 +150,7 @@ async fn work(name: &'static str, shard: Shard, table: Table) -> ControlFlow<()>
     let mut stopped = pin!(shard.stopped());
     loop {
         let pass = *passes.borrow_and_update();
-        let (from, to, of) = (shard.from(), shard.to(), shard.of());
+        let (from, to, of) = (shard.from(), shard.to(), shard.count());
         let due = table.due(&shard, pass);
         println!("  {name}: [{from:.3}, {to:.3}), one of {of}: {} rows due", due.len());
         for row in due {

@@ -77,7 +77,7 @@
 //! |---|---|---|
 //! | `zkcells::conn::zk` | warn | `cell lost`, when no server has answered for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `leases lost` |
 //! | | info | `cell back`; `session opened`, `session closed` |
-//! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `asked again`, `write settled` (`applied`, `not applied`, `unknown`) |
+//! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |

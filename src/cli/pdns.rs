@@ -102,7 +102,7 @@ fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
         _ => Kind::Other,
     };
     let answers = zones.iter().map(|zone| (zone, zone.answer(name, kind)));
-    let responsible = answers.filter(|(_, answer)| *answer != Answer::NotHere);
+    let responsible = answers.filter(|(_, answer)| *answer != Answer::OtherZone);
     let records = match responsible.max_by_key(|(zone, _)| zone.domain().len()) {
         Some((_, Answer::Records(records))) => records,
         // SOA queries never fail: PowerDNS would treat that as a failure of the whole backend.

@@ -380,7 +380,7 @@ async fn start_successor(gateway: &mut Gateway, args: &Serve) -> Result<u32, Err
     let program = program.to_string_lossy().trim_end_matches(" (deleted)").to_string();
     let mut successor = tokio::process::Command::new(program)
         .args(std::env::args_os().skip(1))
-        .env(PREDECESSOR_VARIABLE, gateway.successor().await?)
+        .env(PREDECESSOR_VARIABLE, gateway.prepare_handover().await?)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()

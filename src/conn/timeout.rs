@@ -51,6 +51,6 @@ impl<C: Conn> Conn for WithTimeout<C> {
 
 impl<C: Conn> fmt::Display for WithTimeout<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "within({:?}, {})", self.wait, self.inner)
+        write!(f, "timeout({:?}, {})", self.wait, self.inner)
     }
 }

@@ -133,7 +133,7 @@ pub enum Answer {
     /// Neither the name nor any name below it exists.
     NoName,
     /// The name is not in this domain.
-    NotHere,
+    OtherZone,
     /// The name may exist in a cell that has not been read yet, or has been unreachable for too long.
     Unknown,
 }
@@ -334,7 +334,7 @@ impl Shared {
         let labels = match name.strip_suffix(&self.domain) {
             Some("") => "",
             Some(rest) if rest.ends_with('.') => &rest[..rest.len() - 1],
-            _ => return Answer::NotHere,
+            _ => return Answer::OtherZone,
         };
         let mut labels: Vec<&str> = labels.split('.').filter(|_| !labels.is_empty()).collect();
         if !labels.iter().all(|label| is_label(label)) {

@@ -105,7 +105,7 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// let (one, two) = (worker(), worker());
 /// let (a, b) = tokio::try_join!(one.acquire(), two.acquire())?;
 /// let first = if a.index() == 0 { &a } else { &b };
-/// assert_eq!((first.from(), first.to(), first.of()), (0.0, 0.5, 2));
+/// assert_eq!((first.from(), first.to(), first.count()), (0.0, 0.5, 2));
 /// // A third worker comes: the holders finish, and acquire again.
 /// let three = worker();
 /// let (third, again) = tokio::join!(three.acquire(), async {
@@ -114,7 +114,7 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 ///     b.ack().await;
 ///     tokio::try_join!(one.acquire(), two.acquire())
 /// });
-/// assert_eq!((third?.of(), again?.0.of()), (3, 3));
+/// assert_eq!((third?.count(), again?.0.count()), (3, 3));
 /// # Ok(()) }
 /// ```
 ///

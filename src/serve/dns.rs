@@ -164,7 +164,7 @@ impl Zones {
         let (mut owner, kind) = (owner.clone(), kind(query_type));
         let lookup = |name: &str| {
             let answers = self.0.iter().map(|zone| (zone, zone.answer(name, kind)));
-            let here = answers.filter(|(_, answer)| *answer != Answer::NotHere);
+            let here = answers.filter(|(_, answer)| *answer != Answer::OtherZone);
             here.max_by_key(|(zone, _)| zone.domain().len())
         };
         let Some((mut zone, mut answer)) = lookup(&owner.to_ascii()) else {
@@ -196,7 +196,7 @@ impl Zones {
                 }
                 Answer::NoRecords => ResponseCode::NoError,
                 Answer::NoName => ResponseCode::NXDomain,
-                Answer::Unknown | Answer::NotHere => return ResponseCode::ServFail,
+                Answer::Unknown | Answer::OtherZone => return ResponseCode::ServFail,
             };
             let apex = Name::from_ascii(format!("{}.", zone.domain())).ok();
             sections.authority.extend(apex.and_then(|apex| to_dns_record(&apex, zone.soa())));

@@ -91,9 +91,9 @@ async fn a_zone_answers_for_all_cells_and_types() {
         ("none.zk.example", Kind::A, Answer::NoName),
         ("a..zk.example", Kind::A, Answer::NoName),
         ("a/../a.zk.example", Kind::A, Answer::NoName),
-        ("xzk.example", Kind::A, Answer::NotHere),
-        ("example", Kind::A, Answer::NotHere),
-        ("", Kind::A, Answer::NotHere),
+        ("xzk.example", Kind::A, Answer::OtherZone),
+        ("example", Kind::A, Answer::OtherZone),
+        ("", Kind::A, Answer::OtherZone),
     ] {
         assert_eq!(zone.answer(name, kind), answer, "{name} {kind:?}");
     }

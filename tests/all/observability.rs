@@ -211,11 +211,12 @@ fn a_repeated_request_is_logged_with_its_operation() {
                     && event.level == Level::DEBUG
             })
         };
-        assert!(has("asked again", "exists"), "{events:#?}");
-        assert!(has("write settled", "set"), "{events:#?}");
-        let settled = events.iter().find(|event| event.get("message") == "write settled").unwrap();
+        assert!(has("retrying", "exists"), "{events:#?}");
+        assert!(has("outcome resolved", "set"), "{events:#?}");
+        let settled =
+            events.iter().find(|event| event.get("message") == "outcome resolved").unwrap();
         assert_eq!((settled.get("outcome"), settled.get("path")), ("not applied", &*path));
-        assert!(has("asked again", "set"), "{events:#?}");
+        assert!(has("retrying", "set"), "{events:#?}");
     });
 }
 

@@ -168,13 +168,13 @@ impl Report {
     pub(super) fn retried(&self, request: &Request) {
         let (op, path) = (request.op.name(), request.path.clone());
         self.meters.retried(op);
-        report!(self, DEBUG, "asked again", op = op, path = display(path));
+        report!(self, DEBUG, "retrying", op = op, path = display(path));
     }
 
     /// Reports the outcome of a write whose reply was lost.
     pub(super) fn resolved(&self, request: &Request, outcome: &'static str) {
         let (op, path) = (request.op.name(), request.path.clone());
-        report!(self, DEBUG, "write settled", op = op, path = display(path), outcome = outcome);
+        report!(self, DEBUG, "outcome resolved", op = op, path = display(path), outcome = outcome);
     }
 
     /// When to report the current outage, if it has not been reported.

@@ -117,8 +117,8 @@ impl Shard {
         self.assignment.range.index
     }
 
-    /// The number of ranges.
-    pub fn of(&self) -> usize {
+    /// The number of ranges in this generation.
+    pub fn count(&self) -> usize {
         self.assignment.range.of
     }
 

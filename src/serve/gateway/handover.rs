@@ -38,7 +38,7 @@ impl Predecessor {
     pub(super) fn parse(text: &str) -> Result<Self, Error> {
         serde_json::from_str(text).map_err(|err| {
             let error = Error::new("listen", "", ErrorKind::Input).with_cause(err);
-            error.with_detail("expected the text that Gateway::successor returns")
+            error.with_detail("expected the text that Gateway::prepare_handover returns")
         })
     }
 }
@@ -93,8 +93,8 @@ impl Gateway {
     /// let client = ZkConn::connect(&old.address().to_string(), SessionOptions::default()).await?;
     /// let session = client.session("/").await?.id();
     ///
-    /// let successor = old.successor().await?;
-    /// let new = Gateway::to(cells).with_predecessor(&successor)?.bind("127.0.0.1:0").await?;
+    /// let state = old.prepare_handover().await?;
+    /// let new = Gateway::to(cells).with_predecessor(&state)?.bind("127.0.0.1:0").await?;
     /// assert_eq!(new.address(), old.address());
     /// old.hand_over().await;
     /// client.children("/zk").await?;
@@ -105,7 +105,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `Input` if there is no free port.
-    pub async fn successor(&mut self) -> Result<String, Error> {
+    pub async fn prepare_handover(&mut self) -> Result<String, Error> {
         let mut ports = Vec::new();
         for (prefix, address) in self.ports.clone() {
             let listener = TcpListener::bind("127.0.0.1:0").await.map_err(listen_error)?;
@@ -118,8 +118,8 @@ impl Gateway {
                 ),
             );
         }
-        let successor = Predecessor { ports, http: self.http.map(|http| http.port()) };
-        serde_json::to_string(&successor)
+        let state = Predecessor { ports, http: self.http.map(|http| http.port()) };
+        serde_json::to_string(&state)
             .map_err(|err| Error::new("listen", "", ErrorKind::Unexpected).with_cause(err))
     }
 

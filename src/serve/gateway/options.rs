@@ -89,13 +89,13 @@ impl GatewayOptions {
 
     /// Takes over the ports and clients of a running gateway.
     ///
-    /// `successor` is the text that [`Gateway::successor`] has returned in that gateway.
+    /// `state` is the text that [`Gateway::prepare_handover`] has returned in that gateway.
     ///
     /// # Errors
     ///
-    /// `Input` if `successor` is not such a text.
-    pub fn with_predecessor(mut self, successor: &str) -> Result<Self, Error> {
-        self.predecessor = Some(Predecessor::parse(successor)?);
+    /// `Input` if `state` is not such a text.
+    pub fn with_predecessor(mut self, state: &str) -> Result<Self, Error> {
+        self.predecessor = Some(Predecessor::parse(state)?);
         Ok(self)
     }
 

@@ -37,7 +37,7 @@ async fn a_single_worker_creates_the_nodes_of_the_original(backend: Backend) {
 async fn workers_that_join_together_share_a_generation(backend: Backend) {
     let (conn, path) = system(&backend).await;
     let shards = shards(&backend, 4).await;
-    assert!(shards.iter().all(|(_, _, shard)| shard.of() == 4));
+    assert!(shards.iter().all(|(_, _, shard)| shard.count() == 4));
     assert_eq!(names(&conn, &path).await, ["group-0000000000"]);
     let group = conn.get(format!("{path}/group-0000000000")).await.unwrap();
     let list: Vec<u8> = (0..4_i32).flat_map(i32::to_le_bytes).collect();
@@ -93,7 +93,7 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     soon("the request", a.requested()).await.unwrap();
     assert_eq!(a.release().await, Released::Released);
     assert!(b.is_valid() && b.check().await.unwrap());
-    assert_eq!(b.of(), 3);
+    assert_eq!(b.count(), 3);
 }
 
 async fn a_crash_requests_a_generation_and_moves_no_range(backend: Backend) {
@@ -108,7 +108,7 @@ async fn a_crash_requests_a_generation_and_moves_no_range(backend: Backend) {
     assert_eq!(crashed.lost().await, Loss::SessionEnded);
     assert!(crashed.check().await.unwrap(), "a lost range requests a new generation");
     for (_, _, shard) in &three {
-        assert!(shard.is_valid() && shard.of() == 3 && shard.check().await.unwrap());
+        assert!(shard.is_valid() && shard.count() == 3 && shard.check().await.unwrap());
     }
     assert_eq!(crashed.ack().await, Released::WasLost);
 }
@@ -132,7 +132,7 @@ async fn a_deleted_node_is_a_loss(backend: Backend) {
     soon("the end of the wait", shard.requested()).await.unwrap();
     assert_eq!(shard.release().await, Released::WasLost);
     let again = soon("another range", second.acquire()).await.unwrap();
-    assert_eq!(again.of(), 1);
+    assert_eq!(again.count(), 1);
 }
 
 async fn the_parent_is_not_created_and_foreign_children_stay(backend: Backend) {

@@ -57,7 +57,7 @@ async fn an_ack_is_not_sent_after_the_end_of_the_guard() {
     let locks =
         [faulty, healthy.clone()].map(|conn| ShardLock::new(conn, &path).with_wait_time(WAIT));
     let (shard, stays) = tokio::try_join!(locks[0].acquire(), locks[1].acquire()).unwrap();
-    assert_eq!(shard.of(), 2);
+    assert_eq!(shard.count(), 2);
     let (node, session, deadline) =
         (shard.node().clone(), shard.session().clone(), shard.valid_until());
     proxy.down();

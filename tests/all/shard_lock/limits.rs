@@ -60,7 +60,7 @@ async fn parallel_acquires_share_a_session() {
     let shards = try_join_all((0..4).map(|_| lock.acquire())).await.unwrap();
     assert_eq!(proxy.sessions().len(), 1);
     let session = shards[0].session().id();
-    assert!(shards.iter().all(|shard| shard.of() == 4 && shard.session().id() == session));
+    assert!(shards.iter().all(|shard| shard.count() == 4 && shard.session().id() == session));
     let mut places: Vec<usize> = shards.iter().map(|shard| shard.index()).collect();
     places.sort_unstable();
     assert_eq!(places, [0, 1, 2, 3]);
@@ -146,7 +146,7 @@ async fn the_end_of_a_waiter_wakes_only_the_next_one() {
     assert_eq!(held.release().await, Released::Released);
     let guards = soon("all ranges", join_all(tasks)).await;
     let guards: Vec<ShardGuard> = guards.into_iter().map(|task| task.unwrap().unwrap()).collect();
-    assert!(guards.iter().all(|shard| shard.of() == 7));
+    assert!(guards.iter().all(|shard| shard.count() == 7));
     // The leader gets an event for the holder's node, and each other one for the list.
     let log = proxies.iter().map(FaultProxy::log).collect::<Vec<_>>();
     let events: Vec<usize> =

@@ -112,7 +112,7 @@ async fn an_original_leader_reads_again_if_a_new_worker_joined_meanwhile() {
         let ours =
             soon("the range of the new worker", kept.recv().await.unwrap()).await.unwrap().unwrap();
         assert_eq!((theirs.index, theirs.of), (0, 2));
-        assert_eq!((ours.index(), ours.of()), (1, 2));
+        assert_eq!((ours.index(), ours.count()), (1, 2));
         assert_eq!(original.beaten, 1, "an original published an old list");
         assert_eq!(ours.token().zxid(), theirs.zxid);
     }
@@ -200,7 +200,7 @@ async fn is_in_the_list(backend: Backend, leave: usize) {
     let (conn, met) = intercepted(backend.conn().await, publishes, meanwhile);
     let lock = ShardLock::new(conn.clone(), &path).with_wait_time(WAIT);
     let shard = soon("the range", lock.acquire()).await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (0, 2));
+    assert_eq!((shard.index(), shard.count()), (0, 2));
     assert_eq!(met.load(Ordering::SeqCst), 2);
     // The node that reads the counter is never visible to originals.
     let left = names(&conn, shard.node().parent().unwrap().as_str()).await;

@@ -75,7 +75,7 @@ impl Pair {
         .await;
         original.between = None;
         let (theirs, ours) = (theirs.unwrap(), ours.unwrap());
-        assert_eq!((theirs.of, ours.of(), ours.token().zxid()), (2, 2, theirs.zxid));
+        assert_eq!((theirs.of, ours.count(), ours.token().zxid()), (2, 2, theirs.zxid));
         assert_eq!((theirs.index, ours.index()), (usize::from(ours_lead), 1 - theirs.index));
         Pair { original, theirs, conn, lock, ours }
     }
@@ -135,7 +135,7 @@ async fn a_new_worker_of_either_kind_waits_for_the_holder(backend: Backend) {
     let before = theirs.zxid;
     theirs.ack().await;
     let ours = soon("the range of the new worker", newcomer).await.unwrap();
-    assert!(ours.of() == 1 && ours.token().zxid() > before);
+    assert!(ours.count() == 1 && ours.token().zxid() > before);
     until_children(&conn, &at, |names| names.len() == 1).await;
     // A worker of this crate holds a range.
     let (mut original, _conn, lock) = both(&backend, &path()).await;
@@ -167,7 +167,7 @@ async fn a_crash_of_either_kind_is_reported_to_the_other(backend: Backend) {
         let asked = tokio::spawn(async move { asked.requested().await });
         original.conn.close().await.unwrap();
         soon("the request", asked).await.unwrap().unwrap();
-        assert!(ours.is_valid() && ours.of() == 2, "no range moves");
+        assert!(ours.is_valid() && ours.count() == 2, "no range moves");
         let Pair { theirs, conn, ours, .. } = Pair::new(&backend, &path(), ours_lead).await;
         conn.close().await.unwrap();
         assert!(!ours.is_valid() && theirs.check().await);
@@ -189,7 +189,7 @@ async fn a_crashed_leader_is_followed_by_the_other_kind(backend: Backend) {
     until_children(&conn, &group, |names| names.len() == 2).await;
     crashed.close().await.unwrap();
     let ours = soon("the range of the new worker", ours).await.unwrap().unwrap();
-    assert_eq!((ours.index(), ours.of()), (0, 1));
+    assert_eq!((ours.index(), ours.count()), (0, 1));
     leader.abort();
     // A worker of this crate crashes.
     let at = path();
@@ -236,7 +236,7 @@ async fn a_third_worker_starts_a_new_generation_for_both_kinds(backend: Backend)
     let b = soon("the third range", lock.acquire()).await.unwrap();
     let a = soon("the second range", again).await.unwrap().unwrap();
     let c = soon("the first range", third).await.unwrap().unwrap();
-    assert_eq!([c.of(), a.of, b.of()], [3, 3, 3]);
+    assert_eq!([c.count(), a.of, b.count()], [3, 3, 3]);
     assert_eq!([c.index(), a.index, b.index()], [0, 1, 2]);
     assert!(c.token().zxid() == a.zxid && b.token().zxid() == a.zxid && a.zxid > before);
     until_children(&conn, &at, |names| names == ["group-0000000001"]).await;
@@ -245,5 +245,5 @@ async fn a_third_worker_starts_a_new_generation_for_both_kinds(backend: Backend)
     assert!(a.check().await);
     a.release().await;
     soon("the request", b.requested()).await.unwrap();
-    assert!(b.is_valid() && b.of() == 3);
+    assert!(b.is_valid() && b.count() == 3);
 }

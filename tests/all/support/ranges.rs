@@ -49,7 +49,7 @@ impl Held {
             worker,
             zxid: shard.token().zxid(),
             index: shard.index(),
-            of: shard.of(),
+            of: shard.count(),
             from: shard.from(),
             to: shard.to(),
             start,

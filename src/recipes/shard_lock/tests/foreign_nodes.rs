@@ -84,7 +84,7 @@ async fn a_list_from_a_copied_tree_is_over() {
     conn.create(format!("{group}/ack-0000000012"), "", Mode::Persistent).await.unwrap();
     assert!(lock.contenders().await.unwrap().is_empty());
     let shard = lock.acquire().await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (0, 1));
+    assert_eq!((shard.index(), shard.count()), (0, 1));
     assert_eq!(names(&conn, BASE).await, [shard.node().parent().unwrap().name()]);
 }
 
@@ -139,7 +139,7 @@ async fn foreign_children_are_not_contenders() {
     }
     conn.create("/sys/full", "7", Mode::Persistent).await.unwrap();
     let shard = lock.acquire().await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (0, 1));
+    assert_eq!((shard.index(), shard.count()), (0, 1));
     assert_eq!(lock.contenders().await.unwrap().len(), 1);
     assert!(!shard.check().await.unwrap());
     // After the end of its member the group is over, whatever else is in it.
@@ -166,11 +166,11 @@ async fn a_foreign_child_in_a_list_counts_as_departed() {
     conn.create(format!("{group}/x-node-0000000009"), "", Mode::Persistent).await.unwrap();
     conn.set(group, list(&[0, 1, 9]), Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (1, 3), "all go by the list that is stored");
+    assert_eq!((shard.index(), shard.count()), (1, 3), "all go by the list that is stored");
     assert!(shard.check().await.unwrap());
     shard.ack().await;
     conn.delete(format!("{group}/node-0000000000"), Version::Any).await.unwrap();
-    assert_eq!(lock.acquire().await.unwrap().of(), 1, "it delays no worker");
+    assert_eq!(lock.acquire().await.unwrap().count(), 1, "it delays no worker");
 }
 
 /// A name with an id is a member's, for the original as well. It sorts first, so it leads.
@@ -189,7 +189,7 @@ async fn a_protected_member_is_a_member() {
     let seen = conn.get(group).await.unwrap().stat.version;
     conn.set(group, list(&[0, 1]), Version::Exact(seen)).await.unwrap();
     let shard = acquiring.await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (1, 2));
+    assert_eq!((shard.index(), shard.count()), (1, 2));
     let all = lock.contenders().await.unwrap();
     assert_eq!(all[0].path, other);
 }
@@ -233,7 +233,7 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
     assert!(err.to_string().contains("no number that can be listed"), "{err}");
     until(async || names(&conn, group).await.len() == 1).await;
     let shard = first.await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (0, 1));
+    assert_eq!((shard.index(), shard.count()), (0, 1));
     assert_eq!(conn.get(group).await.unwrap().data, list(&[2_147_483_646]));
 }
 
@@ -272,7 +272,7 @@ async fn groups_with_foreign_children_are_not_deleted() {
     let shard = ShardLock::new(spy.clone(), BASE).with_wait_time(WAIT).acquire().await.unwrap();
     let asked = spy.take();
     let multis = asked.iter().filter(|line| line.starts_with("multi")).count();
-    assert!(shard.of() == 1 && multis == 2, "it joins and publishes: {asked:#?}");
+    assert!(shard.count() == 1 && multis == 2, "it joins and publishes: {asked:#?}");
 }
 
 /// A leader would list it, and the next member would wait for its end, which never comes.
@@ -298,7 +298,7 @@ async fn a_member_without_a_session_is_reported() {
         }
         assert!(conn.get(group).await.unwrap().data.is_empty(), "it is listed");
         conn.delete(&copied, Version::Any).await.unwrap();
-        assert_eq!(lock.acquire().await.unwrap().of(), 1);
+        assert_eq!(lock.acquire().await.unwrap().count(), 1);
     }
 }
 
@@ -319,5 +319,5 @@ async fn members_that_left_before_the_publication_are_not_listed() {
     conn.create("/sys/group-0000000000/node-", "", Mode::EphemeralSequential).await.unwrap();
     let shard = acquiring.await.unwrap();
     assert!(conn.exists(gone).await.unwrap().is_none());
-    assert_eq!((shard.of(), shard.check().await.unwrap()), (1, false));
+    assert_eq!((shard.count(), shard.check().await.unwrap()), (1, false));
 }

@@ -50,5 +50,5 @@ async fn a_session_without_room_for_watches_gets_its_turn() {
     assert!(waits.as_mut().now_or_never().is_none());
     held.release().await;
     let got = tokio::time::timeout(Duration::from_secs(30), waits).await.expect("it acquires");
-    assert_eq!(got.unwrap().of(), 1);
+    assert_eq!(got.unwrap().count(), 1);
 }

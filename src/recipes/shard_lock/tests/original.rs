@@ -7,7 +7,7 @@ async fn the_tree_is_the_original_s() {
     let quorum = MemoryQuorum::new();
     let (conn, lock) = worker(&quorum);
     let shard = lock.acquire().await.unwrap();
-    assert_eq!((shard.from(), shard.to(), shard.index(), shard.of()), (0.0, 1.0, 0, 1));
+    assert_eq!((shard.from(), shard.to(), shard.index(), shard.count()), (0.0, 1.0, 0, 1));
     assert_eq!(shard.path().as_str(), BASE);
     assert_eq!(shard.node().as_str(), "/sys/group-0000000000/node-0000000000");
     let group = conn.get("/sys/group-0000000000").await.unwrap();
@@ -28,7 +28,7 @@ async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
         let shards = shards(&quorum, count).await;
         let mut edge = 0.0;
         for (index, shard) in shards.iter().enumerate() {
-            assert_eq!((shard.index(), shard.of()), (index, count));
+            assert_eq!((shard.index(), shard.count()), (index, count));
             assert!(shard.from().to_bits() == f64::to_bits(edge), "{shard:?}");
             assert_eq!(shard.token(), shards[0].token());
             edge = shard.to();
@@ -68,7 +68,7 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
     assert!(b.is_valid());
     b.ack().await;
     let (third, again) = tokio::try_join!(newcomer, again).unwrap();
-    assert_eq!((third.of(), again.of()), (2, 2));
+    assert_eq!((third.count(), again.count()), (2, 2));
     assert!(*third.token() > token, "tokens grow with the generations");
 }
 
@@ -131,7 +131,7 @@ async fn the_next_member_leads_when_the_leader_dies() {
     let err = leads.await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::SessionExpired, "{err}");
     let shard = follows.await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (0, 1));
+    assert_eq!((shard.index(), shard.count()), (0, 1));
 }
 
 #[tokio::test]
@@ -173,7 +173,7 @@ async fn one_connection_may_hold_several_ranges() {
     let quorum = MemoryQuorum::new();
     let (_conn, lock) = worker(&quorum);
     let mut shards = together([&lock; 3]).await;
-    assert!(shards.iter().all(|shard| shard.of() == 3));
+    assert!(shards.iter().all(|shard| shard.count() == 3));
     assert_eq!(shards.pop().unwrap().release().await, Released::Released);
     assert!(shards.iter().all(|shard| shard.is_valid()), "a release frees one range");
 }

@@ -29,7 +29,7 @@ async fn a_member_too_late_for_the_list_joins_the_next_group() {
     assert_eq!(names(&conn, "/sys/group-0000000001").await.len(), 1);
     conn.delete(leader, Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (0, 1));
+    assert_eq!((shard.index(), shard.count()), (0, 1));
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn every_member_is_in_the_list() {
         None
     });
     let shard = ShardLock::new(spy, BASE).with_wait_time(WAIT).acquire().await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (0, 2));
+    assert_eq!((shard.index(), shard.count()), (0, 2));
     assert_eq!(late.load(Ordering::SeqCst), 2, "published at the second try");
 }
 
@@ -107,7 +107,7 @@ async fn a_member_that_joins_after_a_departure_is_listed() {
         let acquired = for_a_while(lock.acquire()).await;
         let list = conn.get("/sys/group-0000000000").await.unwrap().data;
         match stays.starts_with("node-") {
-            true => assert_eq!(acquired.unwrap().unwrap().of(), 2, "{list:?}"),
+            true => assert_eq!(acquired.unwrap().unwrap().count(), 2, "{list:?}"),
             // The other member leads: its name sorts first.
             false => assert!(acquired.is_none() && list.is_empty(), "{list:?}"),
         }
@@ -185,7 +185,7 @@ async fn one_of_many_concurrent_workers_creates_the_group() {
         spies.iter().map(|spy| ShardLock::new(spy.clone(), BASE).with_wait_time(100 * WAIT));
     let locks: Vec<ShardLock> = locks.collect();
     let shards = try_join_all(locks.iter().map(ShardLock::acquire)).await.unwrap();
-    assert!(shards.iter().all(|shard| shard.of() == 8));
+    assert!(shards.iter().all(|shard| shard.count() == 8));
     assert_eq!(quorum.connect().children(BASE).await.unwrap().names, ["group-0000000000"]);
     for spy in &spies {
         let asked = spy.take();
@@ -214,7 +214,7 @@ async fn the_leader_of_a_later_group_joins_the_earlier_one() {
     let numbers: Vec<u8> = [0, 1_i32].into_iter().flat_map(i32::to_le_bytes).collect();
     conn.set(earlier, numbers, Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
-    assert_eq!((shard.index(), shard.of()), (1, 2));
+    assert_eq!((shard.index(), shard.count()), (1, 2));
     until(async || names(&conn, BASE).await == ["group-0000000000"]).await;
 }
 
@@ -298,5 +298,5 @@ async fn a_member_listed_before_its_join_returns_gets_its_range() {
     away.join();
     let acquired = tokio::time::timeout(Duration::from_secs(30), acquiring).await;
     let shard = acquired.expect("its listed node is thrown away").unwrap();
-    assert_eq!((shard.index(), shard.of()), (1, 2));
+    assert_eq!((shard.index(), shard.count()), (1, 2));
 }

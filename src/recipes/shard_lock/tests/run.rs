@@ -12,7 +12,7 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
     let turns = lock.run(std::future::pending(), |shard| {
         let turn = {
             let mut seen = seen.lock().unwrap();
-            seen.push((shard.of(), shard.token().clone()));
+            seen.push((shard.count(), shard.token().clone()));
             seen.len()
         };
         if turn == 1 {
@@ -53,14 +53,14 @@ async fn a_run_ends_when_no_part_is_left() {
         let has_crashed = has_crashed.take();
         async move {
             if let Some(has_crashed) = has_crashed {
-                assert_eq!(shard.of(), 2);
+                assert_eq!(shard.count(), 2);
                 drop(has_crashed.await);
             }
             let mut done = done.lock().unwrap();
             for (row, done) in rows.iter().zip(&mut *done) {
                 *done += usize::from(shard.contains(*row));
             }
-            ControlFlow::Break(shard.of())
+            ControlFlow::Break(shard.count())
         }
     });
     let mut crashed = Some(crashed);
@@ -122,7 +122,7 @@ async fn interrupted_work_is_not_acknowledged() {
         .await
     });
     let stays = stays.acquire().await.unwrap();
-    assert_eq!(stays.of(), 2);
+    assert_eq!(stays.count(), 2);
     let group = stays.node().parent().unwrap();
     let (_third, newcomer) = worker(&quorum);
     let mut newcomer = Box::pin(newcomer.acquire());
@@ -276,7 +276,7 @@ async fn a_run_that_cannot_check_for_a_reshard_fails() {
     let err = ran.expect("the run ends").unwrap_err();
     assert_eq!((err.kind(), err.path()), (ErrorKind::Unexpected, "/sys/group-0000000009"), "{err}");
     conn.delete("/sys/group-0000000009", Version::Any).await.unwrap();
-    assert!(stays.of() == 2 && stays.check().await.unwrap(), "the other worker left no ack");
+    assert!(stays.count() == 2 && stays.check().await.unwrap(), "the other worker left no ack");
 }
 
 #[tokio::test]
