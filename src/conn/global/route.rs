@@ -146,6 +146,18 @@ impl Shared {
         self.route.send_if_modified(|now| now.take_if(|now| Arc::ptr_eq(now, route)).is_some());
     }
 
+    /// Verifies the primary again. Returns the outdated `route` if the primary is sealed or replaced.
+    pub(super) async fn renew_route(&self, route: Arc<Route>, deadline: Deadline) -> Arc<Route> {
+        self.invalidate_route(&route);
+        tokio::select! {
+            next = self.next_route() => {
+                let is_same = next.identity.term == route.identity.term && next.identity.sealed.is_none();
+                if is_same { next } else { route }
+            }
+            () = sleep(deadline.remaining()) => route,
+        }
+    }
+
     /// Waits until there is a route, and returns it.
     pub(super) async fn next_route(&self) -> Arc<Route> {
         until(&self.route, Clone::clone).await

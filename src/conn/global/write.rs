@@ -48,7 +48,7 @@ impl Shared {
             Some(_) => self.send_guarded(route, &request, self.notes([&request.path])),
             None => self.send_guarded(route, &request, ops.clone()),
         };
-        let (shared, route) = (self.clone(), route.clone());
+        let (shared, mut route) = (self.clone(), route.clone());
         let in_progress = (required > 0).then(|| self.confirmations.in_progress.subscribe());
         let finish = async move {
             let _in_progress = in_progress;
@@ -57,7 +57,15 @@ impl Shared {
                 None => written.unwrap_reply(&route, &request, &ops, reply.await?),
                 Some(acl) => {
                     let acl = acl.await?;
-                    written.zxid = reply.await.ok().and_then(|reply| zxid(&reply));
+                    written.zxid = match reply.await {
+                        // The ACL is set, so the write cannot be repeated as a whole. Only its note can.
+                        Err(err) if err.kind() == ErrorKind::WrongQuorum => {
+                            route = shared.renew_route(route, request.deadline).await;
+                            let paths = [request.path.clone()];
+                            shared.announce(&route, &request, &paths).await.ok()
+                        }
+                        reply => reply.ok().and_then(|reply| zxid(&reply)),
+                    };
                     written.paths.extend(
                         (!matches!(acl, Reply::Stat(it) if it.is_ephemeral()))
                             .then(|| request.path.clone()),

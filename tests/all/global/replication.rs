@@ -285,3 +285,19 @@ async fn compared_reads_and_diff_show_a_changed_replica_and_repair_corrects_it()
     })
     .await;
 }
+
+/// `init` changes the identity of the primary whenever it replaces a replica.
+#[tokio::test]
+async fn an_access_list_is_confirmed_while_the_identity_of_the_primary_changes() {
+    let client = Client::new(requiring(2)).await;
+    let (operator, home) = (client.direct(0), GlobalOptions::default().home);
+    let identity = operator.get(&home).await.unwrap().data;
+    client.lines[0].on(move |request| {
+        if matches!(request.op, zkcells::conn::plumbing::Op::SetAcl { .. }) {
+            drop(operator.set(&home, identity.clone(), Version::Any));
+        }
+        None
+    });
+    client.conn.set_acl("/a", other_acl(), Version::Any).await.unwrap();
+    client.assert_equal(0).await;
+}
