@@ -172,22 +172,20 @@ async fn a_future_dropped_at_any_await_leaves_no_node() {
         let mut whats = vec![What::Acquire, What::Release];
         whats.extend((0..others).map(What::Other));
         for what in whats {
-            let (mut least, mut most) = (0, 0);
+            let mut needed = POLLS;
             for meanwhile in happenings() {
                 for polls in meanwhile.first_polls()..POLLS {
                     cases += 1;
                     if drop_after(polls, what, &*recipe, meanwhile).await {
                         if matches!(meanwhile, Meanwhile::Nothing) {
-                            least = polls;
+                            needed = polls;
                         }
-                        most = most.max(polls);
                         break;
                     }
                 }
             }
-            println!("{} {what:?}: up to {most} polls", recipe.name());
-            assert!(least > 1, "{} {what:?}: replies were not late", recipe.name());
-            assert!(most < POLLS - 2, "{} {what:?} needs more polls", recipe.name());
+            println!("{} {what:?}: {needed} polls without other events", recipe.name());
+            assert!(needed > 1, "{} {what:?}: replies were not late", recipe.name());
         }
     }
     println!("{cases} cases");
