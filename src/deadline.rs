@@ -69,8 +69,8 @@ impl Deadline {
     }
 }
 
-/// Time since 1970 by the system clock. For display only: that clock can be set.
-#[expect(clippy::disallowed_methods, reason = "the only use of the system clock, for display")]
+/// Returns the time since 1970 by the system clock. Never use it for deadlines: that clock can jump.
+#[expect(clippy::disallowed_methods, reason = "the only use of the system clock")]
 pub(crate) fn wall_clock() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

@@ -25,6 +25,9 @@ use super::target;
 /// The verbs of `zk dns`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
+Each DNS name is a node, whose data lists its entries. In a zone at /zk/nyc/zkns,
+the name api.web is the node /zk/nyc/zkns/web/api.
+
 An ENTRY is a host or an address, with ports and other properties after commas:
 
   10.0.0.1

@@ -19,9 +19,12 @@ use super::{diff, target};
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
 A replicated cell has `replicas` in the configuration: several quorums with the
-same tree. One is the primary, and the others follow it. Run `init` once.")]
+same tree. One is the primary, and the others follow it.
+
+Run `init` first, and again after a change of `replicas` or `require` (how many
+replicas must confirm a write).")]
 pub(super) enum Global {
-    /// Set up a replicated cell, or apply a changed list of quorums or "require"
+    /// Set up a replicated cell, or apply changes of its configuration
     #[command(
         after_help = "In a new cell, the first quorum is the primary. Its tree is copied to the others."
     )]

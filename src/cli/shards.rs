@@ -36,7 +36,7 @@ A shard lock divides the range from 0 to 1 among its workers. The bar shows it:
   +  both, if there are too many ranges to show each one
 
 Columns: number, range, host, process and node of the holder. A free range is
-assigned again when all others have been released. Waiting workers follow.")]
+assigned again when all others have been released. Waiting workers come last.")]
 pub(super) struct Shards {
     /// Print the state again after each change, until interrupted
     #[arg(short, long)]
@@ -158,7 +158,7 @@ fn draw(
     if workers.is_empty() { out.line("no workers") } else { Ok(()) }
 }
 
-/// Returns the bar of a generation, and one row per range.
+/// Returns the bar and one row per range of a generation: the workers that divide [0, 1) at one time.
 fn generation(holders: &[&ShardContender]) -> (String, Vec<Vec<String>>) {
     let range_count = holders.iter().find_map(|one| one.of).unwrap_or(0);
     let mut rows = Vec::new();

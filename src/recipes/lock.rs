@@ -1,7 +1,7 @@
 //! An exclusive lock: one holder at a time, in the order of arrival.
 //!
 //! ```text
-//! <path>                     a container; persistent with Kazoo's names or a delay, which uses its data
+//! <path>                     a container; persistent with `LockNames::Kazoo` or `with_delay`
 //! <path>/lock-0000000007     one per contender: ephemeral sequential, its owner as JSON
 //! ```
 //!

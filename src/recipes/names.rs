@@ -38,12 +38,12 @@ pub enum LockNames {
     /// go-zookeeper's lock.
     Curator,
     /// `_c_2f0c…-latch-0000000007`, as in Curator's `LeaderLatch`, by which Spark and Flink elect their
-    /// leaders. It has no readers. Its clients compare whole names with those of other children, and wait for
-    /// any that sorts before a digit.
+    /// leaders. It has no readers. Keep other children out of the directory: Curator waits for any child
+    /// whose name sorts before a digit.
     CuratorLatch,
     /// `2f0c…__lock__0000000007`, as in Kazoo's `Lock` and `Election`. Kazoo's clients do not create a
-    /// deleted directory again, so this crate creates it as persistent. Its `Lock` ignores the readers of an
-    /// [`RwLock`](super::RwLock) (2.11); its `WriteLock` waits for them.
+    /// deleted directory again, so this crate creates it as persistent. In Kazoo 2.11, `Lock` ignores the
+    /// readers of an [`RwLock`](super::RwLock), and `WriteLock` waits for them.
     Kazoo,
     /// `_c_2f0c…-write-0000000007`, as in the write side of zksync's `RWMutex`. If its clients use the
     /// directory, it must not have other children: they fail on them.
@@ -127,8 +127,8 @@ fn sequence_of(text: &str) -> Option<i32> {
     (text.len() >= 10 && !text.starts_with('+')).then(|| text.parse().ok())?
 }
 
-/// The name of a contender's node without its number, with `id` if the system uses one. `None` if the system
-/// has no readers, and the contender is one of a read-write lock.
+/// The name of a contender's node without its number, with `id` if the system uses one. `None` if `role` is
+/// `Reader` or `Writer`, and the system has no read-write lock.
 pub(crate) fn stem(names: LockNames, role: Role, id: &str) -> Option<String> {
     let form = |role| FORMATS.iter().find(|form| (form.0, form.1) == (names, role));
     let (.., head, stem) = match role {

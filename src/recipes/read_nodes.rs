@@ -1,4 +1,4 @@
-//! Reads many nodes in one round trip, for listings of contenders.
+//! Reads many nodes in one round trip, for listings of contenders. `PartyInfo` is a row of such a listing.
 
 use bytes::Bytes;
 
@@ -27,7 +27,7 @@ pub(crate) struct PartyInfo {
 /// The result of reading one listed node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// Its data and stat. The data is empty if it may not be read.
+    /// Its data and stat. The data is empty if the server shows only the stat.
     Node(Bytes, Stat),
     /// The node exists, but neither its data nor its stat may be read.
     Hidden,

@@ -70,9 +70,9 @@ pub enum Step {
 ///   them. See [`SyncOptions::containers`].
 /// - Nothing is deleted before both trees were read to their end, and nothing if a part was unreadable.
 ///
-/// A new node gets its access list at once if that lets this session create its children. Otherwise
-/// the session also has all rights there until the children exist. If the session has no
-/// credentials, all clients have these rights for that time.
+/// A copied access list may forbid this session to create the children of the node. Then the node has a
+/// temporary entry with all rights until its children exist. That entry is for the credentials of this
+/// session, or for all clients if the session has none.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

@@ -315,8 +315,8 @@ fn a_command_outlives_an_outage_of_eight_seconds() {
     proxy.down();
     std::thread::sleep(Duration::from_secs(8));
     proxy.join();
-    let bites = runtime.block_on(proxy.until(|bites| bites.refused > 0));
-    assert_eq!(bites.cut, 1);
+    let counts = runtime.block_on(proxy.until(|counts| counts.refused > 0));
+    assert_eq!(counts.cut, 1);
     while proxy.sessions().is_empty() {
         std::thread::yield_now();
     }

@@ -68,8 +68,8 @@ The command runs once, as with `zk lock`: same environment, same signals, same
 exit codes. If the leadership is lost, the command is ended and the exit code is
 4. Let a service manager restart zk to take part again.
 
-PATH/leader contains the text of --info. With --names, the first candidate is
-the leader.")]
+PATH/leader describes the leader as JSON, with the text of --info. With --names
+other than vitess there is no such node: the children of PATH are the candidates.")]
 pub(in crate::cli) struct Elect {
     #[command(flatten)]
     pub(in crate::cli) run: Run,
@@ -90,8 +90,8 @@ pub(in crate::cli) struct Run {
     /// The node to use, without wildcards; it is created if it is missing
     #[arg(value_name = "PATH")]
     pub(in crate::cli) path: String,
-    /// Time until KILL, after a forwarded signal or after TERM to leftover child processes. It
-    /// does not delay KILL if the lock is lost
+    /// How long the command may take to end after a signal, before it is killed. The same holds for
+    /// child processes that it leaves behind. A lost lock or leadership ends them sooner
     #[arg(
         long, value_name = "DURATION", default_value = "10s",
         value_parser = humantime::parse_duration

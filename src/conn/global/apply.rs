@@ -34,7 +34,7 @@ pub(super) struct Copier<'a> {
     pub(super) primary: &'a dyn Conn,
     conn: BoundConn<Arc<dyn Conn>>,
     pub(super) replica: Member,
-    /// The next value of [`Applied::skipped_message`].
+    /// Subtrees that could not be copied. `commit` stores them in [`Applied::skipped`].
     pub(super) skipped: Vec<ZkPath>,
     /// Nodes whose sequence counters are too low on the replica.
     lagging: BTreeSet<ZkPath>,
@@ -62,7 +62,7 @@ impl<'a> Copier<'a> {
         Copier { shared, primary, conn, replica, skipped, lagging: BTreeSet::new() }
     }
 
-    /// Raises the version of `applied`, so that the batches of earlier replicators fail.
+    /// Raises the version of the replica's node `applied`, so that batches of earlier replicators fail.
     pub(super) async fn fence(&mut self) -> Result<(), Error> {
         self.send(Vec::new(), None).await
     }
@@ -86,7 +86,7 @@ impl<'a> Copier<'a> {
                 tree::scan(self.primary, root, ScanOptions { excluded, ..ScanOptions::default() });
             while let Some(entry) = entries.next().await {
                 match entry {
-                    // Access lists have no zxid.
+                    // Skips unchanged nodes. A change of an ACL has no zxid, so `aversion` must be 0.
                     Ok(Entry { stat, .. })
                         if stat.mzxid.max(stat.pzxid) <= since
                             && stat.aversion == 0
@@ -141,7 +141,7 @@ impl<'a> Copier<'a> {
 
     /// Writes `pairs`. A node that the replica refuses is skipped, and the others are tried again.
     ///
-    /// If `end` is set, the last batch stores it as the replica's new position and round.
+    /// Each sequence counter rises by `max_steps` at most. The last batch stores `end` in the node `applied`.
     async fn copy(
         &mut self,
         mut pairs: Pairs,
@@ -166,6 +166,7 @@ impl<'a> Copier<'a> {
             if !self.set_acls_first(&pairs, &refused).await {
                 pairs.insert(refused, None);
             }
+            // Earlier batches may be applied, so all nodes are read again. Skipped ones stay `None`.
             let again = self.read(&Vec::from_iter(pairs.keys().cloned())).await?;
             pairs
                 .values_mut()

@@ -34,11 +34,11 @@ use crate::session::Session;
 use crate::watch::EventKind;
 
 /// How often to try to create this party's node, for example while other clients delete the directory.
-const ROUNDS: u32 = 10;
+const MAX_CREATE_ATTEMPTS: u32 = 10;
 /// How long to wait for the deletion of a node of this party's session.
 const OWN_NODE_DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A party that enters, with its node.
+/// One party's attempt to enter the barrier. It owns the party's node.
 pub(super) struct Entrant<'a> {
     barrier: &'a DoubleBarrier,
     dir: &'a ZkPath,
@@ -56,7 +56,7 @@ pub(super) struct Entrant<'a> {
     /// Whether no event came for about a session timeout: the member that should create `ready` may be dead.
     is_overdue: bool,
     /// Whether the last `step_back` has an unknown outcome.
-    steps_back: bool,
+    may_have_stepped_back: bool,
 }
 
 /// The directory and `ready` at one moment.
@@ -83,17 +83,17 @@ impl<'a> Entrant<'a> {
         limit: &'a WaitLimit,
     ) -> Result<Self, Error> {
         let (id, dir) = (names::random_id(), &limit.path);
-        let card = MemberData { owner: Owner::here(&id), parties: barrier.parties };
+        let data = MemberData { owner: Owner::here(&id), parties: barrier.parties };
         let options =
             CreateOptions::from(Mode::Ephemeral).with_acl(barrier.acl.clone()).with_id(id.as_str());
-        // All attempts use one session. Others may have counted a node of an earlier one, and passed.
+        // All attempts use one session: other parties may have counted the node of an expired session.
         let session = barrier.conn.session(dir).await?;
         let conn = BoundConn::new(barrier.conn.clone(), &session);
         let long_conn = with_long_timeout(&conn, &session);
         let (mut waited, retry_until) = (false, Deadline::after(session.timeout()));
-        for round in 0..ROUNDS {
-            backoff::after_conflicts(round, Duration::MAX).await;
-            let created = OwnedNode::create(&long_conn, &session, own, card.to_json(), &options);
+        for attempt in 0..MAX_CREATE_ATTEMPTS {
+            backoff::after_conflicts(attempt, Duration::MAX).await;
+            let created = OwnedNode::create(&long_conn, &session, own, data.to_json(), &options);
             let err = match Waiter::new(&conn, &session, limit, created).await {
                 Ok(mut waiter) => {
                     waiter.watch().await;
@@ -107,7 +107,7 @@ impl<'a> Entrant<'a> {
                         was_ready: false,
                         may_write: true,
                         is_overdue: false,
-                        steps_back: false,
+                        may_have_stepped_back: false,
                     });
                 }
                 Err(err) => err,
@@ -156,7 +156,7 @@ impl<'a> Entrant<'a> {
                 self.waiter.own_node.disown();
                 // The end of the node can be known before the end of the session.
                 let err = self.waiter.why_missing().await;
-                let stepped_back = self.steps_back && err.kind() == ErrorKind::Revoked;
+                let stepped_back = self.may_have_stepped_back && err.kind() == ErrorKind::Revoked;
                 if stepped_back { Ok(None) } else { Err(err) }
             }
             Err(err) => Err(err),
@@ -191,7 +191,7 @@ impl<'a> Entrant<'a> {
         if !view.children.names.contains(&self.barrier.id) {
             return Err(self.waiter.error(ErrorKind::Revoked));
         }
-        self.steps_back = false;
+        self.may_have_stepped_back = false;
         self.first.get_or_insert_with(|| view.children.clone());
         let next = self.decide(&view).await?;
         if let Next::Wait = next {
@@ -213,7 +213,7 @@ impl<'a> Entrant<'a> {
         };
         match err.kind() {
             ErrorKind::BadVersion | ErrorKind::NoNode => {}
-            ErrorKind::OutcomeUnknown => self.steps_back = true,
+            ErrorKind::OutcomeUnknown => self.may_have_stepped_back = true,
             _ => return Err(err),
         }
         Ok(Next::ReadAgain)
@@ -223,7 +223,7 @@ impl<'a> Entrant<'a> {
     async fn view(&self) -> Result<View, Error> {
         let conn = &self.waiter.conn;
         // After this, a deletion of this party's node with a lost reply is applied, or never will be.
-        let synced = self.steps_back.then(|| conn.sync(self.dir));
+        let synced = self.may_have_stepped_back.then(|| conn.sync(self.dir));
         let stat = watched_read::exists(conn, self.dir.child(READY));
         let listed = conn.children(self.dir);
         if let Some(synced) = synced {
@@ -433,7 +433,7 @@ impl<'a> Entrant<'a> {
                 (ErrorKind::NodeExists, _) => self.was_ready = true,
                 // A member has left, or another client wrote the directory.
                 (ErrorKind::NoNode | ErrorKind::BadVersion, _) => {}
-                // Then later parties cannot delete a `ready` that a crash left, either.
+                // The directory is not writable, so the next attempt leaves out the `set`.
                 (ErrorKind::NoAuth, Some(index)) if index > members.len() => self.may_write = false,
                 _ => return Err(err),
             },

@@ -128,7 +128,7 @@ pub async fn permissions_are_not_inherited(b: Bench) {
     b.ok(alice.create(b.at("/own/a"), "open", Mode::Persistent).await);
     b.ok(b.conn.sync(b.at("")).await);
     assert_eq!(b.data("/own/a").await, "open", "{b}");
-    b.set("/own/a", "by anybody").await;
+    b.set("/own/a", "by any client").await;
 }
 
 pub async fn acl_needs_read_or_admin(b: Bench) {

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind};
 use crate::node::{Stat, Version};
 use crate::request::{MultiOp, Op, ReadReply, Reply};
 
-/// The limit for repeats of a read whose node changed while its watch was set.
+/// How often a read is repeated at most if it races with the recursive watch on its path.
 const MAX_REREADS: u32 = 3;
 
 impl Driver {
@@ -27,7 +27,9 @@ impl Driver {
         }
         let path = job.request.path.clone();
         let watch_kind = job.request.op.watch_kind();
+        // A "fed" watch has no watch of its own on the server: it fires from the recursive watch on `path`.
         let fed = !job.state.watched && watch_kind.is_some();
+        // An event came during the read, or the recursive watch has ended.
         let raced = fed && self.watches.feed_answered(&path, seq);
         if job.state.watched
             && !matches!(&answer, Ok(Answer { watcher: Some(_), .. }))
