@@ -158,7 +158,7 @@ pub async fn run_concurrently(cases: Vec<(String, BoxFuture<'static, ()>)>) {
 }
 
 /// The message of a case that panics.
-pub async fn panic_of(case: BoxFuture<'static, ()>) -> Option<String> {
+async fn panic_of(case: BoxFuture<'static, ()>) -> Option<String> {
     let panic = tokio::spawn(case).await.err()?.into_panic();
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));

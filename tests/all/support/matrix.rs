@@ -1,18 +1,18 @@
 //! The fault matrix: each recipe meets each fault of the network and of operators.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
-use tokio::sync::watch;
 use tokio::time::sleep;
 use zkcells::ConnExt as _;
 use zkcells::fault::Target;
 use zkcells::testing::proxy::{FaultCounts, FaultProxy};
 use zkcells::testing::servers::Ensemble;
 
-use super::clients::{PATIENT, TIMEOUT, connect, panic_of, run_concurrently};
+use super::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
+use super::stalls::Stalls;
 
 /// A fault of one request.
 #[derive(Clone, Copy)]
@@ -113,29 +113,12 @@ where
     cases.into_iter().map(entry).collect()
 }
 
-/// How often an entry may fail because the machine stands still.
-const REPEATS: usize = 3;
-
-/// Runs all entries, and reports those that fail.
-///
-/// Some need sessions with a short timeout. Where the servers did not answer for too long, these end without a
-/// fault. Then the entry runs again.
+/// Runs all entries, and reports those that fail. An entry that fails during a stall runs again.
 pub async fn run(ensemble: &Ensemble, mut entries: Vec<Entry>, rng: &mut Rng) {
-    let (latest, stalled) = watch::channel(Instant::now());
     let witnesses = join_all((1..=3).map(|n| connect(ensemble.addr(n), PATIENT))).await;
-    let watching = async move {
-        loop {
-            let start = Instant::now();
-            join_all(witnesses.iter().map(|witness| witness.sync("/"))).await;
-            sleep(Duration::from_millis(50)).await;
-            // A lease lasts half a session. A grant and its first renewal take three round trips.
-            let is_slow = start.elapsed() > TIMEOUT / 6;
-            latest.send_modify(|latest| *latest = if is_slow { Instant::now() } else { *latest });
-        }
-    };
     let leader = ensemble.until_one_leads().await;
     rng.shuffle(&mut entries);
-    let cases = entries.into_iter().map(|entry| {
+    let mut case = |entry: Entry, stalls: Stalls| {
         let server = rng.usize(1..=3);
         // The leader checks quotas, and may apply a write later than a follower has confirmed it.
         // So one of the clients is connected to the leader.
@@ -145,23 +128,13 @@ pub async fn run(ensemble: &Ensemble, mut entries: Vec<Entry>, rng: &mut Rng) {
             healthy: ensemble.addr(healthy).to_owned(),
             phase: Duration::from_millis(rng.u64(..700)),
         };
-        let (name, mut stalled) = (entry.name.clone(), stalled.clone());
-        let case = async move {
-            for n in 1.. {
-                let start = Instant::now();
-                let Some(failure) = panic_of((entry.run)(place.clone())).await else { return };
-                // A stall is known only when it has ended.
-                stalled.mark_unchanged();
-                stalled.changed().await.unwrap();
-                let has_stalled = *stalled.borrow() > start;
-                assert!(has_stalled && n < REPEATS, "{failure}");
-                println!("{}: again, because the servers did not answer: {failure}", entry.name);
-            }
-        };
-        (name, case.boxed())
-    });
-    tokio::select! {
-        () = run_concurrently(cases.collect()) => {}
-        () = watching => {}
-    }
+        let Entry { name, run } = entry;
+        (name.clone(), async move { stalls.retry(&name, move || run(place.clone())).await }.boxed())
+    };
+    let probe = || join_all(witnesses.iter().map(|witness| witness.sync("/")));
+    // A lease lasts half a session. A grant and its first renewal take three round trips.
+    Stalls::measure(TIMEOUT / 6, probe, |stalls| {
+        run_concurrently(entries.into_iter().map(|entry| case(entry, stalls.clone())).collect())
+    })
+    .await;
 }

@@ -1,4 +1,4 @@
-//! Cases with short sessions, which fail if the machine stands still.
+//! Stalls of the machine or the servers. They end short sessions, so a case that meets one may run again.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::{Duration, Instant};
@@ -10,46 +10,59 @@ use tokio::time::sleep;
 use zkcells::testing::servers::ask;
 
 /// How often a case runs at most.
-const ATTEMPTS: usize = 4;
+const ATTEMPTS: usize = 3;
+
+/// The time at which the latest stall ended.
+#[derive(Clone)]
+pub struct Stalls(watch::Receiver<Instant>);
+
+impl Stalls {
+    /// Runs `work`, and repeats `probe` meanwhile. More than `limit` between two answers is a stall.
+    pub async fn measure<P: Future, W: Future<Output = ()>>(
+        limit: Duration,
+        probe: impl Fn() -> P,
+        work: impl FnOnce(Stalls) -> W,
+    ) {
+        let (latest, stalls) = watch::channel(Instant::now());
+        let probing = async {
+            loop {
+                let start = Instant::now();
+                sleep(Duration::from_millis(50)).await;
+                probe().await;
+                let is_stall = start.elapsed() > limit;
+                latest.send_modify(|end| *end = if is_stall { Instant::now() } else { *end });
+            }
+        };
+        tokio::select! {
+            () = work(Stalls(stalls)) => {}
+            () = probing => {}
+        }
+    }
+
+    /// Runs `case`. Runs it again if it failed and there was a stall meanwhile.
+    pub async fn retry<F: Future<Output = ()>>(mut self, name: &str, mut case: impl FnMut() -> F) {
+        for attempt in 1.. {
+            let start = Instant::now();
+            let Err(panic) = AssertUnwindSafe(case()).catch_unwind().await else { return };
+            // A stall is known only when it has ended.
+            self.0.mark_unchanged();
+            self.0.changed().await.unwrap();
+            if *self.0.borrow() <= start || attempt == ATTEMPTS {
+                resume_unwind(panic);
+            }
+            println!("{name}: again, after a stall");
+        }
+    }
+}
 
 /// Runs `case`. Runs it again if it failed, and this process or one of `servers` stood still meanwhile.
 ///
 /// A stall counts if it can break a connection with `session_timeout`: that takes a quarter of it.
-pub async fn again_after_stall(
+pub async fn again_after_stall<F: Future<Output = ()>>(
     servers: &str,
     session_timeout: Duration,
-    mut case: impl AsyncFnMut(),
+    case: impl FnMut() -> F,
 ) {
-    for attempt in 1..=ATTEMPTS {
-        let (longest, mut seen) = watch::channel(Duration::ZERO);
-        let running = async {
-            let outcome = AssertUnwindSafe(case()).catch_unwind().await;
-            if outcome.is_err() {
-                // A stall is known only when it has ended.
-                seen.mark_unchanged();
-                seen.changed().await.unwrap();
-            }
-            outcome
-        };
-        let outcome = tokio::select! {
-            outcome = running => outcome,
-            () = measure(servers, &longest) => unreachable!(),
-        };
-        let Err(panic) = outcome else { return };
-        let stall = *longest.borrow();
-        if stall < session_timeout / 4 || attempt == ATTEMPTS {
-            resume_unwind(panic);
-        }
-        println!("again, after a stall of {stall:?}");
-    }
-}
-
-/// Keeps the longest time between two answers of all servers. Never returns.
-async fn measure(servers: &str, longest: &watch::Sender<Duration>) {
-    loop {
-        let start = Instant::now();
-        sleep(Duration::from_millis(100)).await;
-        join_all(servers.split(',').map(|server| ask(server, "ruok"))).await;
-        longest.send_modify(|longest| *longest = start.elapsed().max(*longest));
-    }
+    let probe = || join_all(servers.split(',').map(|server| ask(server, "ruok")));
+    Stalls::measure(session_timeout / 4, probe, |stalls| stalls.retry("the case", case)).await;
 }
