@@ -1,7 +1,6 @@
 //! The command `zk` on real servers.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
+use std::io::{BufRead as _, BufReader};
 use std::ops::Deref;
 use std::process::{Child, Stdio};
 use std::sync::mpsc::Receiver;
@@ -9,10 +8,14 @@ use std::time::{Duration, Instant};
 
 use zkcells::recipes::ShardLock;
 use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells::testing::proxy::FaultProxy;
 use zkcells::testing::servers::Ensemble;
+use zkcells::wire::OpCode;
 use zkcells::{Mode, SessionOptions, ZkConn, tree};
 
 use crate::support::command::{self, Outcome, Workdir, done, outcome, silent};
+use crate::support::servers::nyc;
+use crate::support::until;
 
 /// The cells `nyc` and `sjc`, and a directory with their configuration.
 struct Cells {
@@ -38,26 +41,6 @@ impl Cells {
 
     fn plain() -> Cells {
         Cells::new(|nyc, sjc| format!(r#"{{"nyc": "{nyc}", "sjc": "{sjc}"}}"#))
-    }
-
-    /// Whether nyc has a connection whose session has this timeout.
-    fn has_session(&self, millis: &str) -> bool {
-        self.connections().contains(&format!(",to={millis},"))
-    }
-
-    /// Whether a client with such a session has sent a request in it, and so knows the session.
-    fn uses_session(&self, millis: &str) -> bool {
-        let timeout = format!(",to={millis},");
-        self.connections().lines().any(|line| line.contains(&timeout) && !line.contains("lop=SESS"))
-    }
-
-    /// The connections of nyc, one line for each.
-    fn connections(&self) -> String {
-        let mut server = TcpStream::connect(&self.nyc).unwrap();
-        server.write_all(b"cons").unwrap();
-        let mut answer = String::new();
-        server.read_to_string(&mut answer).unwrap();
-        answer
     }
 }
 
@@ -301,18 +284,12 @@ fn several_dead_cells_cost_one_timeout() {
     assert_eq!((code, output.lines().count(), errors.as_str()), (Some(0), 6, ""));
 }
 
-#[test]
-fn sessions_are_closed_however_the_command_ends() {
-    let (_held, dead) = silent();
-    let (zk, root) =
-        (Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}", "dead": "{dead}"}}"#)), fresh_root());
-    // No other test uses this session timeout, so it identifies the sessions of this test.
-    let millis = (20_000 + std::process::id() % 30_000).to_string();
-    let timeout = format!("{millis}ms");
-    let limited = |limit: &str, args: &[&str]| {
-        let options = ["--timeout", limit, "--session-timeout", timeout.as_str()];
-        zk.zk(&[&options[..], args].concat())
-    };
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_are_closed_however_the_command_ends() {
+    let ((_held, dead), root) = (silent(), fresh_root());
+    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let zk = Cells::new(|_, _| format!(r#"{{"nyc": "{}", "dead": "{dead}"}}"#, proxy.addr()));
+    let limited = |limit: &str, args: &[&str]| zk.zk(&[&["--timeout", limit], args].concat());
     let command = |args: &[&str]| limited("20s", args);
     let path = format!("/zk/nyc/{root}");
     let (none, below) = (format!("{path}/none"), format!("/zk/*/{root}"));
@@ -322,36 +299,42 @@ fn sessions_are_closed_however_the_command_ends() {
         (&["set", "--version", "7", &path, "x"], 1),
         (&["cp", &path, "no/such/directory"], 1),
     ] {
-        let output = command(args).output().unwrap();
-        assert_eq!(output.status.code(), Some(code), "{args:?} {output:?}");
-        await_end(&zk, &millis, &format!("{args:?}"));
+        assert_closes(&proxy, &format!("{args:?}"), async || {
+            let output = command(args).output().unwrap();
+            assert_eq!(output.status.code(), Some(code), "{args:?} {output:?}");
+        })
+        .await;
     }
     let list = |limit: &str| outcome(limited(limit, &["ls", "-d", &below]).output().unwrap());
-    let first = list("2s");
-    // On a busy machine, nyc may be late, too.
-    let (code, _, errors) = if first.2.contains("/zk/nyc") { list("8s") } else { first };
-    assert_eq!(code, Some(3), "{errors}");
-    await_end(&zk, &millis, "a partial answer");
+    assert_closes(&proxy, "a partial answer", async || {
+        let first = list("2s");
+        // On a busy machine, nyc may be late, too.
+        let (code, _, errors) = if first.2.contains("/zk/nyc") { list("8s") } else { first };
+        assert_eq!(code, Some(3), "{errors}");
+    })
+    .await;
     for device in ["/dev/full", "/dev/null"] {
-        let full = std::fs::File::options().write(true).open(device).unwrap();
-        command(&["ls", "-l", "/zk/nyc"]).stdout(full).output().unwrap();
-        await_end(&zk, &millis, device);
+        assert_closes(&proxy, device, async || {
+            let output = std::fs::File::options().write(true).open(device).unwrap();
+            command(&["ls", "-l", "/zk/nyc"]).stdout(output).output().unwrap();
+        })
+        .await;
     }
-    let (reader, writer) = std::io::pipe().unwrap();
-    drop(reader);
-    assert!(command(&["ls", "-d", &path]).stdout(writer).status().unwrap().success());
-    await_end(&zk, &millis, "a reader that went away");
-
+    assert_closes(&proxy, "a reader that went away", async || {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        assert!(command(&["ls", "-d", &path]).stdout(writer).status().unwrap().success());
+    })
+    .await;
     for (signal, code) in [("-INT", 130), ("-TERM", 143), ("-HUP", 129)] {
-        let child = zk
-            .zk(&["--timeout", "60s", "--session-timeout", &timeout, "ls", "-d", &below])
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        await_session(&zk, &millis);
-        command::signal(child.id(), signal);
-        assert_eq!(ended(child), Some(code), "{signal}");
-        await_end(&zk, &millis, signal);
+        assert_closes(&proxy, signal, async || {
+            let child = limited("60s", &["ls", "-d", &below]).stderr(Stdio::piped()).spawn();
+            let child = child.unwrap();
+            until("a request", || async { proxy.log().iter().any(|it| it.op.is_some()) }).await;
+            command::signal(child.id(), signal);
+            assert_eq!(ended(child), Some(code), "{signal}");
+        })
+        .await;
     }
     assert_eq!(zk.run(&["rm", &path]), done(""));
 }
@@ -442,19 +425,19 @@ impl Drawn {
     }
 }
 
-/// Waits until a session is closed, which must happen long before its timeout.
-fn await_end(zk: &Cells, millis: &str, after: &str) {
-    let start = Instant::now();
-    while zk.has_session(millis) {
-        assert!(start.elapsed() < Duration::from_secs(10), "not closed after {after}");
+/// Fails unless the command that `run` starts closes its session.
+///
+/// A verb that only reads allows 50 ms for that. A busy machine can miss them, so there are several attempts.
+async fn assert_closes(proxy: &FaultProxy, what: &str, run: impl AsyncFn()) {
+    for _ in 0..8 {
+        proxy.clear_log();
+        run().await;
+        until("the end of the connection", || async { proxy.connections() == 0 }).await;
+        if proxy.log().iter().any(|entry| entry.op == Some(OpCode::CloseSession)) {
+            return;
+        }
     }
-}
-
-fn await_session(zk: &Cells, millis: &str) {
-    let start = Instant::now();
-    while !zk.uses_session(millis) {
-        assert!(start.elapsed() < Duration::from_secs(20), "it has not connected");
-    }
+    panic!("not closed after {what}");
 }
 
 fn ended(mut child: Child) -> Option<i32> {
