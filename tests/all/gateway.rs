@@ -11,6 +11,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
+use zkcells::fault::OpKind;
 use zkcells::recipes::Lock;
 use zkcells::serve::{Gateway, GatewayOptions};
 use zkcells::testing::cells::fresh_root;
@@ -18,7 +19,7 @@ use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry};
 use zkcells::wire::{ErrorCode, OpCode};
 use zkcells::{
     Acl, Auth, CacheOptions, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
-    EventKind, MetaConn, Mode, Perms, SessionOptions, SessionState, Version, ZkConn,
+    EventKind, MetaConn, Mode, Perms, SessionOptions, SessionState, TreeEvent, Version, ZkConn,
 };
 
 use crate::support::servers::{addrs, nyc, unused_address};
@@ -183,6 +184,27 @@ async fn a_watch_that_cannot_be_restored_fires_without_another_reconnect() {
     front.cut();
     assert_eq!(soon("the event", watch).await.kind, EventKind::DataChanged);
     assert_eq!(failures(&front), 1);
+}
+
+#[tokio::test]
+async fn a_tree_watch_that_cannot_be_restored_ends() {
+    let (gateway, proxy, _direct, root) = rig().await;
+    let (conn, front) = impatient_client(&gateway).await;
+    let mut tree = conn.watch_tree(format!("/zk/nyc{root}")).await.unwrap();
+    // The gateway loses its own watch with its session, and cannot set another one.
+    (0..10_000).for_each(|_| proxy.drop_request(OpKind::Watch));
+    proxy.fake_expiry();
+    let ended = async {
+        // The gateway restores the watch until it learns of the expiry.
+        loop {
+            front.cut();
+            match tree.next().await {
+                Some(TreeEvent::Gap) => {}
+                event => return event,
+            }
+        }
+    };
+    assert_eq!(soon("the end", ended).await, Some(TreeEvent::SessionEnded));
 }
 
 #[tokio::test]

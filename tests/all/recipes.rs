@@ -1,14 +1,18 @@
 //! Promises of all recipes with a guard, in memory, on one quorum and over all cells.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::recipes::{FencedRegister, Lock, LockNames, QueueLock, Released};
+use zkcells::recipes::{
+    DoubleBarrier, FencedRegister, Lock, LockNames, PidNode, PidState, QueueLock, Released,
+};
 use zkcells::testing::Intercept;
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry};
 use zkcells::wire::OpCode;
-use zkcells::{ConnExt as _, ErrorKind, Loss, Mode, Pending, Version, tree};
+use zkcells::{ConnExt as _, Error, ErrorKind, Loss, Mode, Pending, Version, tree};
 
 use crate::support::backends::Backend;
 use crate::support::clients::{PATIENT, connect};
@@ -23,6 +27,7 @@ on_each_backend![
     a_register_on_another_quorum_refuses_old_tokens,
     locks_with_names_of_all_libraries_exclude_each_other,
     a_node_that_a_stale_listing_lacks_is_deleted,
+    a_pid_node_stays_after_an_event_for_another_node,
     a_dropped_wait_for_a_turn_leaves_the_node,
 ];
 
@@ -111,9 +116,41 @@ async fn a_node_that_a_stale_listing_lacks_is_deleted(backend: Backend) {
         let listing = || Pending::ready(Ok(Reply::Children(empty.clone(), None)));
         matches!(request.op, Op::Children(_)).then(listing)
     });
-    let err = Lock::new(stale, &*path).acquire().await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::Revoked);
-    until("no node", || async { conn.children(&path).await.unwrap().names.is_empty() }).await;
+    let is_revoked_and_deleted = async |what: &str, err: Error| {
+        assert_eq!(err.kind(), ErrorKind::Revoked, "{what}");
+        until(what, || async { conn.children(&path).await.unwrap().names.is_empty() }).await;
+    };
+    let err = Lock::new(stale.clone(), &*path).acquire().await.unwrap_err();
+    is_revoked_and_deleted("a lock", err).await;
+
+    let err = DoubleBarrier::new(stale.clone(), &*path, "a", 2).enter().await.unwrap_err();
+    is_revoked_and_deleted("a double barrier", err).await;
+
+    let action = conn.create(format!("{path}/action-"), "", Mode::PersistentSequential);
+    let err = QueueLock::new(stale, &action.await.unwrap().0).wait().await.unwrap_err();
+    is_revoked_and_deleted("a queue lock", err).await;
+}
+
+async fn a_pid_node_stays_after_an_event_for_another_node(backend: Backend) {
+    let (conn, path) = (backend.conn().await, backend.at("pid"));
+    let (other, _) = tree::create_all(&conn, backend.at("x"), "", Mode::Ephemeral).await.unwrap();
+    // The first lease reports the end of the other node, as after a late event for an earlier one.
+    let mut wrong = Some(conn.lease(&other).await.unwrap());
+    let leases = Arc::new(AtomicUsize::new(0));
+    let counted = leases.clone();
+    let misled = Intercept::new(conn.clone()).on(move |request| {
+        let Op::Lease { .. } = request.op else { return None };
+        counted.fetch_add(1, Ordering::Relaxed);
+        wrong.take().map(|lease| Pending::ready(Ok(Reply::Lease(lease))))
+    });
+    let guard = PidNode::new(misled, &*path).hold().await.unwrap();
+    let token = guard.token().unwrap();
+    conn.delete(&other, Version::Any).await.unwrap();
+    let is_held_again = || leases.load(Ordering::Relaxed) > 1 && guard.state() == PidState::Held;
+    until("a new lease", || async { is_held_again() }).await;
+    assert_eq!(guard.token(), Some(token));
+    assert_eq!(guard.release().await, Released::Released);
+    assert!(conn.exists(&path).await.unwrap().is_none());
 }
 
 async fn a_dropped_wait_for_a_turn_leaves_the_node(backend: Backend) {
