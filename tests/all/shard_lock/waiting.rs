@@ -81,21 +81,21 @@ impl Rig {
     }
 
     /// Releases the guard of the holder. The waiter acquires a range, and leaves no node.
-    async fn hand_over(self, waiter: Waiter) -> FaultProxy {
+    async fn hand_over(self, waiter: Waiter) -> Clients {
         let token = self.guard.token().clone();
         assert!(self.guard.is_valid() && !waiter.is_finished(), "two generations hold ranges");
         assert_eq!(self.guard.release().await, Released::Released);
-        let Clients { proxy, healthy, path, .. } = self.clients;
+        let Clients { healthy, path, .. } = &self.clients;
         let guard = soon("the range", waiter).await.unwrap().unwrap();
         assert!(*guard.token() > token && guard.is_valid());
-        healthy.sync(&path).await.unwrap();
+        healthy.sync(path).await.unwrap();
         let group = guard.node().parent().unwrap();
-        let all = shard_contenders(&healthy, &path).await.unwrap();
+        let all = shard_contenders(healthy, path).await.unwrap();
         assert!(all.iter().any(|contender| contender.path == *guard.node()), "{all:?}");
         assert_eq!(healthy.get(&group).await.unwrap().stat.mzxid, guard.token().zxid());
         guard.release().await;
-        until_children(&healthy, &path, <[String]>::is_empty).await;
-        proxy
+        until_children(healthy, path, <[String]>::is_empty).await;
+        self.clients
     }
 }
 
@@ -126,15 +126,14 @@ async fn take_turn(rig: Rig, op: OpKind, is_leader: bool, fault: RequestFault) {
             drop(soon("the range of the leader", leader).await.unwrap().unwrap());
         }
     };
-    let (proxy, ()) = tokio::join!(rig.hand_over(waiter), end);
-    fault.assert_once(&proxy);
+    let (clients, ()) = tokio::join!(rig.hand_over(waiter), end);
+    fault.assert_once(&clients.proxy);
 }
 
 async fn event_fault(rig: Rig, fault: fn(&FaultProxy), has_happened: fn(&FaultCounts) -> bool) {
     let waiter = rig.wait_after(&rig.faulty, 0).await;
     fault(&rig.proxy);
-    let proxy = rig.hand_over(waiter).await;
-    proxy.until(has_happened).await;
+    rig.hand_over(waiter).await.proxy.until(has_happened).await;
 }
 
 async fn cut(rig: Rig) {

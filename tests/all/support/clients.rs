@@ -10,8 +10,8 @@ use tokio::time::timeout;
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::proxy::{FaultCounts, FaultProxy};
 use zkcells::{
-    Acl, ConnExt as _, Error, ErrorKind, Mode, Perms, Read, ReadReply, Session, SessionOptions,
-    Version, ZkConn, ZkPath, tree,
+    Acl, Conn as _, ConnExt as _, Error, ErrorKind, Mode, Perms, Read, ReadReply, Session,
+    SessionOptions, Version, ZkConn, ZkPath, tree,
 };
 
 use super::until;
@@ -34,6 +34,14 @@ pub struct Clients {
     pub path: String,
     /// The directory of the nodes that the recipe creates.
     pub dir: String,
+}
+
+impl Drop for Clients {
+    /// A contender or a deletion can outlive its case. It would dial the port of the proxy for ever, and open
+    /// a session through a later proxy that gets this port.
+    fn drop(&mut self) {
+        drop(self.faulty.close());
+    }
 }
 
 /// Connects to an ensemble.
