@@ -69,6 +69,8 @@ impl SimpleRig {
             is_read && all_answered(&log)
         };
         until("the watch", has_watch).await;
+        // The log has a reply before the client does. A waiter that loses it has never seen this node.
+        self.faulty.sync("/").await.unwrap();
         assert!(!waiter.is_finished(), "it passed a barrier that is set");
         waiter
     }
