@@ -116,19 +116,19 @@ async fn a_node_that_a_stale_listing_lacks_is_deleted(backend: Backend) {
         let listing = || Pending::ready(Ok(Reply::Children(empty.clone(), None)));
         matches!(request.op, Op::Children(_)).then(listing)
     });
-    let is_revoked_and_deleted = async |what: &str, err: Error| {
+    let assert_revoked_and_deleted = async |what: &str, err: Error| {
         assert_eq!(err.kind(), ErrorKind::Revoked, "{what}");
         until(what, || async { conn.children(&path).await.unwrap().names.is_empty() }).await;
     };
     let err = Lock::new(stale.clone(), &*path).acquire().await.unwrap_err();
-    is_revoked_and_deleted("a lock", err).await;
+    assert_revoked_and_deleted("a lock", err).await;
 
     let err = DoubleBarrier::new(stale.clone(), &*path, "a", 2).enter().await.unwrap_err();
-    is_revoked_and_deleted("a double barrier", err).await;
+    assert_revoked_and_deleted("a double barrier", err).await;
 
     let action = conn.create(format!("{path}/action-"), "", Mode::PersistentSequential);
     let err = QueueLock::new(stale, &action.await.unwrap().0).wait().await.unwrap_err();
-    is_revoked_and_deleted("a queue lock", err).await;
+    assert_revoked_and_deleted("a queue lock", err).await;
 }
 
 async fn a_pid_node_stays_after_an_event_for_another_node(backend: Backend) {
