@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tracing::Subscriber;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
@@ -14,6 +14,8 @@ use crate::support::own_process::in_own_process;
 use crate::support::soon;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long `close` waits for its last report.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
 
@@ -58,5 +60,8 @@ async fn hold_while_the_log_blocks() {
     assert!(guard.is_valid());
     guard.release().await;
     conn.delete(&path, Version::Any).await.unwrap();
+    let start = Instant::now();
     soon("the end of the connection", conn.close()).await.unwrap();
+    // A process may exit after `close`. So `close` waits for the log, but not for ever.
+    assert!(start.elapsed() >= FLUSH_TIMEOUT, "{:?}", start.elapsed());
 }

@@ -66,3 +66,18 @@ pub async fn again_after_stall<F: Future<Output = ()>>(
     let probe = || join_all(servers.split(',').map(|server| ask(server, "ruok")));
     Stalls::measure(session_timeout / 4, probe, |stalls| stalls.retry("the case", case)).await;
 }
+
+#[tokio::test]
+async fn a_failed_case_runs_again_only_after_a_stall() {
+    // With the first limit each probe is a stall, with the second none is.
+    for (limit, expected) in [(Duration::ZERO, ATTEMPTS), (Duration::MAX, 1)] {
+        let attempts = &std::cell::Cell::new(0);
+        let case = || async move {
+            attempts.set(attempts.get() + 1);
+            panic!("this case always fails");
+        };
+        let run = Stalls::measure(limit, || async {}, |stalls| stalls.retry("the case", case));
+        assert!(AssertUnwindSafe(run).catch_unwind().await.is_err(), "the failure was lost");
+        assert_eq!(attempts.get(), expected);
+    }
+}
