@@ -456,6 +456,25 @@ async fn an_isolated_leader_is_replaced() {
     assert_eq!(ensemble.leader().await, Some(new));
 }
 
+/// See `cells/Server.java`.
+#[tokio::test]
+async fn an_idle_server_checks_for_missed_requests() {
+    let ensemble = ensemble().await;
+    let settings = ensemble.ask(1, "conf").await.unwrap();
+    let data = settings.lines().find_map(|line| line.strip_prefix("dataDir=")).unwrap();
+    let pid = std::fs::read_to_string(format!("{data}/../../pid")).unwrap();
+    let wake_ups = || -> u64 {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", pid.trim())).unwrap().flatten();
+        let mut all = threads.flat_map(|it| std::fs::read_to_string(it.path().join("status")));
+        let status = all.find(|it| it.starts_with("Name:\tCommitProcessor")).unwrap();
+        let count = status.lines().find_map(|it| it.strip_prefix("voluntary_ctxt_switches:"));
+        count.unwrap().trim().parse().unwrap()
+    };
+    // Sessions that end meanwhile cause some.
+    let enough = wake_ups() + 40;
+    until("the wake-ups", || async { wake_ups() >= enough }).await;
+}
+
 #[tokio::test]
 async fn servers_count_watches_and_connections() {
     let ensemble = ensemble().await;

@@ -22,9 +22,7 @@ const NODES: usize = 500;
 const ONE_SHOTS: usize = 2 * NODES;
 const TREES: usize = 20;
 
-/// Connects with a session whose pings come well within the deadline of a call.
-///
-/// An idle server of an ensemble can overlook a request until the next one arrives (ZOOKEEPER-4537, in 3.8.0).
+/// Connects with a session that outlasts the faults.
 async fn connect(addrs: &str) -> ZkConn {
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(30));
     ZkConn::connect(addrs, options).await.unwrap()
