@@ -17,7 +17,7 @@ use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
 use zkcells::testing::servers::Ensemble;
 use zkcells::{Conn, ConnExt as _, Mode, ZkConn};
 
-use crate::support::clients::connect;
+use crate::support::clients::{PATIENT, connect};
 use crate::support::contest::{Contest, Style};
 use crate::support::flawed::{Flaw, FlawedLock};
 use crate::support::grants::{Grants, Verdict};
@@ -46,16 +46,18 @@ impl Arena {
     }
 
     async fn at(servers: [&str; 3], recipe: Arc<dyn Recipe>) -> Arena {
+        // A short session could break here. Later sessions see these nodes on every server.
+        let setup = connect(servers[0], PATIENT).await;
+        let root = format!("/{}", fresh_root());
+        setup.create(&root, "", Mode::Persistent).await.unwrap();
+        let path = format!("{root}/it");
+        recipe.prepare(setup, &path).await;
         let (mut proxies, mut conns) = (Vec::new(), Vec::new());
         for server in servers {
             let proxy = FaultProxy::to(server).await.unwrap();
             conns.push(connect(&proxy.addr(), TIMEOUT).await);
             proxies.push(proxy);
         }
-        let root = format!("/{}", fresh_root());
-        conns[0].create(&root, "", Mode::Persistent).await.unwrap();
-        let path = format!("{root}/it");
-        recipe.prepare(conns[0].clone(), &path).await;
         Arena { recipe, path, proxies, conns }
     }
 
