@@ -24,6 +24,10 @@ use crate::support::soon;
 
 const CLIENTS: usize = 3;
 const BATCH: usize = 50;
+/// The number of batches for one pair of servers.
+///
+/// Sequential nodes pile up, and slow each listing. After an hour, TTL nodes end at different times.
+const STAGE: usize = 2_000;
 
 struct Client {
     stream: TcpStream,
@@ -337,7 +341,16 @@ impl Requests<'_> {
 
 #[tokio::test]
 async fn the_server_in_memory_answers_as_a_real_one() {
-    let mut rng = random("twin");
+    let (mut rng, count) = (random("twin"), rounds(400, 200_000));
+    for done in (0..count).step_by(STAGE) {
+        let batches = STAGE.min(count - done);
+        compare(batches, &mut rng).await;
+        println!("{} requests, no difference", (done + batches) * BATCH);
+    }
+}
+
+/// Sends `count` batches of random requests to two new servers.
+async fn compare(count: usize, rng: &mut Rng) {
     // Not a shared server: to count descendants, ZooKeeper visits all nodes that it has.
     let ensemble = Ensemble::start(1).await.unwrap();
     let words = ask(ensemble.addr(1), "srvr").await;
@@ -353,11 +366,9 @@ async fn the_server_in_memory_answers_as_a_real_one() {
     assert_eq!(real.ask(0, std::slice::from_ref(&top)).await, ours.ask(0, &[top]).await);
     // The latest requests, to explain a difference.
     let mut latest: VecDeque<(usize, Request)> = VecDeque::new();
-    let count = rounds(400, 200_000);
     for round in 0..count {
         let client = rng.usize(..CLIENTS);
-        let mut requests =
-            Requests { rng: &mut rng, root: &root, is_persistent: client == CLIENTS - 1 };
+        let mut requests = Requests { rng, root: &root, is_persistent: client == CLIENTS - 1 };
         let requests: Vec<Request> = match round % 25 {
             // These are alone: servers authenticate before they answer earlier requests, and check later
             // requests by the old access list until they have answered the one that sets it.
@@ -391,5 +402,4 @@ async fn the_server_in_memory_answers_as_a_real_one() {
             assert_eq!(expected, found, "events of client {other} in round {round}");
         }
     }
-    println!("{} requests, no difference", count * BATCH);
 }
