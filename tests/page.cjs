@@ -77,6 +77,55 @@ const without_events_the_page_says_so_and_polls = async (browser) => {
   await page.getByText("after").waitFor();
 };
 
+const writes_spare_a_node_that_was_created_again = async (browser) => {
+  const path = "/zk/nyc/recreated";
+  const page = await browser.newPage();
+  const button = (name) => page.getByRole("button", { name, exact: true });
+  const recreate = (data) => {
+    zk("rm", path);
+    zk("create", path, data);
+  };
+  zk("create", path, "first");
+  await page.goto(`${writable}/#${path}`);
+  await button("Edit").click();
+  recreate("second");
+  await page.getByText("changed the data meanwhile").waitFor();
+  await button("Save").click();
+  await page.locator("#note", { hasText: "created again" }).waitFor();
+  assert.equal(zk("cat", path), "second");
+  await button("Cancel").click();
+  await button("Delete").click();
+  recreate("third");
+  await page.locator("#yes").click();
+  await page.locator("#refusal", { hasText: "created again" }).waitFor();
+  assert.equal(zk("cat", path), "third");
+};
+
+const two_dots_do_not_lead_into_another_cell = async (browser) => {
+  put("/zk/sjc/dots", "data of sjc");
+  const page = await browser.newPage();
+  await page.goto(`${readOnly}/#/zk/nyc/../sjc/dots`);
+  await page.locator("#note", { hasText: "cannot be named" }).waitFor();
+  assert.doesNotMatch(await page.locator("article").innerText(), /data of sjc/);
+};
+
+const an_address_may_have_a_plain_percent_sign = async (browser) => {
+  put("/zk/nyc/100%", "all of it");
+  const page = await browser.newPage();
+  await page.goto(`${readOnly}/#/zk/nyc/100%`);
+  await page.getByText("all of it").waitFor();
+};
+
+const a_node_disappears_when_it_becomes_unreadable = async (browser) => {
+  put("/zk/sjc/closing", "a secret");
+  const page = await browser.newPage();
+  await page.goto(`${readOnly}/#/zk/sjc/closing`);
+  await page.getByText("a secret").waitFor();
+  await page.locator("#live", { hasText: /^live$/ }).waitFor();
+  zk("acl", "set", "world:anyone:a", "/zk/sjc/closing");
+  await page.getByText("a secret").waitFor({ state: "detached" });
+};
+
 const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
   zk("touch", "-p", `${root}/config`);
   zk("set", `${root}/config`, '{"id": 12345678901234567890, "on": {}}');
@@ -194,6 +243,10 @@ const tests = [
   the_editor_keeps_carriage_returns,
   changes_and_writes_pass_a_default_nginx,
   without_events_the_page_says_so_and_polls,
+  writes_spare_a_node_that_was_created_again,
+  two_dots_do_not_lead_into_another_cell,
+  an_address_may_have_a_plain_percent_sign,
+  a_node_disappears_when_it_becomes_unreadable,
   a_tour_shows_cells_nodes_locks_and_outages,
 ];
 

@@ -34,6 +34,7 @@ use self::sync_queue::SyncQueues;
 use super::{Conn, Pending};
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::node::Stat;
 use crate::path::ZkPath;
 use crate::request::{LeaveWatch, Op, Read, ReadReply, Reply, Request};
 
@@ -186,6 +187,29 @@ impl CachedConn {
         let request = Request::new(read.op(), read.path().clone());
         let reuse = self.0.reuse(&request.path);
         self.0.read(request, Kind::of(&read), reuse).into_reply(read)
+    }
+
+    /// Reads as [`read_many`](crate::ConnExt::read_many) does, and says where each reply comes from.
+    #[cfg(feature = "serve")]
+    pub(crate) fn read_together(
+        &self,
+        reads: Vec<Read>,
+    ) -> Pending<Vec<Result<CachedReply, Error>>> {
+        let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
+        let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone());
+        let hits = self.0.find_many(&request, &reads, self.0.options.acl_bound);
+        let origin = |hit: &Hit| (hit.age, hit.is_reachable);
+        let origins: Vec<_> = hits.iter().map(|hit| hit.as_ref().map(origin)).collect();
+        self.0.fetch_missing(&request, reads, hits).and_then(move |reply| {
+            let Reply::Many(replies) = reply else {
+                return Err(Error::unexpected_reply(request.op.name(), &request.path));
+            };
+            let replies = replies.into_iter().zip(origins).map(|(reply, origin)| {
+                let (age, is_reachable) = origin.unwrap_or((Duration::ZERO, true));
+                Ok(CachedReply { reply: reply?, is_cached: origin.is_some(), age, is_reachable })
+            });
+            Ok(replies.collect())
+        })
     }
 
     /// Reads a node as [`read`](Self::read) does, but not older than any write that was confirmed to any
@@ -431,9 +455,19 @@ impl Cache {
         reads: Vec<Read>,
         max_age: Duration,
     ) -> Pending<Reply> {
+        let hits = self.find_many(request, &reads, max_age);
+        self.fetch_missing(request, reads, hits)
+    }
+
+    /// Answers `reads` from `hits`. Fetches those without a hit with one request, and stores the replies.
+    fn fetch_missing(
+        self: &Arc<Self>,
+        request: &Request,
+        reads: Vec<Read>,
+        hits: Vec<Option<Hit>>,
+    ) -> Pending<Reply> {
         let mut replies = Vec::with_capacity(reads.len());
         let mut missing = Vec::new();
-        let hits = self.find_many(request, &reads, max_age);
         for (index, (read, hit)) in reads.into_iter().zip(hits).enumerate() {
             match hit {
                 Some(found) => replies.push(found.reply.and_then(|reply| read.reply(reply))),
@@ -451,8 +485,14 @@ impl Cache {
         let (cache, sent) = (self.clone(), Deadline::now());
         answer.and_then(move |answer| {
             let Reply::Many(found) = answer else { return Ok(answer) };
+            let mut last_node: Option<(ZkPath, Stat)> = None;
             for ((index, ticket, read), reply) in missing.into_iter().zip(found) {
-                if let (Some(ticket), Some(value)) = (ticket, Value::of_read(&reply)) {
+                let stat = last_node.take().filter(|(path, _)| path == read.path());
+                let value = Value::of_read(&reply, stat.map(|(_, stat)| stat));
+                if let Some(Value::Node(node)) = &value {
+                    last_node = Some((read.path().clone(), node.stat));
+                }
+                if let (Some(ticket), Some(value)) = (ticket, value) {
                     cache.store(read.path(), value, ticket, sent);
                 }
                 replies[index] = reply;

@@ -166,7 +166,7 @@ impl Gateway {
     /// | `GET /` | a page that shows the cells, their nodes, and who holds each lock |
     /// | `GET /v1/cells` | the cells, and whether they are reachable |
     /// | `GET /v1/zk/nyc/path` | a node with its children; with `?list=100` also the stats of that many |
-    /// | `POST /v1/get` with `{"paths": […]}` | many nodes |
+    /// | `POST /v1/get` with `{"paths": […]}` | up to 1,000 nodes; status 413 if the reply would exceed 16 MiB |
     /// | `GET /v1/who/nyc/path` | holders and waiters of locks and elections, members of barriers, ranges of shard locks, in the first 1,000 nodes of the subtree |
     /// | `GET /v1/watch?pattern=/zk/*/vt/*` | the matching nodes, and then each change, as server-sent events |
     /// | `GET /v1/changes?path=/zk/nyc` | the paths that change below this one, as server-sent events |
@@ -175,8 +175,14 @@ impl Gateway {
     /// Replies contain what a client without credentials may read. The `Host` of a request must be
     /// [allowed](GatewayOptions::with_allowed_host), except for `/healthz` and `/readyz`.
     ///
+    /// In a reply of `/v1/get`, no node is older than a node of the same cell before it. The reply is not a
+    /// snapshot: a write may fall between two nodes. Reads come from a [`CachedConn`](crate::CachedConn), and
+    /// have its [limits](crate::CachedConn#limits).
+    ///
     /// With [`with_http_writes`](GatewayOptions::with_http_writes), `PUT /v1/zk/nyc/path` creates a node
-    /// with the body as its data, or sets the data with `?version=3`, and `DELETE` deletes a node.
+    /// with the body as its data, or sets the data with `?version=3`, and `DELETE` deletes a node. With
+    /// `&czxid=7`, both first check that the node was not deleted and created again. That check and the write
+    /// are two requests, because ZooKeeper cannot combine them.
     ///
     /// `metrics` returns the metrics of this process for `/metrics`, in the format of Prometheus.
     ///

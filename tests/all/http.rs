@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use zkcells::serve::{Gateway, GatewayOptions, Server};
@@ -9,7 +10,8 @@ use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, MemoryQuorum, Mode, Perms, Version, tree,
 };
 
-use crate::support::soon;
+use crate::support::keeper::Keeper;
+use crate::support::{soon, until};
 
 /// A gateway to the cell `nyc`, whose server sends events of unreadable nodes, as ZooKeeper 3.8.0 does.
 struct Site {
@@ -22,7 +24,7 @@ impl Site {
     async fn new(options: impl FnOnce(GatewayOptions) -> GatewayOptions) -> Site {
         let server = Server::of(MemoryQuorum::new()).with_version([3, 8, 0]);
         let server = server.bind("127.0.0.1:0").await.unwrap();
-        let config = serde_json::json!({"nyc": {"addrs": server.address(), "root": "/"}});
+        let config = json!({"nyc": {"addrs": server.address(), "root": "/"}});
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
         let mut gateway = options(Gateway::to(cells)).bind("127.0.0.1:0").await.unwrap();
         let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
@@ -32,6 +34,31 @@ impl Site {
 
     async fn get(&self, target: &str) -> Response {
         Response::to(self.http, &format!("GET {target}"), "Host: localhost").await
+    }
+
+    /// Returns the status and the body of the response to `request`.
+    async fn json(&self, request: &str, body: &Value) -> (u16, Value) {
+        let (body, mut text) = (body.to_string(), String::new());
+        let headers = format!(
+            "Host: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n\
+             Content-Length: {}",
+            body.len()
+        );
+        let mut stream = Response::to(self.http, request, &headers).await.stream;
+        stream.write_all(body.as_bytes()).await.unwrap();
+        soon("the response", stream.read_to_string(&mut text)).await.unwrap();
+        let (head, body) = text.split_once("\r\n\r\n").unwrap();
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
+    }
+
+    async fn post_get(&self, paths: &[&str]) -> (u16, Value) {
+        self.json("POST /v1/get", &json!({ "paths": paths })).await
+    }
+
+    /// Reads `path` until the cache has it.
+    async fn cache(&self, path: &str) {
+        until("a cached node", || async { self.post_get(&[path]).await.1[0]["cached"] == true })
+            .await;
     }
 }
 
@@ -160,4 +187,51 @@ async fn who_lists_the_locks_below_a_path_and_says_when_it_stops() {
     let text = response.until("]").await;
     assert!(text.contains(r#""path":"/zk/nyc/locks/a","node":"lock-0000000000""#), "{text}");
     assert!(text.contains(r#""kind":"incomplete""#), "{text}");
+}
+
+#[tokio::test]
+async fn get_does_not_mix_cached_and_fresh_nodes() {
+    let site = Site::new(|options| options).await;
+    for path in ["/a/child", "/b"] {
+        tree::create_all(&site.admin, path, "", Mode::Persistent).await.unwrap();
+    }
+    site.cache("/zk/nyc/a").await;
+    let (_, found) = site.post_get(&["/zk/nyc/b", "no path", "/zk/nyc/a"]).await;
+    assert_eq!([&found[0]["cached"], &found[2]["cached"]], [false, false], "{found}");
+    assert_eq!(found[1]["path"], "no path");
+    assert_eq!(found[2]["children"], json!(["child"]));
+}
+
+#[tokio::test]
+async fn get_refuses_a_reply_of_unbounded_size() {
+    let site = Site::new(|options| options).await;
+    site.admin.create("/large", vec![b'x'; 1_000_000], Mode::Persistent).await.unwrap();
+    let (status, reply) = site.post_get(&["/zk/nyc/large"; 20]).await;
+    assert_eq!(status, 413);
+    assert!(reply["error"].as_str().unwrap().contains("16 MiB"), "{reply}");
+}
+
+#[tokio::test]
+async fn writes_with_a_czxid_spare_a_node_that_was_created_again() {
+    let site = Site::new(GatewayOptions::with_http_writes).await;
+    let (_, old) = site.admin.create("/a", "", Mode::Persistent).await.unwrap();
+    site.admin.delete("/a", Version::Any).await.unwrap();
+    let (_, new) = site.admin.create("/a", "", Mode::Persistent).await.unwrap();
+    for (method, stat, expected) in [("PUT", old, 409), ("DELETE", old, 409), ("DELETE", new, 200)]
+    {
+        let request = format!("{method} /v1/zk/nyc/a?version=0&czxid={}", stat.czxid);
+        assert_eq!(status(site.http, &request, "Host: localhost").await, expected, "{request}");
+    }
+}
+
+#[tokio::test]
+async fn changes_do_not_cover_a_cell_without_persistent_watches() {
+    let keeper = Keeper::start(&[]).await;
+    let config = json!({"nyc": "memory:", "old": {"addrs": keeper.address(), "root": "/"}});
+    let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+    let mut gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
+    let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
+    let mut events = Response::to(http, "GET /v1/changes?path=/zk", "Host: localhost").await;
+    let text = events.until("]").await;
+    assert!(text.contains(r#"data: ["/zk/nyc"]"#), "{text}");
 }

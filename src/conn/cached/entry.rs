@@ -66,9 +66,15 @@ impl Value {
         }
     }
 
-    /// Converts one result of `read_many`. Lists of children lack a stat there, so they give `None`.
-    pub(super) fn of_read(reply: &Result<ReadReply, Error>) -> Option<Value> {
+    /// Converts one result of `read_many`. Lists of children lack a stat there, so they need `stat` from
+    /// the read before.
+    pub(super) fn of_read(reply: &Result<ReadReply, Error>, stat: Option<Stat>) -> Option<Value> {
         match reply {
+            Ok(ReadReply::Children(names)) => {
+                let stat =
+                    stat.filter(|stat| usize::try_from(stat.num_children) == Ok(names.len()));
+                stat.map(|stat| Value::Children(Children { names: names.clone(), stat }))
+            }
             Ok(ReadReply::Node(node)) => Some(Value::Node(node.clone())),
             Ok(ReadReply::Exists(stat)) => Some(stat.map_or(Value::Absent, Value::Stat)),
             Err(err) if err.kind() == ErrorKind::NoNode => Some(Value::Absent),

@@ -4,6 +4,7 @@
 //! All replies are what a client without credentials may see.
 
 mod listable;
+mod reads;
 mod streams;
 mod writes;
 
@@ -30,7 +31,6 @@ use super::Core;
 use super::upstream::{Credentials, Upstream};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
-use crate::conn::cached::CachedReply;
 use crate::decode::Decoded;
 use crate::error::{Error, ErrorKind};
 use crate::item::Item;
@@ -189,26 +189,11 @@ async fn list(
 /// Reads a node with its children.
 async fn read(upstream: &Upstream, path: &str, listing: Listing) -> Result<Value, Error> {
     let path = ZkPath::new(path)?;
-    let node = upstream.conn.read(Read::Get(path.clone()));
-    let children = upstream.conn.read(Read::Children(path.clone()));
-    let CachedReply { reply, is_cached, age, is_reachable } = node.await?;
-    let (ReadReply::Node(node), ReadReply::Children(names)) = (reply, children.await?.reply) else {
-        return Err(Error::unexpected_reply("get", &path));
-    };
-    let (key, text) = data(&node.data);
-    let listed = list(upstream, &path, &names, listing.list).await?;
-    let decoded = if listing.decode { decoded(path.clone(), node.data).await } else { None };
-    Ok(json!({
-        "path": path.as_str(),
-        "list": listed,
-        key: text,
-        "decoded": decoded,
-        "stat": node.stat,
-        "children": names,
-        "cached": is_cached,
-        "age_ms": u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-        "reachable": is_reachable,
-    }))
+    let found = reads::one(&upstream.conn, &path).await?;
+    let listed = list(upstream, &path, &found.children, listing.list).await?;
+    let decoded =
+        if listing.decode { decoded(path.clone(), found.node.data.clone()).await } else { None };
+    Ok(found.to_json(&path, &listed, decoded.as_ref()))
 }
 
 /// The configured cells, and whether a server of each one answers.
@@ -270,20 +255,16 @@ async fn node(
     found.map(Json).map_err(|err| error_reply(&err))
 }
 
-async fn nodes(
-    State(app): State<AppState>,
-    Json(Paths { paths }): Json<Paths>,
-) -> Reply<Json<Value>> {
+async fn nodes(State(app): State<AppState>, Json(Paths { paths }): Json<Paths>) -> Reply<Response> {
+    let too_large = |error| (StatusCode::PAYLOAD_TOO_LARGE, Json(json!({ "error": error })));
     if paths.len() > MAX_PATHS {
-        let error = json!({ "error": format!("at most {MAX_PATHS} paths") });
-        return Err((StatusCode::PAYLOAD_TOO_LARGE, Json(error)));
+        return Err(too_large(format!("at most {MAX_PATHS} paths")));
     }
-    let upstream = app.upstream();
-    let found = join_all(paths.iter().map(|path| read(&upstream, path, Listing::default()))).await;
-    let found = paths.iter().zip(found).map(|(path, found)| {
-        found.unwrap_or_else(|err| json!({ "path": path, "error": err.to_string() }))
-    });
-    Ok(Json(found.collect()))
+    let found = reads::many(&app.upstream().conn, &paths).await.ok_or_else(|| {
+        let limit = reads::MAX_REPLY_BYTES >> 20;
+        too_large(format!("the reply would be larger than {limit} MiB; ask for fewer paths"))
+    })?;
+    Ok(([(header::CONTENT_TYPE, "application/json")], found).into_response())
 }
 
 /// Serves `/metrics`: gateway statistics under ZooKeeper's metric names, then the process's metrics.

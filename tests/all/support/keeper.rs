@@ -72,6 +72,10 @@ impl Keeper {
         Keeper { server, address, state }
     }
 
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     pub async fn connect(&self) -> Arc<ZkConn> {
         let conn = ZkConn::connect(&self.address.to_string(), SessionOptions::default()).await;
         Arc::new(conn.unwrap())

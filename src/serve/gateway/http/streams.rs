@@ -152,6 +152,9 @@ pub(super) async fn watch(
 ///
 /// Any node below a listed path may have changed, too. The first event lists `path` itself, because
 /// anything may have changed before. A path below a private or deleted node is replaced by that node.
+///
+/// No event covers a cell that is not watched: it is down, or has no persistent watches. Then the first event
+/// lists only the other cells, if there are any.
 pub(super) async fn changes(
     State(app): State<AppState>,
     Query(PathQuery { path }): Query<PathQuery>,
@@ -161,12 +164,20 @@ pub(super) async fn changes(
     let upstream = app.upstream();
     // Events come from the cache's watch of a cell, which starts at its first use. If it starts later, an
     // event names the cell.
-    let cells = app.core.cells().known().iter().map(Cells::path_of).collect::<Vec<_>>();
-    let cells = cells.iter().filter(|cell| cell.is_in(&path) || path.is_in(cell));
-    let watched: Vec<_> = cells.map(|cell| upstream.conn.watched(cell)).collect();
+    let cells: Vec<ZkPath> = match Cells::cell_of(&path) {
+        Ok(cell) => vec![Cells::path_of(&cell)],
+        Err(_) => {
+            let known = app.core.cells().known();
+            known.iter().map(Cells::path_of).filter(|cell| cell.is_in(&path)).collect()
+        }
+    };
     let receiver = app.core.changes.subscribe();
-    let _ = tokio::time::timeout(REACHABILITY_TIMEOUT, join_all(watched)).await;
-    let first = stream::iter([vec![path.clone()]]);
+    let started = join_all(cells.iter().map(|cell| upstream.conn.watched(cell)));
+    let _ = tokio::time::timeout(REACHABILITY_TIMEOUT, started).await;
+    let (watched, unwatched): (Vec<_>, Vec<_>) =
+        cells.into_iter().partition(|cell| upstream.conn.is_watched(cell));
+    let first = if unwatched.is_empty() { vec![path.clone()] } else { watched };
+    let first = stream::iter(Some(first).filter(|paths| !paths.is_empty()));
     let later = stream::unfold(receiver, move |mut receiver| {
         // The closure holds the slot and the upstream. An unused upstream would be dropped with its watches.
         let _ = (&slot, Arc::strong_count(&upstream));

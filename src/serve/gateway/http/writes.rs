@@ -9,12 +9,14 @@ use serde_json::{Value, json};
 use super::{AppState, Reply, error_reply};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
+use crate::error::{Error, ErrorKind};
 use crate::node::{Mode, Version};
 
-/// The query parameter `version`: the data version that the node must have.
+/// The query parameters that say which `Stat` the node must have.
 #[derive(Deserialize)]
 pub(super) struct Expected {
     version: Option<i32>,
+    czxid: Option<i64>,
 }
 
 impl Expected {
@@ -22,6 +24,21 @@ impl Expected {
         match self.version {
             None | Some(-1) => Version::Any,
             Some(version) => Version::Exact(version),
+        }
+    }
+
+    /// Fails if the node at `path` was created again: its version then starts anew.
+    ///
+    /// ZooKeeper cannot make a write depend on `czxid`, so one round trip remains unguarded.
+    async fn check_czxid(&self, app: &AppState, path: &str) -> Result<(), Error> {
+        let Some(czxid) = self.czxid else { return Ok(()) };
+        let conn = app.upstream().uncached.clone();
+        conn.sync(path).await?;
+        match conn.exists(path).await? {
+            Some(stat) if stat.czxid == czxid => Ok(()),
+            Some(_) => Err(Error::new("check", path, ErrorKind::BadVersion)
+                .with_detail("the node was deleted and created again")),
+            None => Err(Error::new("check", path, ErrorKind::NoNode)),
         }
     }
 }
@@ -34,6 +51,7 @@ pub(super) async fn put(
     body: Bytes,
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
+    expected.check_czxid(&app, &path).await.map_err(|err| error_reply(&err))?;
     let conn = &app.upstream().conn;
     let stat = match expected.version {
         Some(_) => conn.set(&path, body, expected.version()).await,
@@ -49,6 +67,7 @@ pub(super) async fn delete(
     Query(expected): Query<Expected>,
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
+    expected.check_czxid(&app, &path).await.map_err(|err| error_reply(&err))?;
     let deleted = app.upstream().conn.delete(&path, expected.version()).await;
     deleted.map(|()| Json(json!({ "path": path }))).map_err(|err| error_reply(&err))
 }

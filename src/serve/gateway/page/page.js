@@ -46,8 +46,25 @@ const parent = (path) => path.slice(0, path.lastIndexOf("/")) || "/";
 const nameOf = (path) => path.slice(path.lastIndexOf("/") + 1);
 const cellOf = (path) => path.split("/")[2];
 const isIn = (path, root) => path === root || path.startsWith(`${root}/`);
-const url = (kind, path) =>
-  `v1/${kind}/${path.slice(TOP.length + 1).split("/").map(encodeURIComponent).join("/")}`;
+
+const url = (kind, path) => {
+  const names = path.slice(TOP.length + 1).split("/");
+  // The browser would resolve them, and so ask for another node.
+  if (names.includes(".") || names.includes("..")) throw new Error(`${path}: a node cannot be named . or ..`);
+  return `v1/${kind}/${names.map(encodeURIComponent).join("/")}`;
+};
+
+/** The URL for a write that fails if `node` has changed, or was deleted and created again. */
+const urlIfUnchanged = ({ path, stat }) => `${url("zk", path)}?version=${stat.version}&czxid=${stat.czxid}`;
+
+/** The path in the address of the page. A person may have typed a % that starts no escape sequence. */
+const pathInAddress = () => {
+  try {
+    return decodeURIComponent(location.hash.slice(1));
+  } catch {
+    return location.hash.slice(1);
+  }
+};
 
 const request = async (where, options) => {
   const response = await fetch(where, options);
@@ -361,7 +378,7 @@ const read = async () => {
 
 /** Shows the node in the address of the page. */
 const show = async () => {
-  const asked = decodeURIComponent(location.hash.slice(1)).replace(/\/+$/, "");
+  const asked = pathInAddress().replace(/\/+$/, "");
   const path = isIn(asked, TOP) ? asked : TOP;
   const hasMoved = cellOf(path) !== cellOf(state.path) || !state.events;
   Object.assign(state, { path, draft: null, isLoading: path !== TOP });
@@ -419,7 +436,7 @@ const ask = (question, yes, withName, act) => {
 byId("no").addEventListener("click", () => byId("dialog").close());
 
 const edit = (node) => {
-  const { path, data, stat } = node;
+  const { data, stat } = node;
   state.draft = node;
   const text = make("textarea", { value: data, rows: 16, ariaLabel: "Data" });
   const leave = () => {
@@ -429,7 +446,7 @@ const edit = (node) => {
   const save = async () => {
     try {
       const body = text.value.replaceAll("\n", lineEndOf(data));
-      await request(`${url("zk", path)}?version=${stat.version}`, { method: "PUT", body });
+      await request(urlIfUnchanged(node), { method: "PUT", body });
       leave();
     } catch (error) {
       note(error.message, true);
@@ -451,7 +468,7 @@ const create = ({ path }) => {
 
 const remove = ({ path, stat }) => {
   ask(`Delete ${path}?`, "Delete", false, async () => {
-    await request(`${url("zk", path)}?version=${stat.version}`, { method: "DELETE" });
+    await request(urlIfUnchanged({ path, stat }), { method: "DELETE" });
     go(parent(path));
   });
 };
@@ -504,10 +521,25 @@ const listen = () => {
   });
 };
 
+/** Reads the selected node again if it has become readable or unreadable. A changed ACL causes no event. */
+const checkAccess = async () => {
+  try {
+    const { ok } = await fetch(url("zk", state.path), { method: "HEAD" });
+    const isShown = !byId("stat").hidden;
+    if (ok !== isShown) await read();
+  } catch {
+    // `readCells` reports a missing gateway, and `read` a bad path.
+  }
+};
+
 /** Reads the state of the cells, and, while no events arrive, all that is shown of the current cell. */
 const poll = async () => {
   await readCells();
-  if (!state.events || state.hasEvents) return;
+  if (!state.events) return;
+  if (state.hasEvents) {
+    await checkAccess();
+    return;
+  }
   // After an error status, a browser does not connect again by itself.
   if (state.events.readyState === EventSource.CLOSED) listen();
   await update([`${TOP}/${cellOf(state.path)}`]);
