@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::json;
-use tracing::level_filters::LevelFilter;
 
 use crate::cells::{Cells, CellsBuilder};
 use crate::conn::Conn;
@@ -29,7 +28,7 @@ use super::context::{Context, FAILED, LOST};
 use super::dispatch;
 use super::signals::{self, Owner, SignalOwner, Signals};
 use super::supervise;
-use super::warnings;
+use super::warnings::{self, Warnings};
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
@@ -55,6 +54,7 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     #[cfg(feature = "serve")]
     if let Verb::Serve(serve) = &args.verb {
         let cells = if serve.is_gateway() { Some(cells(&args)?) } else { None };
+        warnings::install(Warnings::All);
         let root = args.only_server().map(|_| CellName::local());
         if let Verb::Serve(serve) = args.verb {
             return runtime.block_on(super::serve::run(*serve, cells, root));
@@ -128,7 +128,11 @@ pub(super) fn connect(
 async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     let mut signals = Signals::new().map_err(start_error)?;
     let (give_up_after, is_single_quorum) = (args.give_up_after(), args.only_server().is_some());
-    warnings::install(if give_up_after.is_none() { LevelFilter::WARN } else { LevelFilter::OFF });
+    warnings::install(match args.verb {
+        Verb::Watch(_) => Warnings::All,
+        _ if give_up_after.is_none() => Warnings::Early,
+        _ => Warnings::Off,
+    });
     let tree = connect(cells.clone(), is_single_quorum, give_up_after)?;
     let (conn, timeout): (Arc<dyn Conn>, Duration) = match args.timeout {
         // The verb applies `--timeout` itself, to its whole wait.

@@ -1,7 +1,7 @@
-//! Prints warnings on stderr while `zk` waits: "no server reached yet", and lock names that differ.
+//! Prints the `tracing` events of the library on stderr, with a minimal subscriber.
 //!
-//! The user thus notices a wrong address before the timeout. The warnings come from the library as `tracing`
-//! events, and `EarlyWarnings` is the minimal subscriber that prints them.
+//! While `zk` waits, it prints "no server reached yet", so that the user notices a wrong address before the
+//! timeout. Subcommands that run until they are stopped also print outages and all other warnings.
 
 use std::fmt;
 
@@ -13,34 +13,60 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use super::names::display_name;
 use super::output::print_message;
 
-/// Installs the subscriber that prints a line for each cell whose first connection attempt fails.
-///
-/// With `level` set to `OFF`, it prints nothing. It is installed anyway: without a subscriber, connections
-/// would start a thread for events that nothing prints.
-pub(super) fn install(level: LevelFilter) {
-    // If the process has another subscriber, that subscriber gets the warnings.
-    let _ = tracing::subscriber::set_global_default(EarlyWarnings(level));
+/// Which events are printed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Warnings {
+    /// None. Without a subscriber, connections would start a thread for events that nothing prints.
+    Off,
+    /// The warnings with a field `advice` or `warning`.
+    Early,
+    /// All warnings, and the end of each outage.
+    All,
 }
 
-/// A subscriber that prints the warnings with a field `advice` or `warning`.
-struct EarlyWarnings(LevelFilter);
+/// Installs the subscriber that prints `warnings`.
+pub(super) fn install(warnings: Warnings) {
+    // If the process has another subscriber, that subscriber gets the warnings.
+    let _ = tracing::subscriber::set_global_default(warnings);
+}
 
-impl Subscriber for EarlyWarnings {
+fn has_field(metadata: &Metadata<'_>, name: &str) -> bool {
+    metadata.fields().field(name).is_some()
+}
+
+fn is_early(metadata: &Metadata<'_>) -> bool {
+    has_field(metadata, "advice") || has_field(metadata, "warning")
+}
+
+impl Subscriber for Warnings {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event()
-            && *metadata.level() == Level::WARN
-            && ["advice", "warning"].iter().any(|name| metadata.fields().field(name).is_some())
-            && metadata.target().starts_with("zkcells::")
+        let is_warning = *metadata.level() <= Level::WARN;
+        let is_wanted = match self {
+            Warnings::Off => false,
+            Warnings::Early => is_warning && is_early(metadata),
+            Warnings::All => is_warning || has_field(metadata, "away_ms"),
+        };
+        is_wanted && metadata.is_event() && metadata.target().starts_with("zkcells")
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(self.0)
+        Some(match self {
+            Warnings::Off => LevelFilter::OFF,
+            Warnings::Early => LevelFilter::WARN,
+            Warnings::All => LevelFilter::INFO,
+        })
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut line = Line::default();
-        event.record(&mut line);
-        print_message(line.0);
+        if is_early(event.metadata()) {
+            let mut line = Line::default();
+            event.record(&mut line);
+            print_message(line.0);
+        } else {
+            let mut line = LogLine::default();
+            event.record(&mut line);
+            print_message(line.message + &line.fields);
+        }
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -56,7 +82,7 @@ impl Subscriber for EarlyWarnings {
     fn exit(&self, _: &Id) {}
 }
 
-/// The text of a warning. Its fields are recorded in the order of the sentence.
+/// The text of an early warning. Its fields are recorded in the order of the sentence.
 #[derive(Default)]
 struct Line(String);
 
@@ -73,4 +99,20 @@ impl Visit for Line {
     }
 
     fn record_debug(&mut self, _: &Field, _: &dyn fmt::Debug) {}
+}
+
+/// The text of any other event: `cell lost cell="nyc" reason="…"`.
+#[derive(Default)]
+struct LogLine {
+    message: String,
+    fields: String,
+}
+
+impl Visit for LogLine {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        match field.name() {
+            "message" => self.message = format!("{value:?}"),
+            name => self.fields += &format!(" {name}={value:?}"),
+        }
+    }
 }

@@ -37,7 +37,8 @@ Each line has a change and a path:
   exists    the node was there at the start
   created, updated, deleted
   live      all nodes at and below this path are printed; changes follow
-  away      no server of this cell answers; its nodes may have changed
+  away      no server of this cell answers; its nodes may have changed. After 2 s,
+            the reason goes to standard error
   reset     forget the nodes at and below this path; those that exist follow
 With --json, each line is an object, with the data of the node.
 

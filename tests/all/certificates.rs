@@ -1,9 +1,13 @@
 //! Views, DNS zones and calls outlast a certificate file that is being replaced.
 
+use std::net::SocketAddr;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Command;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -16,6 +20,7 @@ use zkcells::{
     Cells, Conn as _, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, Version, ZkConn, ZkPath,
 };
 
+use crate::support::command::zk;
 use crate::support::secured::Authority;
 use crate::support::{soon, until};
 
@@ -23,6 +28,7 @@ use crate::support::{soon, until};
 struct Site {
     server: Server,
     authority: Authority,
+    address: SocketAddr,
     conn: Arc<ZkConn>,
 }
 
@@ -55,7 +61,7 @@ impl Site {
         });
         let tls = Tls::default().with_ca(authority.file("ca.pem"));
         let conn = ZkConn::new(&address.to_string(), SessionOptions::default().with_tls(tls));
-        Site { server, authority, conn: Arc::new(conn.unwrap()) }
+        Site { server, authority, address, conn: Arc::new(conn.unwrap()) }
     }
 
     fn rename(&self, from: &str, to: &str) {
@@ -102,4 +108,34 @@ async fn calls_wait_for_a_certificate_file_that_was_there_before() {
     site.server.quorum().connect().create("/a", "", Mode::Persistent).await.unwrap();
     site.rename("away.pem", "ca.pem");
     until("the node", || async { view.get("/a").is_some() }).await;
+}
+
+/// Reads `output` up to a line that contains `part`.
+async fn line_with(output: &mut (impl AsyncRead + Unpin), part: &str) {
+    let mut lines = BufReader::new(output).lines();
+    soon(part, async { while !lines.next_line().await.unwrap().unwrap().contains(part) {} }).await;
+}
+
+#[tokio::test]
+async fn watch_and_serve_print_why_a_certificate_file_causes_an_outage() {
+    let serve = "serve --port 0 --no-acl-check --dns 127.0.0.1:0 --dns-zone zk=/ns";
+    for (args, ready) in [("watch /ns", "live"), (serve, "dns on")] {
+        let site = Site::start().await;
+        let mut command = Command::from(zk());
+        command.args(["--server", &site.address.to_string(), "--tls-ca"]);
+        command.arg(site.authority.file("ca.pem")).args(args.split(' '));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().unwrap();
+        line_with(child.stdout.as_mut().unwrap(), ready).await;
+        site.rename("ca.pem", "away.pem");
+        // A connection that was opened before may reach the server only now.
+        let cuts = until("the reason", || async {
+            site.server.cut();
+            false
+        });
+        tokio::select! {
+            () = line_with(child.stderr.as_mut().unwrap(), "ca.pem cannot be read") => {}
+            () = cuts => {}
+        }
+    }
 }
