@@ -160,8 +160,12 @@ pub(super) async fn apply(
     options: &SyncOptions,
 ) -> Result<usize, Stop> {
     let target = target.subtree().ok_or_else(|| not_a_node(""))?;
-    let mut summary =
-        Summary { is_plan: options.dry_run, is_finished: false, counts: Counts::default() };
+    let mut summary = Summary {
+        is_plan: options.dry_run,
+        is_finished: false,
+        advice: RERUN,
+        counts: Counts::default(),
+    };
     let progress = Progress::new("nodes");
     progress.add_total(source.node_count());
     let mut printed = Ok(());
@@ -196,10 +200,18 @@ pub(super) async fn apply(
         // Nothing has changed, so only the error is printed: an unfinished plan has no summary.
         summary.is_plan = true;
     }
-    synced?;
+    synced.inspect_err(|err| summary.advice = advice_after(err))?;
     summary.is_finished = true;
     context.count_success();
     printed.map(|()| summary.counts.changes())
+}
+
+/// The end of the summary of a copy that was interrupted.
+pub(super) const RERUN: &str = "; run the command again to finish";
+
+/// Returns the end of the summary of a copy that `err` has stopped. Most errors would stop it again.
+pub(super) fn advice_after(err: &Error) -> &'static str {
+    if err.is_unavailable() || err.kind() == ErrorKind::OutcomeUnknown { RERUN } else { "" }
 }
 
 /// The number of sync steps of each kind, for the summary line.
@@ -224,6 +236,8 @@ impl Counts {
 struct Summary {
     is_plan: bool,
     is_finished: bool,
+    /// What to do if the sync is not finished.
+    advice: &'static str,
     counts: Counts,
 }
 
@@ -248,7 +262,8 @@ impl Drop for Summary {
             (true, false) => {}
             (false, true) => print_message(format!("done{partial}: {counts}")),
             (false, false) => print_message(format!(
-                "stopped: {counts}, and perhaps the last writes; run the command again to finish"
+                "stopped: {counts}, and perhaps the last writes{}",
+                self.advice
             )),
         }
     }

@@ -16,6 +16,7 @@ use crate::path::ZkPath;
 use crate::tree::openness::is_open;
 use crate::tree::{
     self, Entry, ScanOptions, Scope, Source as _, check_root_identity, root_identity,
+    scope_without_keeper,
 };
 
 use super::args::Nodes;
@@ -25,6 +26,7 @@ use super::names::display_name;
 use super::new_file::{NewFile, file_error};
 use super::output::{Stop, print_message};
 use super::progress::Progress;
+use super::sync::{RERUN, advice_after};
 use super::{address, target};
 
 /// `unzip` writes when it has read this many bytes of paths and data.
@@ -93,7 +95,7 @@ pub(super) async fn zip(context: &mut Context, args: Zip) -> Result<(), Stop> {
         return Ok(());
     }
     let source = Location::nodes(context, found.into_iter().map(|target| target.path).collect());
-    let Scope { roots, excluded } = source.scope().clone();
+    let Scope { roots, excluded } = scope_without_keeper(&source).await;
     let identities = join_all(roots.iter().map(|root| root_identity(&source, root))).await;
     let options = ScanOptions { acl: true, excluded, ..ScanOptions::default() };
     let mut entries = source.entries(roots.clone(), options);
@@ -174,8 +176,11 @@ pub(super) async fn unzip(context: &mut Context, args: Unzip) -> Result<(), Stop
     if args.dry_run {
         return Ok(());
     }
-    let mut written =
-        UnzipProgress { progress: Progress::new("nodes written"), is_finished: false };
+    let mut written = UnzipProgress {
+        progress: Progress::new("nodes written"),
+        is_finished: false,
+        advice: RERUN,
+    };
     written.progress.add_total(count);
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for index in 0..count {
@@ -186,7 +191,8 @@ pub(super) async fn unzip(context: &mut Context, args: Unzip) -> Result<(), Stop
             batch.push((path, data));
         }
         if bytes >= MAX_BATCH_BYTES || index + 1 == count {
-            tree::put_many(&*context.conn, batch.clone(), Mode::Persistent).await?;
+            let put = tree::put_many(&*context.conn, batch.clone(), Mode::Persistent).await;
+            put.inspect_err(|err| written.advice = advice_after(err))?;
             written.progress.add(batch.len());
             batch.drain(..).try_for_each(|(path, _)| context.out.item(|| Item::new(&path)))?;
             bytes = 0;
@@ -223,6 +229,8 @@ fn read_entry(
 struct UnzipProgress {
     progress: Progress,
     is_finished: bool,
+    /// What to do if `unzip` has not finished.
+    advice: &'static str,
 }
 
 impl UnzipProgress {
@@ -235,9 +243,7 @@ impl Drop for UnzipProgress {
     fn drop(&mut self) {
         if !self.is_finished {
             let count = self.progress.count();
-            print_message(format!(
-                "stopped: at least {count} written; run the command again to finish"
-            ));
+            print_message(format!("stopped: at least {count} written{}", self.advice));
         }
     }
 }

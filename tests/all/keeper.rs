@@ -14,6 +14,7 @@ use zkcells::{
     MemoryQuorum, Mode, Multi, Version,
 };
 
+use crate::support::command::{Outcome, Workdir};
 use crate::support::keeper::{Flag, Keeper};
 use crate::support::{soon, until};
 
@@ -144,4 +145,31 @@ async fn a_replicated_cell_refuses_keeper() {
         [Arc::new(MemoryQuorum::new().connect()), keeper.connect().await];
     let conn = GlobalConn::new(quorums, GlobalOptions::default());
     assert_names(soon("the error", conn.init()).await, "replicated cell");
+}
+
+/// Runs `zk` in `dir`, on another thread, because this thread serves `keeper`.
+async fn zk_on(keeper: &Keeper, dir: &Workdir, args: &[&str]) -> Outcome {
+    let mut command = dir.zk(&["--server", &keeper.address().to_string()]);
+    command.args(args);
+    let output = tokio::task::spawn_blocking(move || command.output()).await;
+    crate::support::command::outcome(output.unwrap().unwrap())
+}
+
+#[tokio::test]
+async fn zip_leaves_out_the_node_keeper() {
+    let (keeper, dir) = (Keeper::start(WRITABLE).await, Workdir::new("{}"));
+    keeper.direct().create("/a", "", Mode::Persistent).await.unwrap();
+    assert_eq!(zk_on(&keeper, &dir, &["zip", "/", "all.zip"]).await.0, Some(0));
+    let (_, paths, _) = zk_on(&keeper, &dir, &["unzip", "-n", "--no-acl", "all.zip", "/"]).await;
+    assert_eq!(paths, "/a\n");
+}
+
+#[tokio::test]
+async fn a_copy_that_would_stop_again_advises_no_second_run() {
+    let (keeper, dir) = (Keeper::start(WRITABLE).await, Workdir::new("{}"));
+    tree::create_all(&keeper.direct(), "/a/b/gone", "", Mode::Persistent).await.unwrap();
+    keeper.direct().delete("/a/b/gone", Version::Any).await.unwrap();
+    let (code, _, messages) = zk_on(&keeper, &dir, &["cp", "-r", "/a", "/copy"]).await;
+    assert_eq!(code, Some(1), "{messages}");
+    assert!(messages.contains("stopped") && !messages.contains("again"), "{messages}");
 }
