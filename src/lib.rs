@@ -159,6 +159,10 @@ mod tls;
 #[doc = include_str!("../etc/promises.md")]
 pub mod promises {}
 pub mod recipes;
+#[cfg(feature = "serve")]
+#[doc = include_str!("../etc/gateways.md")]
+pub mod gateways {}
+
 #[doc = include_str!("../etc/replication.md")]
 pub mod replication {
     pub use crate::conn::global::{Existing, Lag, Promotion, QuorumStatus, Replicate, Role};

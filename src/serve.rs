@@ -16,12 +16,12 @@
 //! The command `zk serve` is the gateway as a program, and `zk serve --memory` the server.
 
 mod allowed_hosts;
-mod backend;
 mod connection;
 mod control;
 #[cfg(feature = "dns")]
 mod dns;
 mod gateway;
+mod socket;
 mod words;
 
 use std::net::SocketAddr;
@@ -29,11 +29,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use tokio::net::{TcpListener, ToSocketAddrs};
+use tokio::net::ToSocketAddrs;
 use tokio::task::AbortHandle;
 
 use self::allowed_hosts::AllowedHosts;
-use self::backend::Backend;
 #[cfg(feature = "dns")]
 pub use self::dns::Dns;
 pub use self::gateway::{Gateway, GatewayOptions};
@@ -53,14 +52,29 @@ pub struct Server {
     tasks: Vec<AbortHandle>,
 }
 
-/// The state shared by all connections of one listening port.
+/// The state shared by all connections to one quorum in memory.
 struct Shared {
-    backend: Box<dyn Backend>,
+    quorum: MemoryQuorum,
     limits: Limits,
     /// The number of open connections.
     open: AtomicUsize,
     /// How long each reply is delayed, in milliseconds.
     delay: AtomicU64,
+}
+
+impl Shared {
+    fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<Shared> {
+        Arc::new(Shared { quorum, limits, open: AtomicUsize::new(0), delay: AtomicU64::new(0) })
+    }
+
+    /// Expires idle sessions at each `tick`, for ever.
+    async fn expire_sessions(&self, tick: Duration) {
+        let mut ticks = tokio::time::interval(tick);
+        loop {
+            ticks.tick().await;
+            self.quorum.expire_idle_sessions();
+        }
+    }
 }
 
 /// A server's limits on request size, connections and buffered replies.
@@ -146,8 +160,7 @@ impl Server {
     ///
     /// `Input` if the address cannot be used.
     pub async fn control(&mut self, address: impl ToSocketAddrs) -> Result<SocketAddr, Error> {
-        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
-        let address = listener.local_addr().map_err(listen_error)?;
+        let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let serving = control::serve(
             listener,
             self.allowed_hosts.clone(),
@@ -236,24 +249,12 @@ impl ServerOptions {
     ///
     /// `Input` if the address cannot be used.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Server, Error> {
-        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
-        let address = listener.local_addr().map_err(listen_error)?;
+        let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let tick = self.settings.tick.max(Duration::from_millis(1));
         self.quorum.set_served_settings(self.settings);
-        let shared = Arc::new(Shared {
-            backend: Box::new(self.quorum.clone()),
-            limits: self.limits,
-            open: AtomicUsize::new(0),
-            delay: AtomicU64::new(0),
-        });
+        let shared = Shared::new(self.quorum.clone(), self.limits);
         let ticking = shared.clone();
-        let ticks = async move {
-            let mut ticks = tokio::time::interval(tick);
-            loop {
-                ticks.tick().await;
-                ticking.backend.expire_idle_sessions();
-            }
-        };
+        let ticks = async move { ticking.expire_sessions(tick).await };
         let tasks = vec![
             tokio::spawn(connection::accept(listener, shared.clone())).abort_handle(),
             tokio::spawn(ticks).abort_handle(),

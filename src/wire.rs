@@ -32,6 +32,8 @@ mod jute;
 mod multi;
 #[cfg(any(test, feature = "serve"))]
 pub(crate) mod outbox;
+#[cfg(any(test, feature = "serve"))]
+pub(crate) mod raw;
 mod records;
 mod request;
 mod response;

@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use rustix::process::getppid;
+use rustix::process::{Resource, Rlimit, getppid, getrlimit, setrlimit};
 use sd_notify::NotifyState;
-use tokio::io::AsyncBufReadExt as _;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::context::FAILED;
 use super::output::print_error;
@@ -28,9 +27,7 @@ use crate::path::CellName;
 #[cfg(feature = "dns")]
 use crate::serve::Dns;
 use crate::serve::{Gateway, GatewayOptions, Limits, Server, ServerOptions};
-
-/// The environment variable that passes the handover state to a new gateway process.
-const PREDECESSOR_VARIABLE: &str = "ZK_PREDECESSOR";
+use crate::wire::frame;
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,14 +41,14 @@ const LIMITS_HEADING: &str = "Limits";
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without --memory, any ZooKeeper client at this address sees all cells: /zk/nyc/…, /zk/sjc/…
-This gateway answers reads from a cache. Clients with the same credentials share its sessions
-with the cells; a client that creates ephemeral nodes gets a separate one.
-It is experimental: reads can be stale after sync, events can be lost, and null data becomes
-empty. Do not use it for locks, elections, or as the ZooKeeper of an application.
+Clients that only read share one session with each cell, and a cache. A client that writes,
+authenticates or sets a persistent watch gets its own session there, so raise maxClientCnxns.
+A port given as CELL=PORT relays each client's session unchanged, without the cache.
 
-On SIGHUP, the gateway reloads the configuration. On SIGUSR2, it hands its clients over to a new
-process, for example after an update. The old process runs until its last client with ephemeral
-nodes has left. A second SIGUSR2 ends their sessions, and in process 1 it ends the gateway.
+Run any number of gateways, and list several in the connect string. If one is killed or updated,
+its clients resume their sessions at another, or at its replacement. On SIGTERM, the gateway
+disconnects each client when it has no request in flight, or after 5 s. On SIGHUP, it reloads
+the configuration. etc/gateways.md lists the differences from ZooKeeper.
 
 The first line of the output ends in the address: `listening on 127.0.0.1:2181`.
 With --control, the second line ends in the address of the control API:
@@ -72,7 +69,7 @@ pub(super) struct Serve {
     /// Serve a tree in memory instead of the cells. The tree is lost on exit
     #[arg(long, help_heading = MEMORY_HEADING)]
     memory: bool,
-    /// The port; 0 picks a free one. Each additional CELL=PORT serves only CELL, with / as its root
+    /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
     port: Vec<Port>,
     /// The IP address to listen on. Traffic is not encrypted, so expose it only to trusted networks
@@ -122,24 +119,27 @@ pub(super) struct Serve {
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "10m",
           conflicts_with = "memory", value_parser = humantime::parse_duration)]
     max_stale: Duration,
-    /// The maximum time until a changed access list applies to cached reads
+    /// The maximum time until a changed ACL applies to cached reads
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "5s",
           conflicts_with = "memory", value_parser = humantime::parse_duration)]
     acl_bound: Duration,
-    /// The maximum size of the cache
+    /// The maximum size of the cache, for all cells together
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "BYTES", default_value_t = 64 << 20,
           conflicts_with = "memory")]
     cache_bytes: u64,
-    /// Skip the scan of all access lists before the start. Otherwise the gateway refuses to start if
-    /// a list grants rights to this machine's address or certificate, as all clients would get them
+    /// Do not run --check in the background after the start. Its findings are logged as warnings
     #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     no_acl_check: bool,
-    /// The maximum size of a request, like jute.maxbuffer
-    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 0xf_ffff)]
-    max_frame: usize,
+    /// The maximum size of a request, like jute.maxbuffer [default: 1048575; 1024 more for a gateway]
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES")]
+    max_frame: Option<usize>,
     /// The maximum number of client connections
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 100_000)]
     max_connections: usize,
+    /// The maximum number of connections from one IP address to a gateway
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 20_000,
+          conflicts_with = "memory")]
+    max_per_address: usize,
     /// The maximum size of unread replies per client; above it, the client's requests wait
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 1 << 20)]
     max_unsent: usize,
@@ -150,7 +150,8 @@ pub(super) struct Serve {
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 4 << 30,
           requires = "memory")]
     max_bytes: usize,
-    /// Check the configuration, the cells and their access lists, and exit
+    /// Check the configuration, the servers and the directory of session records; list the nodes that
+    /// grant permissions to this machine's address or certificate, and so to all clients; and exit
     #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     check: bool,
     /// A command to run against the server
@@ -181,7 +182,9 @@ impl Serve {
     }
 
     fn limits(&self) -> Limits {
-        Limits { frame: self.max_frame, connections: self.max_connections, unsent: self.max_unsent }
+        let default = if self.memory { Limits::default().frame } else { frame::FROM_CLIENT };
+        let frame = self.max_frame.unwrap_or(default);
+        Limits { frame, connections: self.max_connections, unsent: self.max_unsent }
     }
 }
 
@@ -254,10 +257,16 @@ pub(super) async fn run(
             tokio::time::sleep(PARENT_POLL_INTERVAL).await;
         }
     };
+    // Process 1 of a container ignores signals that have no handler.
+    let mut stop =
+        StopSignals(listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
+    // Each client is a file, and the soft limit is often 1,024. If it stays, the gateway says so when it is hit.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let served = async {
         match cells {
-            Some(cells) => run_gateway(&args, cells, root).await,
-            None => run_memory(&args).await,
+            Some(cells) => run_gateway(&args, cells, root, &mut stop).await,
+            None => run_memory(&args, &mut stop).await,
         }
     };
     tokio::select! {
@@ -266,12 +275,30 @@ pub(super) async fn run(
     }
 }
 
+fn listen_for(kind: SignalKind) -> Result<Signal, Error> {
+    signal(kind).map_err(|err| Error::new("signal", "", ErrorKind::Unexpected).with_cause(err))
+}
+
+/// SIGTERM and SIGINT.
+struct StopSignals(Signal, Signal);
+
+impl StopSignals {
+    async fn recv(&mut self) {
+        tokio::select! { _ = self.0.recv() => {}, _ = self.1.recv() => {} }
+    }
+}
+
 fn print(lines: &str) -> Result<(), Error> {
     let written = std::io::stdout().write_all(lines.as_bytes());
     written.map_err(|err| Error::new("write", "standard output", ErrorKind::Input).with_cause(err))
 }
 
-async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Result<u8, Error> {
+async fn run_gateway(
+    args: &Serve,
+    cells: Cells,
+    root: Option<CellName>,
+    stop: &mut StopSignals,
+) -> Result<u8, Error> {
     // Connections create their metrics once, so the recorder comes first.
     let metrics = args.http.and_then(|_| PrometheusBuilder::new().install_recorder().ok());
     let cache = CacheOptions::default()
@@ -285,32 +312,23 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
         .with_version(args.version_as)
         .with_tick(args.tick)
         .with_limits(args.limits())
+        .with_max_per_address(args.max_per_address)
         .with_max_watches(args.max_watches);
     let options = root.into_iter().fold(options, GatewayOptions::with_root);
     let options = args.allow_host.iter().fold(options, GatewayOptions::with_allowed_host);
-    let mut options = if args.write { options.with_http_writes() } else { options };
+    let options = if args.write { options.with_http_writes() } else { options };
     if args.check {
         let cells = options.cells().known().len();
-        let errors = options.check().await;
+        let errors = tokio::select! {
+            errors = options.check() => errors,
+            () = stop.recv() => return Ok(FAILED),
+        };
         errors.iter().for_each(|err| print_error(&err.clone().with_op("serve")));
         if !errors.is_empty() {
             return Ok(FAILED);
         }
         print(&format!("{cells} cells can be served\n"))?;
         return Ok(0);
-    }
-    let handover = std::env::var(PREDECESSOR_VARIABLE).ok();
-    if let Some(handover) = &handover {
-        options = options.with_predecessor(handover)?;
-    }
-    if !args.no_acl_check {
-        for err in options.check().await {
-            match err.kind() {
-                ErrorKind::NoAuth => return Err(err),
-                // An unreachable cell does not prevent the start. It stays unchecked until the next one.
-                _ => print_error(&err.with_op("serve")),
-            }
-        }
     }
     let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
     let main_port = main_ports.next().map_or(2181, |port| port.number);
@@ -320,7 +338,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
             err.with_detail("there is one port for all cells; others need a cell: nyc=2182")
         );
     }
-    let mut gateway = options.bind((args.address, main_port)).await?;
+    let mut gateway = options.clone().bind((args.address, main_port)).await?;
     let mut lines = format!("listening on {}\n", gateway.address());
     for port in &args.port {
         if let Some(cell) = &port.cell {
@@ -333,7 +351,7 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
         lines += &format!("http on {}\n", gateway.http(address, render).await?);
     }
     #[cfg(feature = "dns")]
-    let mut dns = match args.dns {
+    let _dns = match args.dns {
         None => None,
         Some(address) => {
             let conn = super::lifecycle::connect(cells.clone(), is_single_quorum, None)?;
@@ -341,40 +359,36 @@ async fn run_gateway(args: &Serve, cells: Cells, root: Option<CellName>) -> Resu
                 Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
             });
             let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
-            let dns = match handover {
-                None => Dns::bind(address, zones).await?,
-                Some(_) => Dns::take_over(address, zones).await?,
-            };
+            let dns = Dns::bind(address, zones).await?;
             lines += &format!("dns on {}\n", dns.address());
             Some(dns)
         }
     };
-    let signals = |kind| {
-        signal(kind).map_err(|err| Error::new("signal", "", ErrorKind::Unexpected).with_cause(err))
-    };
-    let (mut hangups, mut replacements) =
-        (signals(SignalKind::hangup())?, signals(SignalKind::user_defined2())?);
+    let mut hangups = listen_for(SignalKind::hangup())?;
     print(&lines)?;
     notify_systemd(NotifyState::Ready);
+    // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
+    let mut check = std::pin::pin!(async {
+        if !args.no_acl_check {
+            let problems = options.check().await;
+            problems.into_iter().for_each(|err| print_error(&err.with_op("serve")));
+        }
+        std::future::pending().await
+    });
     loop {
         tokio::select! {
+            () = &mut check => {}
             _ = hangups.recv() => {
                 if let Err(err) = gateway.reload() {
                     print_error(&err);
                 }
             }
-            _ = replacements.recv() => match start_successor(&mut gateway, args).await {
-                Ok(successor) => {
-                    notify_systemd(NotifyState::MainPid(successor));
-                    #[cfg(feature = "dns")]
-                    drop(dns.take());
-                    gateway.hand_over().await;
-                    return Ok(0);
-                }
-                Err(err) => print_error(&err),
-            }
+            () = stop.recv() => break,
         }
     }
+    notify_systemd(NotifyState::Stopping);
+    gateway.shutdown().await;
+    Ok(0)
 }
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
@@ -384,34 +398,7 @@ fn notify_systemd(state: NotifyState<'_>) {
     }
 }
 
-/// Starts this program again, perhaps in a newer version. Returns its process id when it listens.
-async fn start_successor(gateway: &mut Gateway, args: &Serve) -> Result<u32, Error> {
-    let error = || Error::new("replace", "", ErrorKind::Unexpected);
-    if args.exit_with_parent {
-        return Err(error().with_detail("a successor would end with this process"));
-    }
-    let program = std::env::current_exe().map_err(|err| error().with_cause(err))?;
-    // Linux marks a program whose file was replaced.
-    let program = program.to_string_lossy().trim_end_matches(" (deleted)").to_string();
-    let mut successor = tokio::process::Command::new(program)
-        .args(std::env::args_os().skip(1))
-        .env(PREDECESSOR_VARIABLE, gateway.prepare_handover().await?)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(|err| error().with_cause(err))?;
-    let output = successor.stdout.take().map(tokio::io::BufReader::new);
-    let line = match output {
-        Some(output) => output.lines().next_line().await.ok().flatten(),
-        None => None,
-    };
-    match (line, successor.id()) {
-        (Some(_), Some(id)) => Ok(id),
-        _ => Err(error().with_detail("the new process has ended; this one goes on")),
-    }
-}
-
-async fn run_memory(args: &Serve) -> Result<u8, Error> {
+async fn run_memory(args: &Serve, stop: &mut StopSignals) -> Result<u8, Error> {
     let tree = match &args.tree {
         None => "{}".to_string(),
         Some(file) => std::fs::read_to_string(file).map_err(|err| {
@@ -444,5 +431,6 @@ async fn run_memory(args: &Serve) -> Result<u8, Error> {
         lines += &format!("control on {}\n", server.control(address).await?);
     }
     print(&lines)?;
-    std::future::pending().await
+    stop.recv().await;
+    Ok(0)
 }

@@ -124,13 +124,23 @@ pub(crate) fn whole_quorum(
     Ok((quorum(&CellConfig { address, ..cell.clone() }, give_up_after)?.conn, top))
 }
 
-fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection, Error> {
+/// Connects to the one ensemble in the address of `cell`. Paths are relative to its chroot.
+#[cfg(feature = "serve")]
+pub(crate) fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>, Error> {
+    Ok(quorum(cell, Some(Duration::ZERO))?.conn)
+}
+
+/// Returns the quorum of a cell with the address `memory:` or `memory:<file>`.
+pub(crate) fn memory_quorum(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryQuorum, Error> {
     let key = (cell.name.clone(), cell.replica, cell.address.clone());
-    let quorum = cell.embedded.quorum(key, || match file {
+    cell.embedded.quorum(key, || match file {
         None => Ok(MemoryQuorum::new()),
         Some(file) => MemoryQuorum::load(file),
-    })?;
-    Ok(CellConnection::new(quorum.connect_with(options(cell, None))))
+    })
+}
+
+fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection, Error> {
+    Ok(CellConnection::new(memory_quorum(cell, file)?.connect_with(options(cell, None))))
 }
 
 fn movable(conn: ZkConn) -> CellConnection {

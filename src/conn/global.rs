@@ -7,6 +7,7 @@
 //! | `route` | Where does a call go, and when must it wait? |
 //! | `write`, `confirm` | How is a write guarded, and when do replicas have it? |
 //! | `replicator`, `apply` | Which process copies changes to a replica, and how? |
+//! | `relayed` | How does a gateway find the primary, and have its clients' writes confirmed? |
 //! | `compare` | Where do replicas differ? |
 //! | `admin`, `promote` | How do operators change the cell? |
 
@@ -17,6 +18,8 @@ mod confirm;
 mod nodes;
 mod options;
 mod promote;
+#[cfg(feature = "serve")]
+mod relayed;
 mod replicator;
 mod route;
 mod survey;
@@ -31,6 +34,8 @@ use tokio::sync::{Notify, watch};
 pub use self::admin::{Existing, Lag, QuorumStatus, Role};
 pub use self::options::{GlobalOptions, Replicate};
 pub use self::promote::Promotion;
+#[cfg(feature = "serve")]
+pub(crate) use self::relayed::Primary;
 
 use self::confirm::Confirmations;
 use self::route::{Gate, Route};

@@ -27,6 +27,8 @@ mod null_data;
 mod queue;
 mod read_many;
 mod report;
+#[cfg(feature = "serve")]
+pub(crate) mod servers;
 pub(crate) mod shared;
 mod socket;
 mod survey;
@@ -59,6 +61,8 @@ use names::Lookup;
 use queue::Queue;
 use report::Report;
 use shared::Member;
+#[cfg(feature = "serve")]
+pub(crate) use tunnel::Stream;
 
 /// A connection to one quorum.
 ///

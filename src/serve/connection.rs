@@ -1,7 +1,6 @@
-//! The TCP layer of the in-memory server and the gateway, with one task per client connection.
+//! The connections of the in-memory server, with one task for each.
 //!
-//! The task performs the handshake, passes request frames to the `Backend`, and writes the `Outbox` to the
-//! socket. During a gateway handover, it may proxy the connection to the previous process instead.
+//! The task performs the handshake, passes request frames to the quorum, and writes the `Outbox` to the socket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,213 +8,92 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::time::sleep;
 
-use super::backend::handover_reply;
-use super::{Shared, words};
+use super::Shared;
+use super::socket::{self, Socket};
+use super::words::{self, Health};
 use crate::conn::memory::served::Attached;
 use crate::wire::outbox::{End, Outbox};
-use crate::wire::{ConnectRequest, frame};
-
-/// How long a connection may be open without a session.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long to drain a client's input before closing. Closing earlier could lose the last reply.
-const LINGER: Duration = Duration::from_millis(500);
-
-/// The pause after a failed accept, for example because there are too many open files.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The buffer capacity that an idle connection may keep. Also limits short reads during the handshake.
-const SMALL_BUFFER: usize = 4096;
 
 /// Accepts connections for as long as the server exists.
 pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     loop {
-        let Ok((stream, address)) = listener.accept().await else {
-            sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
+        let (stream, address) = socket::accept(&listener).await;
         if shared.open.fetch_add(1, Ordering::Relaxed) >= shared.limits.connections {
             shared.open.fetch_sub(1, Ordering::Relaxed);
             continue;
         }
         let shared = shared.clone();
         tokio::spawn(async move {
-            // An I/O error just ends the connection, and the client sees that.
-            let _ = serve(stream, address, &shared).await;
+            serve(stream, address, &shared).await;
             shared.open.fetch_sub(1, Ordering::Relaxed);
         });
     }
 }
 
-async fn serve(mut stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let mut input = BytesMut::new();
-    let Ok(handshake) =
-        timeout(HANDSHAKE_TIMEOUT, read_handshake(&mut stream, &mut input, shared)).await
-    else {
-        return Ok(());
-    };
-    let Some(handshake) = handshake? else { return Ok(()) };
-    let Ok(request) = ConnectRequest::decode(handshake.clone()) else { return Ok(()) };
-    if let Some(address) = shared.backend.previous_owner(&request)
-        && let Ok(mut previous) = TcpStream::connect(address).await
-    {
-        let reply = timeout(HANDSHAKE_TIMEOUT, forward_handshake(&mut previous, &handshake))
-            .await
-            .unwrap_or(Ok(None));
-        // Closing the connection without a reply makes the client try again.
-        let Some(reply) = reply? else { return Ok(()) };
-        if reply == handover_reply(&request).encode() {
-            shared.backend.adopt(&request);
-        } else {
-            stream.write_all(&framed(&reply)).await?;
-            previous.write_all(&input).await?;
-            tokio::io::copy_bidirectional(&mut stream, &mut previous).await?;
-            return Ok(());
-        }
-    }
-    let out = Arc::new(Outbox::default());
-    let Some(attached) = shared.backend.attach(&request, address, &out) else {
-        let mut expired = BytesMut::new();
-        out.take(&mut expired);
-        stream.write_all(&expired).await?;
-        return close_gracefully(stream).await;
-    };
-    let done = run(&mut stream, input, &out, attached, shared).await;
-    shared.backend.detach(attached);
-    done?;
-    close_gracefully(stream).await
-}
-
-fn framed(payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
-    [&length.to_be_bytes(), payload].concat()
-}
-
-/// Sends a client's handshake to the previous gateway process, and returns the reply.
-///
-/// Returns `None` if that process closes the connection.
-async fn forward_handshake(
-    previous: &mut TcpStream,
-    handshake: &[u8],
-) -> io::Result<Option<Bytes>> {
-    previous.set_nodelay(true)?;
-    previous.write_all(&framed(handshake)).await?;
-    let mut reply = BytesMut::new();
-    loop {
-        if let Ok(Some(payload)) = frame::next(&mut reply, SMALL_BUFFER) {
-            return Ok(Some(payload));
-        }
-        // No bytes follow the reply before the client's next request, so none are lost here.
-        if previous.read_buf(&mut reply).await? == 0 {
-            return Ok(None);
-        }
-    }
-}
-
-/// Reads the handshake frame. If a four-letter command arrives instead, answers it and returns `None`.
-async fn read_handshake(
-    stream: &mut TcpStream,
-    input: &mut BytesMut,
+/// Serves one connection until it ends.
+pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    address: SocketAddr,
     shared: &Shared,
-) -> io::Result<Option<Bytes>> {
-    loop {
-        if let Some(word) = frame::four_letter_word(input) {
-            if let Some(answer) = words::answer(word, || shared.backend.status()) {
-                stream.write_all(answer.as_bytes()).await?;
-            }
-            stream.shutdown().await?;
-            // Tools may have sent a line end, too.
-            while stream.read_buf(input).await? > 0 && input.len() < SMALL_BUFFER {}
-            return Ok(None);
-        }
-        match frame::next(input, shared.limits.frame) {
-            Ok(Some(handshake)) => return Ok(Some(handshake)),
-            Ok(None) => {}
-            Err(_) => return Ok(None),
-        }
-        if stream.read_buf(input).await? == 0 {
-            return Ok(None);
-        }
+) {
+    let mut socket = Socket::new(stream);
+    let answer = |word: &str| words::answer(word, Health::Serving, || shared.quorum.status());
+    let Some(request) = socket.handshake(answer).await else { return };
+    let out = Arc::new(Outbox::default());
+    let Some(attached) = shared.quorum.attach(&request, address, &out) else {
+        out.take(&mut socket.output);
+        return socket.close().await;
+    };
+    let done = run(&mut socket, &out, attached, shared).await;
+    shared.quorum.detach(attached);
+    if done.is_ok() {
+        socket.output.clear();
+        socket.close().await;
     }
 }
 
 /// Serves a session until the connection ends.
-async fn run(
-    stream: &mut TcpStream,
-    mut input: BytesMut,
-    out: &Arc<Outbox>,
+async fn run<S: AsyncRead + AsyncWrite + Unpin>(
+    socket: &mut Socket<S>,
+    out: &Outbox,
     attached: Attached,
     shared: &Shared,
 ) -> io::Result<()> {
-    let mut sending = BytesMut::new();
     loop {
-        let mut is_busy = false;
         while out.len() <= shared.limits.unsent {
-            is_busy = shared.backend.is_busy(attached);
-            if is_busy {
-                break;
-            }
-            match frame::next(&mut input, shared.limits.frame) {
-                Ok(Some(payload)) => shared.backend.answer(attached, payload, out),
+            match socket.next_frame(shared.limits.frame) {
+                Ok(Some(payload)) => shared.quorum.answer(attached, payload, out),
                 Ok(None) => break,
                 // Like ZooKeeper, closes the connection without a reply if the frame length is invalid.
                 Err(_) => return Ok(()),
             }
         }
-        let end = out.take(&mut sending);
+        let end = out.take(&mut socket.output);
         if end == End::Now {
             return Ok(());
         }
-        if !sending.is_empty() {
+        if !socket.output.is_empty() {
             let delay = shared.delay.load(Ordering::Relaxed);
             if delay > 0 {
                 sleep(Duration::from_millis(delay)).await;
             }
             tokio::select! {
-                sent = stream.write_all(&sending) => sent?,
+                sent = socket.flush() => sent?,
                 // If the client has stopped reading, the write never finishes.
                 () = out.aborted() => return Ok(()),
             }
-            sending.clear();
             continue;
         }
         if end == End::WhenSent {
             return Ok(());
         }
-        if input.is_empty() && input.capacity() + sending.capacity() > SMALL_BUFFER {
-            (input, sending) = (BytesMut::new(), BytesMut::new());
-        }
         tokio::select! {
-            read = receive(stream, &mut input), if !is_busy => if read? == 0 { return Ok(()) },
+            read = socket.fill() => read?,
             () = out.changed() => {}
         }
     }
-}
-
-/// Reads from `stream` into `input`. Buffer space is reserved only once the socket is readable.
-async fn receive(stream: &TcpStream, input: &mut BytesMut) -> io::Result<usize> {
-    loop {
-        stream.readable().await?;
-        input.reserve(64 << 10);
-        match stream.try_read_buf(input) {
-            Err(err) if err.kind() == io::ErrorKind::WouldBlock => {}
-            read => return read,
-        }
-    }
-}
-
-/// Shuts down the sending side, and drains the input for up to `LINGER`, so that the last reply arrives.
-async fn close_gracefully(mut stream: TcpStream) -> io::Result<()> {
-    stream.shutdown().await?;
-    let mut rest = [0; 1024];
-    let _ =
-        timeout(LINGER, async { while stream.read(&mut rest).await.is_ok_and(|read| read > 0) {} })
-            .await;
-    Ok(())
 }

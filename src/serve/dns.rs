@@ -1,6 +1,5 @@
 //! Serves [zones](Zone) as DNS, by UDP and TCP.
 
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +12,9 @@ use hickory_server::server::{
     Request, RequestHandler, ResponseHandler, ResponseInfo, Server as Responder,
 };
 use hickory_server::zone_handler::MessageResponseBuilder;
-use rustix::net::sockopt::set_socket_reuseport;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use tokio::net::{ToSocketAddrs, UdpSocket};
 
-use super::gateway::listen;
-use super::listen_error;
+use super::{listen_error, socket};
 use crate::error::Error;
 use crate::naming::{Answer, Kind, Record, RecordData, Zone};
 
@@ -68,28 +64,8 @@ impl Dns {
         address: impl ToSocketAddrs,
         zones: impl IntoIterator<Item = Zone>,
     ) -> Result<Dns, Error> {
-        Self::listen(address, zones, None).await
-    }
-
-    /// As [`bind`](Self::bind), while an earlier process of the same user still answers at `address`.
-    ///
-    /// # Errors
-    ///
-    /// `Input` if the address cannot be used.
-    pub async fn take_over(
-        address: impl ToSocketAddrs,
-        zones: impl IntoIterator<Item = Zone>,
-    ) -> Result<Dns, Error> {
-        Self::listen(address, zones, Some(None)).await
-    }
-
-    async fn listen(
-        address: impl ToSocketAddrs,
-        zones: impl IntoIterator<Item = Zone>,
-        predecessor_port: Option<Option<u16>>,
-    ) -> Result<Dns, Error> {
-        let (listener, address) = listen(address, predecessor_port).await.map_err(listen_error)?;
-        let socket = bind_udp(address).map_err(listen_error)?;
+        let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
+        let socket = UdpSocket::bind(address).await.map_err(listen_error)?;
         let mut responder = Responder::new(Zones(zones.into_iter().collect()));
         responder.register_socket(socket);
         responder.register_listener(listener, TCP_IDLE_TIMEOUT, MAX_BUFFERED_REPLIES);
@@ -106,16 +82,6 @@ impl std::fmt::Debug for Dns {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Dns").field("address", &self.address).finish_non_exhaustive()
     }
-}
-
-/// Binds a UDP socket with `SO_REUSEPORT`, so that a successor process can bind the same address.
-fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(family, SocketType::DGRAM, flags, None)?;
-    set_socket_reuseport(&socket, true)?;
-    rustix::net::bind(&socket, &address)?;
-    UdpSocket::from_std(socket.into())
 }
 
 /// The sections of a reply.

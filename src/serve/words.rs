@@ -4,27 +4,49 @@ use std::fmt::Write as _;
 
 use crate::conn::memory::served::Status;
 
+/// What a port can do for its clients, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Down,
+    /// Only cached reads are answered.
+    ReadOnly,
+    Serving,
+}
+
 /// Returns the reply to `word` in ZooKeeper's format, or `None` for an unknown command.
-pub(super) fn answer(word: &str, status: impl FnOnce() -> Status) -> Option<String> {
+pub(super) fn answer(
+    word: &str,
+    health: Health,
+    status: impl FnOnce() -> Status,
+) -> Option<String> {
     // Probes ask these often.
-    match word {
-        "ruok" => return Some("imok".into()),
-        "isro" => return Some("rw".into()),
-        _ => {}
+    let short = match (word, health) {
+        ("ruok", _) => Some("imok"),
+        ("isro", Health::Serving) => Some("rw"),
+        ("isro", Health::ReadOnly) => Some("ro"),
+        ("isro", Health::Down) => Some("null"),
+        ("srvr" | "stat" | "mntr" | "cons" | "conf" | "wchs", Health::Down) => {
+            Some("This ZooKeeper instance is not currently serving requests\n")
+        }
+        _ => None,
+    };
+    if short.is_some() {
+        return short.map(String::from);
     }
     let status = &status();
+    let mode = if health == Health::ReadOnly { "read-only" } else { "standalone" };
     Some(match word {
-        "srvr" => format!("{}{}", version(status), summary(status)),
+        "srvr" => format!("{}{}", version(status), summary(status, mode)),
         "stat" => {
             let clients = connections(status, |_| String::new());
-            format!("{}Clients:\n{clients}\n{}", version(status), summary(status))
+            format!("{}Clients:\n{clients}\n{}", version(status), summary(status, mode))
         }
         "cons" => {
             connections(status, |(session, _, timeout, _)| {
                 format!(",sid={session:#x},to={timeout}")
             }) + "\n"
         }
-        "mntr" => mntr(status),
+        "mntr" => mntr(status, mode),
         "conf" => {
             let tick = status.tick.as_millis();
             format!(
@@ -59,13 +81,15 @@ fn version(status: &Status) -> String {
     format!("Zookeeper version: {}\n", full_version(status))
 }
 
-fn summary(status: &Status) -> String {
+/// Has all lines of a real server, also those that are not measured, because parsers go by position.
+fn summary(status: &Status, mode: &str) -> String {
+    let tree = status.tree.unwrap_or_default();
     format!(
         "Latency min/avg/max: 0/0.0/0\nReceived: {received}\nSent: {received}\nConnections: {}\n\
-         Outstanding: 0\nZxid: {:#x}\nMode: standalone\nNode count: {}\n",
+         Outstanding: 0\nZxid: {:#x}\nMode: {mode}\nNode count: {}\n",
         status.connections.len(),
-        status.zxid,
-        status.nodes,
+        tree.zxid,
+        tree.nodes,
         received = status.received,
     )
 }
@@ -84,26 +108,26 @@ fn connections(
     text
 }
 
-fn mntr(status: &Status) -> String {
-    let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    let values: [(&str, String); 15] = [
-        ("version", full_version(status)),
-        ("server_state", "standalone".into()),
-        ("avg_latency", "0.0".into()),
-        ("max_latency", "0".into()),
-        ("min_latency", "0".into()),
-        ("packets_received", status.received.to_string()),
-        ("packets_sent", status.received.to_string()),
-        ("num_alive_connections", status.connections.len().to_string()),
-        ("outstanding_requests", "0".into()),
-        ("znode_count", status.nodes.to_string()),
-        ("watch_count", status.watches.to_string()),
-        ("ephemerals_count", status.ephemerals.to_string()),
-        ("approximate_data_size", status.bytes.to_string()),
-        ("open_file_descriptor_count", files.to_string()),
-        ("max_file_descriptor_count", max_open_files().to_string()),
+/// Leaves out what is not measured, because monitors take a constant 0 for good news.
+fn mntr(status: &Status, mode: &str) -> String {
+    let files = std::fs::read_dir("/proc/self/fd").ok().map(Iterator::count);
+    let number = |value: Option<usize>| value.map(|value| value.to_string());
+    let values = [
+        ("version", Some(full_version(status))),
+        ("server_state", Some(mode.into())),
+        ("packets_received", Some(status.received.to_string())),
+        ("num_alive_connections", number(Some(status.connections.len()))),
+        ("znode_count", number(status.tree.map(|tree| tree.nodes))),
+        ("watch_count", number(Some(status.watches))),
+        ("ephemerals_count", number(status.tree.map(|tree| tree.ephemerals))),
+        ("approximate_data_size", number(status.tree.map(|tree| tree.bytes))),
+        ("open_file_descriptor_count", number(files)),
+        ("max_file_descriptor_count", Some(max_open_files().to_string())),
     ];
-    values.iter().map(|(name, value)| format!("zk_{name}\t{value}\n")).collect()
+    values
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("zk_{name}\t{}\n", value?)))
+        .collect()
 }
 
 /// How many files this process may open.

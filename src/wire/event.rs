@@ -4,6 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
 use super::jute::Record;
+#[cfg(any(test, feature = "serve"))]
+use crate::watch::EventKind;
 
 /// A watch event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +18,28 @@ pub struct WatchEvent {
     pub state: i32,
     /// The path.
     pub path: String,
+}
+
+#[cfg(any(test, feature = "serve"))]
+impl WatchEvent {
+    const CHANGES: [(i32, EventKind); 4] = [
+        (1, EventKind::Created),
+        (2, EventKind::Deleted),
+        (3, EventKind::DataChanged),
+        (4, EventKind::ChildrenChanged),
+    ];
+
+    /// Returns the event that a connected client gets for a change of `path`.
+    pub(crate) fn of(kind: EventKind, path: String) -> Self {
+        let kind = Self::CHANGES.iter().find(|known| known.1 == kind).map_or(-1, |known| known.0);
+        WatchEvent { kind, state: 3, path }
+    }
+
+    /// Returns the change of the node; `None` for other events.
+    #[cfg(feature = "serve")]
+    pub(crate) fn change(&self) -> Option<EventKind> {
+        Self::CHANGES.iter().find(|known| known.0 == self.kind).map(|known| known.1)
+    }
 }
 
 impl Record for WatchEvent {

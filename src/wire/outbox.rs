@@ -1,6 +1,6 @@
 //! The queue of outgoing messages from a server to one client.
 //!
-//! The in-memory server and the gateway add replies and watch events to an `Outbox`. The connection's task in
+//! The in-memory server adds replies and watch events to an `Outbox`. The connection's task in
 //! `serve::connection` writes them to the socket.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,9 +8,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::{BufMut as _, BytesMut};
 use tokio::sync::Notify;
 
-use super::code::{ErrorCode, xid};
+use super::code::ErrorCode;
 use super::event::WatchEvent;
-use super::jute::Record as _;
+use super::raw;
 use super::response::Response;
 
 /// The frames for one client, in order.
@@ -44,48 +44,22 @@ impl Outbox {
 
     /// Adds a payload that is not a reply to a request.
     pub(crate) fn payload(&self, payload: &[u8]) {
-        self.push(|to| to.put_slice(payload));
+        self.push(|to| raw::put_frame(to, |to| to.put_slice(payload)));
     }
 
-    /// Adds the reply to a request. Outside the connection's task, call [`wake`](Self::wake) afterwards.
+    /// Adds the reply to a request, from the connection's own task.
     pub(crate) fn reply(&self, xid: i32, zxid: i64, result: &Result<Response, ErrorCode>) {
-        self.push(|to| {
-            xid.write(to);
-            zxid.write(to);
-            match result {
-                Ok(response) => {
-                    ErrorCode::OK.write(to);
-                    response.write(to);
-                }
-                Err(error) => error.write(to),
-            }
-        });
+        self.push(|to| raw::put_reply(to, xid, zxid, result));
     }
 
-    /// Adds the reply to a failed message of SASL. Unlike all other errors, it has a body: a token that is
-    /// null.
+    /// Adds the reply to a failed SASL message.
     pub(crate) fn sasl_failed(&self, xid: i32) {
-        self.push(|to| {
-            xid.write(to);
-            0_i64.write(to);
-            ErrorCode::AUTH_FAILED.write(to);
-            (-1_i32).write(to);
-        });
-    }
-
-    /// Wakes the task that sends the frames.
-    pub(crate) fn wake(&self) {
-        self.arrived.notify_one();
+        self.push(|to| raw::put_sasl_failure(to, xid));
     }
 
     /// Adds a watch event.
     pub(crate) fn event(&self, zxid: i64, event: &WatchEvent) {
-        self.push(|to| {
-            xid::EVENT.write(to);
-            zxid.write(to);
-            ErrorCode::OK.write(to);
-            event.write(to);
-        });
+        self.push(|to| raw::put_event(to, zxid, event));
         let mut waiting = self.waiting();
         if waiting.frames.len() > Self::MAX_UNSENT_BYTES {
             waiting.end = End::Now;
@@ -133,16 +107,8 @@ impl Outbox {
 
     fn push(&self, write: impl FnOnce(&mut BytesMut)) {
         let mut waiting = self.waiting();
-        let Waiting { frames, end } = &mut *waiting;
-        if *end != End::Open {
-            return;
-        }
-        let start = frames.len();
-        frames.put_i32(0);
-        write(frames);
-        let length = i32::try_from(frames.len() - start - 4).unwrap_or(i32::MAX);
-        if let Some(head) = frames.get_mut(start..start + 4) {
-            head.copy_from_slice(&length.to_be_bytes());
+        if waiting.end == End::Open {
+            write(&mut waiting.frames);
         }
     }
 

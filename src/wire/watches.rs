@@ -4,7 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::code::ErrorCode;
-use crate::path::ZkPath;
+use super::request::Request;
+use crate::node::Stat;
 use crate::watch::EventKind;
 
 /// The watches of one client on one path, as bits.
@@ -12,6 +13,7 @@ use crate::watch::EventKind;
 pub(crate) struct Kinds(u8);
 
 impl Kinds {
+    pub(crate) const NONE: Kinds = Kinds(0);
     /// A one-shot data watch.
     pub(crate) const DATA: Kinds = Kinds(1);
     /// A one-shot child watch.
@@ -39,8 +41,111 @@ impl Kinds {
         self.0 & other.0 != 0
     }
 
+    pub(crate) fn with(self, other: Kinds) -> Kinds {
+        Kinds(self.0 | other.0)
+    }
+
     pub(crate) fn without(self, other: Kinds) -> Kinds {
         Kinds(self.0 & !other.0)
+    }
+}
+
+/// One of the lists in a `setWatches`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum List {
+    Data,
+    Exist,
+    Child,
+    Persistent,
+    Recursive,
+}
+
+impl List {
+    const ALL: [List; 5] =
+        [List::Data, List::Exist, List::Child, List::Persistent, List::Recursive];
+
+    pub(crate) fn kinds(self) -> Kinds {
+        match self {
+            List::Data | List::Exist => Kinds::DATA,
+            List::Child => Kinds::CHILDREN,
+            List::Persistent => Kinds::PERSISTENT,
+            List::Recursive => Kinds::RECURSIVE,
+        }
+    }
+
+    /// Returns the event that a watch has missed, given its node's `stat` and the last zxid that it has seen.
+    pub(crate) fn missed(self, stat: Option<Stat>, since: i64) -> Option<EventKind> {
+        match (self, stat) {
+            (List::Data | List::Child, None) => Some(EventKind::Deleted),
+            (List::Data, Some(stat)) => (stat.mzxid > since).then_some(EventKind::DataChanged),
+            (List::Child, Some(stat)) => (stat.pzxid > since).then_some(EventKind::ChildrenChanged),
+            (List::Exist, stat) => stat.map(|_| EventKind::Created),
+            (List::Persistent | List::Recursive, _) => None,
+        }
+    }
+}
+
+/// The watches of a `setWatches`.
+#[derive(Debug, Default)]
+pub(crate) struct WatchLists(Vec<(List, String)>);
+
+impl FromIterator<(List, String)> for WatchLists {
+    fn from_iter<I: IntoIterator<Item = (List, String)>>(watches: I) -> Self {
+        WatchLists(watches.into_iter().collect())
+    }
+}
+
+impl WatchLists {
+    /// Returns the watches and the zxid of a `setWatches` or `setWatches2`.
+    pub(crate) fn of(request: Request) -> Option<(WatchLists, i64)> {
+        let (lists, since) = match request {
+            Request::SetWatches { relative_zxid, data, exist, child } => {
+                ([data, exist, child, Vec::new(), Vec::new()], relative_zxid)
+            }
+            Request::SetWatches2 { relative_zxid, data, exist, child, persistent, recursive } => {
+                ([data, exist, child, persistent, recursive], relative_zxid)
+            }
+            _ => return None,
+        };
+        let lists = List::ALL.into_iter().zip(lists);
+        let watches =
+            lists.flat_map(|(list, paths)| paths.into_iter().map(move |path| (list, path)));
+        Some((watches.collect(), since))
+    }
+
+    pub(crate) fn into_paths(self) -> impl DoubleEndedIterator<Item = (List, String)> {
+        self.0.into_iter()
+    }
+
+    #[cfg(feature = "serve")]
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (List, &String)> {
+        self.0.iter().map(|(list, path)| (*list, path))
+    }
+
+    /// Returns requests that set these watches. Each is short enough for a server, even with longer paths.
+    #[cfg(feature = "serve")]
+    pub(crate) fn into_requests(self, relative_zxid: i64) -> Vec<Request> {
+        const MAX_PATHS: usize = 1000;
+        const MAX_BYTES: usize = 128 << 10;
+        let (mut requests, mut watches) = (Vec::new(), self.0.into_iter().peekable());
+        while watches.peek().is_some() {
+            let (mut lists, mut bytes) = (<[Vec<String>; 5]>::default(), 0);
+            for (list, path) in watches.by_ref().take(MAX_PATHS) {
+                bytes += path.len();
+                // Invariant: there is one vector for each `List`.
+                lists[list as usize].push(path);
+                if bytes > MAX_BYTES {
+                    break;
+                }
+            }
+            let [data, exist, child, persistent, recursive] = lists;
+            requests.push(if persistent.is_empty() && recursive.is_empty() {
+                Request::SetWatches { relative_zxid, data, exist, child }
+            } else {
+                Request::SetWatches2 { relative_zxid, data, exist, child, persistent, recursive }
+            });
+        }
+        requests
     }
 }
 
@@ -65,7 +170,7 @@ impl Watches {
 
     pub(crate) fn add(&mut self, session: i64, path: &str, kinds: Kinds) {
         let old = self.kinds_of(session, path);
-        self.set(session, path, Kinds(old.0 | kinds.0));
+        self.set(session, path, old.with(kinds));
     }
 
     /// Removes some kinds of watches. Returns whether there was one.
@@ -84,7 +189,7 @@ impl Watches {
         let mut ended = Vec::new();
         for path in self.by_session.remove(&session).unwrap_or_default() {
             if let Some(sessions) = self.by_path.get_mut(&path) {
-                let kinds = sessions.remove(&session).unwrap_or(Kinds(0));
+                let kinds = sessions.remove(&session).unwrap_or(Kinds::NONE);
                 self.recursive -= usize::from(kinds.has(Kinds::RECURSIVE));
                 if sessions.is_empty() {
                     self.by_path.remove(&path);
@@ -101,18 +206,14 @@ impl Watches {
         self.by_path.contains_key(path)
     }
 
-    /// Returns the path and session of each persistent or recursive watch.
+    /// Returns the watched paths.
     #[cfg(feature = "serve")]
-    pub(crate) fn persistent(&self) -> impl Iterator<Item = (&str, i64)> {
-        let all = self.by_path.iter().flat_map(|(path, sessions)| {
-            sessions.iter().map(move |(session, kinds)| (&**path, *session, *kinds))
-        });
-        all.filter(|(.., kinds)| kinds.has(Kinds(4 | 8 | 16)))
-            .map(|(path, session, _)| (path, session))
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.by_path.keys()
     }
 
     /// Returns the sessions to notify of an event, each once, and removes the one-shot watches that fired.
-    pub(crate) fn fire(&mut self, path: &ZkPath, kind: EventKind) -> Vec<i64> {
+    pub(crate) fn fire(&mut self, path: &str, kind: EventKind) -> Vec<i64> {
         let mut fired = Vec::new();
         if self.by_path.is_empty() {
             return fired;
@@ -122,22 +223,20 @@ impl Watches {
             EventKind::ChildrenChanged => (Kinds(2 | 8), Kinds::CHILDREN),
             _ => (Kinds(1 | 4 | 16), Kinds::DATA),
         };
-        if let Some(sessions) = self.by_path.get(path.as_str()) {
+        if let Some(sessions) = self.by_path.get(path) {
             let sessions = sessions.iter().filter(|(_, kinds)| kinds.has(kinds_fired));
             fired.extend(sessions.map(|(session, _)| *session));
             for session in &fired {
-                self.remove(*session, path.as_str(), once);
+                self.remove(*session, path, once);
             }
         }
         if kind != EventKind::ChildrenChanged && self.recursive > 0 {
-            let mut above = path.parent();
-            while let Some(parent) = above {
-                for (session, kinds) in self.by_path.get(parent.as_str()).into_iter().flatten() {
-                    if kinds.has(Kinds::RECURSIVE) {
-                        fired.push(*session);
-                    }
-                }
-                above = parent.parent();
+            let ancestors = path.match_indices('/').filter_map(|(at, _)| path.get(..at.max(1)));
+            for ancestor in ancestors {
+                let sessions = self.by_path.get(ancestor).into_iter().flatten();
+                fired.extend(
+                    sessions.filter(|(_, kinds)| kinds.has(Kinds::RECURSIVE)).map(|it| *it.0),
+                );
             }
             fired.sort_unstable();
             fired.dedup();
@@ -147,7 +246,7 @@ impl Watches {
 
     fn kinds_of(&self, session: i64, path: &str) -> Kinds {
         let sessions = self.by_path.get(path);
-        sessions.and_then(|sessions| sessions.get(&session)).copied().unwrap_or(Kinds(0))
+        sessions.and_then(|sessions| sessions.get(&session)).copied().unwrap_or(Kinds::NONE)
     }
 
     fn set(&mut self, session: i64, path: &str, kinds: Kinds) {
@@ -157,7 +256,7 @@ impl Watches {
         }
         self.recursive += usize::from(kinds.has(Kinds::RECURSIVE));
         self.recursive -= usize::from(old.has(Kinds::RECURSIVE));
-        if kinds != Kinds(0) {
+        if kinds != Kinds::NONE {
             let known = self.by_path.get_key_value(path).map(|(path, _)| path.clone());
             let path = known.unwrap_or_else(|| path.into());
             self.by_session.entry(session).or_default().insert(path.clone());

@@ -136,6 +136,10 @@ impl Subject for ThroughGateway {
         })
     }
 
+    fn shares_session_ids(&self) -> bool {
+        false
+    }
+
     fn top(&self) -> ZkPath {
         ZkPath::root()
     }

@@ -6,23 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use tokio::process::{Child, Command};
-use zkcells::fault::OpKind;
-use zkcells::recipes::Lock;
+use tokio::process::Command;
 use zkcells::serve::{Gateway, GatewayOptions};
 use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry};
-use zkcells::wire::{ErrorCode, OpCode};
+use zkcells::testing::proxy::FaultProxy;
+use zkcells::wire::ErrorCode;
 use zkcells::{
     Acl, Auth, CacheOptions, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
     EventKind, MetaConn, Mode, Perms, SessionOptions, SessionState, TreeEvent, Version, ZkConn,
 };
 
-use crate::support::servers::{addrs, nyc, unused_address};
+use crate::support::servers::{addrs, nyc};
 use crate::support::{soon, until};
 
 /// The gateway to the cell `nyc` at `address`, with the whole tree of its servers, and to a cell in memory.
@@ -61,7 +58,7 @@ async fn rig_with(acl_bound: Duration) -> (Gateway, FaultProxy, ZkConn, String) 
 async fn clients_see_all_cells_as_one_tree() {
     let (gateway, _proxy, direct, root) = rig().await;
     let conn = client(&gateway).await;
-    assert_eq!(conn.children("/").await.unwrap().names, ["zk"]);
+    assert_eq!(conn.children("/").await.unwrap().names, ["zk", "zookeeper"]);
     assert_eq!(conn.children("/zk").await.unwrap().names, ["nyc", "sjc"]);
     conn.create(format!("/zk/local{root}/a"), "2", Mode::Persistent).await.unwrap();
     assert_eq!(direct.get(format!("{root}/a")).await.unwrap().data, "2");
@@ -70,8 +67,11 @@ async fn clients_see_all_cells_as_one_tree() {
         let err = conn.create(path, "", Mode::Persistent).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NodeExists, "{err}");
     }
-    for path in ["/other", "/zk/lax", "/zookeeper/config", "/zk/nyc/zookeeper/config"] {
+    for path in ["/other", "/zk/lax"] {
         assert_eq!(conn.exists(path).await.unwrap(), None, "{path}");
+    }
+    for path in ["/zookeeper/config", "/zk/nyc/zookeeper/config"] {
+        assert_eq!(conn.get(path).await.unwrap().data, "", "{path}");
     }
     let err = conn.delete("/zk", Version::Any).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoAuth, "{err}");
@@ -102,7 +102,7 @@ async fn readers_share_sessions_and_reads() {
         assert_eq!(node.data, "1");
         watches.push(watch);
     }
-    assert!(proxy.sessions().len() <= 8, "{:?}", proxy.sessions());
+    assert!(proxy.sessions().len() <= 2, "{:?}", proxy.sessions());
     let reads =
         proxy.log().iter().filter(|entry| entry.paths.contains(&root) && !entry.is_event()).count();
     assert!(reads < conns.len() / 2, "{reads} requests for one node");
@@ -135,45 +135,23 @@ async fn readers_continue_while_a_cell_is_away() {
     assert!(data == "2" || is_late_write, "{data:?} after {failed}");
 }
 
-#[tokio::test]
-async fn a_read_shows_a_write_that_was_sent_during_the_sync_for_an_earlier_one() {
-    let (gateway, proxy, _direct, root) = rig().await;
-    let (conn, dir) = (client(&gateway).await, format!("/zk/nyc{root}"));
-    // From now on, the client writes through a session of its own.
-    conn.create(format!("{dir}/a"), "", Mode::Ephemeral).await.unwrap();
-    let sub = format!("{dir}/sub");
-    conn.create(&sub, "", Mode::Persistent).await.unwrap();
-    // The gateway syncs after a write to a child of a watched node.
-    let _watch = conn.get_watch(&dir).await.unwrap();
-    conn.children(&sub).await.unwrap();
-    proxy.clear_log();
-    proxy.round_trip(Duration::from_millis(500));
-    // A sync is sent as a transaction that checks a node.
-    let is_sync = |entry: &&LogEntry| {
-        entry.op == Some(OpCode::Multi) && entry.direction == Direction::ToServer
-    };
-    let syncs = || proxy.log().iter().filter(is_sync).count();
-
-    let watched = conn.set(format!("{dir}/a"), "1", Version::Any);
-    until("the sync", || async { syncs() > 0 }).await;
-    let (created, listed) =
-        (conn.create(format!("{sub}/b"), "", Mode::Ephemeral), conn.children(&sub));
-    let (_, _, listed) = tokio::try_join!(watched, created, listed).unwrap();
-    assert_eq!(listed.names, ["b"]);
-    // Without the second one, the listing depends on a race between two sessions.
-    assert!(syncs() >= 2, "{:?}", proxy.log());
-}
-
 /// A client behind a proxy, whose requests for a cell that is away fail after two seconds.
 async fn impatient_client(gateway: &Gateway) -> (ZkConn, FaultProxy) {
     let front = FaultProxy::to(&gateway.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(6));
-    (ZkConn::connect(&front.addr(), options).await.unwrap(), front)
+    (connect_with_home(&front, options).await, front)
 }
 
-/// How many requests the gateway has answered with `CONNECTION_LOSS`.
+/// Connects a client that writes to `sjc`. `ZkConn` resumes with zxid 0, so only a record keeps its session.
+async fn connect_with_home(front: &FaultProxy, options: SessionOptions) -> ZkConn {
+    let conn = ZkConn::connect(&front.addr(), options).await.unwrap();
+    conn.create("/zk/sjc/", "", Mode::EphemeralSequential).await.unwrap();
+    conn
+}
+
+/// How many requests the gateway has failed for a client with a record.
 fn failures(front: &FaultProxy) -> usize {
-    front.log().iter().filter(|entry| entry.error == Some(ErrorCode::CONNECTION_LOSS)).count()
+    front.log().iter().filter(|entry| entry.error == Some(ErrorCode::SYSTEM)).count()
 }
 
 #[tokio::test]
@@ -192,15 +170,11 @@ async fn a_watch_that_cannot_be_restored_fires_without_another_reconnect() {
 #[tokio::test]
 async fn a_tree_watch_that_cannot_be_restored_ends() {
     let (gateway, proxy, _direct, root) = rig().await;
-    let (conn, front) = impatient_client(&gateway).await;
+    let (conn, _front) = impatient_client(&gateway).await;
     let mut tree = conn.watch_tree(format!("/zk/nyc{root}")).await.unwrap();
-    // The gateway loses its own watch with its session, and cannot set another one.
-    (0..10_000).for_each(|_| proxy.drop_request(OpKind::Watch));
-    proxy.fake_expiry();
+    proxy.down();
     let ended = async {
-        // The gateway restores the watch until it learns of the expiry.
         loop {
-            front.cut();
             match tree.next().await {
                 Some(TreeEvent::Gap) => {}
                 event => return event,
@@ -230,7 +204,7 @@ async fn a_client_that_returns_gets_the_events_that_it_has_missed() {
     let (gateway, _proxy, direct, root) = rig().await;
     let proxy = FaultProxy::to(&gateway.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(20));
-    let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
+    let conn = connect_with_home(&proxy, options).await;
     let path = format!("/zk/nyc{root}");
     direct.create(format!("{root}/a"), "", Mode::Persistent).await.unwrap();
     direct.create(format!("{root}/b"), "", Mode::Persistent).await.unwrap();
@@ -539,71 +513,6 @@ async fn the_program_has_the_metrics_of_its_connections() {
     let get = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     http(address, &get("/v1/zk/server"), "}").await;
     http(address, &get("/metrics"), "zkcells_sessions_opened_total").await;
-}
-
-/// Starts a gateway as a process. Returns it with the address for clients.
-async fn program() -> (Child, String) {
-    // The successor must have the same one.
-    let free = unused_address().to_string();
-    let mut program = Command::new(env!("CARGO_BIN_EXE_zk"))
-        // Another test may have such a list at this moment.
-        .args(["--server", &nyc(), "serve", "--port", "0", "--no-acl-check"])
-        .args(["--http", "127.0.0.1:0", "--dns", &free, "--dns-zone", "zk.example=/names"])
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
-    let line = soon("the address", lines.next_line()).await.unwrap().unwrap();
-    (program, line.trim_start_matches("listening on ").to_string())
-}
-
-/// The process that listens at `address`, by its answer to `envi`.
-async fn process_at(address: &str) -> i32 {
-    let text = zkcells::testing::servers::ask(address, "envi").await.unwrap_or_default();
-    let id = text.lines().find_map(|line| line.strip_prefix("process.id="));
-    id.map_or(0, |id| id.parse().unwrap())
-}
-
-#[tokio::test]
-async fn a_restart_costs_no_client_its_session_and_no_leader_its_place() {
-    let (mut old, address) = program().await;
-    let proxy = FaultProxy::to(&address).await.unwrap();
-    let options = SessionOptions::default().with_session_timeout(Duration::from_secs(20));
-    let (reader, leader) = (
-        ZkConn::connect(&proxy.addr(), options.clone()).await.unwrap(),
-        Arc::new(ZkConn::connect(&proxy.addr(), options).await.unwrap()),
-    );
-    let root = format!("/{}", fresh_root());
-    reader.create(&root, "1", Mode::Persistent).await.unwrap();
-    let lock = Lock::new(leader.clone(), format!("{root}/lock"));
-    let guard = lock.acquire().await.unwrap();
-    let before = [reader.session("/").await.unwrap().id(), leader.session("/").await.unwrap().id()];
-    let (_, mut changed) = reader.get_watch(&root).await.unwrap();
-
-    let id = old.id().unwrap();
-    kill_process(Pid::from_raw(id.cast_signed()).unwrap(), Signal::USR2).unwrap();
-    until("a successor", || async {
-        let process = process_at(&address).await;
-        process != 0 && process != id.cast_signed()
-    })
-    .await;
-    // All of its connections lead to the successor from now on.
-    proxy.cut();
-    soon("a reply", leader.set(&root, "2", Version::Any)).await.unwrap();
-    soon("the event", &mut changed).await;
-    assert_eq!(reader.get(&root).await.unwrap().data, "2");
-    let after = [reader.session("/").await.unwrap().id(), leader.session("/").await.unwrap().id()];
-    assert_eq!(before, after);
-    assert!(guard.is_valid());
-    assert_eq!(old.try_wait().unwrap(), None, "it has a client with an ephemeral node");
-
-    guard.release().await;
-    leader.close().await.unwrap();
-    assert!(soon("its end", old.wait()).await.unwrap().success());
-    reader.set(&root, "3", Version::Any).await.unwrap();
-    let successor = Pid::from_raw(process_at(&address).await).unwrap();
-    kill_process(successor, Signal::TERM).unwrap();
 }
 
 #[tokio::test]

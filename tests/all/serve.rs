@@ -176,7 +176,7 @@ async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
     let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
     let (data, exist, child) = (vec![], vec!["/zk/nyc/a".into()], vec![]);
     let acl = Some(vec![Acl::world(Perms::ALL).into()]);
-    let create = Request::Create { path: "/zk/nyc/b/".into(), data: None, acl, flags: 0 };
+    let create = Request::Create { path: "/zk/nyc/".into(), data: None, acl, flags: 0 };
     let mut codes = Vec::new();
     for (op, request) in [
         (OpCode::Exists, watch("/")),

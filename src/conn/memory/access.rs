@@ -16,6 +16,12 @@ pub(super) struct Identity {
     pub(super) id: String,
 }
 
+/// Returns the id in an ACL for the `digest` credential `user:password`.
+pub(crate) fn digest_id(credential: &str) -> String {
+    let (user, hash) = (credential.split(':').next(), Sha1::digest(credential));
+    format!("{}:{}", user.unwrap_or_default(), STANDARD.encode(hash))
+}
+
 impl Identity {
     /// Returns the `ip` identity that all in-process sessions have.
     pub(super) fn localhost() -> Self {
@@ -41,9 +47,7 @@ impl Identity {
 
     /// The identity of the credential `user:password`. Servers accept one without a password, too.
     pub(super) fn digest(credential: &str) -> Self {
-        let (user, hash) = (credential.split(':').next(), Sha1::digest(credential));
-        let id = format!("{}:{}", user.unwrap_or_default(), STANDARD.encode(hash));
-        Identity { scheme: "digest", id }
+        Identity { scheme: "digest", id: digest_id(credential) }
     }
 
     /// Whether the scheme `auth` in an ACL includes this identity.

@@ -24,7 +24,6 @@ use crate::auth::Secret;
 use crate::error::Error;
 use crate::node::Perms;
 use crate::path::ZkPath;
-use crate::watch::EventKind;
 use crate::wire::outbox::{End, Outbox};
 use crate::wire::watches::Watches;
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, WatchEvent};
@@ -96,18 +95,25 @@ pub(crate) struct Attached {
 }
 
 /// Server statistics for monitoring tools.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Status {
     pub(crate) version: String,
-    pub(crate) zxid: i64,
-    pub(crate) nodes: usize,
-    pub(crate) ephemerals: usize,
-    pub(crate) bytes: usize,
+    /// `None` for a gateway, which has no tree of its own.
+    pub(crate) tree: Option<TreeStatus>,
     pub(crate) watches: usize,
     pub(crate) received: u64,
     pub(crate) tick: Duration,
     /// Session, address, timeout in milliseconds, and received requests of each connection.
     pub(crate) connections: Vec<(i64, SocketAddr, i64, u64)>,
+}
+
+/// The size and the last transaction of a tree.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TreeStatus {
+    pub(crate) zxid: i64,
+    pub(crate) nodes: usize,
+    pub(crate) ephemerals: usize,
+    pub(crate) bytes: usize,
 }
 
 impl Default for Served {
@@ -131,11 +137,11 @@ impl Served {
     /// Sends `change` to the clients that watch it and may read the node.
     pub(super) fn notify(&mut self, change: &Change, zxid: i64) {
         let Change { event, acl } = change;
-        for session in self.watches.fire(&event.path, event.kind) {
+        for session in self.watches.fire(event.path.as_str(), event.kind) {
             if let Some(link) = self.clients.get(&session).and_then(|client| client.link.as_ref())
                 && access::allows(acl, Perms::READ, &link.identities)
             {
-                link.out.event(zxid, &watch_event(event.kind, event.path.as_str()));
+                link.out.event(zxid, &WatchEvent::of(event.kind, event.path.to_string()));
             }
         }
     }
@@ -160,17 +166,6 @@ impl Link {
         identities.extend(proved);
         self.identities = identities.into();
     }
-}
-
-pub(crate) fn watch_event(kind: EventKind, path: &str) -> WatchEvent {
-    let kind = match kind {
-        EventKind::Created => 1,
-        EventKind::Deleted => 2,
-        EventKind::DataChanged => 3,
-        EventKind::ChildrenChanged => 4,
-        EventKind::SessionEnded => -1,
-    };
-    WatchEvent { kind, state: 3, path: path.to_string() }
 }
 
 impl MemoryQuorum {
@@ -309,10 +304,12 @@ impl MemoryQuorum {
         let (first, last) = (Lifetime::Ephemeral(i64::MIN), Lifetime::Ephemeral(i64::MAX));
         Status {
             version: state.version.map(|part| part.to_string()).join("."),
-            zxid: state.zxid,
-            nodes: state.tree.nodes.len(),
-            ephemerals: state.tree.expiry.between(first, last).count(),
-            bytes: state.tree.bytes,
+            tree: Some(TreeStatus {
+                zxid: state.zxid,
+                nodes: state.tree.nodes.len(),
+                ephemerals: state.tree.expiry.between(first, last).count(),
+                bytes: state.tree.bytes,
+            }),
             watches: state.served.watches.count(),
             received: state.served.received,
             tick: state.served.settings.tick,

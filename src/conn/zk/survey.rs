@@ -172,6 +172,9 @@ pub(super) struct Survey {
     /// serves, those that at least listen.
     pub(super) candidates: Vec<Candidate>,
     pub(super) failures: HostFailures,
+    /// The hosts that closed the probe's connection without a reply.
+    #[cfg_attr(not(feature = "serve"), expect(dead_code))]
+    pub(super) hung_up: Vec<String>,
     /// The versions that the servers report, separated by commas.
     pub(super) version: Option<String>,
 }
@@ -235,6 +238,8 @@ pub(super) async fn survey(
         }
     }
     let is_listening = answers.iter().any(|(_, answer)| *answer == ProbeResult::Listens);
+    let hung_up = answers.iter().filter(|(_, answer)| *answer == ProbeResult::HungUp);
+    let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
     let (mut candidates, mut versions) = (Vec::new(), Vec::new());
     for (found, answer) in answers {
         match answer {
@@ -252,7 +257,12 @@ pub(super) async fn survey(
     candidates.sort_by_key(|found| avoided.rank(found));
     versions.sort_unstable();
     versions.dedup();
-    Survey { candidates, failures, version: (!versions.is_empty()).then(|| versions.join(",")) }
+    Survey {
+        candidates,
+        failures,
+        hung_up,
+        version: (!versions.is_empty()).then(|| versions.join(",")),
+    }
 }
 
 /// Probes an address until its server has started, or has joined a quorum.

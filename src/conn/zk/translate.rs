@@ -32,14 +32,15 @@ pub(super) fn error(err: zk::Error) -> Error {
         E::BadArguments(why) => {
             return Error::from(ErrorKind::BadArguments).with_detail((*why).to_string());
         }
-        // -7 and -122: the server lost its quorum while it handled the request. -4: a gateway did.
+        // -7 and -122: the server lost its quorum while it handled the request. -4 and -1: a gateway
+        // has lost the cell.
         E::ConnectionLoss
         | E::Custom(_)
         | E::SessionExpired
         | E::SessionMoved
         | E::ClientClosed
         | E::UnexpectedError(_)
-        | E::UnexpectedErrorCode(-4 | -7 | -122) => ErrorKind::ConnectionLoss,
+        | E::UnexpectedErrorCode(-1 | -4 | -7 | -122) => ErrorKind::ConnectionLoss,
         other => return Error::from(ErrorKind::Unexpected).with_detail(other.to_string()),
     };
     kind.into()

@@ -19,9 +19,10 @@ use super::traffic::Traffic;
 /// The size of the buffers of a tunnel, in each direction.
 pub(super) const BUFFER_SIZE: usize = 64 * 1024;
 
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A connection to a server, encrypted or not.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// The server that a tunnel connects to, with the settings for TLS and null data.
 pub(super) struct Destination {
@@ -32,7 +33,7 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    async fn connect(&self) -> io::Result<Box<dyn Socket>> {
+    pub(super) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
         Ok(match &self.encryption {
@@ -44,7 +45,7 @@ impl Destination {
     async fn relay(
         &self,
         mut client: TcpStream,
-        mut server: Box<dyn Socket>,
+        mut server: Box<dyn Stream>,
         traffic: &Traffic,
     ) -> io::Result<()> {
         if self.null_data {

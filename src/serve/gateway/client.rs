@@ -1,316 +1,508 @@
-//! The gateway's state for one client session.
+//! A connection to the main port: one task that owns the client's socket and its dedicated sessions.
 //!
-//! A `Client` has a `Link` (its current TCP connection) and a `Queue` (its ordered queue of requests). A
-//! client that creates ephemeral nodes also has `Dedicated` upstream sessions. The module `requests`
-//! processes the queue.
+//! This file moves bytes and keeps time. `dispatch` starts requests in order, `sessions` opens, records and
+//! resumes dedicated sessions, `answers` has what the gateway answers itself, and `above` the nodes above
+//! the cells. T is the client's session timeout.
 
-use std::collections::{HashMap, HashSet, VecDeque};
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+mod above;
+mod answers;
+mod dispatch;
+mod route;
+mod sessions;
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
 
-use super::translate::{Call, Prefix, ReplyForm};
-use super::upstream::{Credentials, SavedWatch, Upstream};
-use crate::conn::Pending;
-use crate::conn::memory::served::watch_event;
-use crate::conn::meta::MetaConn;
-use crate::path::{CellName, ZkPath};
-use crate::request::Reply;
-use crate::session::{Session, SessionState};
-use crate::watch::EventKind;
-use crate::wire::outbox::{End, Outbox};
-use crate::wire::watches::Kinds;
-use crate::wire::{ErrorCode, Request, Response};
+use self::dispatch::{Action, Step};
+use self::route::{Purpose, Route};
+use self::sessions::Home;
+use super::options::Rule;
+use super::peer::{Mail, Peer};
+use super::record::{Password, Position};
+use super::relay::{Incoming, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
+use super::{Core, lock};
+use crate::deadline::Deadline;
+use crate::path::CellName;
+use crate::serve::socket::Socket;
+use crate::serve::words::Health;
+use crate::wire::watches::Watches;
+use crate::wire::{
+    ConnectRequest, ConnectResponse, ErrorCode, Hidden, OpCode, Request, Response, WatchEvent, raw,
+    xid,
+};
 
-/// The minimum timeout of an upstream request. A busy cell needs this long to open a session.
-const MIN_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
+/// How many bytes of requests are read before the handshake is answered.
+const EARLY_INPUT: usize = 64 << 10;
 
-/// The session of a client with this server.
-pub(super) struct Client {
-    pub(super) id: i64,
-    pub(super) password: Bytes,
-    /// The negotiated session timeout in milliseconds.
-    pub(super) timeout: AtomicU64,
-    /// When its last request came, in milliseconds since the start of the server.
-    pub(super) last_request: AtomicU64,
-    pub(super) received: AtomicU64,
-    /// Whether the client has a dedicated session with any cell.
-    pub(super) has_dedicated: AtomicBool,
-    queue: Mutex<Queue>,
-    link: Mutex<Option<Link>>,
+/// Why a request, or the whole connection, cannot go on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stop {
+    /// The cell is down, and the request was not sent. The connection stays open.
+    Unavailable,
+    /// Close the connection, and send nothing more.
+    Abort,
+    /// Close the connection after the frames that may be sent.
+    Disconnect,
+    /// The output ends in a final reply. Send it, and close the connection.
+    Finish,
 }
 
-/// The connection of a client.
-pub(super) struct Link {
-    pub(super) connection: u64,
-    pub(super) address: SocketAddr,
-    pub(super) prefix: Prefix,
-    pub(super) out: Arc<Outbox>,
-    /// Watches whose reads are still unanswered. A client registers a watch only when the reply arrives.
-    unanswered: Vec<(Arc<str>, Kinds)>,
-    /// Events held back until the reads in `unanswered` are answered.
-    held: Vec<(EventKind, ZkPath)>,
+struct Client {
+    core: Arc<Core>,
+    /// The cell that the port shows as `/`, if it does not show all cells.
+    root: Option<CellName>,
+    peer: Arc<Peer>,
+    socket: Socket<TcpStream>,
+    password: Password,
+    id: i64,
+    timeout: Duration,
+    is_resumed: bool,
+    /// Whether the handshake has been answered.
+    is_greeted: bool,
+    /// Whether the client has sent `closeSession`. It is carried out even if the client does not wait.
+    wants_close: bool,
+    has_left: bool,
+
+    /// The requests that have not started, behind those in flight on a shared link.
+    queue: VecDeque<Step>,
+    queued_bytes: usize,
+    /// How many steps at the front of the queue are in flight on the shared link of the current route.
+    forwarded: usize,
+    /// How many steps at the front of the queue have been fetched ahead.
+    prefetched: usize,
+    pongs_due: usize,
+
+    routes: Vec<Route>,
+    /// The route of the last request. Rule 2: only this one may have requests in flight.
+    current: usize,
+    home: Option<Home>,
+    position: Position,
+    /// The client's `auth` requests.
+    credentials: Vec<Request>,
+    /// Whether the client has sent a `sync` for all cells. Cells that it uses later must catch up first.
+    has_synced_all: bool,
+    watches_above: Watches,
+    /// At least the number of watched paths.
+    watch_estimate: usize,
+
+    /// The time of the current pass.
+    now: Deadline,
+    last_heard: Deadline,
+    last_sent: Deadline,
+    /// How many bytes of the output may be sent.
+    released: usize,
+    /// When the first request in the queue stops waiting for its cell.
+    give_up_at: Option<Deadline>,
+    timer: (Pin<Box<Sleep>>, Deadline),
 }
 
-/// A client's queue of unanswered requests, and the state needed to route them.
-pub(super) struct Queue {
-    pub(super) steps: VecDeque<Step>,
-    /// Whether a task is processing `steps`.
-    pub(super) is_running: bool,
-    /// Whether that task is handling a request that later requests must not overtake.
-    pub(super) is_exclusive: bool,
-    pub(super) credentials: Credentials,
-    pub(super) upstream: Arc<Upstream>,
-    /// The upstream of the last read. A different upstream may lag behind it.
-    pub(super) read_from: Option<Arc<Upstream>>,
-    /// The watches of the previous connection, kept for `setWatches`.
-    pub(super) saved_watches: HashMap<Arc<str>, SavedWatch>,
-    /// The client's dedicated sessions, which own its ephemeral nodes.
-    pub(super) dedicated: Option<Arc<Dedicated>>,
-    /// The route of the requests in flight.
-    pub(super) route: Route,
-    /// The cells in which reads could miss a write of this client.
-    pub(super) unsynced: HashSet<CellName>,
-    /// The cells in which a write without a reply may still take effect.
-    pub(super) unknown_outcomes: HashSet<CellName>,
-}
-
-/// The sessions of one client with cells in which it has had ephemeral nodes.
-pub(super) struct Dedicated {
-    pub(super) conn: Arc<MetaConn>,
-    pub(super) credentials: Credentials,
-    pub(super) sessions: Mutex<HashMap<CellName, Session>>,
-}
-
-/// The upstream session through which a request is sent.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Route {
-    /// A session shared with other clients.
-    #[default]
-    Shared,
-    /// The client's dedicated session with a cell.
-    Dedicated(CellName),
-}
-
-/// One queued request. Replies are sent in queue order.
-pub(super) struct Step {
-    pub(super) xid: i32,
-    pub(super) work: Work,
-    pub(super) out: Arc<Outbox>,
-}
-
-/// The processing state of a queued request.
-pub(super) enum Work {
-    /// The reply is known.
-    Known(Result<Response, ErrorCode>),
-    /// The reply is known, and ends the connection.
-    Last(Result<Response, ErrorCode>),
-    /// Sent to a cell.
-    Sent(Sent),
-    /// Not sent yet. The request may need earlier replies, a session, a sync or an upstream watch first.
-    Waiting(Call),
-    /// Handled by the module `exclusive`, after all earlier requests are answered.
-    Exclusive(Request),
-}
-
-/// A request in flight to a cell, with the data needed to translate its reply.
-pub(super) struct Sent {
-    pub(super) form: ReplyForm,
-    pub(super) path: ZkPath,
-    pub(super) route: Route,
-    pub(super) watch: Option<RequestedWatch>,
-    pub(super) upstream: Arc<Upstream>,
-    pub(super) reply: Pending<Reply>,
-}
-
-/// A watch that a request asks for.
-pub(super) struct RequestedWatch {
-    pub(super) path: Arc<str>,
-    pub(super) kinds: Kinds,
-    /// Whether the client did not have this watch before.
-    pub(super) is_new: bool,
+/// Answers the handshake `request`, and serves the client until its connection ends.
+pub(super) async fn serve(
+    core: Arc<Core>,
+    root: Option<CellName>,
+    peer: Arc<Peer>,
+    mut socket: Socket<TcpStream>,
+    request: ConnectRequest,
+) {
+    let (session, read_only) = (request.session_id, request.read_only.map(|_| false));
+    let password = match session {
+        0 => Password::random(),
+        _ => Password::of(session, request.passwd.0.as_deref().unwrap_or_default()),
+    };
+    let Some(password) = password else {
+        if session != 0 {
+            socket.put(&ConnectResponse::expired(&request).encode());
+        }
+        return Box::pin(socket.close()).await;
+    };
+    let _claim = core.claim_session(password.session_id(), &peer);
+    let mut client = Client::new(core, root, peer, socket, password, &request);
+    drop(request);
+    let Err(stop) = client.run(read_only).await;
+    Box::pin(client.end(stop)).await;
 }
 
 impl Client {
-    pub(super) fn new(id: i64, password: Bytes, timeout: u64, upstream: Arc<Upstream>) -> Client {
-        let queue = Queue {
-            steps: VecDeque::new(),
-            is_running: false,
-            is_exclusive: false,
-            credentials: Credentials::new(),
-            upstream,
-            read_from: None,
-            saved_watches: HashMap::new(),
-            dedicated: None,
-            route: Route::Shared,
-            unsynced: HashSet::new(),
-            unknown_outcomes: HashSet::new(),
-        };
-        Client {
-            id,
+    fn new(
+        core: Arc<Core>,
+        root: Option<CellName>,
+        peer: Arc<Peer>,
+        socket: Socket<TcpStream>,
+        password: Password,
+        request: &ConnectRequest,
+    ) -> Box<Client> {
+        let (now, is_resumed) = (Deadline::now(), request.session_id != 0);
+        Box::new(Client {
+            id: password.session_id(),
+            timeout: core.grant(request.timeout),
+            is_resumed,
+            is_greeted: false,
+            wants_close: false,
+            has_left: false,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            forwarded: 0,
+            prefetched: 0,
+            pongs_due: 0,
+            routes: Vec::new(),
+            current: 0,
+            home: None,
+            position: if is_resumed {
+                Position::decode(request.last_zxid_seen)
+            } else {
+                Position::START
+            },
+            credentials: Vec::new(),
+            has_synced_all: false,
+            watches_above: Watches::default(),
+            watch_estimate: 0,
+            now,
+            last_heard: now,
+            last_sent: now,
+            released: 0,
+            give_up_at: None,
+            timer: (Box::pin(sleep(Duration::ZERO)), now),
+            core,
+            root,
+            peer,
+            socket,
             password,
-            timeout: AtomicU64::new(timeout),
-            last_request: AtomicU64::new(0),
-            received: AtomicU64::new(0),
-            has_dedicated: AtomicBool::new(false),
-            queue: Mutex::new(queue),
-            link: Mutex::new(None),
-        }
-    }
-
-    pub(super) fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn link(&self) -> MutexGuard<'_, Option<Link>> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the timeout of an upstream request. An unreachable cell delays later replies by this long.
-    pub(super) fn upstream_timeout(&self) -> Duration {
-        Duration::from_millis(self.timeout.load(Ordering::Relaxed) / 3).max(MIN_UPSTREAM_TIMEOUT)
-    }
-
-    /// Whether a dedicated session is disconnected. The client must then be disconnected too, or it would
-    /// trust its locks for too long.
-    pub(super) fn is_dedicated_disconnected(&self) -> bool {
-        let dedicated = self.queue().dedicated.clone();
-        dedicated.is_some_and(|dedicated| {
-            dedicated.sessions().values().any(|session| session.state() != SessionState::Connected)
         })
     }
 
-    /// Ends the connection, but not the session.
-    pub(super) fn cut(&self) {
-        if let Some(link) = &*self.link() {
-            link.out.end(End::Now);
+    async fn run(&mut self, read_only: Option<bool>) -> Result<std::convert::Infallible, Stop> {
+        let is_alive = !self.is_resumed || Box::pin(self.resume()).await?;
+        let timeout = i32::try_from(self.timeout.as_millis()).unwrap_or(i32::MAX);
+        let (timeout, session_id, password) =
+            if is_alive { (timeout, self.id, self.password.bytes()) } else { (0, 0, &[0; 16][..]) };
+        let passwd = Hidden::from(password);
+        let greeting =
+            ConnectResponse { protocol_version: 0, timeout, session_id, passwd, read_only };
+        self.socket.put(&greeting.encode());
+        drop(greeting);
+        if !is_alive {
+            return Err(Stop::Finish);
+        }
+        self.is_greeted = true;
+        *lock(&self.peer.session) = (session_id, timeout.into());
+        loop {
+            self.pump().await?;
+            while self.start_next().await? {}
+            if self.core.is_draining() && self.is_quiet() {
+                return Err(Stop::Disconnect);
+            }
         }
     }
 
-    /// Sends an event, or holds it back until the read that has left the watch has its reply.
-    pub(super) fn notify(&self, kind: EventKind, path: &ZkPath) {
-        let mut link = self.link();
-        let Some(link) = link.as_mut() else { return };
-        if link.unanswered.iter().any(|(requested, _)| **requested == *path.as_str()) {
-            link.held.push((kind, path.clone()));
-        } else {
-            link.send(kind, path);
+    /// Whether the client waits for nothing.
+    fn is_quiet(&self) -> bool {
+        self.queue.is_empty()
+            && self.is_idle()
+            && self.socket.unread() + self.socket.output.len() == 0
+    }
+
+    /// Rule 3: drops the links without closing their sessions, so that the client can resume them anywhere.
+    async fn end(&mut self, stop: Stop) {
+        if !self.keeps(Rule::NeverKeepsAlive) {
+            self.abandon_sessions().await;
+        }
+        self.release();
+        let is_unconfirmed = self.sessions().any(|session| session.relay.is_unconfirmed());
+        if stop != Stop::Finish || is_unconfirmed {
+            self.socket.output.truncate(self.released);
+        }
+        self.routes.clear();
+        if stop != Stop::Abort {
+            self.socket.close().await;
         }
     }
 
-    /// Holds back events for `path` until the request that sets this watch is answered.
-    pub(super) fn hold_events(&self, path: &Arc<str>, kinds: Kinds) {
-        if let Some(link) = self.link().as_mut() {
-            link.unanswered.push((path.clone(), kinds));
-        }
+    fn keeps(&self, rule: Rule) -> bool {
+        self.core.settings.keeps(rule)
     }
 
-    /// Undoes [`hold_events`](Self::hold_events) for a watch that was refused.
-    pub(super) fn cancel_hold(&self, path: &Arc<str>, kinds: Kinds) {
-        if let Some(link) = self.link().as_mut() {
-            link.end_hold(path, kinds);
-        }
+    /// Waits until something has happened.
+    async fn pump(&mut self) -> Result<(), Stop> {
+        poll_fn(|cx| self.poll_io(cx)).await
     }
 
-    /// Whether another read may need the watch on `path`.
-    ///
-    /// That is so while a read of `path` is unanswered, or if `out` is no longer the client's connection.
-    pub(super) fn may_need_watch(&self, path: &str, out: &Outbox) -> bool {
-        self.link().as_ref().is_none_or(|link| {
-            !std::ptr::eq(&*link.out, out)
-                || link.unanswered.iter().any(|(requested, _)| **requested == *path)
+    /// Waits for `work`, while pings are answered and events are delivered.
+    async fn wait<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Stop> {
+        let mut work = pin!(work);
+        poll_fn(|cx| {
+            loop {
+                let io = self.poll_io(cx)?;
+                if let Poll::Ready(done) = work.as_mut().poll(cx) {
+                    return Poll::Ready(Ok(done));
+                }
+                std::task::ready!(io);
+            }
         })
+        .await
     }
 
-    pub(super) fn has_dedicated(&self) -> bool {
-        self.has_dedicated.load(Ordering::Relaxed)
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
+        self.peer.register(cx.waker());
+        let deadline = self.check_time()?;
+        let mut has_news = self.flush(cx)?;
+        has_news |= self.take_mail()?;
+        has_news |= self.read_links(cx)?;
+        has_news |= self.read_client(cx)?;
+        has_news |= self.give_up_at.take_if(|at| *at <= self.now).is_some();
+        if has_news {
+            return Poll::Ready(Ok(()));
+        }
+        let due = self.give_up_at.map_or(deadline, |at| at.min(deadline));
+        let (timer, armed) = &mut self.timer;
+        if timer.is_elapsed() || due < *armed {
+            timer.as_mut().reset(Instant::now() + due.remaining());
+            *armed = due;
+        }
+        timer.as_mut().poll(cx).map(Ok)
     }
 
-    /// Sends a reply, and then the events that were held back for it.
+    /// Fails if the client may have given this connection up. Otherwise returns when that will be the case.
     ///
-    /// `watch` is the watch that the request asked for, and whether the request has set it.
-    pub(super) fn reply(
-        &self,
-        out: &Outbox,
-        xid: i32,
-        zxid: i64,
-        response: &Result<Response, ErrorCode>,
-        watch: Option<(&RequestedWatch, bool)>,
-    ) {
-        let mut link = self.link();
-        out.reply(xid, zxid, response);
-        let (Some(link), Some((requested, is_set))) = (link.as_mut(), watch) else { return };
-        link.end_hold(&requested.path, requested.kinds);
-        if link.unanswered.iter().any(|(path, _)| *path == requested.path) {
+    /// Clients leave after 2T/3 of silence. So a gateway that wakes up from a pause acts for none that has left.
+    fn check_time(&mut self) -> Result<Deadline, Stop> {
+        self.now = Deadline::now();
+        let mut deadline = self.last_heard.plus(self.timeout);
+        if self.keeps(Rule::FirstWriteWhileConnected) {
+            deadline = deadline.min(self.last_sent.plus(self.timeout / 2));
+        }
+        if self.peer.is_cut() || deadline <= self.now { Err(Stop::Abort) } else { Ok(deadline) }
+    }
+
+    fn is_backlogged(&self) -> bool {
+        self.socket.output.len() > self.core.options.limits.unsent
+    }
+
+    /// Writes to the links and to the client. Returns whether that may have unblocked something.
+    fn flush(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
+        self.ping_sessions();
+        let mut has_news = false;
+        for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
+            has_news |= session.relay.drive(cx).map_err(|_| Stop::Disconnect)?;
+        }
+        self.release();
+        if self.released == 0 {
+            return Ok(has_news);
+        }
+        let is_blocked = self.is_backlogged() || self.core.is_draining();
+        let written = match self.socket.write(cx, self.released) {
+            Ok(written) => written,
+            Err(_) if self.wants_close => {
+                self.socket.output.clear();
+                self.released
+            }
+            Err(_) => return Err(Stop::Abort),
+        };
+        if written > 0 {
+            self.released -= written;
+            self.last_sent = self.now;
+        }
+        Ok(has_news || (is_blocked && written > 0))
+    }
+
+    /// Rule 3: pings a session only soon after the client was heard, and at most every T/6.
+    fn ping_sessions(&mut self) {
+        let (now, sixth) = (self.now, self.timeout / 6);
+        let is_held = self.released < self.socket.output.len();
+        let may_prove = is_held && now < self.last_heard.plus(self.timeout / 3);
+        for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
+            let due = session.last_request.plus(sixth);
+            if due <= self.last_heard || (may_prove && session.has_record && due <= now) {
+                session.ping(now);
+            }
+        }
+    }
+
+    /// Rule 4: lets the output go only while each session with a record is known to be alive.
+    ///
+    /// So a client reports "disconnected" before any cell can expire one of its sessions.
+    fn release(&mut self) {
+        if self.released == self.socket.output.len() {
             return;
         }
-        let (due, held) = std::mem::take(&mut link.held)
-            .into_iter()
-            .partition(|(_, path): &(_, ZkPath)| path.as_str() == &*requested.path);
-        link.held = held;
-        let due: Vec<_> = due;
-        if is_set || !requested.is_new {
-            due.iter().for_each(|(kind, path)| link.send(*kind, path));
-        }
-    }
-}
-
-impl Link {
-    pub(super) fn new(
-        connection: u64,
-        address: SocketAddr,
-        prefix: Prefix,
-        out: Arc<Outbox>,
-    ) -> Link {
-        let (unanswered, held) = (Vec::new(), Vec::new());
-        Link { connection, address, prefix, out, unanswered, held }
-    }
-
-    /// Removes the hold of one request. Other requests may hold back the same events.
-    fn end_hold(&mut self, path: &str, kinds: Kinds) {
-        let index = self.unanswered.iter().position(|hold| (&*hold.0, hold.1) == (path, kinds));
-        if let Some(index) = index {
-            self.unanswered.swap_remove(index);
+        let (recent, needs_proof) =
+            (self.now.minus(self.timeout / 6), self.keeps(Rule::ProvedAlive));
+        let may_send = self.sessions().all(|session| {
+            let is_alive = session.proved > recent || session.spoke > Some(recent);
+            (is_alive || !session.has_record || !needs_proof) && !session.relay.is_unconfirmed()
+        });
+        if may_send {
+            self.released = self.socket.output.len();
+            for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
+                session.spoke = None;
+            }
         }
     }
 
-    fn send(&self, kind: EventKind, path: &ZkPath) {
-        self.out.event(-1, &watch_event(kind, self.prefix.strip(path.as_str())));
+    fn read_client(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
+        let (mut count, mut has_read) = (0, false);
+        let limit = self.core.options.limits.frame;
+        while self.queue.len() < MAX_IN_FLIGHT && self.queued_bytes < MAX_IN_FLIGHT_BYTES {
+            let payload = if self.is_greeted { self.socket.next_frame(limit) } else { Ok(None) };
+            // Like ZooKeeper, closes the connection without a reply if the frame length is invalid.
+            if let Some(payload) = payload.map_err(|_| Stop::Disconnect)? {
+                self.enqueue(payload)?;
+                count += 1;
+                continue;
+            }
+            let is_early = !self.is_greeted && self.socket.unread() >= EARLY_INPUT;
+            if has_read || self.has_left || is_early {
+                break;
+            }
+            match self.socket.poll_fill(cx) {
+                Poll::Pending => break,
+                Poll::Ready(Ok(())) => has_read = true,
+                Poll::Ready(Err(_)) if self.wants_close => self.has_left = true,
+                Poll::Ready(Err(_)) => return Err(Stop::Abort),
+            }
+        }
+        if has_read || count > 0 {
+            self.last_heard = self.now;
+            self.core.count_requests(&self.peer, count);
+        }
+        let mut has_news = has_read || count > 0;
+        while self.pongs_due > 0 && !self.is_backlogged() {
+            self.reply(xid::PING, &Ok(Response::Ping {}));
+            (self.pongs_due, has_news) = (self.pongs_due - 1, true);
+        }
+        Ok(has_news)
     }
-}
 
-impl Dedicated {
-    pub(super) fn sessions(&self) -> MutexGuard<'_, HashMap<CellName, Session>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+    fn enqueue(&mut self, payload: Bytes) -> Result<(), Stop> {
+        let bytes = payload.len();
+        let (xid, op, body) = raw::split_request(payload).map_err(|_| Stop::Disconnect)?;
+        // Current servers know `check` only inside a multi.
+        let op = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
+        let action = match op.map(|op| Request::decode_start(op, body)) {
+            // Another gateway may still reach the cells.
+            Some(Ok(Request::Ping {})) if self.core.health(self.root.as_ref()) == Health::Down => {
+                return Err(Stop::Disconnect);
+            }
+            Some(Ok(Request::Ping {})) => {
+                self.pongs_due += 1;
+                return Ok(());
+            }
+            Some(Ok(request)) => Action::Request(request),
+            Some(Err(_)) => Action::Reply(Err(ErrorCode::MARSHALLING)),
+            None => Action::Unknown,
+        };
+        self.wants_close |= op == Some(OpCode::CloseSession);
+        self.queued_bytes += bytes;
+        self.queue.push_back(Step { xid, arrived: self.now, bytes, action });
+        Ok(())
     }
 
-    pub(super) fn session(&self, cell: &CellName) -> Option<Session> {
-        self.sessions().get(cell).cloned()
+    /// Adds a reply that shows nothing new of any cell.
+    fn reply(&mut self, xid: i32, result: &Result<Response, ErrorCode>) {
+        raw::put_reply(&mut self.socket.output, xid, self.position.encode(), result);
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cells::Cells;
-    use crate::conn::cached::CacheOptions;
+    /// Handles the messages of the shared links. Returns whether there were any.
+    fn take_mail(&mut self) -> Result<bool, Stop> {
+        let mail = self.peer.take_mail();
+        let has_mail = !mail.is_empty();
+        for mail in mail {
+            match mail {
+                Mail::Event { route, spelling, kind, zxid, path } => {
+                    if let Some(path) = self.route(route).mount().to_client(spelling, &path) {
+                        let (zxid, event) =
+                            (Position::event_zxid(zxid), WatchEvent::of(kind, path));
+                        raw::put_event(&mut self.socket.output, zxid, &event);
+                    }
+                }
+                Mail::Found(found) => self.finish_read(found),
+                Mail::Reply(reply) => self.finish_forwarded(&reply),
+                Mail::LinkChanged(index) => {
+                    if index == self.current {
+                        (self.forwarded, self.prefetched) = (0, 0);
+                    }
+                    self.route(index).check_owed_watches()?;
+                }
+                Mail::CellsChanged => self.on_cells_changed()?,
+                Mail::Draining => {}
+            }
+        }
+        Ok(has_mail)
+    }
 
-    #[tokio::test]
-    async fn a_refused_watch_does_not_let_an_event_overtake_an_earlier_reply() {
-        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-        let upstream =
-            Upstream::new(cells, &Credentials::new(), CacheOptions::default(), Box::new(|_| {}));
-        let client = Client::new(1, Bytes::new(), 1000, Arc::new(upstream));
-        let (out, path) = (Arc::<Outbox>::default(), Arc::from("/zk/nyc/a"));
-        let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        *client.link() = Some(Link::new(1, address, Prefix("".into()), out.clone()));
-        client.hold_events(&path, Kinds::DATA);
-        client.hold_events(&path, Kinds::DATA);
-        client.cancel_hold(&path, Kinds::DATA);
-        client.notify(EventKind::DataChanged, &ZkPath::new(&*path).unwrap());
-        assert_eq!(out.len(), 0);
+    /// Handles the frames of the dedicated sessions. Returns whether there were any.
+    fn read_links(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
+        let mut has_news = false;
+        for index in 0..self.routes.len() {
+            while !self.is_backlogged()
+                && let Some(session) = &mut self.route_mut(index).session
+                && let Poll::Ready(incoming) = session.relay.poll_next(cx)
+            {
+                has_news = true;
+                self.receive(index, incoming.map_err(|_| Stop::Disconnect)?)?;
+            }
+        }
+        if has_news {
+            self.peer.watches.store(self.own_watches(), Ordering::Relaxed);
+        }
+        Ok(has_news)
+    }
+
+    fn receive(&mut self, index: usize, incoming: Incoming<Purpose>) -> Result<(), Stop> {
+        let (now, output) = (self.now, &mut self.socket.output);
+        let Some(route) = self.routes.get_mut(index) else { return Ok(()) };
+        let Some(session) = &mut route.session else { return Ok(()) };
+        let (sent, reply) = match incoming {
+            Incoming::Reply(sent, reply) => (sent, reply),
+            Incoming::Event(zxid, event) => {
+                session.spoke = Some(now);
+                session.deliver(
+                    &route.translation.mount,
+                    Position::event_zxid(zxid),
+                    event,
+                    output,
+                );
+                return Ok(());
+            }
+        };
+        // Servers do not count `auth` as a sign of life.
+        if sent.op != OpCode::Auth {
+            session.proved = session.proved.max(sent.at);
+        }
+        match (sent.purpose, reply.code) {
+            (Purpose::Client(xid, change), _) => {
+                (session.spoke, session.awaited) = (Some(now), session.awaited - 1);
+                session.note(change, &sent.paths, reply.code);
+                self.position.advance(route.translation.upstream.tag, reply.zxid);
+                let header = (xid, self.position.encode());
+                route.translation.put_reply(output, header, (sent.op, &sent.paths), &reply);
+            }
+            (_, code @ ErrorCode::AUTH_FAILED) => {
+                raw::put_reply(output, xid::AUTH, 0, &Err(code));
+                return Err(Stop::Finish);
+            }
+            (_, code @ ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH) => {
+                let refused = self.queue.front().map_or(xid::PING, |step| step.xid);
+                self.reply(refused, &Err(code));
+                return Err(Stop::Finish);
+            }
+            (Purpose::Gateway, _) => session.own_reply = Some((sent.paths, reply)),
+            (Purpose::Close, _) => route.session = None,
+            (Purpose::CatchUp(zxid), ErrorCode::OK) if reply.zxid >= zxid => {}
+            (Purpose::Setup, ErrorCode::OK) | (Purpose::Ignore, _) => {}
+            (Purpose::Watches, ErrorCode::OK) => session.awaited -= 1,
+            (Purpose::CatchUp(_) | Purpose::Setup | Purpose::Watches, _) => {
+                return Err(Stop::Disconnect);
+            }
+        }
+        Ok(())
     }
 }

@@ -5,6 +5,7 @@
 
 mod listable;
 mod reads;
+pub(super) mod source;
 mod streams;
 mod writes;
 
@@ -27,8 +28,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use self::source::Source;
 use super::Core;
-use super::upstream::{Credentials, Upstream};
+use super::port::{self, Port};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
@@ -37,6 +39,7 @@ use crate::item::Item;
 use crate::path::ZkPath;
 use crate::request::{Read, ReadReply};
 use crate::serve::allowed_hosts::{self, AllowedHosts};
+use crate::serve::words::Health;
 use crate::who::{Found, Report, shards_item};
 
 /// The maximum number of paths in one request, of children listed with their stats, and of nodes that
@@ -106,7 +109,7 @@ pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metri
         .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
         // Probes use any name, and these replies reveal nothing.
         .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(async || "ok\n"))
+        .route("/readyz", get(readiness))
         .with_state(AppState { core, metrics, streams });
     // `axum::serve` never returns; the gateway ends by aborting this task.
     let _ = axum::serve(listener, routes).await;
@@ -137,8 +140,8 @@ fn error_reply(err: &Error) -> (StatusCode, Json<Value>) {
 }
 
 impl AppState {
-    fn upstream(&self) -> Arc<Upstream> {
-        self.core.upstream(&Credentials::new(), 0)
+    fn source(&self) -> Arc<Source> {
+        self.core.http.get(&self.core)
     }
 }
 
@@ -169,7 +172,7 @@ async fn decoded(path: ZkPath, data: Bytes) -> Option<Value> {
 
 /// Reads the stats of up to `limit` children. Those that may not be read have none.
 async fn list(
-    upstream: &Upstream,
+    source: &Source,
     path: &ZkPath,
     names: &[String],
     limit: usize,
@@ -178,7 +181,7 @@ async fn list(
     names.sort();
     names.truncate(limit.min(MAX_PATHS));
     let reads = names.iter().map(|name| Read::Exists(path.child(name)));
-    let found = upstream.conn.read_many(reads.collect::<Vec<_>>()).await?;
+    let found = source.conn.read_many(reads.collect::<Vec<_>>()).await?;
     let listed = names.iter().zip(found).map(|(name, found)| match found {
         Ok(ReadReply::Exists(stat)) => json!({ "name": name, "stat": stat }),
         _ => json!({ "name": name }),
@@ -187,10 +190,10 @@ async fn list(
 }
 
 /// Reads a node with its children.
-async fn read(upstream: &Upstream, path: &str, listing: Listing) -> Result<Value, Error> {
+async fn read(source: &Source, path: &str, listing: Listing) -> Result<Value, Error> {
     let path = ZkPath::new(path)?;
-    let found = reads::one(&upstream.conn, &path).await?;
-    let listed = list(upstream, &path, &found.children, listing.list).await?;
+    let found = reads::one(&source.conn, &path).await?;
+    let listed = list(source, &path, &found.children, listing.list).await?;
     let decoded =
         if listing.decode { decoded(path.clone(), found.node.data.clone()).await } else { None };
     Ok(found.to_json(&path, &listed, decoded.as_ref()))
@@ -198,11 +201,11 @@ async fn read(upstream: &Upstream, path: &str, listing: Listing) -> Result<Value
 
 /// The configured cells, and whether a server of each one answers.
 async fn state_of_cells(State(app): State<AppState>) -> Json<Value> {
-    let (cells, upstream) = (app.core.cells(), app.upstream());
+    let (cells, source) = (app.core.cells(), app.source());
     let local = cells.local().ok();
     let known = cells.known().into_iter().filter_map(|name| cells.cell(&name).ok());
     let states = known.map(async |cell| {
-        let read = upstream.conn.read(Read::Exists(Cells::path_of(&cell.name)));
+        let read = source.conn.read(Read::Exists(Cells::path_of(&cell.name)));
         let why = match timeout(REACHABILITY_TIMEOUT, read).await {
             Ok(Ok(found)) if found.is_reachable => None,
             Ok(Err(err)) if matches!(err.kind(), ErrorKind::NoAuth) => None,
@@ -224,7 +227,7 @@ async fn state_of_cells(State(app): State<AppState>) -> Json<Value> {
 /// Serves `/v1/who/…`: holders and waiters as in `zk who --json`, or workers as in `zk shards --json`.
 async fn who(State(app): State<AppState>, Path(path): Path<String>) -> Reply<Response> {
     let top = ZkPath::new(format!("{}/{path}", Cells::PREFIX)).map_err(|err| error_reply(&err))?;
-    let report = Report::below(&app.upstream().conn, &top, MAX_PATHS).await;
+    let report = Report::below(&app.source().conn, &top, MAX_PATHS).await;
     let Report { places, failed } = report.map_err(|err| error_reply(&err))?;
     let items = places.iter().flat_map(|(path, found)| match found {
         Found::Queue(queue) => queue.contenders.iter().map(|one| queue.item(path, one)).collect(),
@@ -251,7 +254,7 @@ async fn node(
     Path(path): Path<String>,
     Query(listing): Query<Listing>,
 ) -> Reply<Json<Value>> {
-    let found = read(&app.upstream(), &format!("{}/{path}", Cells::PREFIX), listing).await;
+    let found = read(&app.source(), &format!("{}/{path}", Cells::PREFIX), listing).await;
     found.map(Json).map_err(|err| error_reply(&err))
 }
 
@@ -260,30 +263,49 @@ async fn nodes(State(app): State<AppState>, Json(Paths { paths }): Json<Paths>) 
     if paths.len() > MAX_PATHS {
         return Err(too_large(format!("at most {MAX_PATHS} paths")));
     }
-    let found = reads::many(&app.upstream().conn, &paths).await.ok_or_else(|| {
+    let found = reads::many(&app.source().conn, &paths).await.ok_or_else(|| {
         let limit = reads::MAX_REPLY_BYTES >> 20;
         too_large(format!("the reply would be larger than {limit} MiB; ask for fewer paths"))
     })?;
     Ok(([(header::CONTENT_TYPE, "application/json")], found).into_response())
 }
 
-/// Serves `/metrics`: gateway statistics under ZooKeeper's metric names, then the process's metrics.
+/// Serves `/readyz`: the health of the main port.
+async fn readiness(State(app): State<AppState>) -> (StatusCode, &'static str) {
+    match app.core.port_health(&Port::Main(app.core.options.root.clone())) {
+        Health::Serving => (StatusCode::OK, "ok\n"),
+        Health::ReadOnly => (StatusCode::OK, "read-only: all cells are down\n"),
+        Health::Down if app.core.is_draining() => {
+            (StatusCode::SERVICE_UNAVAILABLE, "shutting down\n")
+        }
+        Health::Down => (StatusCode::SERVICE_UNAVAILABLE, "all cells are down\n"),
+    }
+}
+
+/// Serves `/metrics`: the gateway's statistics, under ZooKeeper's names where it has them, then the process's.
 async fn metrics_of(State(app): State<AppState>) -> String {
-    let core = &app.core;
-    let connections = core.clients().values().filter(|client| client.link().is_some()).count();
-    let upstreams: Vec<_> =
-        core.upstreams().values().map(|pooled| pooled.upstream.clone()).collect();
-    let watches: usize = upstreams.iter().map(|upstream| upstream.watches()).sum();
-    let sessions = core.clients().len();
-    let received = core.received.load(Ordering::Relaxed);
+    let (core, status) = (&app.core, port::status(&app.core));
+    let dedicated = core.settings.dedicated.load(Ordering::Relaxed);
     let mut text = String::new();
     for (name, kind, value) in [
-        ("num_alive_connections", "gauge", connections as u64),
-        ("global_sessions", "gauge", sessions as u64),
-        ("watch_count", "gauge", watches as u64),
-        ("packets_received", "counter", received),
+        ("num_alive_connections", "gauge", status.connections.len() as u64),
+        ("watch_count", "gauge", status.watches as u64),
+        ("packets_received", "counter", status.received),
+        ("zkcells_gateway_unsent_requests_total", "counter", core.unsent.load(Ordering::Relaxed)),
+        ("zkcells_gateway_client_links", "gauge", dedicated as u64),
+        ("zkcells_gateway_unmovable_sessions", "gauge", core.unmovable_sessions() as u64),
+        (
+            "zkcells_gateway_cache_bytes",
+            "gauge",
+            core.settings.cached_bytes.load(Ordering::Relaxed),
+        ),
     ] {
         text += &format!("# TYPE {name} {kind}\n{name} {value}\n");
+    }
+    text += "# TYPE zkcells_gateway_cell_up gauge\n";
+    for upstream in core.upstreams() {
+        let is_up = u8::from(upstream.shared.status().down_since().is_none());
+        text += &format!("zkcells_gateway_cell_up{{cell=\"{}\"}} {is_up}\n", upstream.name());
     }
     text + &(app.metrics)()
 }

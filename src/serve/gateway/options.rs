@@ -1,22 +1,30 @@
 //! `GatewayOptions`: the builder that configures and starts a gateway.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::time::Duration;
 
 use tokio::net::ToSocketAddrs;
-use tokio::runtime::Handle;
-use tokio::sync::broadcast;
 
-use super::handover::Predecessor;
-use super::translate::Prefix;
-use super::{Core, Gateway, MAX_BUFFERED_CHANGES, rights};
+use super::{Gateway, check};
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
-use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::path::CellName;
 use crate::serve::Limits;
+use crate::wire::frame;
+
+/// The rules of the [guide](crate::gateways), by their numbers.
+#[derive(Clone, Copy)]
+pub(super) enum Rule {
+    OneRoute = 1,
+    OneCellAtATime,
+    NeverKeepsAlive,
+    ProvedAlive,
+    GrantedTimeout,
+    BackedByWatches,
+    ReadWhenFirst,
+    EventsAtNextReply,
+    FirstWriteWhileConnected,
+}
 
 /// The options of a [`Gateway`].
 #[derive(Clone, Debug)]
@@ -31,19 +39,37 @@ pub struct GatewayOptions {
     pub(super) root: Option<CellName>,
     pub(super) allows_http_writes: bool,
     pub(super) allowed_hosts: Vec<String>,
-    pub(super) predecessor: Option<Predecessor>,
+    pub(super) max_per_address: usize,
+    pub(super) broken_rule: Option<u8>,
 }
 
 impl GatewayOptions {
+    pub(super) fn new(cells: Cells) -> Self {
+        GatewayOptions {
+            cells,
+            cache: CacheOptions::default().with_max_stale(Duration::from_secs(600)),
+            // With room for `/zk/<cell>`, so that what fits a server fits here.
+            limits: Limits { frame: frame::FROM_CLIENT, ..Limits::default() },
+            version: [3, 9, 5],
+            max_watches: 1_000_000,
+            tick: Duration::from_secs(2),
+            root: None,
+            allows_http_writes: false,
+            allowed_hosts: Vec::new(),
+            max_per_address: 20_000,
+            broken_rule: None,
+        }
+    }
+
     /// Returns the cells that the gateway will serve.
     pub fn cells(&self) -> &Cells {
         &self.cells
     }
 
-    /// How much to keep in memory, and how old replies may be; by default 64 MiB for each set of
-    /// credentials, and 10 minutes while a cell is unreachable.
+    /// How much to keep in memory, and how old replies may be; by default 64 MiB for all cells together,
+    /// and 10 minutes while a cell is unreachable.
     ///
-    /// Clients with credentials get no replies from memory while a cell is unreachable.
+    /// Only clients without a dedicated session read from the cache. `preload` applies to HTTP only.
     pub fn with_cache(mut self, cache: CacheOptions) -> Self {
         self.cache = cache;
         self
@@ -61,14 +87,23 @@ impl GatewayOptions {
         self
     }
 
-    /// How many paths a client may watch; by default 1,000,000. Further requests with a watch get
+    /// How many paths a client of the main port may watch; by default 1,000,000. Further requests with a watch get
     /// `ThrottledOp`.
     pub fn with_max_watches(mut self, paths: usize) -> Self {
         self.max_watches = paths;
         self
     }
 
-    /// The tick of the gateway; by default 2 s. Session timeouts are between 2 and 20 ticks.
+    /// How many connections one IP address may have, over all ports; by default 20,000.
+    ///
+    /// Behind a load balancer, all clients may have its address.
+    pub fn with_max_per_address(mut self, connections: usize) -> Self {
+        self.max_per_address = connections;
+        self
+    }
+
+    /// The tick of the main port; by default 2 s. Session timeouts are between 2 and 20 ticks, and no longer
+    /// than any cell grants.
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.tick = tick.max(Duration::from_millis(1));
         self
@@ -91,79 +126,44 @@ impl GatewayOptions {
         self
     }
 
-    /// Shows clients only the nodes of `cell`, with `/` as its root.
+    /// Makes the main port show only the nodes of `cell`, with `/` as its root.
     pub fn with_root(mut self, cell: CellName) -> Self {
         self.root = Some(cell);
         self
     }
 
-    /// Takes over the ports and clients of a running gateway.
-    ///
-    /// `state` is the text that [`Gateway::prepare_handover`] has returned in that gateway.
-    ///
-    /// # Errors
-    ///
-    /// `Input` if `state` is not such a text.
-    pub fn with_predecessor(mut self, state: &str) -> Result<Self, Error> {
-        self.predecessor = Some(Predecessor::parse(state)?);
-        Ok(self)
+    /// Breaks the rule with this `number`, so that a test can show that it detects the difference.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn without_rule(mut self, number: u8) -> Self {
+        self.broken_rule = Some(number);
+        self
     }
 
-    /// Checks that no access list gives rights to the address or the certificate of this machine.
+    /// Returns the reasons why the cells cannot be served well. It changes nothing.
     ///
-    /// Servers see only the gateway, so all its clients would have those rights. Returns an error for each
-    /// cell that has such a list or cannot be read. Only nodes that the gateway can list are checked.
+    /// | kind | reason |
+    /// |---|---|
+    /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
+    /// | `Config` | The cell would refuse session records, or clients could delete them. |
+    /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
     /// The check takes some seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
-        rights::check(&self.cells).await
+        check::check(&self.cells).await
     }
 
-    /// Starts the gateway. It connects to a cell when a client first needs it.
+    /// Starts the gateway, which connects to all cells. It waits up to 1 s for them, and serves the others
+    /// while one is down.
     ///
     /// # Errors
     ///
     /// `UnknownCell` for the cell of [`with_root`](Self::with_root), or `Input` if the address cannot be
     /// used.
-    pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
-        let prefix = match &self.root {
-            None => Prefix("".into()),
-            Some(cell) => {
-                self.cells.cell(cell)?;
-                Prefix(Cells::path_of(cell).as_str().into())
-            }
-        };
-        let core = Arc::new_cyclic(|this: &Weak<Core>| Core {
-            cells: RwLock::new(self.cells.clone()),
-            options: self,
-            runtime: Handle::current(),
-            started: Deadline::now(),
-            clients: RwLock::default(),
-            upstreams: Mutex::default(),
-            owners: RwLock::default(),
-            connections: AtomicU64::new(0),
-            received: AtomicU64::new(0),
-            changes: broadcast::Sender::new(MAX_BUFFERED_CHANGES),
-            this: this.clone(),
-        });
-        let ticking = core.clone();
-        let ticks = async move {
-            let mut ticks = tokio::time::interval(ticking.options.tick);
-            loop {
-                ticks.tick().await;
-                ticking.tick();
-            }
-        };
-        let mut gateway = Gateway {
-            address: ([0, 0, 0, 0], 0).into(),
-            core,
-            ports: Vec::new(),
-            http: None,
-            accepting: Vec::new(),
-            handover_tasks: Vec::new(),
-            ticking: tokio::spawn(ticks).abort_handle(),
-        };
-        gateway.address = gateway.listen(address, prefix).await?;
-        Ok(gateway)
+    pub async fn bind(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
+        if let Some(root) = &mut self.root {
+            *root = self.cells.cell(root)?.name;
+        }
+        Gateway::start(self, address).await
     }
 }

@@ -1,202 +1,126 @@
-//! Session handling of the gateway: opens and resumes client sessions, and detaches their connections.
-//!
-//! `Port` is the `Backend` of one listening port. It passes requests on to the module `requests`.
+//! The ZooKeeper ports of a gateway: accepts connections within the limits, and answers four-letter commands.
 
-use std::net::SocketAddr;
+use std::collections::hash_map::Entry;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
-use bytes::Bytes;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::OwnedSemaphorePermit;
 
-use super::client::{Client, Link};
-use super::translate::Prefix;
-use super::upstream::Credentials;
-use super::{Core, HAS_EPHEMERALS};
-use crate::conn::memory::served::{Attached, Status};
-use crate::serve::backend::{Backend, handover_reply};
-use crate::wire::outbox::{End, Outbox};
-use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
+use super::peer::Peer;
+use super::{Core, cell_port, client, lock};
+use crate::conn::memory::served::Status;
+use crate::path::CellName;
+use crate::serve::socket::{self, Socket};
+use crate::serve::words::{self, Health};
 
-/// The backend of one gateway port. Its clients see the subtree `prefix` as `/`.
-#[derive(Clone)]
-pub(super) struct Port {
-    pub(super) core: Arc<Core>,
-    pub(super) prefix: Prefix,
-    /// The address of the previous gateway process, which may still own sessions after a handover.
-    pub(super) previous_owner: Option<SocketAddr>,
-    /// Whether this port releases clients without dedicated sessions to a successor process.
-    pub(super) is_handover: bool,
+/// The kind of a port.
+#[derive(Clone, Debug)]
+pub(super) enum Port {
+    /// The main port. It shows all cells, or one as `/`.
+    Main(Option<CellName>),
+    /// A cell port.
+    Cell(CellName),
 }
 
-impl Backend for Port {
-    fn attach(
-        &self,
-        request: &ConnectRequest,
-        address: SocketAddr,
-        out: &Arc<Outbox>,
-    ) -> Option<Attached> {
-        let core = &self.core;
-        let tick = u64::try_from(core.options.tick.as_millis()).unwrap_or(u64::MAX / 20);
-        let timeout = u64::try_from(request.timeout).unwrap_or_default().clamp(2 * tick, 20 * tick);
-        let client = match request.session_id {
-            0 => {
-                // The first byte is 0. Quorums put their server id there, so the ids do not collide.
-                let id = (fastrand::i64(..) & 0x00ff_ffff_ffff_ffff).max(1);
-                let password = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
-                core.add_client(id, password, timeout)
+/// Whether the client has closed its side, even if requests are still unread.
+pub(super) fn has_left(socket: &Socket<TcpStream>) -> bool {
+    let mut polled = [PollFd::new(socket.stream(), PollFlags::RDHUP)];
+    poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
+/// Counts a connection against the limits, and lists it once it has a `Peer`.
+struct Admission {
+    core: Arc<Core>,
+    address: IpAddr,
+    key: i64,
+    _file: OwnedSemaphorePermit,
+}
+
+impl Admission {
+    /// Admits a connection from `address`. The error says which limit forbids that.
+    fn new(core: &Arc<Core>, address: IpAddr) -> Result<Admission, String> {
+        let file = core.settings.files.clone().try_acquire_owned();
+        let _file = file.map_err(|_| "too many open files; raise the limit (ulimit -n)")?;
+        let (options, mut clients) = (&core.options, lock(&core.clients));
+        if clients.open >= options.limits.connections {
+            return Err(format!("{} connections are open; raise --max-connections", clients.open));
+        }
+        let count = clients.by_address.entry(address).or_default();
+        if *count >= options.max_per_address {
+            return Err(format!("{address} has {count} connections; raise --max-per-address"));
+        }
+        *count += 1;
+        clients.open += 1;
+        clients.last_key += 1;
+        Ok(Admission { core: core.clone(), address, key: clients.last_key, _file })
+    }
+}
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        let mut clients = lock(&self.core.clients);
+        clients.open -= 1;
+        clients.peers.remove(&self.key);
+        if let Entry::Occupied(mut count) = clients.by_address.entry(self.address) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
             }
-            id => {
-                let known = core.client(id);
-                match known.filter(|known| request.passwd.0.as_ref() == Some(&known.password)) {
-                    // Closing the connection without a reply makes the client try again.
-                    Some(client) if client.is_dedicated_disconnected() => return None,
-                    Some(client) if self.is_handover && !client.has_dedicated() => {
-                        if client.is_idle() {
-                            core.end_session(id, End::Now);
-                            out.payload(&handover_reply(request).encode());
-                        }
-                        return None;
-                    }
-                    Some(client) => client,
-                    // The gateway has just restarted, and the client's ephemeral nodes may still exist.
-                    // The client is refused without a reply until they have expired.
-                    None if request.last_zxid_seen & HAS_EPHEMERALS != 0
-                        && core.now() < 20 * tick =>
-                    {
-                        return None;
-                    }
-                    None => {
-                        out.payload(&ConnectResponse::expired(request).encode());
-                        return None;
-                    }
-                }
+        }
+    }
+}
+
+/// Accepts connections until the task is aborted.
+pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: Port) {
+    loop {
+        let (stream, address) = socket::accept(&listener).await;
+        match Admission::new(&core, address.ip()) {
+            // The task ends when the gateway cuts its peer.
+            Ok(admission) => drop(tokio::spawn(serve(stream, address, admission, port.clone()))),
+            Err(why) => core.settings.warnings.emit(format!("refusing clients: {why}")),
+        }
+    }
+}
+
+async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: Port) {
+    let (core, mut socket) = (admission.core.clone(), Socket::new(stream));
+    let answer = |word: &str| words::answer(word, core.port_health(&port), || status(&core));
+    let Some(request) = Box::pin(socket.handshake(answer)).await else { return };
+    let peer = Arc::new(Peer::new(admission.key, address));
+    lock(&core.clients).peers.insert(peer.key, peer.clone());
+    if core.is_draining() {
+        return;
+    }
+    match port {
+        // Like a server without a quorum, so that the client tries another gateway.
+        Port::Main(root) if core.health(root.as_ref()) == Health::Down => {}
+        Port::Main(root) => Box::pin(client::serve(core, root, peer, socket, request)).await,
+        Port::Cell(cell) => {
+            if let Some(upstream) = core.upstream(cell.as_str()) {
+                Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;
             }
-        };
-        client.timeout.store(timeout, Ordering::Relaxed);
-        client.last_request.store(core.now(), Ordering::Relaxed);
-        let connection = core.connections.fetch_add(1, Ordering::Relaxed) + 1;
-        let older =
-            client.link().replace(Link::new(connection, address, self.prefix.clone(), out.clone()));
-        if let Some(older) = older {
-            older.out.end(End::Now);
-            client.on_disconnect(core);
-        }
-        let response = ConnectResponse {
-            protocol_version: 0,
-            timeout: i32::try_from(timeout).unwrap_or(i32::MAX),
-            session_id: client.id,
-            passwd: Hidden(Some(client.password.clone())),
-            read_only: request.read_only.map(|_| false),
-        };
-        out.payload(&response.encode());
-        Some(Attached { session: client.id, connection })
-    }
-
-    fn previous_owner(&self, request: &ConnectRequest) -> Option<SocketAddr> {
-        let id = request.session_id;
-        self.previous_owner.filter(|_| id != 0 && self.core.client(id).is_none())
-    }
-
-    fn adopt(&self, request: &ConnectRequest) {
-        if let Some(password) = request.passwd.0.clone() {
-            // `attach` follows at once, and sets the real timeout.
-            self.core.add_client(request.session_id, password, u32::MAX.into());
-        }
-    }
-
-    fn answer(&self, from: Attached, payload: Bytes, out: &Arc<Outbox>) {
-        self.receive(from, payload, out);
-    }
-
-    fn is_busy(&self, from: Attached) -> bool {
-        self.core.client(from.session).is_some_and(|client| client.is_busy())
-    }
-
-    fn detach(&self, from: Attached) {
-        let Some(client) = self.core.client(from.session) else { return };
-        let mut link = client.link();
-        if link.as_ref().is_some_and(|link| link.connection == from.connection) {
-            *link = None;
-            drop(link);
-            client.on_disconnect(&self.core);
-        }
-    }
-
-    fn expire_idle_sessions(&self) {}
-
-    fn status(&self) -> Status {
-        let core = &self.core;
-        let upstreams: Vec<_> =
-            core.upstreams().values().map(|pooled| pooled.upstream.clone()).collect();
-        let clients = core.clients();
-        let connections = clients.values().filter_map(|client| {
-            let link = client.link();
-            let link = link.as_ref()?;
-            let timeout = client.timeout.load(Ordering::Relaxed).cast_signed();
-            Some((client.id, link.address, timeout, client.received.load(Ordering::Relaxed)))
-        });
-        Status {
-            version: core.options.version.map(|part| part.to_string()).join("."),
-            zxid: core.zxid(false),
-            watches: upstreams.iter().map(|upstream| upstream.watches()).sum(),
-            received: core.received.load(Ordering::Relaxed),
-            tick: core.options.tick,
-            connections: connections.collect(),
-            ..Status::default()
         }
     }
 }
 
-impl Core {
-    /// Adds a client that has no connection yet.
-    fn add_client(&self, id: i64, password: Bytes, timeout: u64) -> Arc<Client> {
-        let upstream = self.upstream(&Credentials::new(), id);
-        let client = Arc::new(Client::new(id, password, timeout, upstream));
-        client.last_request.store(self.now(), Ordering::Relaxed);
-        self.clients.write().unwrap_or_else(PoisonError::into_inner).insert(id, client.clone());
-        client
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cells::Cells;
-    use crate::conn::ConnExt as _;
-    use crate::node::Mode;
-    use crate::serve::Gateway;
-    use crate::wire::OpCode;
-
-    #[tokio::test]
-    async fn a_late_write_of_a_replaced_connection_is_dropped() {
-        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-        let gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
-        let (core, prefix) = (gateway.core.clone(), Prefix("".into()));
-        let port = Port { core, prefix, previous_owner: None, is_handover: false };
-        let mut request = ConnectRequest {
-            protocol_version: 0,
-            last_zxid_seen: 0,
-            timeout: 30_000,
-            session_id: 0,
-            passwd: Hidden(None),
-            read_only: None,
-        };
-        let (old, new) = (Arc::default(), Arc::default());
-        let first = port.attach(&request, gateway.address(), &old).unwrap();
-        let client = port.core.client(first.session).unwrap();
-        (request.session_id, request.passwd) = (client.id, Hidden(Some(client.password.clone())));
-        let second = port.attach(&request, gateway.address(), &new).unwrap();
-
-        let conn = client.queue().upstream.uncached.clone();
-        for (from, out, path, is_kept) in
-            [(first, old, "/zk/nyc/a", true), (second, new, "/zk/nyc/b", false)]
-        {
-            conn.create(path, "", Mode::Persistent).await.unwrap();
-            let header =
-                [1, OpCode::Delete as i32, path.len().try_into().unwrap()].map(i32::to_be_bytes);
-            let delete = [header.as_flattened(), path.as_bytes(), &(-1_i32).to_be_bytes()].concat();
-            port.answer(from, delete.into(), &out);
-            assert_eq!(conn.exists(path).await.unwrap().is_some(), is_kept, "{path}");
-        }
+/// Returns the statistics of the whole gateway.
+pub(super) fn status(core: &Core) -> Status {
+    let (peers, upstreams) = (core.peers(), core.upstreams());
+    let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count(None)));
+    let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
+    let connections = peers.iter().map(|peer| {
+        let (session, timeout) = *lock(&peer.session);
+        (session, peer.address, timeout, peer.received.load(Ordering::Relaxed))
+    });
+    Status {
+        version: core.options.version.map(|part| part.to_string()).join("."),
+        tree: None,
+        watches: shared.chain(own).sum(),
+        received: core.received.load(Ordering::Relaxed),
+        tick: core.options.tick,
+        connections: connections.collect(),
     }
 }

@@ -22,7 +22,7 @@ use crate::watch::{EventKind, TreeEvent, TreeWatch, Watch};
 pub struct Bench {
     /// A connection without credentials.
     pub conn: Arc<dyn Conn>,
-    subject: Box<dyn Subject>,
+    pub(super) subject: Box<dyn Subject>,
     root: ZkPath,
     settle: ZkPath,
 }

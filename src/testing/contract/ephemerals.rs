@@ -48,7 +48,10 @@ pub async fn only_ephemerals_end_with_the_session(b: Bench) {
 pub async fn others_may_set_and_delete_an_ephemeral(b: Bench) {
     let other = b.another().await;
     let (_, stat) = b.ok(other.create(b.at("/e"), "", Mode::Ephemeral).await);
-    assert_eq!(b.set("/e", "x").await.ephemeral_owner, stat.ephemeral_owner, "{b}");
+    let set = b.set("/e", "x").await;
+    assert!(set.is_ephemeral(), "{b}");
+    let is_same_id = set.ephemeral_owner == stat.ephemeral_owner;
+    assert_eq!(is_same_id, b.subject.shares_session_ids(), "{b}");
     b.delete("/e").await;
     b.ok(other.sync(b.at("")).await);
     assert!(b.ok(other.ephemerals(b.at("")).await).is_empty(), "{b}");

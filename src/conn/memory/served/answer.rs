@@ -13,15 +13,15 @@ use super::super::quorum::MemoryQuorum;
 use super::super::state::State;
 use super::super::transaction::Transaction;
 use super::super::tree::Record;
-use super::{Attached, sasl, watch_event};
+use super::{Attached, sasl};
 use crate::error::{Error, ErrorKind};
 use crate::node::{self, Mode, Perms, Stat, Version};
 use crate::path::ZkPath;
-use crate::watch::EventKind;
 use crate::wire::outbox::{End, Outbox};
-use crate::wire::watches::Kinds;
+use crate::wire::watches::{Kinds, WatchLists};
 use crate::wire::{
-    Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response, xid,
+    Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
+    WatchEvent, raw, xid,
 };
 
 /// The longest time to live: servers store it in five bytes.
@@ -35,8 +35,8 @@ struct Caller {
 
 impl MemoryQuorum {
     /// Answers the payload of a request. The reply is in `out` when this returns.
-    pub(crate) fn answer(&self, from: Attached, mut payload: Bytes, out: &Outbox) {
-        let Some((xid, op)) = read_header(&mut payload) else { return out.end(End::Now) };
+    pub(crate) fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
+        let Ok((xid, op, payload)) = raw::split_request(payload) else { return out.end(End::Now) };
         let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let request = known.map(|op| Request::decode_start(op, payload));
         let mut state = self.state();
@@ -83,23 +83,6 @@ impl MemoryQuorum {
                 out.reply(xid, state.zxid, &result);
             }
         }
-    }
-}
-
-/// The xid and the operation at the start of a request.
-fn read_header(payload: &mut Bytes) -> Option<(i32, i32)> {
-    let head = payload.split_to_checked(8)?;
-    let (xid, op) = head.split_at_checked(4)?;
-    Some((i32::from_be_bytes(xid.try_into().ok()?), i32::from_be_bytes(op.try_into().ok()?)))
-}
-
-trait SplitChecked: Sized {
-    fn split_to_checked(&mut self, at: usize) -> Option<Self>;
-}
-
-impl SplitChecked for Bytes {
-    fn split_to_checked(&mut self, at: usize) -> Option<Bytes> {
-        (self.len() >= at).then(|| self.split_to(at))
     }
 }
 
@@ -246,19 +229,12 @@ impl State {
                 let had = self.served.watches.remove(caller.session, or_root(&path), kinds);
                 had.then_some(Response::RemoveWatches {}).ok_or(ErrorCode::NO_WATCHER)?
             }
-            Request::SetWatches { relative_zxid, data, exist, child } => {
-                self.restore_watches(caller, relative_zxid, data, exist, child)?;
+            Request::SetWatches { .. } => {
+                self.restore_watches(caller, request)?;
                 Response::SetWatches {}
             }
-            Request::SetWatches2 { relative_zxid, data, exist, child, persistent, recursive } => {
-                self.restore_watches(caller, relative_zxid, data, exist, child)?;
-                for (paths, kinds) in
-                    [(persistent, Kinds::PERSISTENT), (recursive, Kinds::RECURSIVE)]
-                {
-                    for path in paths {
-                        self.watch_if(true, caller, &path, kinds)?;
-                    }
-                }
+            Request::SetWatches2 { .. } => {
+                self.restore_watches(caller, request)?;
                 Response::SetWatches2 {}
             }
             Request::SetAcl { path, acl, version } => {
@@ -393,34 +369,15 @@ impl State {
     }
 
     /// Sets the watches of an earlier connection again. Those that have missed a change fire at once.
-    fn restore_watches(
-        &mut self,
-        caller: &Caller,
-        since: i64,
-        data: Vec<String>,
-        exist: Vec<String>,
-        child: Vec<String>,
-    ) -> Result<(), ErrorCode> {
-        let lists: [(Vec<String>, Kinds, MissedEvent); 3] = [
-            (data, Kinds::DATA, |stat, since| match stat {
-                None => Some(EventKind::Deleted),
-                Some(stat) => (stat.mzxid > since).then_some(EventKind::DataChanged),
-            }),
-            (exist, Kinds::DATA, |stat, _| stat.map(|_| EventKind::Created)),
-            (child, Kinds::CHILDREN, |stat, since| match stat {
-                None => Some(EventKind::Deleted),
-                Some(stat) => (stat.pzxid > since).then_some(EventKind::ChildrenChanged),
-            }),
-        ];
-        for (paths, kinds, missed) in lists {
-            for path in paths {
-                match missed(self.tree.get(or_root(&path)).map(Record::stat), since) {
-                    None => self.watch_if(true, caller, &path, kinds)?,
-                    Some(kind) => {
-                        let client = self.served.clients.get(&caller.session);
-                        if let Some(link) = client.and_then(|client| client.link.as_ref()) {
-                            link.out.event(-1, &watch_event(kind, &path));
-                        }
+    fn restore_watches(&mut self, caller: &Caller, request: Request) -> Result<(), ErrorCode> {
+        let (lists, since) = WatchLists::of(request).unwrap_or_default();
+        for (list, path) in lists.into_paths() {
+            match list.missed(self.tree.get(or_root(&path)).map(Record::stat), since) {
+                None => self.watch_if(true, caller, &path, list.kinds())?,
+                Some(kind) => {
+                    let client = self.served.clients.get(&caller.session);
+                    if let Some(link) = client.and_then(|client| client.link.as_ref()) {
+                        link.out.event(-1, &WatchEvent::of(kind, path));
                     }
                 }
             }
@@ -428,9 +385,6 @@ impl State {
         Ok(())
     }
 }
-
-/// A function that returns the event that a watch has missed, given the current stat and the last seen zxid.
-type MissedEvent = fn(Option<Stat>, i64) -> Option<EventKind>;
 
 /// Applies one write request within the transaction `writes`.
 fn apply_write(writes: &mut Transaction<'_>, request: Request) -> Result<Response, ErrorCode> {

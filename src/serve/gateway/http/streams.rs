@@ -119,7 +119,7 @@ pub(super) async fn watch(
     Query(Pattern { pattern }): Query<Pattern>,
 ) -> Reply<Response> {
     let slot = reserve_slot(&app)?;
-    let conn = app.upstream().uncached.clone();
+    let conn = app.source().uncached.clone();
     let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
     let changes = view::watch(conn.clone(), pattern.clone(), ViewOptions::default());
     let batches = changes.map_err(|err| error_reply(&err))?.ready_chunks(MAX_PATHS);
@@ -161,7 +161,7 @@ pub(super) async fn changes(
 ) -> Reply<Response> {
     let slot = reserve_slot(&app)?;
     let path = ZkPath::new(path).map_err(|err: Error| error_reply(&err))?;
-    let upstream = app.upstream();
+    let source = app.source();
     // Events come from the cache's watch of a cell, which starts at its first use. If it starts later, an
     // event names the cell.
     let cells: Vec<ZkPath> = match Cells::cell_of(&path) {
@@ -172,16 +172,16 @@ pub(super) async fn changes(
         }
     };
     let receiver = app.core.changes.subscribe();
-    let started = join_all(cells.iter().map(|cell| upstream.conn.watched(cell)));
+    let started = join_all(cells.iter().map(|cell| source.conn.watched(cell)));
     let _ = tokio::time::timeout(REACHABILITY_TIMEOUT, started).await;
     let (watched, unwatched): (Vec<_>, Vec<_>) =
-        cells.into_iter().partition(|cell| upstream.conn.is_watched(cell));
+        cells.into_iter().partition(|cell| source.conn.is_watched(cell));
     let first = if unwatched.is_empty() { vec![path.clone()] } else { watched };
     let first = stream::iter(Some(first).filter(|paths| !paths.is_empty()));
     let later = stream::unfold(receiver, move |mut receiver| {
-        // The closure holds the slot and the upstream. An unused upstream would be dropped with its watches.
-        let _ = (&slot, Arc::strong_count(&upstream));
-        let (path, conn) = (path.clone(), upstream.uncached.clone());
+        // The closure holds the slot and the source. An unused source would be dropped with its watches.
+        let _ = (&slot, Arc::strong_count(&source));
+        let (path, conn) = (path.clone(), source.uncached.clone());
         async move {
             let mut changed = BTreeSet::new();
             let concerns = |one: &ZkPath| one.is_in(&path) || path.is_in(one);

@@ -32,7 +32,7 @@ impl Expected {
     /// ZooKeeper cannot make a write depend on `czxid`, so one round trip remains unguarded.
     async fn check_czxid(&self, app: &AppState, path: &str) -> Result<(), Error> {
         let Some(czxid) = self.czxid else { return Ok(()) };
-        let conn = app.upstream().uncached.clone();
+        let conn = app.source().uncached.clone();
         conn.sync(path).await?;
         match conn.exists(path).await? {
             Some(stat) if stat.czxid == czxid => Ok(()),
@@ -52,7 +52,7 @@ pub(super) async fn put(
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
     expected.check_czxid(&app, &path).await.map_err(|err| error_reply(&err))?;
-    let conn = &app.upstream().conn;
+    let conn = &app.source().conn;
     let stat = match expected.version {
         Some(_) => conn.set(&path, body, expected.version()).await,
         None => conn.create(&path, body, Mode::Persistent).await.map(|created| created.1),
@@ -68,6 +68,6 @@ pub(super) async fn delete(
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
     expected.check_czxid(&app, &path).await.map_err(|err| error_reply(&err))?;
-    let deleted = app.upstream().conn.delete(&path, expected.version()).await;
+    let deleted = app.source().conn.delete(&path, expected.version()).await;
     deleted.map(|()| Json(json!({ "path": path }))).map_err(|err| error_reply(&err))
 }

@@ -1,0 +1,72 @@
+//! What a proxy needs to relay frames to a replicated cell: its primary, and confirmation of writes.
+
+use std::sync::Arc;
+
+use super::nodes::Term;
+use super::{GlobalConn, until};
+use crate::deadline::Deadline;
+use crate::error::{Error, ErrorKind};
+use crate::path::ZkPath;
+use crate::request::{Op, Request};
+
+/// The primary of a replicated cell, until the next promotion.
+#[derive(Clone)]
+pub(crate) struct Primary {
+    conn: Arc<GlobalConn>,
+    /// The position of the primary in the list of ensembles.
+    pub(crate) index: usize,
+    term: Term,
+}
+
+impl Primary {
+    /// Waits until `conn` has verified a primary.
+    pub(crate) async fn of(conn: &Arc<GlobalConn>) -> Primary {
+        conn.0.start();
+        let route = conn.0.next_route().await;
+        Primary { conn: conn.clone(), index: route.index, term: route.identity.term }
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.term.epoch
+    }
+
+    /// Waits until another primary has been promoted.
+    pub(crate) async fn replaced(&self) {
+        let route = &self.conn.0.route;
+        until(route, |now| now.as_ref().filter(|it| it.identity.term != self.term).map(drop)).await;
+    }
+
+    /// Confirms the writes that another session has made on this primary so far. `paths` are the persistent
+    /// nodes among them.
+    ///
+    /// # Errors
+    ///
+    /// `WrongQuorum` if the primary is sealed or replaced, and `NotReplicated` if too few replicas have `paths`
+    /// at the deadline.
+    pub(crate) async fn confirm(
+        self,
+        mut paths: Vec<ZkPath>,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        let shared = &self.conn.0;
+        let route = tokio::time::timeout(deadline.remaining(), shared.next_route()).await;
+        let route =
+            route.ok().filter(|it| it.identity.term == self.term && it.identity.sealed.is_none());
+        let Some(route) = route else {
+            return Err(shared.error(ErrorKind::WrongQuorum, "the primary is sealed or replaced"));
+        };
+        paths.retain(|path| shared.options.is_replicated(path));
+        let request = Request {
+            deadline,
+            session: Some(route.session.id()),
+            ..Request::new(Op::Sync, shared.options.home.clone())
+        };
+        // This write is guarded, so it fails if the primary was sealed before.
+        let zxid = shared.announce(&route, &request, &paths).await?;
+        let required = match shared.options.required(route.identity.members.len()) {
+            own if own == 0 || paths.is_empty() => 0,
+            own => own.max(route.identity.require),
+        };
+        shared.wait_for((self.term, zxid), &paths, |have| have.len() >= required, deadline).await
+    }
+}

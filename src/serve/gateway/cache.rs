@@ -1,0 +1,433 @@
+//! The cache of a shared link, and the watches of the clients that use it.
+//!
+//! Rule 6: an entry is kept only while the link has a data watch and a child watch on its node, so any change
+//! removes it. What no event reports, such as a changed ACL, is found by reading the node again.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+
+use super::peer::{Mail, Peer};
+use crate::deadline::Deadline;
+use crate::node::Stat;
+use crate::path::ZkPath;
+use crate::watch::EventKind;
+use crate::wire::ErrorCode;
+use crate::wire::watches::{Kinds, List, Watches};
+
+/// The memory that a node takes besides its path and its data, in bytes.
+const NODE_OVERHEAD: usize = 400;
+
+/// What a read returns besides the stat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    Stat,
+    Data,
+    Children,
+}
+
+/// The watch that a read leaves.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Wanted {
+    NoWatch,
+    Watch,
+    /// A watch of an earlier connection, which has seen everything up to this zxid.
+    Restored(List, i64),
+}
+
+/// A client, and the spelling of the cell in its request. A watch belongs to both.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reader {
+    pub(super) key: i64,
+    pub(super) spelling: usize,
+}
+
+impl Reader {
+    fn id(self) -> i64 {
+        self.key * 2 + i64::from(self.spelling > 0)
+    }
+
+    fn of(id: i64) -> Reader {
+        Reader { key: id / 2, spelling: usize::from(id % 2 == 1) }
+    }
+
+    fn all(key: i64) -> [Reader; 2] {
+        [0, 1].map(|spelling| Reader { key, spelling })
+    }
+}
+
+/// The result of a read.
+#[derive(Clone)]
+pub(super) struct Found {
+    /// The position of the link. The client's mail has all events up to it.
+    pub(super) zxid: i64,
+    /// The encoded data or list of children, and the stat.
+    pub(super) result: Result<(Bytes, Stat), ErrorCode>,
+}
+
+/// Which entries are new enough for a read.
+#[derive(Clone, Copy)]
+pub(super) struct Freshness {
+    pub(super) after: Deadline,
+    /// The number of the link's reply to the client's last `sync`.
+    pub(super) after_reply: u64,
+}
+
+/// A node that clients read or watch.
+struct Node {
+    /// The stat at the last fetch, which is what watchers have seen. `None` if the node was missing.
+    stat: Option<Stat>,
+    entry: Option<Entry>,
+    /// The time and the number of the last fetch's reply.
+    fetched: (Deadline, u64),
+    /// The link's own watches on the node.
+    armed: Kinds,
+    /// For each `Part` that is being fetched, the clients that wait for it.
+    fetches: [Option<Vec<(Reader, Wanted)>>; 3],
+    /// What the node counts in the budget; 0 if it is not in `Cache::by_age`.
+    weight: usize,
+}
+
+/// The parts of a node that are current. Its stat always is.
+#[derive(Default)]
+struct Entry {
+    data: Option<Bytes>,
+    children: Option<Bytes>,
+}
+
+impl Node {
+    fn fetch(&mut self, part: Part) -> &mut Option<Vec<(Reader, Wanted)>> {
+        let [stat, data, children] = &mut self.fetches;
+        match part {
+            Part::Stat => stat,
+            Part::Data => data,
+            Part::Children => children,
+        }
+    }
+
+    fn is_fetching(&self) -> bool {
+        self.fetches.iter().any(Option::is_some)
+    }
+}
+
+/// A client that uses the cell.
+struct Subscriber {
+    peer: Arc<Peer>,
+    /// The index of the cell among the client's routes.
+    route: usize,
+    has_own_link: bool,
+}
+
+/// The nodes and the clients of one cell.
+pub(super) struct Cache {
+    nodes: HashMap<Arc<str>, Node>,
+    /// The nodes that count in the budget, by the number of their last fetch's reply.
+    by_age: BTreeMap<u64, Arc<str>>,
+    watches: Watches,
+    subscribers: HashMap<i64, Subscriber>,
+    bytes: u64,
+    /// The bytes of all caches of the gateway.
+    total: Arc<AtomicU64>,
+}
+
+impl Cache {
+    pub(super) fn new(total: Arc<AtomicU64>) -> Self {
+        let (nodes, by_age, watches, subscribers) = Default::default();
+        Cache { nodes, by_age, watches, subscribers, bytes: 0, total }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the cached result of a read, if there is a fresh one.
+    pub(super) fn get(
+        &self,
+        path: &str,
+        part: Part,
+        fresh: Freshness,
+    ) -> Option<Result<(Bytes, Stat), ErrorCode>> {
+        let node = self.nodes.get(path)?;
+        let (at, number) = node.fetched;
+        let entry =
+            node.entry.as_ref().filter(|_| at > fresh.after && number > fresh.after_reply)?;
+        let Some(stat) = node.stat else { return Some(Err(ErrorCode::NO_NODE)) };
+        let body = match part {
+            Part::Stat => Bytes::new(),
+            Part::Data => entry.data.clone()?,
+            Part::Children => entry.children.clone()?,
+        };
+        Some(Ok((body, stat)))
+    }
+
+    /// Registers the watch that a read with `result` leaves, as a server does.
+    pub(super) fn watch(
+        &mut self,
+        (reader, wanted): (Reader, Wanted),
+        (path, part): (&str, Part),
+        result: &Result<(Bytes, Stat), ErrorCode>,
+    ) {
+        let stat = match result {
+            Ok((_, stat)) => Ok(Some(*stat)),
+            Err(ErrorCode::NO_NODE) => Ok(None),
+            Err(code) => Err(*code),
+        };
+        match (wanted, stat, part) {
+            (Wanted::Watch, Ok(_), Part::Stat) | (Wanted::Watch, Ok(Some(_)), Part::Data) => {
+                self.watches.add(reader.id(), path, Kinds::DATA);
+            }
+            (Wanted::Watch, Ok(Some(_)), Part::Children) => {
+                self.watches.add(reader.id(), path, Kinds::CHILDREN);
+            }
+            (Wanted::Restored(list, since), stat, _) => {
+                // A node that may not be read counts as changed: a spurious event is allowed, a lost one is not.
+                let changed = Stat { mzxid: i64::MAX, pzxid: i64::MAX, ..Stat::default() };
+                match list.missed(stat.unwrap_or(Some(changed)), since) {
+                    Some(kind) => self.notify(reader, kind, -1, &path.into()),
+                    None => self.watches.add(reader.id(), path, list.kinds()),
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Notes that `waiter` needs a fetch. Returns the path if none is in flight, and the caller must send it.
+    pub(super) fn begin_fetch(
+        &mut self,
+        path: &str,
+        part: Part,
+        waiter: Option<(Reader, Wanted)>,
+    ) -> Option<Arc<str>> {
+        let path = self.nodes.get_key_value(path).map_or_else(|| path.into(), |it| it.0.clone());
+        let node = self.nodes.entry(path.clone()).or_insert_with(|| Node {
+            stat: None,
+            entry: None,
+            fetched: (Deadline::now(), 0),
+            armed: Kinds::NONE,
+            fetches: Default::default(),
+            weight: 0,
+        });
+        let is_new = node.fetch(part).is_none();
+        node.fetch(part).get_or_insert_default().extend(waiter);
+        is_new.then_some(path)
+    }
+
+    /// Notes that the link has set watches on `path`.
+    pub(super) fn arm(&mut self, path: &str, kinds: Kinds) {
+        if let Some(node) = self.nodes.get_mut(path) {
+            node.armed = node.armed.with(kinds);
+        }
+    }
+
+    /// Takes the result of a fetch, which came in the link's reply `number`. Those who wait get it in any case.
+    pub(super) fn finish_fetch(&mut self, path: &Arc<str>, part: Part, found: &Found, number: u64) {
+        self.unweigh(path);
+        let Some(node) = self.nodes.get_mut(path) else { return };
+        let (waiters, seen) = (node.fetch(part).take().unwrap_or_default(), node.stat);
+        let mut entry = node.entry.take();
+        node.fetched = (Deadline::now(), number);
+        if let Ok(_) | Err(ErrorCode::NO_NODE) = found.result {
+            node.stat = found.result.as_ref().ok().map(|(_, stat)| *stat);
+            entry = entry.filter(|_| node.stat == seen).or_else(|| Some(Entry::default()));
+            // A copy, so that the entry does not keep the link's whole buffer alive.
+            let body = || found.result.as_ref().ok().map(|(body, _)| Bytes::copy_from_slice(body));
+            match (&mut entry, part) {
+                (Some(entry), Part::Data) => entry.data = body(),
+                (Some(entry), Part::Children) => entry.children = body(),
+                _ => {}
+            }
+            let is_armed = node.armed.has(Kinds::DATA)
+                && (node.stat.is_none() || node.armed.has(Kinds::CHILDREN));
+            // Servers read an empty path as the root, but send no events for it.
+            node.entry = entry.filter(|_| is_armed && ZkPath::new(path).is_ok());
+        }
+        let parts = node.entry.iter().flat_map(|entry| [&entry.data, &entry.children]).flatten();
+        node.weight = NODE_OVERHEAD + path.len() + parts.map(Bytes::len).sum::<usize>();
+        let (now, weight) = (node.stat, node.weight as u64);
+        self.by_age.insert(number, path.clone());
+        self.bytes += weight;
+        self.total.fetch_add(weight, Ordering::Relaxed);
+        self.fire_missed(path, seen, now);
+        for waiter in waiters {
+            if let Some(peer) = self.subscribers.get(&waiter.0.key).map(|it| it.peer.clone()) {
+                self.watch(waiter, (path, part), &found.result);
+                peer.post(Mail::Found(found.clone()));
+            }
+        }
+    }
+
+    /// Fires the watches that have missed a change from `seen` to `now`.
+    fn fire_missed(&mut self, path: &Arc<str>, seen: Option<Stat>, now: Option<Stat>) {
+        let missed = match (seen, now) {
+            (None, None) => [None, None],
+            (None, Some(_)) => [Some(EventKind::Created), None],
+            (Some(seen), Some(now)) if seen.czxid == now.czxid => [
+                (seen.mzxid != now.mzxid).then_some(EventKind::DataChanged),
+                (seen.pzxid != now.pzxid).then_some(EventKind::ChildrenChanged),
+            ],
+            (Some(_), _) => [Some(EventKind::Deleted), None],
+        };
+        missed.into_iter().flatten().for_each(|kind| self.fire(path, kind, -1));
+    }
+
+    /// Applies an event of the link.
+    pub(super) fn apply(&mut self, path: &Arc<str>, kind: EventKind, zxid: i64) {
+        let Some(node) = self.nodes.get_mut(path) else { return };
+        // Setting a child watch on a missing node produces this event, too.
+        let was_missing = kind == EventKind::Deleted && node.stat.is_none();
+        if was_missing && node.entry.is_some() {
+            return;
+        }
+        node.entry = None;
+        node.armed = node.armed.without(match kind {
+            EventKind::ChildrenChanged => Kinds::CHILDREN,
+            EventKind::Deleted => Kinds::ANY,
+            _ => Kinds::DATA,
+        });
+        if !was_missing {
+            self.fire(path, kind, zxid);
+        }
+    }
+
+    fn fire(&mut self, path: &Arc<str>, kind: EventKind, zxid: i64) {
+        for id in self.watches.fire(path, kind) {
+            self.notify(Reader::of(id), kind, zxid, path);
+        }
+    }
+
+    fn notify(&self, reader: Reader, kind: EventKind, zxid: i64, path: &Arc<str>) {
+        if let Some(Subscriber { peer, route, .. }) = self.subscribers.get(&reader.key) {
+            let (route, spelling, path) = (*route, reader.spelling, path.clone());
+            peer.post(Mail::Event { route, spelling, kind, zxid, path });
+        }
+    }
+
+    /// Takes a node out of the budget.
+    fn unweigh(&mut self, path: &str) {
+        let Some(node) = self.nodes.get_mut(path).filter(|node| node.weight > 0) else { return };
+        let weight = std::mem::take(&mut node.weight) as u64;
+        self.by_age.remove(&node.fetched.1);
+        self.bytes -= weight;
+        self.total.fetch_sub(weight, Ordering::Relaxed);
+    }
+
+    /// Drops the entry of `path`, and the node if no client needs it. Returns whether the link's watches on
+    /// it should be removed.
+    pub(super) fn evict(&mut self, path: &str) -> bool {
+        self.unweigh(path);
+        let Some(node) = self.nodes.get_mut(path) else { return false };
+        node.entry = None;
+        if node.is_fetching() || self.watches.is_watched(path) {
+            return false;
+        }
+        self.nodes.remove(path).is_some_and(|node| node.armed != Kinds::NONE)
+    }
+
+    pub(super) fn oldest(&self) -> Option<Arc<str>> {
+        self.by_age.values().next().cloned()
+    }
+
+    /// Returns the watched nodes that were fetched before `refresh`, and the others that are of no use since
+    /// `expiry`.
+    pub(super) fn due(&self, refresh: Deadline, expiry: Deadline) -> [Vec<Arc<str>>; 2] {
+        let (mut watched, mut unused) = (Vec::new(), Vec::new());
+        for (path, node) in &self.nodes {
+            let at = node.fetched.0;
+            if (at > refresh.max(expiry) && node.weight > 0) || node.is_fetching() {
+                continue;
+            }
+            if self.watches.is_watched(path) {
+                watched.extend((at <= refresh).then(|| path.clone()));
+            } else if at <= expiry || node.weight == 0 {
+                unused.push(path.clone());
+            }
+        }
+        [watched, unused]
+    }
+
+    /// Forgets all that depends on the old link. Returns the watched nodes.
+    pub(super) fn clear(&mut self) -> Vec<Arc<str>> {
+        self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        self.by_age.clear();
+        self.nodes.retain(|path, node| {
+            (node.entry, node.armed, node.weight) = (None, Kinds::NONE, 0);
+            node.fetches = Default::default();
+            self.watches.is_watched(path)
+        });
+        self.nodes.keys().cloned().collect()
+    }
+
+    pub(super) fn subscribe(&mut self, peer: &Arc<Peer>, route: usize) {
+        let subscriber = Subscriber { peer: peer.clone(), route, has_own_link: false };
+        self.subscribers.insert(peer.key, subscriber);
+    }
+
+    pub(super) fn unsubscribe(&mut self, key: i64) {
+        self.detach(key);
+        self.subscribers.remove(&key);
+    }
+
+    /// Removes and returns the watches of a client that has its own link from now on.
+    pub(super) fn detach(&mut self, key: i64) -> Vec<(usize, List, Arc<str>)> {
+        if let Some(subscriber) = self.subscribers.get_mut(&key) {
+            subscriber.has_own_link = true;
+        }
+        let mut taken = Vec::new();
+        for reader in Reader::all(key) {
+            for (path, kinds) in self.watches.end(reader.id()) {
+                let exists = self.nodes.get(&path).is_some_and(|node| node.stat.is_some());
+                let lists = [if exists { List::Data } else { List::Exist }, List::Child];
+                let lists = lists.into_iter().filter(|list| kinds.has(list.kinds()));
+                taken.extend(lists.map(|list| (reader.spelling, list, path.clone())));
+            }
+        }
+        taken
+    }
+
+    /// Returns whether `reader` has such a watch. With `remove`, it is removed.
+    pub(super) fn has_watch(
+        &mut self,
+        reader: Reader,
+        path: &str,
+        kinds: Kinds,
+        remove: Kinds,
+    ) -> bool {
+        let has = self.watches.has(reader.id(), path, kinds);
+        self.watches.remove(reader.id(), path, remove);
+        has
+    }
+
+    /// Returns the number of watched paths of one client, or of all.
+    pub(super) fn watch_count(&self, key: Option<i64>) -> usize {
+        let of = |key| Reader::all(key).iter().map(|it| self.watches.count_of(it.id())).sum();
+        key.map_or_else(|| self.watches.count(), of)
+    }
+
+    pub(super) fn peer(&self, key: i64) -> Option<&Peer> {
+        self.subscribers.get(&key).map(|subscriber| &*subscriber.peer)
+    }
+
+    pub(super) fn announce_link_change(&self) {
+        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkChanged(it.route)));
+    }
+
+    pub(super) fn cut_all(&self) {
+        self.subscribers.values().for_each(|subscriber| subscriber.peer.cut());
+    }
+
+    /// Disconnects the newest client that has its own link.
+    pub(super) fn cut_one_link(&self) {
+        let linked = self.subscribers.values().filter(|it| it.has_own_link && !it.peer.is_cut());
+        if let Some(newest) = linked.max_by_key(|subscriber| subscriber.peer.key) {
+            newest.peer.cut();
+        }
+    }
+}
+
+impl Drop for Cache {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}

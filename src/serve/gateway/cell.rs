@@ -1,0 +1,544 @@
+//! The cells behind a gateway. Each has an `Upstream`, and a task that keeps its shared link connected.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use super::link::{Dialer, Link, Refusal, handshake};
+use super::options::Rule;
+use super::paths::Mount;
+use super::peer::Peer;
+use super::record::{DIRECTORY, Tag};
+use super::shared::{Phase, SharedLink};
+use super::{Warnings, lock};
+use crate::backoff::Backoff;
+use crate::cells::{Address, CellConfig, Cells};
+use crate::conn::cached::CacheOptions;
+use crate::conn::global::Primary;
+use crate::conn::zk::servers::Servers;
+use crate::conn::{Conn, ConnExt as _, dialer};
+use crate::deadline::Deadline;
+use crate::error::{Error, ErrorKind, if_exists};
+use crate::node::{Acl, CreateOptions, Mode, Perms};
+use crate::path::{CellName, ZkPath};
+use crate::serve::{Limits, Shared};
+use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
+
+/// How often a cell that enforces authentication is probed, and how many probes pass before an anonymous
+/// session is tried again.
+const PROBES: (Duration, usize) = (Duration::from_secs(2), 30);
+
+/// How long the result of an attempt to create the records' directory is reused.
+const DIRECTORY_RETRY: Duration = Duration::from_secs(2);
+
+/// What all cells of a gateway have in common.
+pub(super) struct Settings {
+    pub(super) cache: CacheOptions,
+    /// The longest session timeout that the gateway grants.
+    pub(super) max_timeout: Duration,
+    pub(super) local: Option<CellName>,
+    pub(super) broken_rule: Option<u8>,
+    /// The bytes of all caches.
+    pub(super) cached_bytes: Arc<AtomicU64>,
+    pub(super) upstreams: Mutex<Vec<Weak<Upstream>>>,
+    /// The file descriptors for clients and their links. The rest is kept for the shared links.
+    pub(super) files: Arc<Semaphore>,
+    /// The number of links that belong to one client.
+    pub(super) dedicated: AtomicUsize,
+    pub(super) warnings: Warnings,
+}
+
+impl Settings {
+    /// Whether the gateway follows `rule`. Only tests of the tests turn one off.
+    pub(super) fn keeps(&self, rule: Rule) -> bool {
+        self.broken_rule != Some(rule as u8)
+    }
+
+    /// Evicts entries from the largest cache until all caches fit their budget.
+    pub(super) fn trim_caches(&self) {
+        let fits = || self.cached_bytes.load(Ordering::Relaxed) <= self.cache.max_bytes;
+        while !fits() {
+            let all: Vec<_> = lock(&self.upstreams).iter().filter_map(Weak::upgrade).collect();
+            let largest = all.iter().max_by_key(|it| it.shared.with_cache(|cache| cache.bytes()));
+            if !largest.is_some_and(|largest| largest.shared.evict_until(fits)) {
+                return;
+            }
+        }
+    }
+}
+
+/// The right to keep a link for one client.
+pub(super) struct LinkPermit {
+    _file: OwnedSemaphorePermit,
+    settings: Arc<Settings>,
+}
+
+impl Drop for LinkPermit {
+    fn drop(&mut self) {
+        self.settings.dedicated.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A configured cell. Dropping it disconnects the cell's clients.
+pub(super) struct Cell {
+    pub(super) config: CellConfig,
+    /// A promotion replaces the upstream.
+    current: Arc<Mutex<Arc<Upstream>>>,
+    task: AbortHandle,
+}
+
+impl Cell {
+    /// Starts to connect to the cell.
+    pub(super) fn start(config: CellConfig, settings: &Arc<Settings>) -> Result<Cell, Error> {
+        let first = Upstream::new(config.clone(), None, settings)?;
+        let current = Arc::new(Mutex::new(first.clone()));
+        let task = match &config.address {
+            Address::Replicated(_) => {
+                let (global, _) = dialer::replicated(&config, None, |_| {})?;
+                tokio::spawn(follow_primary(Arc::new(global), current.clone()))
+            }
+            _ => tokio::spawn(async move { first.run().await }),
+        };
+        Ok(Cell { config, current, task: task.abort_handle() })
+    }
+
+    pub(super) fn upstream(&self) -> Arc<Upstream> {
+        lock(&self.current).clone()
+    }
+}
+
+impl Drop for Cell {
+    fn drop(&mut self) {
+        self.task.abort();
+        self.upstream().shared.retire();
+    }
+}
+
+/// Keeps `current` connected to the primary of a replicated cell.
+async fn follow_primary(
+    global: Arc<crate::conn::global::GlobalConn>,
+    current: Arc<Mutex<Arc<Upstream>>>,
+) {
+    let first = lock(&current).clone();
+    let Address::Replicated(replicas) = &first.config.address else { return };
+    loop {
+        let primary = Primary::of(&global).await;
+        let Some(address) = replicas.quorums.get(primary.index).cloned() else { return };
+        let config = CellConfig { address, replica: primary.index, ..first.config.clone() };
+        let Ok(upstream) = Upstream::new(config, Some(primary.clone()), &first.settings) else {
+            return;
+        };
+        std::mem::replace(&mut *lock(&current), upstream.clone()).shared.retire();
+        tokio::select! {
+            () = upstream.run() => {}
+            () = primary.replaced() => {}
+        }
+    }
+}
+
+/// The ensemble that serves a cell.
+pub(super) struct Upstream {
+    pub(super) config: CellConfig,
+    pub(super) tag: Tag,
+    /// The cell at `/zk/<cell>`.
+    pub(super) in_tree: Arc<Mount>,
+    /// The cell at `/`.
+    pub(super) as_root: Arc<Mount>,
+    pub(super) shared: SharedLink,
+    /// The chroot of the address; empty if there is none.
+    chroot: String,
+    dialer: Dialer,
+    primary: Option<Primary>,
+    settings: Arc<Settings>,
+    /// The longest session timeout that the cell grants, in milliseconds.
+    max_timeout: AtomicU64,
+    /// Set while the shared link finds all servers full. Clients then get no new links.
+    is_reserved: AtomicBool,
+    /// Since when no link could be opened for a client.
+    refusing_since: Mutex<Option<Deadline>>,
+    /// The subjects of the gateway's certificate, as the servers spell them.
+    subjects: Mutex<Option<Vec<String>>>,
+    has_root: OnceCell<()>,
+    /// The last attempt to create the records' directory, and whether the cell was reachable.
+    directory: tokio::sync::Mutex<Option<(Deadline, bool)>>,
+    /// A connection with the configured credentials. It reads records if the cell enforces authentication.
+    authenticated: OnceCell<Arc<dyn Conn>>,
+}
+
+/// Keeps a client on the list of a cell's clients.
+pub(super) struct Subscription(Arc<Upstream>, i64);
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.0.shared.with_cache(|cache| cache.unsubscribe(self.1));
+    }
+}
+
+/// The cell cannot be reached.
+pub(super) struct Unavailable;
+
+/// The result of looking for a record.
+#[derive(Default)]
+pub(super) struct Lookup {
+    pub(super) data: Option<Bytes>,
+    /// The number of the shared link's reply.
+    pub(super) number: u64,
+}
+
+impl Upstream {
+    fn new(
+        config: CellConfig,
+        primary: Option<Primary>,
+        settings: &Arc<Settings>,
+    ) -> Result<Arc<Upstream>, Error> {
+        let (dialer, chroot) = match &config.address {
+            Address::Zk(hosts) => {
+                (Dialer::Servers(Servers::new(hosts, config.tls.clone())), hosts.chroot().as_str())
+            }
+            Address::Memory(file) => {
+                let quorum = dialer::memory_quorum(&config, file.as_deref())?;
+                let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
+                (Dialer::Memory(Shared::new(quorum, Limits { frame, ..Limits::default() })), "")
+            }
+            Address::Replicated(_) => (Dialer::NoPrimary, ""),
+        };
+        let chroot = chroot.trim_end_matches('/').to_string();
+        let root = format!("{chroot}{}", config.mount().to());
+        let is_local = settings.local.as_ref() == Some(&config.name);
+        let names = [config.name.clone()].into_iter().chain(is_local.then(CellName::local));
+        let names = names.map(|name| Cells::path_of(&name).as_str().to_string());
+        let upstream = Arc::new(Upstream {
+            tag: Tag::of(config.name.as_str(), primary.as_ref().map_or(0, Primary::epoch)),
+            in_tree: Mount::new(names.collect(), &root),
+            as_root: Mount::new(vec![String::new()], &root),
+            shared: SharedLink::new(settings.clone()),
+            max_timeout: AtomicU64::new(u64::MAX),
+            is_reserved: AtomicBool::new(false),
+            refusing_since: Mutex::default(),
+            subjects: Mutex::default(),
+            has_root: OnceCell::new(),
+            directory: tokio::sync::Mutex::default(),
+            authenticated: OnceCell::new(),
+            settings: settings.clone(),
+            chroot,
+            dialer,
+            primary,
+            config,
+        });
+        let mut all = lock(&settings.upstreams);
+        all.retain(|known| known.strong_count() > 0);
+        all.push(Arc::downgrade(&upstream));
+        Ok(upstream)
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.config.name.as_str()
+    }
+
+    pub(super) fn warn(&self, text: impl std::fmt::Display) {
+        self.settings.warnings.emit(format!("{}: {text}", self.name()));
+    }
+
+    pub(super) fn subscribe(self: &Arc<Self>, peer: &Arc<Peer>, route: usize) -> Subscription {
+        self.shared.subscribe(peer, route);
+        Subscription(self.clone(), peer.key)
+    }
+
+    pub(super) fn is_enforcing(&self) -> bool {
+        self.shared.status().phase == Phase::Enforcing
+    }
+
+    /// Returns for how long the cell has been of no use to clients that need their own link.
+    pub(super) fn down_for(&self) -> Duration {
+        let since = [self.shared.status().down_since(), *lock(&self.refusing_since)];
+        since.into_iter().flatten().min().map(Deadline::elapsed).unwrap_or_default()
+    }
+
+    pub(super) fn max_timeout(&self) -> Duration {
+        Duration::from_millis(self.max_timeout.load(Ordering::Relaxed))
+    }
+
+    /// Notes that a server has granted no more than `timeout`.
+    pub(super) fn set_max_timeout(&self, timeout: Duration) {
+        self.max_timeout
+            .store(timeout.as_millis().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    pub(super) fn has_certificate(&self) -> bool {
+        self.config.tls.as_ref().is_some_and(|tls| tls.cert.is_some())
+    }
+
+    /// Whether the `x509` identity `id` may be the gateway's. Servers before 3.7 cannot tell.
+    pub(super) fn may_be_own_subject(&self, id: &str) -> bool {
+        lock(&self.subjects).as_ref().is_none_or(|own| own.iter().any(|subject| subject == id))
+    }
+
+    /// Opens a link for one client.
+    pub(super) async fn open(
+        &self,
+        request: &ConnectRequest,
+        deadline: Deadline,
+    ) -> Result<(Link, LinkPermit), Refusal> {
+        let opened = match self.settings.files.clone().try_acquire_owned() {
+            Ok(file) if !self.is_reserved.load(Ordering::Relaxed) => {
+                self.dial(request, deadline).await.map(|link| (link, file))
+            }
+            Ok(_) => Err(Refusal { why: "the shared link goes first".into(), is_full: true }),
+            Err(_) => {
+                self.warn("too many open files for another link; raise the limit (ulimit -n)");
+                Err(Refusal { why: "too many open files".into(), is_full: true })
+            }
+        };
+        let mut since = lock(&self.refusing_since);
+        *since = opened.is_err().then(|| since.unwrap_or_else(Deadline::now));
+        let (link, _file) = opened?;
+        self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
+        Ok((link, LinkPermit { _file, settings: self.settings.clone() }))
+    }
+
+    async fn dial(&self, request: &ConnectRequest, deadline: Deadline) -> Result<Link, Refusal> {
+        self.dialer.open(request, deadline, |why| self.warn(why)).await
+    }
+
+    /// Runs for as long as this ensemble serves the cell.
+    async fn run(&self) {
+        match &self.dialer {
+            Dialer::Memory(shared) => tokio::select! {
+                () = self.keep_shared_link() => {}
+                () = shared.expire_sessions(Duration::from_secs(1)) => {}
+            },
+            _ => self.keep_shared_link().await,
+        }
+    }
+
+    async fn keep_shared_link(&self) {
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+        loop {
+            let connected = self.connect_shared_link().await;
+            let is_full = connected.as_ref().is_err_and(|refusal| refusal.is_full);
+            self.is_reserved.store(is_full, Ordering::Relaxed);
+            match connected {
+                Ok(Some((link, zxid))) => {
+                    backoff.reset();
+                    *lock(&self.refusing_since) = None;
+                    let err = self.shared.serve(link, zxid).await;
+                    self.warn(format_args!("the shared link broke ({err}); reconnecting"));
+                }
+                Ok(None) => {
+                    self.shared.set_enforcing();
+                    if !self.stays_up().await {
+                        self.shared.set_down();
+                    }
+                }
+                Err(refusal) => {
+                    self.shared.set_down();
+                    self.warn(format_args!("no server reached ({}); still trying", refusal.why));
+                    if is_full {
+                        self.shared.with_cache(|cache| cache.cut_one_link());
+                    }
+                }
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Returns a link and its server's zxid after a `sync`, or `None` if the cell enforces authentication.
+    async fn connect_shared_link(&self) -> Result<Option<(Link, i64)>, Refusal> {
+        let deadline = Deadline::after(Deadline::DEFAULT);
+        if self.has_certificate() {
+            *lock(&self.subjects) = self.ask_subjects(deadline).await;
+        }
+        // Rule 5: asking for much shows what the cell grants.
+        let mut link = self.dial(&handshake(self.settings.max_timeout, None), deadline).await?;
+        let refusal = |why: &str| Refusal { why: why.into(), is_full: false };
+        if link.timeout().is_zero() {
+            return Err(refusal("the server refused a new session"));
+        }
+        self.set_max_timeout(link.timeout());
+        match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
+            Ok(Ok(reply)) if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => Ok(None),
+            Ok(Ok(reply)) if reply.code == ErrorCode::OK => Ok(Some((link, reply.zxid))),
+            _ => Err(refusal("the server did not complete a sync")),
+        }
+    }
+
+    /// Probes a cell without a shared link for a while. Returns whether it was up all the time.
+    async fn stays_up(&self) -> bool {
+        for _ in 0..PROBES.1 {
+            sleep(PROBES.0).await;
+            if !self.dialer.is_serving(PROBES.0 * 2).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Sends `requests` in a short anonymous session, and returns the result of the last one.
+    async fn call_once(
+        &self,
+        requests: &[Request],
+        deadline: Deadline,
+    ) -> Option<Result<Response, ErrorCode>> {
+        let calls = async {
+            let mut link = self.dial(&handshake(Deadline::DEFAULT, None), deadline).await.ok()?;
+            let mut last = None;
+            for request in requests {
+                last =
+                    link.call(request).await.ok().map(|reply| reply.decode(request.op())).or(last);
+            }
+            // Otherwise the session expires.
+            let _ = link.call(&Request::CloseSession {}).await;
+            last
+        };
+        timeout(deadline.remaining(), calls).await.ok()?
+    }
+
+    async fn ask_subjects(&self, deadline: Deadline) -> Option<Vec<String>> {
+        let reply = self.call_once(&[Request::WhoAmI {}], deadline).await?;
+        let Ok(Response::WhoAmI { identities }) = reply else { return None };
+        let own = identities.into_iter().filter(|identity| identity.scheme == "x509");
+        Some(own.map(|identity| identity.user.unwrap_or_default()).collect())
+    }
+
+    /// Returns the requests that create the cell's root on an empty ensemble, the root last.
+    ///
+    /// A missing chroot is not created, because it may be a typing error.
+    pub(super) fn root_creates(&self) -> Vec<Request> {
+        let mut path = self.chroot.clone();
+        let mount = self.config.mount();
+        let create = |name| {
+            path = format!("{path}/{name}");
+            let acl = Some(Acl::open().into_iter().map(Into::into).collect());
+            Request::Create { path: path.clone(), data: Some(Bytes::new()), acl, flags: 0 }
+        };
+        mount.to().components().map(create).collect()
+    }
+
+    /// Creates the cell's root once, if it is missing and anyone may create it. Clients of a cell port cannot.
+    pub(super) async fn ensure_root(&self, deadline: Deadline) {
+        let ensure = async || {
+            let creates = self.root_creates();
+            let Some(path) = creates.last().and_then(Request::path) else { return Ok(()) };
+            if self.is_enforcing() {
+                return Ok(());
+            }
+            let exists = Request::Exists { path: path.into(), watch: false };
+            let found = self.shared.call(&[exists], Deadline::now()).await.ok_or(Unavailable)?;
+            if found.reply.code == ErrorCode::NO_NODE {
+                self.call_once(&creates, deadline).await.ok_or(Unavailable).map(drop)?;
+            }
+            Ok::<(), Unavailable>(())
+        };
+        // The next client tries again.
+        let _ = self.has_root.get_or_try_init(ensure).await;
+    }
+
+    /// Returns the path on the servers for a path below the chroot.
+    pub(super) fn below_chroot(&self, path: &str) -> String {
+        [&self.chroot, path].concat()
+    }
+
+    pub(super) fn is_record(&self, path: &str) -> bool {
+        let name = path.strip_prefix(&self.chroot).and_then(|path| path.strip_prefix(DIRECTORY));
+        name.is_some_and(|name| name.starts_with('/'))
+    }
+
+    /// Whether a gateway can read records here during a handshake, when it lacks the client's credentials.
+    pub(super) fn can_read_records(&self) -> bool {
+        !self.is_enforcing() || !self.config.auth.is_empty()
+    }
+
+    /// Syncs, and reads the record at `path` below the chroot.
+    pub(super) async fn find_record(
+        &self,
+        path: &str,
+        deadline: Deadline,
+    ) -> Result<Lookup, Unavailable> {
+        let get = Request::GetData { path: self.below_chroot(path), watch: false };
+        let Some(found) =
+            self.shared.call(&[Request::Sync { path: "/".into() }, get], deadline).await
+        else {
+            return self.find_record_with_credentials(path).await;
+        };
+        match found.reply.decode(OpCode::GetData) {
+            Ok(Response::GetData { data, .. }) => Ok(Lookup { data, number: found.number }),
+            Err(ErrorCode::NO_NODE | ErrorCode::NO_AUTH) => {
+                Ok(Lookup { data: None, number: found.number })
+            }
+            _ => Err(Unavailable),
+        }
+    }
+
+    async fn find_record_with_credentials(&self, path: &str) -> Result<Lookup, Unavailable> {
+        if !self.is_enforcing() {
+            return Err(Unavailable);
+        }
+        if !self.can_read_records() {
+            return Ok(Lookup::default());
+        }
+        let read = async {
+            let conn =
+                self.authenticated.get_or_try_init(async || dialer::ensemble(&self.config)).await?;
+            conn.sync("/").await?;
+            if_exists(conn.get(path).await)
+        };
+        match read.await {
+            Ok(node) => Ok(Lookup { data: node.map(|node| node.data), number: 0 }),
+            Err(err) if err.is_unavailable() => Err(Unavailable),
+            Err(err) => {
+                self.warn(format_args!(
+                    "cannot read session records with the configured credentials: {err}"
+                ));
+                Ok(Lookup::default())
+            }
+        }
+    }
+
+    /// Creates the directory of the records with the configured credentials. A refusal is not an error here.
+    pub(super) async fn create_directory(&self) -> Result<(), Unavailable> {
+        let mut last = self.directory.lock().await;
+        if last.is_none_or(|(at, _)| at.elapsed() > DIRECTORY_RETRY) {
+            let created = async {
+                let conn = dialer::ensemble(&self.config)?;
+                // Without DELETE, nobody can remove the record of another client.
+                let acl = vec![Acl::world(Perms::READ | Perms::CREATE)];
+                let parent = conn.create("/zkcells", "", Mode::Persistent);
+                let directory = conn.create(DIRECTORY, "", CreateOptions::default().with_acl(acl));
+                let (_, directory) = tokio::join!(parent, directory);
+                // Otherwise the session expires.
+                let _ = conn.close().await;
+                directory
+            };
+            let is_reachable = !created.await.is_err_and(|err| err.is_unavailable());
+            *last = Some((Deadline::now(), is_reachable));
+        }
+        last.filter(|(_, is_reachable)| *is_reachable).map(drop).ok_or(Unavailable)
+    }
+
+    pub(super) fn is_replicated(&self) -> bool {
+        self.primary.is_some()
+    }
+
+    /// Waits until the replicas have all writes so far. `paths` are the persistent nodes, as on the servers.
+    pub(super) fn confirm(
+        self: &Arc<Self>,
+        paths: &[String],
+    ) -> impl Future<Output = Result<(), Error>> + use<> {
+        let relative = |path: &String| match path.strip_prefix(&self.chroot)? {
+            "" => Some(ZkPath::root()),
+            rest => ZkPath::new(rest).ok(),
+        };
+        let (paths, upstream) = (paths.iter().filter_map(relative).collect(), self.clone());
+        async move {
+            let primary = upstream.primary.clone().ok_or(ErrorKind::WrongQuorum)?;
+            let confirmed = primary.confirm(paths, Deadline::after(Deadline::DEFAULT)).await;
+            confirmed
+                .inspect_err(|err| upstream.warn(format_args!("a write was not confirmed: {err}")))
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! A connection to a cell port. The client's session is the cell's own, so the gateway keeps no state about it.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+
+use super::cell::Upstream;
+use super::paths::Translation;
+use super::peer::Peer;
+use super::port::has_left;
+use super::relay::{Incoming, Relay};
+use super::{Core, lock};
+use crate::deadline::Deadline;
+use crate::serve::socket::Socket;
+use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
+
+/// How long the servers may take for a handshake.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What to do with the reply to a request.
+enum Purpose {
+    /// Relay it with this xid.
+    Relay(i32),
+    /// The client's request could not be decoded. Another one keeps its place among the replies.
+    Refuse(i32, ErrorCode),
+}
+
+struct Connection {
+    core: Arc<Core>,
+    peer: Arc<Peer>,
+    socket: Socket<TcpStream>,
+    translation: Translation,
+    relay: Relay<Purpose>,
+    /// How many bytes of the output may be sent. The rest waits for the replicas of a replicated cell.
+    released: usize,
+}
+
+/// Relays the handshake `request` and all later frames, until one side closes its connection.
+pub(super) async fn serve(
+    core: Arc<Core>,
+    upstream: Arc<Upstream>,
+    peer: Arc<Peer>,
+    mut socket: Socket<TcpStream>,
+    request: ConnectRequest,
+) {
+    let _subscription = upstream.subscribe(&peer, 0);
+    let deadline = Deadline::after(DIAL_TIMEOUT);
+    Box::pin(upstream.ensure_root(deadline)).await;
+    // After a pause of this process, the client may use another gateway, and must keep its session there.
+    if has_left(&socket) {
+        return;
+    }
+    let Ok((link, permit)) = Box::pin(upstream.open(&request, deadline)).await else { return };
+    upstream.shared.detach(peer.key);
+    socket.put(&link.greeting);
+    let Some(session) = link.session().filter(|session| session.timeout > 0) else {
+        return socket.close().await;
+    };
+    *lock(&peer.session) = (session.session_id, session.timeout.into());
+    // The servers close an idle link long before, unless they are frozen.
+    let idle_limit = link.timeout() * 2;
+    let mut connection = Connection {
+        core,
+        peer,
+        released: socket.output.len(),
+        socket,
+        translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
+        relay: Relay::new(link, permit, &upstream),
+    };
+    connection.run(idle_limit).await;
+    if !connection.peer.is_cut() {
+        connection.close().await;
+    }
+}
+
+impl Connection {
+    async fn run(&mut self, idle_limit: Duration) {
+        let mut idle = std::pin::pin!(tokio::time::sleep(idle_limit));
+        let mut was_active = true;
+        poll_fn(|cx| {
+            loop {
+                match self.step(cx) {
+                    Ok(true) => was_active = true,
+                    Ok(false) if idle.as_mut().poll(cx).is_pending() => return Poll::Pending,
+                    Ok(false) if std::mem::take(&mut was_active) => {
+                        idle.as_mut().reset(tokio::time::Instant::now() + idle_limit);
+                    }
+                    Ok(false) | Err(_) => return Poll::Ready(()),
+                }
+            }
+        })
+        .await;
+    }
+
+    /// Moves frames in both directions. Returns whether there were any.
+    fn step(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        self.peer.register(cx.waker());
+        // Mail only wakes this task.
+        self.peer.take_mail();
+        if self.peer.is_cut() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        let mut is_active = self.forward_requests(cx)?;
+        is_active |= self.relay.drive(cx)?;
+        self.release();
+        while self.socket.output.len() <= self.core.options.limits.unsent
+            && let Poll::Ready(incoming) = self.relay.poll_next(cx)?
+        {
+            is_active = true;
+            self.receive(incoming)?;
+        }
+        self.release();
+        let written = self.socket.write(cx, self.released)?;
+        self.released -= written;
+        let is_quiet = self.socket.unread() == 0 && self.socket.output.is_empty();
+        if self.core.is_draining() && self.relay.is_idle() && is_quiet {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(is_active || written > 0)
+    }
+
+    fn release(&mut self) {
+        if !self.relay.is_unconfirmed() {
+            self.released = self.socket.output.len();
+        }
+    }
+
+    fn forward_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        let (now, mut count, mut has_read) = (Deadline::now(), 0, false);
+        while !self.relay.is_full() {
+            let Some(payload) = self.socket.next_frame(self.core.options.limits.frame)? else {
+                if self.socket.poll_fill(cx)?.is_pending() {
+                    break;
+                }
+                has_read = true;
+                continue;
+            };
+            let (xid, op, body) = raw::split_request(payload).map_err(io::Error::other)?;
+            let decoded = OpCode::try_from(op)
+                .map_err(|_| ErrorCode::UNIMPLEMENTED)
+                .and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
+            let (mut request, purpose) = match decoded {
+                Ok(ping @ Request::Ping {}) => (ping, Purpose::Relay(xid::PING)),
+                Ok(request) => (request, Purpose::Relay(xid)),
+                Err(code) => {
+                    (Request::Exists { path: "/".into(), watch: false }, Purpose::Refuse(xid, code))
+                }
+            };
+            let paths = self.translation.outbound(&mut request);
+            self.relay.send(request, paths, purpose, now);
+            count += 1;
+        }
+        self.core.count_requests(&self.peer, count);
+        Ok(has_read || count > 0)
+    }
+
+    fn receive(&mut self, incoming: Incoming<Purpose>) -> io::Result<()> {
+        let output = &mut self.socket.output;
+        match incoming {
+            Incoming::Event(zxid, mut event) => {
+                if let Some(path) = self.translation.mount.to_client(0, &event.path) {
+                    event.path = path;
+                    raw::put_event(output, zxid, &event);
+                }
+            }
+            Incoming::Reply(sent, reply) => match sent.purpose {
+                Purpose::Relay(xid) => {
+                    let request = (sent.op, &sent.paths[..]);
+                    self.translation.put_reply(output, (xid, reply.zxid), request, &reply);
+                }
+                Purpose::Refuse(xid, code @ ErrorCode::UNIMPLEMENTED) => {
+                    raw::put_reply(output, xid, -1, &Err(code));
+                    return Err(io::ErrorKind::Unsupported.into());
+                }
+                Purpose::Refuse(xid, code) => raw::put_reply(output, xid, reply.zxid, &Err(code)),
+            },
+        }
+        Ok(())
+    }
+
+    /// Delivers the last frames of each side, such as `closeSession` and its reply.
+    async fn close(&mut self) {
+        self.release();
+        self.socket.output.truncate(self.released);
+        Box::pin(futures::future::join(self.socket.close(), self.relay.link.socket.close())).await;
+    }
+}

@@ -1,0 +1,194 @@
+//! Checks whether cells can be served: their servers, the directory of the records, and their ACLs.
+//!
+//! Servers see the gateway's address and certificate, so all its clients have the permissions of those.
+
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::stream::{self, StreamExt as _};
+
+use super::link::explain_full;
+use super::record::DIRECTORY;
+use crate::cells::{Address, CellConfig, Cells};
+use crate::conn::memory::access::in_network;
+use crate::conn::zk::servers::Servers;
+use crate::conn::{Conn as _, ConnExt as _, dialer, meta::MetaConn};
+use crate::deadline::Deadline;
+use crate::error::{Error, ErrorKind, if_exists};
+use crate::node::{Acl, Perms};
+use crate::path::{CellName, ZkPath};
+use crate::tree;
+
+/// The maximum number of concurrent ACL reads per cell.
+const MAX_CONCURRENT_READS: usize = 1000;
+
+/// How many nodes are reported for one cell.
+const MAX_REPORTED: usize = 100;
+
+/// How long the servers may take to answer a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Returns the problems of all cells.
+pub(super) async fn check(cells: &Cells) -> Vec<Error> {
+    let conn = MetaConn::with_dialers(cells.clone(), dialer::defaults(Some(Duration::ZERO)));
+    let check_one = async |cell: &CellName| {
+        let mut problems = Vec::new();
+        let checked = check_cell(&conn, cells, cell, &mut problems).await;
+        problems.into_iter().chain(checked.err())
+    };
+    let known = cells.known();
+    let problems = join_all(known.iter().map(check_one)).await;
+    // An unreachable server ends the session by its timeout.
+    let _ = conn.close().await;
+    problems.into_iter().flatten().collect()
+}
+
+async fn check_cell(
+    conn: &MetaConn,
+    cells: &Cells,
+    cell: &CellName,
+    problems: &mut Vec<Error>,
+) -> Result<(), Error> {
+    let config = cells.cell(cell)?;
+    let ensembles = match &config.address {
+        Address::Replicated(replicas) => replicas.quorums.clone(),
+        address => vec![address.clone()],
+    };
+    for address in &ensembles {
+        problems.extend(check_servers(address, &config).await.err());
+    }
+    check_acls(conn, &config, problems).await?;
+    for (replica, address) in ensembles.into_iter().enumerate() {
+        let ensemble = dialer::ensemble(&CellConfig { address, replica, ..config.clone() })?;
+        problems.extend(check_directory(&*ensemble, cell).await.err());
+        // An unreachable server ends the session by its timeout.
+        let _ = ensemble.close().await;
+    }
+    Ok(())
+}
+
+/// Fails if a server accepts no more connections from this machine.
+async fn check_servers(address: &Address, config: &CellConfig) -> Result<(), Error> {
+    let Address::Zk(hosts) = address else { return Ok(()) };
+    let survey =
+        Servers::new(hosts, config.tls.clone()).survey(Deadline::now(), PROBE_TIMEOUT).await;
+    if survey.full.is_empty() {
+        return Ok(());
+    }
+    let err = Error::new("serve", Cells::path_of(&config.name).as_str(), ErrorKind::NotSent);
+    Err(err.with_detail(explain_full(&survey.full)))
+}
+
+/// Fails unless anyone may create records and nobody may delete them, or the gateway can arrange that.
+async fn check_directory(ensemble: &dyn crate::conn::Conn, cell: &CellName) -> Result<(), Error> {
+    let problem = |why: &str| {
+        let advice = format!("create {DIRECTORY} on its servers with the ACL world:anyone:rc");
+        let err = Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config);
+        Err(err.with_detail(format!("{why}; {advice}")))
+    };
+    let anyone =
+        |acl: &[Acl], perms| acl.iter().any(|it| it.scheme == "world" && it.perms.has(perms));
+    for path in [DIRECTORY, "/zkcells", "/"] {
+        let acl = match if_exists(ensemble.acl(path).await) {
+            Ok(Some((acl, _))) => acl,
+            Ok(None) => continue,
+            Err(err) if err.kind() == ErrorKind::NoAuth => Vec::new(),
+            Err(err) => return Err(err),
+        };
+        return match (path, anyone(&acl, Perms::CREATE)) {
+            (DIRECTORY, _) if anyone(&acl, Perms::DELETE) || anyone(&acl, Perms::ADMIN) => {
+                problem("any client can delete the session records of others")
+            }
+            (_, true) => Ok(()),
+            (DIRECTORY, false) => {
+                problem("clients cannot store session records, so their sessions cannot move")
+            }
+            (_, false) => {
+                problem("the gateway may be unable to create the directory of session records")
+            }
+        };
+    }
+    Ok(())
+}
+
+/// Adds an error for each node that grants permissions to the gateway.
+async fn check_acls(
+    conn: &MetaConn,
+    config: &CellConfig,
+    problems: &mut Vec<Error>,
+) -> Result<(), Error> {
+    let addresses = own_addresses(config).await;
+    let top = Cells::path_of(&config.name);
+    let mut paths = match tree::walk_partial(conn, &top).await {
+        // Nothing has been written to this cell yet.
+        Err(err) if err.kind() == ErrorKind::NoNode => return Ok(()),
+        found => found?.paths,
+    };
+    paths.push(top);
+    let mut lists = stream::iter(paths)
+        .map(|path| async move { (conn.acl(&path).await, path) })
+        .buffer_unordered(MAX_CONCURRENT_READS);
+    while let Some((acl, path)) = lists.next().await {
+        match acl {
+            Ok(_) if problems.len() >= MAX_REPORTED => break,
+            Ok((acl, _)) => problems.extend(check_acl(&acl, &path, config, &addresses).err()),
+            // The node was deleted meanwhile, or the gateway may not read its ACL.
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {}
+            Err(err) => return Err(err),
+        }
+    }
+    Ok(())
+}
+
+/// Fails if an `ip` entry matches `addresses`. With a client certificate, any `x509` entry fails too.
+fn check_acl(
+    acl: &[Acl],
+    path: &ZkPath,
+    config: &CellConfig,
+    addresses: &[IpAddr],
+) -> Result<(), Error> {
+    let has_certificate = config.tls.as_ref().is_some_and(|tls| tls.cert.is_some());
+    let is_own = |entry: &&Acl| match &*entry.scheme {
+        "ip" => addresses.iter().any(|own| in_network(&own.to_string(), &entry.id)),
+        "x509" => has_certificate,
+        _ => false,
+    };
+    match acl.iter().find(is_own) {
+        None => Ok(()),
+        Some(entry) => Err(Error::new("serve", path, ErrorKind::NoAuth).with_detail(format!(
+            "its ACL has {entry}, which gives these permissions to all clients of this gateway; \
+             change the ACL, or run the gateway on another machine"
+        ))),
+    }
+}
+
+/// Returns the local IP addresses from which this machine reaches the servers of a cell.
+async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
+    let servers: Vec<String> = match &config.address {
+        Address::Zk(hosts) => hosts.hosts().to_vec(),
+        Address::Replicated(set) => {
+            let quorums = set.quorums.iter().filter_map(|quorum| match quorum {
+                Address::Zk(hosts) => Some(hosts.hosts()),
+                _ => None,
+            });
+            quorums.flatten().cloned().collect()
+        }
+        Address::Memory(_) => return vec![IpAddr::from([127, 0, 0, 1])],
+    };
+    let mut own = Vec::new();
+    for server in servers {
+        for server in tokio::net::lookup_host(&server).await.into_iter().flatten() {
+            let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+            // Connecting a UDP socket selects the local address without sending a packet.
+            let address = UdpSocket::bind(any).and_then(|socket| {
+                socket.connect(server)?;
+                socket.local_addr()
+            });
+            own.extend(address.ok().map(|address| address.ip()));
+        }
+    }
+    own.sort_unstable();
+    own.dedup();
+    own
+}

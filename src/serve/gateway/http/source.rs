@@ -1,0 +1,103 @@
+//! The anonymous connection behind the HTTP interface. It exists only while HTTP is in use.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::broadcast;
+
+use crate::cells::{Address, CellConfig, Cells};
+use crate::conn::cached::{CacheOptions, CachedConn, Notification};
+use crate::conn::dialer::{self, CellConnection, Dialer};
+use crate::conn::global::Replicate;
+use crate::conn::meta::MetaConn;
+use crate::deadline::Deadline;
+use crate::error::Error;
+use crate::path::ZkPath;
+use crate::serve::gateway::{Core, lock};
+
+/// How long the connection stays open after the last request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The connection's cache takes this part of the gateway's budget: one in so many bytes.
+const BUDGET_SHARE: u64 = 4;
+
+/// Opens sessions without the configured credentials.
+#[derive(Debug)]
+struct AnonymousDialer(Arc<dyn Dialer>);
+
+impl Dialer for AnonymousDialer {
+    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
+        let cell = CellConfig { auth: Vec::new(), ..cell.clone() };
+        if !matches!(cell.address, Address::Replicated(_)) {
+            return self.0.dial(&cell);
+        }
+        // A replicator without credentials could not copy private nodes.
+        let dialled =
+            dialer::replicated(&cell, None, |options| options.replicate = Replicate::Never);
+        Some(dialled.map(|(conn, _)| CellConnection::new(conn)))
+    }
+}
+
+/// A connection to all cells, with and without a cache.
+pub(in crate::serve::gateway) struct Source {
+    pub(super) uncached: Arc<MetaConn>,
+    pub(super) conn: CachedConn,
+    /// The bytes that this cache reserves, and the gateway's count of them.
+    reserved: (u64, Arc<AtomicU64>),
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        self.reserved.1.fetch_sub(self.reserved.0, Ordering::Relaxed);
+    }
+}
+
+/// The current `Source`, with the time of its last use.
+#[derive(Default)]
+pub(in crate::serve::gateway) struct LazySource(Mutex<Option<(Arc<Source>, Deadline)>>);
+
+impl LazySource {
+    pub(super) fn get(&self, core: &Core) -> Arc<Source> {
+        let mut current = lock(&self.0);
+        let source =
+            current.take().map_or_else(|| Arc::new(Source::new(core)), |(source, _)| source);
+        current.insert((source, Deadline::now())).0.clone()
+    }
+
+    pub(in crate::serve::gateway) fn replace_cells(&self, cells: &Cells) {
+        if let Some((source, _)) = &*lock(&self.0) {
+            source.uncached.replace(cells.clone());
+        }
+    }
+
+    /// Closes the connection if it has not been used for a while. Its watches cost a frame for each write.
+    pub(in crate::serve::gateway) fn close_if_idle(&self) {
+        let is_idle = |(source, used): &mut (Arc<Source>, Deadline)| {
+            Arc::strong_count(source) == 1 && used.elapsed() > IDLE_TIMEOUT
+        };
+        lock(&self.0).take_if(is_idle);
+    }
+}
+
+impl Source {
+    fn new(core: &Core) -> Source {
+        let anonymous = |dialer| Arc::new(AnonymousDialer(dialer)) as Arc<dyn Dialer>;
+        let dialers = dialer::defaults(None).into_iter().map(anonymous).collect();
+        let uncached = Arc::new(MetaConn::with_dialers(core.cells(), dialers));
+        let max_bytes = core.options.cache.max_bytes / BUDGET_SHARE;
+        core.settings.cached_bytes.fetch_add(max_bytes, Ordering::Relaxed);
+        let changes: broadcast::Sender<ZkPath> = core.changes.clone();
+        let listener = Box::new(move |notification: Notification<'_>| {
+            let path = match notification {
+                Notification::Changed(event) => &event.path,
+                Notification::Missed(root) => root,
+            };
+            // Fails if no stream is open.
+            let _ = changes.send(path.clone());
+        });
+        let options = CacheOptions { max_bytes, ..core.options.cache.clone() };
+        let conn = CachedConn::with_listener(uncached.clone(), options, listener);
+        Source { uncached, conn, reserved: (max_bytes, core.settings.cached_bytes.clone()) }
+    }
+}

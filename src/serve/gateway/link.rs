@@ -1,0 +1,186 @@
+//! `Link`: one connection to one server of a cell. It has no queue, and never retries or reconnects.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use crate::conn::zk::Stream;
+use crate::conn::zk::servers::{Server, Servers};
+use crate::deadline::Deadline;
+use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
+use crate::serve::{Shared, connection};
+use crate::wire::raw::{self, RawReply};
+use crate::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, xid};
+
+/// The size limit of a reply. A longer one breaks its link.
+pub(super) const MAX_REPLY: usize = 64 << 20;
+
+/// How old a survey of the servers may be for the first attempt to connect.
+const SURVEY_AGE: Duration = Duration::from_secs(3);
+
+/// How long a server may take for a handshake at first. The time doubles after each round of silence.
+const FIRST_WAIT: Duration = Duration::from_secs(1);
+
+/// The buffer size of a link to a cell in memory.
+const PIPE_BYTES: usize = 64 << 10;
+
+/// A connection after its handshake.
+pub(super) struct Link {
+    pub(super) socket: Socket<Box<dyn Stream>>,
+    /// The server's reply to the handshake.
+    pub(super) greeting: Bytes,
+    /// When the handshake was sent.
+    pub(super) opened: Deadline,
+}
+
+/// Opens links to one ensemble.
+pub(super) enum Dialer {
+    Servers(Servers),
+    Memory(Arc<Shared>),
+    /// A replicated cell whose primary is not known yet.
+    NoPrimary,
+}
+
+/// Why no link could be opened.
+pub(super) struct Refusal {
+    pub(super) why: String,
+    /// Whether servers run, but accept no more connections from this machine.
+    pub(super) is_full: bool,
+}
+
+/// Returns the handshake for a new session, or to resume `session` with its password.
+pub(super) fn handshake(timeout: Duration, session: Option<(i64, &[u8])>) -> ConnectRequest {
+    let (session_id, password) = session.unwrap_or((0, &[0; 16]));
+    ConnectRequest {
+        protocol_version: 0,
+        // A `sync` follows, so a server that lags need not refuse the link.
+        last_zxid_seen: 0,
+        timeout: i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX),
+        session_id,
+        passwd: Hidden::from(password),
+        read_only: Some(false),
+    }
+}
+
+/// Returns the xid for the next request for `op`. `last` counts the ordinary ones.
+pub(super) fn next_xid(last: &mut i32, op: OpCode) -> i32 {
+    match op {
+        OpCode::Ping => xid::PING,
+        OpCode::Auth => xid::AUTH,
+        OpCode::SetWatches | OpCode::SetWatches2 => xid::SET_WATCHES,
+        _ => {
+            *last = last.checked_add(1).unwrap_or(1);
+            *last
+        }
+    }
+}
+
+/// Returns the advice for `hosts` that close connections at once.
+pub(super) fn explain_full(hosts: &[String]) -> String {
+    format!(
+        "{} closes new connections at once, as a server does when maxClientCnxns is reached; raise that \
+         setting, because each client that writes needs a connection from the gateway's address",
+        hosts.join(", ")
+    )
+}
+
+impl Link {
+    async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<Link> {
+        let (mut socket, opened) = (Socket::new(stream), Deadline::now());
+        socket.put(&request.encode());
+        socket.flush().await?;
+        let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
+        Ok(Link { socket, greeting, opened })
+    }
+
+    /// Decodes the reply to the handshake. A read-only server may have sent something else.
+    pub(super) fn session(&self) -> Option<ConnectResponse> {
+        ConnectResponse::decode(self.greeting.clone()).ok()
+    }
+
+    /// Returns the granted session timeout; zero if the session has expired.
+    pub(super) fn timeout(&self) -> Duration {
+        let millis = self.session().map_or(0, |session| session.timeout);
+        Duration::from_millis(millis.try_into().unwrap_or_default())
+    }
+
+    /// Sends `request` on a link without watches or other requests, and waits for the reply.
+    pub(super) async fn call(&mut self, request: &Request) -> io::Result<RawReply> {
+        raw::put_request(&mut self.socket.output, 1, request);
+        self.socket.flush().await?;
+        RawReply::split(self.socket.frame(MAX_REPLY).await?).map_err(io::Error::other)
+    }
+}
+
+impl Dialer {
+    /// Sends `request` to one server after the other, until one replies. `on_full` learns of full servers.
+    pub(super) async fn open(
+        &self,
+        request: &ConnectRequest,
+        deadline: Deadline,
+        on_full: impl Fn(String),
+    ) -> Result<Link, Refusal> {
+        let refusal = |why: String| Refusal { why, is_full: false };
+        match self {
+            Dialer::Servers(servers) => {
+                let opening = open_any(servers, request, on_full);
+                let opened = timeout(deadline.remaining(), opening).await;
+                opened.unwrap_or_else(|_| Err(refusal("no server replied in time".into())))
+            }
+            Dialer::Memory(shared) => {
+                let ((near, far), shared) = (tokio::io::duplex(PIPE_BYTES), shared.clone());
+                let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+                // The task ends when the link is dropped.
+                tokio::spawn(async move { connection::serve(far, address, &shared).await });
+                Link::open(Box::new(near), request).await.map_err(|err| refusal(err.to_string()))
+            }
+            Dialer::NoPrimary => Err(refusal("its primary is not known".into())),
+        }
+    }
+
+    /// Whether a server says that it serves clients.
+    pub(super) async fn is_serving(&self, wait: Duration) -> bool {
+        match self {
+            Dialer::Servers(all) => !all.survey(Deadline::now(), wait).await.servers.is_empty(),
+            Dialer::Memory(_) => true,
+            Dialer::NoPrimary => false,
+        }
+    }
+}
+
+/// Tries the servers of a recent survey, then those of a new one, and goes on while servers are silent.
+async fn open_any(
+    servers: &Servers,
+    request: &ConnectRequest,
+    on_full: impl Fn(String),
+) -> Result<Link, Refusal> {
+    let start = Deadline::now();
+    let (mut since, mut wait) = (start.minus(SURVEY_AGE), FIRST_WAIT);
+    loop {
+        let survey = servers.survey(since, wait * 2).await;
+        if !survey.full.is_empty() {
+            on_full(explain_full(&survey.full));
+        }
+        let mut order: Vec<&Server> = survey.servers.iter().collect();
+        fastrand::shuffle(&mut order);
+        let (mut failures, mut is_silent) = (vec![survey.failures.clone()], false);
+        let tried = Deadline::now();
+        for server in order {
+            let opening = async { Link::open(server.connect().await?, request).await };
+            match timeout(wait + server.latency() * 4, opening).await {
+                Ok(Ok(link)) => return Ok(link),
+                Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host())),
+                Err(_) => is_silent = true,
+            }
+        }
+        if !is_silent && since >= start {
+            failures.retain(|failure| !failure.is_empty());
+            return Err(Refusal { why: failures.join("; "), is_full: !survey.full.is_empty() });
+        }
+        (since, wait) = (tried, wait * 2);
+    }
+}

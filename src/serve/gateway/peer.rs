@@ -1,0 +1,99 @@
+//! `Peer`: the handle through which other tasks reach the task of a client connection.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+
+use futures::task::AtomicWaker;
+
+use super::cache::Found;
+use super::lock;
+use super::shared::SharedReply;
+use crate::watch::EventKind;
+
+/// A connection of a client, after its handshake.
+pub(super) struct Peer {
+    /// A number that no other connection of this gateway has.
+    pub(super) key: i64,
+    pub(super) address: SocketAddr,
+    /// The session id and the timeout in milliseconds, for `cons`.
+    pub(super) session: Mutex<(i64, i64)>,
+    pub(super) received: AtomicU64,
+    /// The number of watches that the client's task stores itself.
+    pub(super) watches: AtomicUsize,
+    mail: Mutex<Vec<Mail>>,
+    has_mail: AtomicBool,
+    is_cut: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// A message for a client. A shared link posts its messages in the order of its frames.
+///
+/// Their number is bounded by the client's watches and requests in flight.
+pub(super) enum Mail {
+    /// A watch on the shared link of `route` has fired. `path` is the path on the servers.
+    Event { route: usize, spelling: usize, kind: EventKind, zxid: i64, path: Arc<str> },
+    /// The result of the read for which the client waits.
+    Found(Found),
+    /// The reply to the oldest forwarded request.
+    Reply(SharedReply),
+    /// The shared link of this route has broken or recovered. Requests in flight there get no reply.
+    LinkChanged(usize),
+    /// Cells were added or removed.
+    CellsChanged,
+    /// The gateway is shutting down.
+    Draining,
+}
+
+impl Peer {
+    pub(super) fn new(key: i64, address: SocketAddr) -> Self {
+        Peer {
+            key,
+            address,
+            session: Mutex::default(),
+            received: AtomicU64::new(0),
+            watches: AtomicUsize::new(0),
+            mail: Mutex::default(),
+            has_mail: AtomicBool::new(false),
+            is_cut: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+        }
+    }
+
+    pub(super) fn post(&self, mail: Mail) {
+        let mut waiting = lock(&self.mail);
+        waiting.push(mail);
+        self.has_mail.store(true, Ordering::SeqCst);
+        drop(waiting);
+        self.waker.wake();
+    }
+
+    pub(super) fn has_mail(&self) -> bool {
+        self.has_mail.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn take_mail(&self) -> Vec<Mail> {
+        if !self.has_mail() {
+            return Vec::new();
+        }
+        let mut waiting = lock(&self.mail);
+        self.has_mail.store(false, Ordering::SeqCst);
+        std::mem::take(&mut *waiting)
+    }
+
+    /// Closes the connection at once. The client's sessions stay open.
+    pub(super) fn cut(&self) {
+        self.is_cut.store(true, Ordering::SeqCst);
+        self.waker.wake();
+    }
+
+    pub(super) fn is_cut(&self) -> bool {
+        self.is_cut.load(Ordering::SeqCst)
+    }
+
+    /// Wakes `waker` at the next mail or cut.
+    pub(super) fn register(&self, waker: &Waker) {
+        self.waker.register(waker);
+    }
+}

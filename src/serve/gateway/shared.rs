@@ -1,0 +1,515 @@
+//! The shared link of a cell: one anonymous session that only reads, with a cache that behaves like a follower.
+//!
+//! Everything happens under one lock and in the order of the link's frames. So a client's mail has an event
+//! after the result that set the watch, and before any result that shows the change.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::task::AtomicWaker;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::cache::{Cache, Found, Freshness, Part, Reader, Wanted};
+use super::cell::Settings;
+use super::link::{Link, MAX_REPLY, next_xid};
+use super::lock;
+use super::options::Rule;
+use super::peer::{Mail, Peer};
+use crate::deadline::Deadline;
+use crate::watch::EventKind;
+use crate::wire::raw::{self, RawReply};
+use crate::wire::watches::{Kinds, List};
+use crate::wire::{ErrorCode, Request};
+
+/// How long the link may be idle before it is pinged.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the server may send nothing while a reply is due. Then the link counts as broken.
+const MAX_SILENCE: Duration = Duration::from_secs(3);
+
+/// From this many requests in flight, nothing is fetched ahead.
+const MAX_AHEAD: usize = 2048;
+
+/// From this many requests in flight, watched nodes wait to be read again, so that clients go first.
+const MAX_REFRESHING: usize = 512;
+
+/// The shortest time between two reads of a watched node, whatever the ACL bound is.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The state of a shared link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The first attempt to connect has not ended.
+    Starting,
+    /// A new link checks the watched nodes. Reads wait, because they could show changes before their events.
+    Restoring,
+    Up,
+    /// The cell is up, but refuses anonymous sessions.
+    Enforcing,
+    /// The link has broken, and the cache is as it was then.
+    Stale,
+    Down,
+}
+
+/// The phase, and when the cell was last known to be up.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Status {
+    pub(super) phase: Phase,
+    since: Deadline,
+}
+
+impl Status {
+    /// Returns when the cell became unavailable, or `None` if it is available.
+    pub(super) fn down_since(self) -> Option<Deadline> {
+        (!matches!(self.phase, Phase::Up | Phase::Enforcing)).then_some(self.since)
+    }
+}
+
+/// A reply on the shared link.
+pub(super) struct SharedReply {
+    pub(super) reply: RawReply,
+    /// How many replies the link has received, this one included.
+    pub(super) number: u64,
+}
+
+/// What became of a client's request.
+pub(super) enum Outcome<T> {
+    Done(T),
+    /// The result will come as mail.
+    Sent,
+    /// The client must take its mail first.
+    MailFirst,
+    /// The link is down.
+    Down,
+}
+
+/// Who gets a reply.
+enum Purpose {
+    Nobody,
+    ChildWatch(Arc<str>),
+    DataWatch(Arc<str>),
+    Fetch(Arc<str>, Part),
+    Client(i64),
+    Caller(oneshot::Sender<SharedReply>),
+}
+
+/// The shared link of one cell, across reconnects.
+pub(super) struct SharedLink {
+    state: Mutex<State>,
+    /// Changes only while `state` is locked.
+    status: watch::Sender<Status>,
+    /// Wakes the task that owns the socket.
+    waker: AtomicWaker,
+    settings: Arc<Settings>,
+}
+
+struct State {
+    cache: Cache,
+    output: BytesMut,
+    in_flight: VecDeque<(i32, Purpose)>,
+    last_xid: i32,
+    /// Rule 8: events wait for the next reply, which comes after all events of their transaction.
+    staged: Vec<(Arc<str>, EventKind, i64)>,
+    to_refresh: Vec<Arc<str>>,
+    /// The cache and the clients' mail are as of this zxid.
+    zxid: i64,
+    replies: u64,
+    is_retired: bool,
+}
+
+impl State {
+    fn send(&mut self, request: &Request, purpose: Purpose) {
+        let xid = next_xid(&mut self.last_xid, request.op());
+        raw::put_request(&mut self.output, xid, request);
+        self.in_flight.push_back((xid, purpose));
+    }
+
+    fn evict(&mut self, path: &str) {
+        if self.cache.evict(path) {
+            self.send(&Request::RemoveWatches { path: path.into(), kind: 3 }, Purpose::Nobody);
+        }
+    }
+}
+
+impl SharedLink {
+    pub(super) fn new(settings: Arc<Settings>) -> Self {
+        let state = State {
+            cache: Cache::new(settings.cached_bytes.clone()),
+            output: BytesMut::new(),
+            in_flight: VecDeque::new(),
+            last_xid: 0,
+            staged: Vec::new(),
+            to_refresh: Vec::new(),
+            zxid: 0,
+            replies: 0,
+            is_retired: false,
+        };
+        let status = watch::Sender::new(Status { phase: Phase::Starting, since: Deadline::now() });
+        SharedLink { state: Mutex::new(state), status, waker: AtomicWaker::new(), settings }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    pub(super) fn with_cache<T>(&self, action: impl FnOnce(&mut Cache) -> T) -> T {
+        action(&mut self.state().cache)
+    }
+
+    pub(super) fn status(&self) -> Status {
+        let status = *self.status.borrow();
+        match status.phase {
+            Phase::Stale if status.since.plus(self.settings.cache.max_stale).is_past() => {
+                Status { phase: Phase::Down, ..status }
+            }
+            _ => status,
+        }
+    }
+
+    /// Waits until `accept` is true for the phase. Returns `None` at the deadline.
+    async fn until(&self, deadline: Deadline, accept: fn(Phase) -> bool) -> Option<Phase> {
+        let mut status = self.status.subscribe();
+        let reached = timeout(deadline.remaining(), status.wait_for(|status| accept(status.phase)));
+        Some(reached.await.ok()?.ok()?.phase)
+    }
+
+    /// Returns the cell's newest zxid that the link has seen.
+    pub(super) fn zxid(&self) -> Option<i64> {
+        Some(self.state().zxid).filter(|_| self.status().phase != Phase::Enforcing)
+    }
+
+    pub(super) fn subscribe(&self, peer: &Arc<Peer>, route: usize) {
+        let mut state = self.state();
+        state.cache.subscribe(peer, route);
+        if state.is_retired {
+            peer.cut();
+        }
+    }
+
+    /// Disconnects all clients of the cell, now and later.
+    pub(super) fn retire(&self) {
+        let mut state = self.state();
+        state.is_retired = true;
+        state.in_flight.clear();
+        state.cache.cut_all();
+        self.set_status(&state, Phase::Down, Deadline::now());
+    }
+
+    /// Takes the watches of a client that moves to its own link, and the zxid up to which it has their events.
+    pub(super) fn detach(&self, key: i64) -> (Vec<(usize, List, Arc<str>)>, i64) {
+        let mut state = self.state();
+        (state.cache.detach(key), state.zxid)
+    }
+
+    /// Rule 7: answers the first read in a client's queue from the cache as it is now, and registers its watch.
+    pub(super) fn read(
+        &self,
+        peer: &Peer,
+        waiter: (Reader, Wanted),
+        (path, part): (&str, Part),
+        (now, after_reply): (Deadline, u64),
+    ) -> Outcome<Found> {
+        let mut state = self.state();
+        if peer.has_mail() {
+            return Outcome::MailFirst;
+        }
+        let Status { phase, since } = self.status();
+        let as_of = match phase {
+            Phase::Up => now,
+            Phase::Stale => since,
+            _ => return Outcome::Down,
+        };
+        let fresh = Freshness { after: as_of.minus(self.settings.cache.acl_bound), after_reply };
+        if let Some(result) = state.cache.get(path, part, fresh) {
+            state.cache.watch(waiter, (path, part), &result);
+            return Outcome::Done(Found { zxid: state.zxid, result });
+        }
+        if phase != Phase::Up {
+            return Outcome::Down;
+        }
+        self.fetch(&mut state, path, part, Some(waiter));
+        Outcome::Sent
+    }
+
+    /// Fetches a node that a client will read soon. Returns `false` if the link is too busy for that.
+    pub(super) fn prefetch(
+        &self,
+        path: &str,
+        part: Part,
+        (now, after_reply): (Deadline, u64),
+    ) -> bool {
+        let (mut state, bound) = (self.state(), self.settings.cache.acl_bound);
+        if self.status().phase != Phase::Up || state.in_flight.len() >= MAX_AHEAD || bound.is_zero()
+        {
+            return false;
+        }
+        if state.cache.get(path, part, Freshness { after: now.minus(bound), after_reply }).is_none()
+        {
+            self.fetch(&mut state, path, part, None);
+        }
+        true
+    }
+
+    fn fetch(&self, state: &mut State, path: &str, part: Part, waiter: Option<(Reader, Wanted)>) {
+        let Some(key) = state.cache.begin_fetch(path, part, waiter) else { return };
+        let (path, watch) = (|| path.to_string(), true);
+        // A stat changes with the children, too. This sets a child watch without transferring their list.
+        let child = if self.settings.keeps(Rule::BackedByWatches) { vec![path()] } else { vec![] };
+        let arm =
+            Request::SetWatches { relative_zxid: i64::MAX, data: vec![], exist: vec![], child };
+        state.send(&arm, Purpose::ChildWatch(key.clone()));
+        let exists = Request::Exists { path: path(), watch };
+        let read = match part {
+            Part::Stat => exists.clone(),
+            Part::Data => Request::GetData { path: path(), watch },
+            Part::Children => Request::GetChildren2 { path: path(), watch },
+        };
+        if part != Part::Stat {
+            // Only `exists` leaves a watch on a missing node.
+            state.send(&exists, Purpose::DataWatch(key.clone()));
+        }
+        state.send(&read, Purpose::Fetch(key, part));
+        self.waker.wake();
+    }
+
+    /// Sends a client's request that the cache cannot answer.
+    pub(super) fn forward(
+        &self,
+        peer: &Peer,
+        request: &Request,
+    ) -> Outcome<std::convert::Infallible> {
+        let mut state = self.state();
+        if peer.has_mail() {
+            return Outcome::MailFirst;
+        }
+        if self.status().phase != Phase::Up {
+            return Outcome::Down;
+        }
+        state.send(request, Purpose::Client(peer.key));
+        self.waker.wake();
+        Outcome::Sent
+    }
+
+    /// Sends `requests`, again if the link breaks, and returns the reply to the last one.
+    ///
+    /// Returns `None` if the link is down at the deadline, or if the cell enforces authentication.
+    pub(super) async fn call(
+        &self,
+        requests: &[Request],
+        deadline: Deadline,
+    ) -> Option<SharedReply> {
+        let (last, earlier) = requests.split_last()?;
+        loop {
+            let is_settled = |phase| matches!(phase, Phase::Up | Phase::Enforcing);
+            self.until(deadline, is_settled).await.filter(|phase| *phase == Phase::Up)?;
+            let (sender, reply) = oneshot::channel();
+            {
+                let mut state = self.state();
+                if self.status().phase == Phase::Up {
+                    earlier.iter().for_each(|request| state.send(request, Purpose::Nobody));
+                    state.send(last, Purpose::Caller(sender));
+                    self.waker.wake();
+                } else {
+                    continue;
+                }
+            }
+            if let Ok(reply) = reply.await {
+                return Some(reply);
+            }
+        }
+    }
+
+    /// Evicts the oldest entries until `is_enough`. Returns whether there was any.
+    pub(super) fn evict_until(&self, is_enough: impl Fn() -> bool) -> bool {
+        let (mut state, mut has_evicted) = (self.state(), false);
+        while let Some(path) = state.cache.oldest().filter(|_| !is_enough()) {
+            state.evict(&path);
+            has_evicted = true;
+        }
+        self.waker.wake();
+        has_evicted
+    }
+
+    fn set_status(&self, state: &State, phase: Phase, since: Deadline) {
+        if self.status.send_replace(Status { phase, since }).phase != phase {
+            state.cache.announce_link_change();
+        }
+    }
+
+    /// Notes that no link could be opened.
+    pub(super) fn set_down(&self) {
+        let (state, status) = (self.state(), self.status());
+        let phase = if status.phase == Phase::Stale { Phase::Stale } else { Phase::Down };
+        self.set_status(&state, phase, status.down_since().unwrap_or_else(Deadline::now));
+    }
+
+    /// Notes that the cell refuses anonymous sessions. Clients with watches here must reconnect.
+    pub(super) fn set_enforcing(&self) {
+        let mut state = self.state();
+        if !state.cache.clear().is_empty() {
+            state.cache.cut_all();
+        }
+        self.set_status(&state, Phase::Enforcing, Deadline::now());
+    }
+
+    /// Serves clients through `link`, whose server has reached `zxid`, until it breaks. Returns why it did.
+    pub(super) async fn serve(&self, mut link: Link, zxid: i64) -> io::Error {
+        {
+            let mut state = self.state();
+            if zxid < state.zxid {
+                // The cell's data was wiped or restored.
+                state.cache.cut_all();
+                state.zxid = zxid;
+            }
+            state.output.clear();
+            state.in_flight.clear();
+            state.to_refresh = state.cache.clear();
+            let since = self.status().down_since().unwrap_or_else(Deadline::now);
+            self.set_status(&state, Phase::Restoring, since);
+        }
+        let mut heard = Deadline::now();
+        let Err(err) = self.exchange(&mut link, zxid, &mut heard).await;
+        let mut state = self.state();
+        state.in_flight.clear();
+        state.staged.clear();
+        match self.status().down_since() {
+            None => self.set_status(&state, Phase::Stale, heard),
+            Some(since) => self.set_status(&state, Phase::Down, since),
+        }
+        err
+    }
+
+    async fn exchange(
+        &self,
+        link: &mut Link,
+        mut newest: i64,
+        heard: &mut Deadline,
+    ) -> io::Result<std::convert::Infallible> {
+        let bound = self.settings.cache.acl_bound;
+        let ping_interval = PING_INTERVAL.min(link.timeout() / 4);
+        let mut ticks = interval((bound / 4).min(ping_interval / 2).max(MIN_REFRESH_INTERVAL / 4));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (socket, mut asked) = (&mut link.socket, None::<Deadline>);
+        poll_fn(|cx| {
+            loop {
+                self.waker.register(cx.waker());
+                let has_read = socket.poll_fill(cx)?.is_ready();
+                let is_tick = ticks.poll_tick(cx).is_ready();
+                if has_read {
+                    (*heard, asked) = (Deadline::now(), None);
+                }
+                let mut state = self.state();
+                while let Some(payload) = socket.next_frame(MAX_REPLY)? {
+                    self.receive(&mut state, payload, &mut newest)?;
+                }
+                if is_tick {
+                    if asked.is_some_and(|asked| asked.elapsed() > MAX_SILENCE) {
+                        return Poll::Ready(Err(io::Error::other(
+                            "the server has stopped replying",
+                        )));
+                    }
+                    self.sweep(&mut state);
+                }
+                self.refresh(&mut state, newest);
+                let is_idle = is_tick && heard.elapsed() >= ping_interval;
+                if state.in_flight.is_empty() && (is_idle || !state.staged.is_empty()) {
+                    state.send(&Request::Ping {}, Purpose::Nobody);
+                }
+                if !state.in_flight.is_empty() {
+                    asked.get_or_insert_with(Deadline::now);
+                }
+                socket.output.unsplit(std::mem::take(&mut state.output));
+                drop(state);
+                socket.write_all(cx)?;
+                self.settings.trim_caches();
+                if !has_read && !is_tick {
+                    return Poll::Pending;
+                }
+            }
+        })
+        .await
+    }
+
+    /// Drops expired entries, and lists the watched nodes to read again before theirs expire.
+    fn sweep(&self, state: &mut State) {
+        let (now, bound) = (Deadline::now(), self.settings.cache.acl_bound);
+        let refresh = now.minus((bound * 7 / 10).max(MIN_REFRESH_INTERVAL));
+        let [watched, unused] = state.cache.due(refresh, now.minus(bound));
+        unused.iter().for_each(|path| state.evict(path));
+        if state.to_refresh.is_empty() && self.status().phase == Phase::Up {
+            state.to_refresh = watched;
+        }
+    }
+
+    /// Reads the next watched nodes again. A new link is up once it has read them all.
+    fn refresh(&self, state: &mut State, newest: i64) {
+        while state.in_flight.len() < MAX_REFRESHING
+            && let Some(path) = state.to_refresh.pop()
+        {
+            self.fetch(state, &path, Part::Stat, None);
+        }
+        let is_settled = state.in_flight.is_empty() && state.staged.is_empty();
+        if is_settled && self.status().phase == Phase::Restoring {
+            state.zxid = newest;
+            self.set_status(state, Phase::Up, Deadline::now());
+        }
+    }
+
+    fn receive(&self, state: &mut State, payload: Bytes, newest: &mut i64) -> io::Result<()> {
+        let reply = RawReply::split(payload).map_err(io::Error::other)?;
+        if let Some(event) = reply.event().map_err(io::Error::other)? {
+            let Some(kind) = event.change() else { return Ok(()) };
+            if self.settings.keeps(Rule::EventsAtNextReply) {
+                state.staged.push((event.path.into(), kind, reply.zxid));
+            } else {
+                state.cache.apply(&event.path.into(), kind, reply.zxid);
+            }
+            return Ok(());
+        }
+        let expected = state.in_flight.pop_front().filter(|(xid, _)| *xid == reply.xid);
+        let (_, purpose) = expected.ok_or_else(|| io::Error::other("a reply came out of order"))?;
+        let staged = std::mem::take(&mut state.staged);
+        staged.iter().for_each(|(path, kind, zxid)| state.cache.apply(path, *kind, *zxid));
+        *newest = reply.zxid.max(*newest);
+        if self.status().phase == Phase::Up {
+            state.zxid = *newest;
+        }
+        state.replies += 1;
+        let (is_ok, number) = (reply.code == ErrorCode::OK, state.replies);
+        let exists_has_watch = is_ok || reply.code == ErrorCode::NO_NODE;
+        match purpose {
+            Purpose::ChildWatch(path) => {
+                let is_missing = staged.iter().any(|it| it.0 == path && it.1 == EventKind::Deleted);
+                if is_ok && !is_missing {
+                    state.cache.arm(&path, Kinds::CHILDREN);
+                }
+            }
+            Purpose::DataWatch(path) if exists_has_watch => state.cache.arm(&path, Kinds::DATA),
+            Purpose::Fetch(path, part) => {
+                match part {
+                    Part::Stat if exists_has_watch => state.cache.arm(&path, Kinds::DATA),
+                    Part::Data if is_ok => state.cache.arm(&path, Kinds::DATA),
+                    Part::Children if is_ok => state.cache.arm(&path, Kinds::CHILDREN),
+                    _ => {}
+                }
+                let found = Found { zxid: state.zxid, result: reply.split_stat() };
+                state.cache.finish_fetch(&path, part, &found, number);
+            }
+            Purpose::Client(key) => {
+                if let Some(peer) = state.cache.peer(key) {
+                    peer.post(Mail::Reply(SharedReply { reply, number }));
+                }
+            }
+            // The caller may be gone.
+            Purpose::Caller(sender) => drop(sender.send(SharedReply { reply, number })),
+            Purpose::Nobody | Purpose::DataWatch(_) => {}
+        }
+        Ok(())
+    }
+}

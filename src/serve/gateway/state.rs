@@ -1,0 +1,273 @@
+//! `Core`: the state that all ports of a gateway share. None of it is needed to resume a session elsewhere.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::{Semaphore, broadcast};
+use tracing::{Level, warn};
+
+use super::cell::{Cell, Settings, Upstream};
+use super::http::source::LazySource;
+use super::lock;
+use super::options::{GatewayOptions, Rule};
+use super::peer::{Mail, Peer};
+use super::port::Port;
+use super::record::Record;
+use super::shared::Phase;
+use crate::cells::Cells;
+use crate::deadline::Deadline;
+use crate::error::Error;
+use crate::path::{CellName, ZkPath};
+use crate::serve::words::Health;
+
+/// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
+const MAX_BUFFERED_CHANGES: usize = 1024;
+
+/// How many file descriptors clients cannot take: for the process, and for each cell's links and probes.
+const RESERVED_FILES: (u64, u64) = (128, 16);
+
+pub(super) struct Core {
+    pub(super) options: GatewayOptions,
+    pub(super) settings: Arc<Settings>,
+    /// The configuration, and its cells by name.
+    cells: Mutex<(Cells, BTreeMap<String, Cell>)>,
+    pub(super) clients: Mutex<Clients>,
+    /// The records that their cell has refused, by session id, and until when they are kept.
+    kept: Mutex<HashMap<i64, (Vec<Record>, Deadline)>>,
+    pub(super) received: AtomicU64,
+    /// The number of requests that failed because their cell was down or full.
+    pub(super) unsent: AtomicU64,
+    is_draining: AtomicBool,
+    pub(super) http: LazySource,
+    /// Broadcasts changed paths to the `/v1/changes` streams.
+    pub(super) changes: broadcast::Sender<ZkPath>,
+}
+
+/// The connections of all ports.
+#[derive(Default)]
+pub(super) struct Clients {
+    pub(super) open: usize,
+    pub(super) by_address: HashMap<IpAddr, usize>,
+    pub(super) last_key: i64,
+    /// The connections that have sent a handshake.
+    pub(super) peers: HashMap<i64, Arc<Peer>>,
+    /// The connections of the main port, by session id.
+    sessions: HashMap<i64, Arc<Peer>>,
+}
+
+/// Makes a connection the only one of its session at this gateway.
+pub(super) struct Claim(Arc<Core>, i64, i64);
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let (Claim(core, session, key), mut clients) = (&*self, lock(&self.0.clients));
+        if clients.sessions.get(session).is_some_and(|peer| peer.key == *key) {
+            clients.sessions.remove(session);
+            drop(clients);
+            core.renew_records(*session);
+        }
+    }
+}
+
+impl Core {
+    /// Starts to connect to all cells.
+    pub(super) fn start(options: GatewayOptions) -> Result<Arc<Core>, Error> {
+        let cells = options.cells.clone();
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let reserved =
+            (RESERVED_FILES.0 + RESERVED_FILES.1 * cells.known().len() as u64).min(files / 2);
+        let files =
+            usize::try_from(files - reserved).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+        let settings = Arc::new(Settings {
+            cache: options.cache.clone(),
+            max_timeout: options.tick.saturating_mul(20),
+            local: cells.local().ok(),
+            broken_rule: options.broken_rule,
+            cached_bytes: Arc::default(),
+            upstreams: Mutex::default(),
+            files: Arc::new(Semaphore::new(files)),
+            dedicated: AtomicUsize::new(0),
+            warnings: Warnings::default(),
+        });
+        let core = Core {
+            cells: Mutex::new((cells.clone(), BTreeMap::new())),
+            clients: Mutex::default(),
+            kept: Mutex::default(),
+            received: AtomicU64::new(0),
+            unsent: AtomicU64::new(0),
+            is_draining: AtomicBool::new(false),
+            http: LazySource::default(),
+            changes: broadcast::Sender::new(MAX_BUFFERED_CHANGES),
+            options,
+            settings,
+        };
+        core.replace_cells(cells)?;
+        Ok(Arc::new(core))
+    }
+
+    pub(super) fn cells(&self) -> Cells {
+        lock(&self.cells).0.clone()
+    }
+
+    /// Switches to another configuration. Clients of cells that have changed are disconnected.
+    pub(super) fn replace_cells(&self, cells: Cells) -> Result<(), Error> {
+        let mut current = lock(&self.cells);
+        let (mut started, known) = (Vec::new(), cells.known());
+        for name in &known {
+            let config = cells.cell(name)?;
+            if current.1.get(name.as_str()).is_none_or(|cell| cell.config != config) {
+                started.push((name.to_string(), Cell::start(config, &self.settings)?));
+            }
+        }
+        let has_other_names = current.0.known() != known;
+        current.1.retain(|name, _| known.iter().any(|cell| cell.as_str() == name));
+        current.1.extend(started);
+        current.0 = cells.clone();
+        drop(current);
+        self.http.replace_cells(&cells);
+        if has_other_names {
+            self.peers().iter().for_each(|peer| peer.post(Mail::CellsChanged));
+        }
+        Ok(())
+    }
+
+    /// Returns the upstream of `cell`, which may be `local`.
+    pub(super) fn upstream(&self, cell: &str) -> Option<Arc<Upstream>> {
+        let local = self.settings.local.as_ref().filter(|_| cell == CellName::local().as_str());
+        lock(&self.cells).1.get(local.map_or(cell, CellName::as_str)).map(Cell::upstream)
+    }
+
+    pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
+        lock(&self.cells).1.values().map(Cell::upstream).collect()
+    }
+
+    pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
+        lock(&self.clients).peers.values().cloned().collect()
+    }
+
+    /// Returns the session timeout for a client that asks for `millis`. Rule 5: no cell may grant less.
+    pub(super) fn grant(&self, millis: i32) -> Duration {
+        let asked = Duration::from_millis(millis.try_into().unwrap_or_default());
+        let own = asked.clamp(self.settings.max_timeout / 10, self.settings.max_timeout);
+        if !self.settings.keeps(Rule::GrantedTimeout) {
+            return own;
+        }
+        self.upstreams().iter().map(|upstream| upstream.max_timeout()).fold(own, Duration::min)
+    }
+
+    /// Returns the health of the main port, which shows all cells or only `root`.
+    pub(super) fn health(&self, root: Option<&CellName>) -> Health {
+        let of = |cell: &Cell| match cell.upstream().shared.status().phase {
+            Phase::Up | Phase::Enforcing | Phase::Restoring => Health::Serving,
+            Phase::Stale => Health::ReadOnly,
+            Phase::Starting | Phase::Down => Health::Down,
+        };
+        let cells = lock(&self.cells);
+        let shown =
+            cells.1.values().filter(|cell| root.is_none_or(|root| *root == cell.config.name));
+        shown.map(of).max().unwrap_or(Health::Down)
+    }
+
+    /// Returns what health checks of `port` report.
+    pub(super) fn port_health(&self, port: &Port) -> Health {
+        match port {
+            _ if self.is_draining() => Health::Down,
+            Port::Main(root) => self.health(root.as_ref()),
+            // A cell port has no cache.
+            Port::Cell(cell) if self.health(Some(cell)) == Health::Serving => Health::Serving,
+            Port::Cell(_) => Health::Down,
+        }
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::SeqCst)
+    }
+
+    /// Makes each connection close as soon as it has no request in flight.
+    pub(super) fn drain(&self) {
+        self.is_draining.store(true, Ordering::SeqCst);
+        self.peers().iter().for_each(|peer| peer.post(Mail::Draining));
+    }
+
+    /// Closes all connections and links at once.
+    pub(super) fn stop(&self) {
+        self.is_draining.store(true, Ordering::SeqCst);
+        self.peers().iter().for_each(|peer| peer.cut());
+        lock(&self.cells).1.clear();
+    }
+
+    pub(super) fn count_requests(&self, peer: &Peer, count: u64) {
+        if count > 0 {
+            peer.received.fetch_add(count, Ordering::Relaxed);
+            self.received.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    /// Closes the older connection of `session`, if this gateway has one.
+    pub(super) fn claim_session(self: &Arc<Self>, session: i64, peer: &Arc<Peer>) -> Claim {
+        if let Some(older) = lock(&self.clients).sessions.insert(session, peer.clone()) {
+            older.cut();
+        }
+        Claim(self.clone(), session, peer.key)
+    }
+
+    /// Keeps a record that its cell has refused. The client can then resume only at this gateway.
+    pub(super) fn keep_record(&self, session: i64, record: Record) {
+        let mut kept = lock(&self.kept);
+        kept.entry(session).or_insert_with(|| (Vec::new(), self.record_expiry())).0.push(record);
+    }
+
+    fn record_expiry(&self) -> Deadline {
+        Deadline::after(self.settings.max_timeout.saturating_mul(2))
+    }
+
+    fn renew_records(&self, session: i64) {
+        if let Some((_, until)) = lock(&self.kept).get_mut(&session) {
+            *until = self.record_expiry();
+        }
+    }
+
+    pub(super) fn kept_records(&self, session: i64) -> Vec<Record> {
+        lock(&self.kept).get(&session).map(|(records, _)| records.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn forget_records(&self, session: i64) {
+        lock(&self.kept).remove(&session);
+    }
+
+    /// Returns the number of sessions that cannot move to another gateway.
+    pub(super) fn unmovable_sessions(&self) -> usize {
+        lock(&self.kept).len()
+    }
+
+    /// Drops what has not been used for a while.
+    pub(super) fn tidy(&self) {
+        self.http.close_if_idle();
+        let clients = lock(&self.clients);
+        lock(&self.kept)
+            .retain(|id, (_, until)| !until.is_past() || clients.sessions.contains_key(id));
+    }
+}
+
+/// Logs warnings, each at most once a minute.
+#[derive(Default)]
+pub(super) struct Warnings(Mutex<HashMap<String, Deadline>>);
+
+impl Warnings {
+    const INTERVAL: Duration = Duration::from_secs(60);
+    /// How many different warnings are logged in one interval.
+    const MAX_COUNT: usize = 256;
+
+    pub(super) fn emit(&self, text: String) {
+        let (mut recent, now) = (lock(&self.0), Deadline::now());
+        recent.retain(|_, until| *until > now);
+        if recent.len() < Self::MAX_COUNT && !recent.contains_key(&text) {
+            recent.insert(text.clone(), now.plus(Self::INTERVAL));
+            crate::reports::send(Level::WARN, move || warn!(warning = text.as_str(), "gateway"));
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! `Socket`: a stream of frames with buffers that take no memory while the connection is idle.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
+use tokio::time::{sleep, timeout};
+
+use crate::wire::{ConnectRequest, frame, raw};
+
+/// How many bytes one read may take.
+const READ_BYTES: usize = 64 << 10;
+
+/// The size limit of a handshake, which has about 45 bytes.
+pub(super) const HANDSHAKE_BYTES: usize = 4096;
+
+/// How long a connection may be open without a handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long to send the last frames and drain the input before closing.
+const LINGER: Duration = Duration::from_millis(500);
+
+/// The pause after a failed accept, for example because there are too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The listen backlog. All clients of a failed gateway arrive at once.
+const BACKLOG: u32 = 4096;
+
+/// Listens at the first usable address.
+pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListener, SocketAddr)> {
+    let listen_at = |address: SocketAddr| {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        let address = socket.local_addr()?;
+        Ok((socket.listen(BACKLOG)?, address))
+    };
+    let mut bound = Err(io::ErrorKind::AddrNotAvailable.into());
+    for address in lookup_host(address).await? {
+        bound = bound.or_else(|_| listen_at(address));
+    }
+    bound
+}
+
+/// Waits for the next client.
+pub(super) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, address)) if stream.set_nodelay(true).is_ok() => return (stream, address),
+            Ok(_) => {}
+            Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+        }
+    }
+}
+
+/// A connection with its unread and its unsent bytes.
+pub(super) struct Socket<S> {
+    stream: S,
+    input: BytesMut,
+    pub(super) output: BytesMut,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
+    pub(super) fn new(stream: S) -> Self {
+        Socket { stream, input: BytesMut::new(), output: BytesMut::new() }
+    }
+
+    pub(super) fn stream(&self) -> &S {
+        &self.stream
+    }
+
+    /// Returns the number of bytes that have arrived and were not taken as frames.
+    pub(super) fn unread(&self) -> usize {
+        self.input.len()
+    }
+
+    /// Reads more bytes. The end of the stream is an error.
+    pub(super) fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut space = [MaybeUninit::uninit(); READ_BYTES];
+        let mut read = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
+        if read.filled().is_empty() {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        }
+        self.input.extend_from_slice(read.filled());
+        Poll::Ready(Ok(()))
+    }
+
+    pub(super) async fn fill(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.poll_fill(cx)).await
+    }
+
+    /// Takes the next payload, if it has arrived. A payload above `limit` is an error.
+    pub(super) fn next_frame(&mut self, limit: usize) -> io::Result<Option<Bytes>> {
+        let payload = frame::next(&mut self.input, limit).map_err(io::Error::other)?;
+        if self.input.is_empty() {
+            self.input = BytesMut::new();
+        }
+        Ok(payload)
+    }
+
+    /// Waits for the next payload. Cancel-safe.
+    pub(super) async fn frame(&mut self, limit: usize) -> io::Result<Bytes> {
+        loop {
+            if let Some(payload) = self.next_frame(limit)? {
+                return Ok(payload);
+            }
+            self.fill().await?;
+        }
+    }
+
+    /// Adds a frame to the output.
+    pub(super) fn put(&mut self, payload: &[u8]) {
+        raw::put_frame(&mut self.output, |to| to.put_slice(payload));
+    }
+
+    /// Writes as much of the first `limit` bytes of the output as possible now, and returns how much that was.
+    pub(super) fn write(&mut self, cx: &mut Context<'_>, limit: usize) -> io::Result<usize> {
+        let mut written = 0;
+        while let Some(rest) = self.output.get(..limit - written).filter(|rest| !rest.is_empty()) {
+            let Poll::Ready(count) = Pin::new(&mut self.stream).poll_write(cx, rest)? else {
+                break;
+            };
+            if count == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            self.output.advance(count);
+            written += count;
+        }
+        if self.output.is_empty() {
+            self.output = BytesMut::new();
+        }
+        // TLS has a buffer of its own. If it stays full, the task is woken when there is room.
+        let _: Poll<()> = Pin::new(&mut self.stream).poll_flush(cx)?;
+        Ok(written)
+    }
+
+    /// Writes as much of the output as possible now.
+    pub(super) fn write_all(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
+        self.write(cx, self.output.len())
+    }
+
+    /// Waits until the whole output is written. Cancel-safe.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        self.stream.write_all_buf(&mut self.output).await?;
+        self.output = BytesMut::new();
+        self.stream.flush().await
+    }
+
+    /// Sends the output, and closes the connection.
+    ///
+    /// The input is drained first: closing with unread bytes resets the connection, which can destroy the
+    /// last reply.
+    pub(super) async fn close(&mut self) {
+        let closing = async {
+            self.flush().await?;
+            self.stream.shutdown().await?;
+            while self.fill().await.is_ok() {
+                self.input.clear();
+            }
+            io::Result::Ok(())
+        };
+        // The connection ends in any case.
+        let _ = timeout(LINGER, closing).await;
+    }
+
+    /// Reads a client's handshake. If a four-letter command arrives instead, sends `answer` to it.
+    pub(super) async fn handshake(
+        &mut self,
+        answer: impl FnOnce(&str) -> Option<String>,
+    ) -> Option<ConnectRequest> {
+        let reading = async {
+            while self.input.len() < 4 {
+                self.fill().await.ok()?;
+            }
+            if let Some(word) = frame::four_letter_word(&self.input) {
+                self.output.extend_from_slice(answer(word).unwrap_or_default().as_bytes());
+                self.flush().await.ok()?;
+                self.close().await;
+                return None;
+            }
+            ConnectRequest::decode(self.frame(HANDSHAKE_BYTES).await.ok()?).ok()
+        };
+        timeout(HANDSHAKE_TIMEOUT, reading).await.ok()?
+    }
+}
