@@ -38,6 +38,11 @@ impl Client {
             OpCode::Create | OpCode::Create2 | OpCode::CreateContainer | OpCode::CreateTtl
         );
         let Some(children) = self.children_above(path) else {
+            let is_write = is_create
+                || matches!(request.op(), OpCode::Delete | OpCode::SetData | OpCode::SetAcl);
+            if is_write && !path.starts_with('/') {
+                return Err(ErrorCode::BAD_ARGUMENTS);
+            }
             let has_parent =
                 path.rsplit_once('/').is_some_and(|it| self.children_above(it.0).is_some());
             return Err(if is_create && has_parent {
