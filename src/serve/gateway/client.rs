@@ -362,10 +362,11 @@ impl Client {
             if has_read || self.has_left || is_early {
                 break;
             }
+            let outlives_client = self.wants_close || !self.keeps(Rule::FirstWriteWhileConnected);
             match self.socket.poll_fill(cx) {
                 Poll::Pending => break,
                 Poll::Ready(Ok(())) => has_read = true,
-                Poll::Ready(Err(_)) if self.wants_close => self.has_left = true,
+                Poll::Ready(Err(_)) if outlives_client => self.has_left = true,
                 Poll::Ready(Err(_)) => return Err(Stop::Abort),
             }
         }
@@ -473,6 +474,7 @@ impl Client {
                 return Ok(());
             }
         };
+        session.zxid = session.zxid.max(reply.zxid);
         // Servers do not count `auth` as a sign of life.
         if sent.op != OpCode::Auth {
             session.proved = session.proved.max(sent.at);

@@ -280,7 +280,9 @@ impl Client {
         let upstream = self.route(index).upstream();
         let is_unambiguous =
             self.core.upstreams().iter().filter(|it| it.tag == upstream.tag).count() == 1;
-        if is_unambiguous { seen.zxid_in(upstream.tag, upstream.shared.zxid()) } else { 0 }
+        let own = self.route(index).session.as_ref().map_or(0, |session| session.zxid);
+        let newest = upstream.shared.zxid().map(|shared| shared.max(own));
+        if is_unambiguous { seen.zxid_in(upstream.tag, newest) } else { 0 }
     }
 
     /// Replaces the first step by one step for each of its watches.

@@ -35,6 +35,10 @@ pub(super) struct Session {
     pub(super) has_record: bool,
     /// The client's watches here, by the client's paths. They tell the spellings of the cell apart.
     pub(super) watches: Watches,
+    /// The spelling of the latest event.
+    pub(super) last_spelling: usize,
+    /// The newest zxid in a reply. The shared link may lag behind it.
+    pub(super) zxid: i64,
     /// The number of the client's requests in flight.
     pub(super) awaited: usize,
     /// The reply to the gateway's own request, with the paths of that request.
@@ -185,13 +189,17 @@ impl Session {
         event: WatchEvent,
         output: &mut BytesMut,
     ) {
+        let mut is_delivered = false;
         for spelling in 0..mount.spellings() {
             let Some(path) = mount.to_client(spelling, &event.path) else { continue };
-            let has_fired =
-                event.change().is_some_and(|kind| !self.watches.fire(&path, kind).is_empty());
-            if has_fired || mount.spellings() == 1 {
+            if event.change().is_some_and(|kind| !self.watches.fire(&path, kind).is_empty()) {
                 raw::put_event(output, zxid, &WatchEvent { path, ..event });
+                (self.last_spelling, is_delivered) = (spelling, true);
             }
+        }
+        // A node on two lists of a `setWatches` has two events, and the first has fired both watches.
+        if !is_delivered && let Some(path) = mount.to_client(self.last_spelling, &event.path) {
+            raw::put_event(output, zxid, &WatchEvent { path, ..event });
         }
     }
 }

@@ -163,6 +163,8 @@ impl Client {
             record: Record { cell: upstream.name().into(), session: granted.session_id, password },
             has_record: false,
             watches: Watches::default(),
+            last_spelling: 0,
+            zxid: 0,
             awaited: 0,
             own_reply: None,
             last_request: link.opened,
