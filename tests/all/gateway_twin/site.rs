@@ -1,0 +1,118 @@
+//! A new tree on real servers, and one kind of port that serves it.
+
+use std::time::Duration;
+
+use serde_json::json;
+use zkcells::serve::Gateway;
+use zkcells::testing::cells::fresh_root;
+use zkcells::{Auth, CellName, Cells, SessionOptions, ZkConn, tree};
+
+use super::client::Client;
+use super::paths::Spelling;
+use crate::support::LIMIT;
+use crate::support::raw::create;
+
+/// How clients reach the cells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// Without a gateway. All cells are subtrees on the servers of the first.
+    Direct,
+    /// The main port. Every second client calls the first cell `/zk/local`.
+    Main,
+    /// A main port whose `/` is the root of the first cell.
+    Rooted,
+    /// The port of the first cell.
+    Cell,
+}
+
+impl Port {
+    /// Whether clients start on the shared link.
+    pub fn has_cache(self) -> bool {
+        matches!(self, Port::Main | Port::Rooted)
+    }
+}
+
+/// The name of a cell, and its servers as a connect string.
+pub type Cell = (&'static str, String);
+
+pub struct Site {
+    pub port: Port,
+    addr: String,
+    cells: Vec<Cell>,
+    /// The parent of this site's nodes on each server.
+    root: String,
+    _gateway: Option<Gateway>,
+}
+
+impl Site {
+    /// Creates an empty node for each cell. Tests call it `/<cell>`.
+    pub async fn new(port: Port, cells: &[Cell]) -> Site {
+        let mut cells = cells.to_vec();
+        let (first, servers) = cells[0].clone();
+        if port == Port::Direct {
+            cells.iter_mut().for_each(|cell| cell.1.clone_from(&servers));
+        }
+        let root = format!("/{}", fresh_root());
+        let mut site = Site { port, addr: servers, cells, root, _gateway: None };
+        for (cell, _) in &site.cells {
+            let nodes = [create(&site.root), create(&format!("/{cell}"))];
+            site.direct_client(cell).await.ask(&nodes).await;
+        }
+        if port != Port::Direct {
+            site.start_gateway(CellName::new(first).unwrap()).await;
+        }
+        site
+    }
+
+    async fn start_gateway(&mut self, first: CellName) {
+        let entry =
+            |(cell, addrs): &Cell| (cell.to_string(), json!({ "addrs": addrs, "root": self.root }));
+        let config = serde_json::Value::Object(self.cells.iter().map(entry).collect());
+        let cells = Cells::builder().config_json(config.to_string()).local_cell(self.cells[0].0);
+        let mut options = Gateway::to(cells.build().unwrap()).with_tick(Duration::from_secs(3));
+        if self.port == Port::Rooted {
+            options = options.with_root(first.clone());
+        }
+        let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
+        self.addr = match self.port {
+            Port::Cell => gateway.bind_cell(&first, "127.0.0.1:0").await.unwrap().to_string(),
+            _ => gateway.address().to_string(),
+        };
+        self._gateway = Some(gateway);
+    }
+
+    /// Opens a session at the port. `number` selects its spelling and its server.
+    pub async fn client(&self, number: usize) -> Client {
+        let prefix = |place: usize, cell: &str| match self.port {
+            Port::Direct => self.root.clone(),
+            Port::Main if place == 0 && number % 2 == 1 => "/zk/local".into(),
+            Port::Main => format!("/zk/{cell}"),
+            Port::Rooted | Port::Cell => String::new(),
+        };
+        let pair = |(place, (cell, _)): (usize, &Cell)| {
+            (format!("/{cell}"), format!("{}/{cell}", prefix(place, cell)))
+        };
+        let spelling = Spelling(self.cells.iter().enumerate().map(pair).collect());
+        let addr = self.addr.split(',').cycle().nth(number).unwrap();
+        Client::connect(addr, spelling).await
+    }
+
+    /// Opens a session at a server of `cell`.
+    pub async fn direct_client(&self, cell: &str) -> Client {
+        let (_, servers) = self.cells.iter().find(|(name, _)| *name == cell).unwrap();
+        let inside = (format!("/{cell}"), format!("{}/{cell}", self.root));
+        let spelling = Spelling(vec![inside, (self.root.clone(), self.root.clone())]);
+        Client::connect(servers.split(',').next().unwrap(), spelling).await
+    }
+
+    /// Deletes the tree, so that long runs do not fill the servers.
+    pub async fn remove(mut self) {
+        self.cells.dedup_by(|one, other| one.1 == other.1);
+        for (_, servers) in &self.cells {
+            let superuser = Auth::digest("replicator", "local");
+            let options = SessionOptions::default().with_session_timeout(LIMIT);
+            let conn = ZkConn::connect(servers, options.with_auth(superuser)).await.unwrap();
+            tree::remove_all(&conn, &self.root).await.unwrap();
+        }
+    }
+}
