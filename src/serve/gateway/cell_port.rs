@@ -45,11 +45,19 @@ pub(super) async fn serve(
     upstream: Arc<Upstream>,
     peer: Arc<Peer>,
     mut socket: Socket<TcpStream>,
-    request: ConnectRequest,
+    mut request: ConnectRequest,
 ) {
     let _subscription = upstream.subscribe(&peer, 0);
     let deadline = Deadline::after(DIAL_TIMEOUT);
     Box::pin(upstream.ensure_root(deadline)).await;
+    if upstream.is_replicated() && request.last_zxid_seen > 0 {
+        // After a promotion, servers would refuse a client that is ahead for ever, and never say "expired".
+        let sync = [Request::Sync { path: "/".into() }];
+        let synced = Box::pin(upstream.shared.call(&sync, deadline)).await;
+        if synced.is_some_and(|synced| synced.reply.zxid < request.last_zxid_seen) {
+            request.last_zxid_seen = 0;
+        }
+    }
     // After a pause of this process, the client may use another gateway, and must keep its session there.
     if has_left(&socket) {
         return;

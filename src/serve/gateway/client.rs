@@ -336,8 +336,7 @@ impl Client {
         let (recent, needs_proof) =
             (self.now.minus(self.timeout / 6), self.keeps(Rule::ProvedAlive));
         let may_send = self.sessions().all(|session| {
-            let is_alive = session.proved > recent || session.spoke > Some(recent);
-            (is_alive || !session.has_record || !needs_proof) && !session.relay.is_unconfirmed()
+            !(needs_proof && session.lacks_proof(recent) || session.relay.is_unconfirmed())
         });
         if may_send {
             self.released = self.socket.output.len();
@@ -382,6 +381,11 @@ impl Client {
         Ok(has_news)
     }
 
+    /// Whether this gateway can do nothing for the client.
+    fn is_stranded(&self) -> bool {
+        self.sessions().next().is_none() && self.core.health(self.root.as_ref()) == Health::Down
+    }
+
     fn enqueue(&mut self, payload: Bytes) -> Result<(), Stop> {
         let bytes = payload.len();
         let (xid, op, body) = raw::split_request(payload).map_err(|_| Stop::Disconnect)?;
@@ -389,7 +393,7 @@ impl Client {
         let op = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let action = match op.map(|op| Request::decode_start(op, body)) {
             // Another gateway may still reach the cells.
-            Some(Ok(Request::Ping {})) if self.core.health(self.root.as_ref()) == Health::Down => {
+            Some(Ok(Request::Ping {})) if self.is_stranded() => {
                 return Err(Stop::Disconnect);
             }
             Some(Ok(Request::Ping {})) => {
@@ -439,11 +443,20 @@ impl Client {
         Ok(has_mail)
     }
 
+    /// Whether there is room for another frame of a route. A full output that waits for a session's proof
+    /// must not keep that proof from being read.
+    fn may_read_link(&self, index: usize) -> bool {
+        let recent = self.now.minus(self.timeout / 6);
+        let is_awaited =
+            || self.route(index).session.as_ref().is_some_and(|it| it.lacks_proof(recent));
+        !self.is_backlogged() || (self.released == 0 && is_awaited())
+    }
+
     /// Handles the frames of the dedicated sessions. Returns whether there were any.
     fn read_links(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
         let mut has_news = false;
         for index in 0..self.routes.len() {
-            while !self.is_backlogged()
+            while self.may_read_link(index)
                 && let Some(session) = &mut self.route_mut(index).session
                 && let Poll::Ready(incoming) = session.relay.poll_next(cx)
             {
@@ -492,8 +505,14 @@ impl Client {
                 return Err(Stop::Finish);
             }
             (_, code @ ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH) => {
-                let refused = self.queue.front().map_or(xid::PING, |step| step.xid);
-                self.reply(refused, &Err(code));
+                // The client's oldest request gets the refusal.
+                let in_flight = session.relay.purposes().find_map(|purpose| match purpose {
+                    Purpose::Client(xid, _) => Some(*xid),
+                    _ => None,
+                });
+                if let Some(xid) = in_flight.or(self.queue.front().map(|step| step.xid)) {
+                    self.reply(xid, &Err(code));
+                }
                 return Err(Stop::Finish);
             }
             (Purpose::Gateway, _) => session.own_reply = Some((sent.paths, reply)),

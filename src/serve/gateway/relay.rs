@@ -71,6 +71,11 @@ impl<T> Relay<T> {
         self.in_flight.is_empty() && !self.is_unconfirmed()
     }
 
+    /// Returns the purposes of the requests in flight, oldest first.
+    pub(super) fn purposes(&self) -> impl Iterator<Item = &T> {
+        self.in_flight.iter().map(|sent| &sent.purpose)
+    }
+
     /// Whether further requests must wait.
     pub(super) fn is_full(&self) -> bool {
         self.in_flight.len() >= MAX_IN_FLIGHT || self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES

@@ -159,6 +159,11 @@ impl Session {
         self.relay.send(request, paths, purpose, now);
     }
 
+    /// Whether the session has a record, and has shown no sign of life after `recent`.
+    pub(super) fn lacks_proof(&self, recent: Deadline) -> bool {
+        self.has_record && self.proved <= recent && self.spoke <= Some(recent)
+    }
+
     pub(super) fn ping(&mut self, now: Deadline) {
         if !self.is_muted {
             self.last_request = now;

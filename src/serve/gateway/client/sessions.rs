@@ -64,7 +64,7 @@ impl Client {
         if need >= Need::Session && self.route(index).session.is_none() {
             self.open(index).await?;
         }
-        if !self.is_ready(index, need) {
+        if need == Need::Record && !self.is_ready(index, need) {
             self.record(index).await?;
         }
         Ok(())
