@@ -1,5 +1,4 @@
-//! The gateway: clients see all cells through few sessions, also while a cell is away, and never with more
-//! rights than without it.
+//! The gateway with this library as its client: one tree, shared sessions, outages, permissions and HTTP.
 
 use std::process::Stdio;
 use std::sync::Arc;

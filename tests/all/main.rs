@@ -25,6 +25,7 @@ mod failover;
 mod faults;
 mod fresh;
 mod gateway;
+mod gateway_operations;
 mod gateway_rules;
 mod gateway_twin;
 mod global;

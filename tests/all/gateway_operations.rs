@@ -1,0 +1,257 @@
+//! Running a gateway: its limits, its health checks, its shutdown, and cells that are secured or replicated.
+
+mod limits;
+mod special_cells;
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use zkcells::serve::{Gateway, GatewayOptions, Server};
+use zkcells::testing::proxy::{Direction, FaultProxy};
+use zkcells::wire::{ErrorCode, OpCode, Request, Response};
+use zkcells::{CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, Mode};
+
+use crate::support::raw::{RawClient, Refusal, acl, create, get, set};
+use crate::support::servers::ask;
+use crate::support::{LIMIT, soon, until};
+
+const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
+
+/// A server in memory with the node `/a`, a proxy before it, and a direct connection.
+async fn cell() -> (Server, FaultProxy, MemoryConn) {
+    let server = Server::memory().with_tree(r#"{"/a": "1"}"#).unwrap();
+    let server = server.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap();
+    let proxy = FaultProxy::to(&server.address().to_string()).await.unwrap();
+    let direct = server.quorum().connect();
+    (server, proxy, direct)
+}
+
+/// Returns the options of a gateway to the one cell `nyc`, which its main port shows as `/`.
+fn gateway_to(nyc: Value) -> GatewayOptions {
+    let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).build().unwrap();
+    let cache = CacheOptions::default().with_acl_bound(LIMIT * 10).with_max_stale(LIMIT * 10);
+    Gateway::to(cells).with_root(nyc_name()).with_cache(cache).with_tick(LIMIT / 10)
+}
+
+fn nyc_name() -> CellName {
+    CellName::new("nyc").unwrap()
+}
+
+fn whole(address: &str) -> Value {
+    json!({ "addrs": address, "root": "/" })
+}
+
+/// A gateway with its addresses.
+struct Running {
+    gateway: Gateway,
+    main: String,
+    cell_port: String,
+    http: String,
+}
+
+impl Running {
+    /// Starts a gateway, and waits until it has reached its cell.
+    async fn start(options: GatewayOptions) -> Running {
+        let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
+        let cell_port = gateway.bind_cell(&nyc_name(), "127.0.0.1:0").await.unwrap().to_string();
+        let http = gateway.http("127.0.0.1:0", String::new).await.unwrap().to_string();
+        let running = Running { main: gateway.address().to_string(), gateway, cell_port, http };
+        running.until_isro("rw").await;
+        running
+    }
+
+    async fn until_isro(&self, state: &str) {
+        until(state, || async { ask(&self.main, "isro").await == state }).await;
+    }
+
+    async fn metric(&self, name: &str) -> u64 {
+        let page = fetch(&self.http, "/metrics").await;
+        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.unwrap().parse().unwrap()
+    }
+}
+
+/// Returns the whole reply to a `GET`.
+async fn fetch(address: &str, path: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut reply = String::new();
+    soon("a reply", stream.read_to_string(&mut reply)).await.unwrap();
+    reply
+}
+
+fn ephemeral(path: &str) -> Request {
+    Request::Create { path: path.into(), data: None, acl: acl("world", "anyone"), flags: 1 }
+}
+
+/// Returns how many requests for `op` have passed `proxy`.
+fn sent(proxy: &FaultProxy, op: OpCode) -> usize {
+    let log = proxy.log();
+    log.iter().filter(|it| it.direction == Direction::ToServer && it.op == Some(op)).count()
+}
+
+#[tokio::test]
+async fn a_gateway_without_its_cells_is_read_only_while_it_has_a_cache() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    RawClient::connect(&running.main).await.call(get("/a")).await.unwrap();
+    assert_eq!(ask(&running.cell_port, "isro").await, "rw");
+    proxy.down();
+    running.until_isro("ro").await;
+    assert!(ask(&running.main, "srvr").await.contains("\nMode: read-only\n"));
+    assert!(ask(&running.main, "mntr").await.contains("zk_server_state\tread-only\n"));
+    let ready = fetch(&running.http, "/readyz").await;
+    assert!(ready.contains(" 200 ") && ready.contains("read-only"), "{ready}");
+    assert_eq!(ask(&running.cell_port, "isro").await, "null");
+    RawClient::connect(&running.main).await.call(get("/a")).await.unwrap();
+    proxy.join();
+    running.until_isro("rw").await;
+}
+
+/// HAProxy 2.6 takes a server out by these replies. A server without a quorum gives the same.
+#[tokio::test]
+async fn a_gateway_without_its_cells_and_its_cache_fails_health_checks() {
+    let (_server, proxy, _direct) = cell().await;
+    let options = gateway_to(whole(&proxy.addr())).with_cache(CacheOptions::default());
+    let running = Running::start(options).await;
+    let mut client = RawClient::connect(&running.main).await;
+    proxy.down();
+    running.until_isro("null").await;
+    for word in ["srvr", "stat", "mntr"] {
+        assert_eq!(ask(&running.main, word).await, NOT_SERVING);
+    }
+    assert_eq!(ask(&running.main, "ruok").await, "imok");
+    assert!(fetch(&running.http, "/readyz").await.contains(" 503 "));
+    assert!(fetch(&running.http, "/healthz").await.contains(" 200 "));
+    // Its clients go to another gateway.
+    client.send(&[Request::Ping {}]).await;
+    assert_eq!(client.reply().await, None);
+    let refusal = RawClient::handshake(&running.main, &client.session).await.err();
+    assert_eq!(refusal, Some(Refusal::Closed));
+}
+
+#[tokio::test]
+async fn mntr_leaves_out_what_a_gateway_does_not_measure() {
+    let running = Running::start(gateway_to(json!("memory:"))).await;
+    let mut client = RawClient::connect(&running.main).await;
+    client.call(Request::Exists { path: "/a".into(), watch: true }).await.unwrap_err();
+    let text = ask(&running.main, "mntr").await;
+    for line in ["zk_num_alive_connections\t1\n", "zk_watch_count\t1\n", "zk_packets_received\t1\n"]
+    {
+        assert!(text.contains(line), "{text}");
+    }
+    for name in ["latency", "znode_count", "ephemerals_count", "data_size", "outstanding"] {
+        assert!(!text.contains(name), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn a_changed_cell_disconnects_only_its_own_clients() {
+    let (_server, proxy, _direct) = cell().await;
+    let file = std::env::temp_dir().join(zkcells::testing::cells::fresh_root());
+    let write =
+        |nyc: Value| std::fs::write(&file, json!({ "nyc": nyc, "sjc": "memory:" }).to_string());
+    write(whole(&proxy.addr())).unwrap();
+    let options = Gateway::to(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
+    let running = Running::start(options).await;
+    let (mut nyc, mut sjc) =
+        (RawClient::connect(&running.main).await, RawClient::connect(&running.main).await);
+    nyc.call(ephemeral("/zk/nyc/e")).await.unwrap();
+    sjc.call(ephemeral("/zk/sjc/e")).await.unwrap();
+    // The same server at another address.
+    let moved = FaultProxy::to(&proxy.addr()).await.unwrap();
+    write(whole(&moved.addr())).unwrap();
+    running.gateway.reload().unwrap();
+    std::fs::remove_file(&file).unwrap();
+    assert_eq!(nyc.reply().await, None);
+    sjc.call(get("/zk/sjc/e")).await.unwrap();
+    RawClient::resume(&running.main, &nyc.session)
+        .await
+        .unwrap()
+        .call(get("/zk/nyc/e"))
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn sigterm_leaves_sessions_open_for_the_next_gateway() {
+    let (_server, proxy, direct) = cell().await;
+    let start = async || {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_zk"));
+        command.args(["--server", &proxy.addr(), "serve", "--port", "0", "--port", "server=0"]);
+        let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut addresses = Vec::new();
+        while addresses.len() < 2 {
+            let line = soon("an address", lines.next_line()).await.unwrap().unwrap();
+            addresses.push(line.rsplit(' ').next().unwrap().to_string());
+        }
+        until("the cell", || async { ask(&addresses[0], "isro").await == "rw" }).await;
+        (child, addresses)
+    };
+    let ((mut old, old_ports), (_new, new_ports)) = (start().await, start().await);
+    let mut clients = Vec::new();
+    for (number, port) in old_ports.iter().enumerate() {
+        let mut client = RawClient::connect(port).await;
+        client.call(ephemeral(&format!("/e{number}"))).await.unwrap();
+        clients.push(client);
+    }
+    kill_process(Pid::from_raw(old.id().unwrap().cast_signed()).unwrap(), Signal::TERM).unwrap();
+    assert!(soon("the exit", old.wait()).await.unwrap().success());
+    for (number, (client, port)) in clients.iter().zip(&new_ports).enumerate() {
+        let path = format!("/e{number}");
+        let mut client = RawClient::resume(port, &client.session).await.unwrap();
+        let own = client.call(Request::GetEphemerals { prefix: "/".into() }).await;
+        assert_eq!(own, Ok(Response::GetEphemerals { paths: vec![path.clone()] }));
+        client.call(Request::CloseSession {}).await.unwrap();
+        assert_eq!(direct.exists(path).await.unwrap(), None);
+    }
+}
+
+mod real_time {
+    use super::*;
+
+    /// APScheduler 3.11.3 deletes a job whose read fails.
+    #[tokio::test]
+    async fn a_shutdown_answers_the_requests_in_flight() {
+        let (server, proxy, _direct) = cell().await;
+        let Running { gateway, main, cell_port, http } =
+            Running::start(gateway_to(whole(&proxy.addr()))).await;
+        let mut idle = RawClient::connect(&main).await;
+        let mut busy = [RawClient::connect(&main).await, RawClient::connect(&cell_port).await];
+        busy[0].call(create("/b")).await.unwrap();
+        server.delay(Duration::from_secs(1));
+        proxy.clear_log();
+        for client in &mut busy {
+            client.send(&[get("/a")]).await;
+        }
+        until("the requests", || async { sent(&proxy, OpCode::GetData) == 2 }).await;
+        let shutdown = tokio::spawn(gateway.shutdown());
+        assert_eq!(idle.reply().await, None);
+        assert!(fetch(&http, "/readyz").await.contains(" 503 "));
+        for mut client in busy {
+            assert!(matches!(client.reply().await, Some(Ok(Response::GetData { .. }))));
+            assert_eq!(client.reply().await, None);
+        }
+        soon("the shutdown", shutdown).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_shutdown_waits_only_five_seconds_for_a_cell() {
+        let (server, proxy, _direct) = cell().await;
+        let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+        let mut client = RawClient::connect(&running.cell_port).await;
+        server.delay(LIMIT);
+        client.send(&[set("/a", "2")]).await;
+        until("the request", || async { sent(&proxy, OpCode::SetData) == 1 }).await;
+        let start = std::time::Instant::now();
+        running.gateway.shutdown().await;
+        assert_eq!(start.elapsed().as_secs(), 5);
+        assert_eq!(client.reply().await, None);
+    }
+}

@@ -1,0 +1,220 @@
+//! No client can exhaust a gateway, or crowd out the others.
+
+use zkcells::serve::Limits;
+use zkcells::{Conn as _, ErrorKind};
+
+use super::*;
+use crate::support::raw::{add_auth, sync};
+
+const LARGE: usize = 256 << 10;
+
+#[tokio::test]
+async fn the_caches_of_all_cells_share_one_budget() {
+    let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build().unwrap();
+    let direct = zkcells::MetaConn::new(cells.clone());
+    let cache = CacheOptions::default().with_max_bytes(4 * LARGE as u64).with_acl_bound(LIMIT * 10);
+    let running = Running::start(Gateway::to(cells).with_cache(cache)).await;
+    let mut client = RawClient::connect(&running.main).await;
+    for path in (0..8).flat_map(|n| [format!("/zk/nyc/{n}"), format!("/zk/sjc/{n}")]) {
+        direct.create(&path, vec![0; LARGE], Mode::Persistent).await.unwrap();
+        client.call_all([sync(&path), Request::GetData { path, watch: true }]).await;
+    }
+    let is_within_budget = || async {
+        (LARGE..=4 * LARGE)
+            .contains(&(running.metric("zkcells_gateway_cache_bytes").await as usize))
+    };
+    until("the eviction", is_within_budget).await;
+    // The entry is gone, and the client's watch is not.
+    direct.set("/zk/nyc/0", "", zkcells::Version::Any).await.unwrap();
+    client.call(sync("/zk/nyc")).await.unwrap();
+    assert_eq!(client.events.len(), 1);
+}
+
+#[tokio::test]
+async fn eviction_removes_the_watches_that_no_client_needs() {
+    let (server, proxy, _direct) = cell().await;
+    let cache = CacheOptions::default().with_max_bytes(0).with_acl_bound(LIMIT * 10);
+    let running = Running::start(gateway_to(whole(&proxy.addr())).with_cache(cache)).await;
+    RawClient::connect(&running.main).await.call(get("/a")).await.unwrap();
+    let address = server.address().to_string();
+    until("no watches", || async { ask(&address, "mntr").await.contains("zk_watch_count\t0\n") })
+        .await;
+}
+
+#[tokio::test]
+async fn requests_wait_while_a_client_does_not_read_its_replies() {
+    let (_server, proxy, direct) = cell().await;
+    direct.create("/large", vec![0; 4 * LARGE - 1000], Mode::Persistent).await.unwrap();
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let (mut slow, mut other) =
+        (RawClient::connect(&running.main).await, RawClient::connect(&running.main).await);
+    // More than the kernel buffers.
+    let reads = std::iter::repeat_n(get("/large"), 100);
+    let requests: Vec<_> = [sync("/")].into_iter().chain(reads).chain([set("/a", "2")]).collect();
+    slow.send(&requests).await;
+    for _ in 0..50 {
+        other.call_all([sync("/"), get("/large")]).await;
+    }
+    assert_eq!(direct.get("/a").await.unwrap().data, "1");
+    for _ in &requests {
+        slow.reply().await.unwrap().unwrap();
+    }
+    assert_eq!(direct.get("/a").await.unwrap().data, "2");
+}
+
+#[tokio::test]
+async fn only_so_many_requests_of_a_client_are_in_flight() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    for port in [&running.main, &running.cell_port] {
+        let mut client = RawClient::connect(port).await;
+        client.call(set("/a", "")).await.unwrap();
+        proxy.clear_log();
+        client.send(&vec![set("/a", ""); 3000]).await;
+        for _ in 0..3000 {
+            client.reply().await.unwrap().unwrap();
+        }
+        let sets = proxy.log().into_iter().filter(|entry| entry.op == Some(OpCode::SetData));
+        let in_flight = sets.scan(0, |count, entry| {
+            *count += if entry.direction == Direction::ToServer { 1 } else { -1 };
+            Some(*count)
+        });
+        assert!((2..=1024).contains(&in_flight.max().unwrap()));
+    }
+}
+
+#[tokio::test]
+async fn the_limit_of_watches_also_holds_on_a_dedicated_session() {
+    let running = Running::start(gateway_to(json!("memory:")).with_max_watches(2)).await;
+    let mut client = RawClient::connect(&running.main).await;
+    let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
+    let replies = client.pipeline([watch("/a"), create("/c"), watch("/b"), watch("/d")]).await;
+    assert_eq!(replies[2..], [Err(ErrorCode::NO_NODE), Err(ErrorCode::THROTTLED_OP)]);
+    // A watch that fires makes room.
+    assert_eq!(client.pipeline([create("/a"), watch("/d")]).await[1], Err(ErrorCode::NO_NODE));
+}
+
+#[tokio::test]
+async fn many_credentials_cost_one_session_and_lock_nobody_out() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let mut client = RawClient::connect(&running.main).await;
+    for number in 0..64 {
+        client.call_all([add_auth(&format!("user{number}:secret")), get("/a")]).await;
+    }
+    assert_eq!(running.metric("zkcells_gateway_client_links").await, 1);
+    assert_eq!(client.call(add_auth("one:more")).await, Err(ErrorCode::AUTH_FAILED));
+    RawClient::connect(&running.main).await.call_all([add_auth("one:more"), get("/a")]).await;
+}
+
+#[tokio::test]
+async fn an_address_has_only_so_many_connections() {
+    let running = Running::start(gateway_to(json!("memory:")).with_max_per_address(3)).await;
+    let first = RawClient::connect(&running.main).await;
+    let mut fresh = first.session.clone();
+    fresh.session_id = 0;
+    let mut clients = vec![first];
+    while clients.len() < 3 {
+        clients.push(RawClient::resume(&running.main, &fresh).await.unwrap());
+    }
+    for port in [&running.main, &running.cell_port] {
+        assert_eq!(RawClient::handshake(port, &fresh).await.err(), Some(Refusal::Closed));
+    }
+    clients.pop();
+    RawClient::resume(&running.main, &fresh).await.unwrap();
+}
+
+/// A server for `connections` clients. Like ZooKeeper at `maxClientCnxns`, it closes further ones at once.
+async fn small_server(connections: usize) -> Server {
+    let server = Server::memory().with_limits(Limits { connections, ..Limits::default() });
+    server.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap()
+}
+
+/// Connects clients that write, until the cell is full. Returns those that have a connection to it.
+async fn fill(running: &Running, direct: &MemoryConn) -> Vec<RawClient> {
+    zkcells::tree::create_all(direct, "/zkcells/sessions", "", Mode::Persistent).await.unwrap();
+    let mut writers = Vec::new();
+    while writers.len() < 3 {
+        let mut writer = RawClient::connect(&running.main).await;
+        // A probe may take the last connection for a moment.
+        if writer.call(set("/", "")).await.is_ok() {
+            writers.push(writer);
+        }
+    }
+    writers
+}
+
+#[tokio::test]
+async fn a_full_server_fails_new_writers_and_is_named_by_the_check() {
+    let server = small_server(4).await;
+    let options = gateway_to(whole(&server.address().to_string()));
+    let (running, direct) = (Running::start(options.clone()).await, server.quorum().connect());
+    let _writers = soon("three writers", fill(&running, &direct)).await;
+    let [write, read] =
+        RawClient::connect(&running.main).await.pipeline([set("/", ""), get("/")]).await;
+    assert_eq!((write, read.is_ok()), (Err(ErrorCode::CONNECTION_LOSS), true));
+    let problems = options.check().await;
+    assert!(problems[0].to_string().contains("maxClientCnxns"), "{problems:?}");
+    assert_eq!(problems[0].kind(), ErrorKind::NotSent);
+    direct.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_log_names_the_limit_of_a_full_server() {
+    let server = small_server(0).await;
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_zk"));
+    command.args([
+        "--server",
+        &server.address().to_string(),
+        "serve",
+        "--port",
+        "0",
+        "--no-acl-check",
+    ]);
+    let mut child =
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    while !soon("a warning", lines.next_line()).await.unwrap().unwrap().contains("maxClientCnxns") {
+    }
+}
+
+#[tokio::test]
+async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full() {
+    let server = small_server(4).await;
+    let address = server.address().to_string();
+    let proxy = FaultProxy::to(&address).await.unwrap();
+    let (running, direct) =
+        (Running::start(gateway_to(whole(&proxy.addr()))).await, server.quorum().connect());
+    let shared = *proxy.sessions().last().unwrap();
+    let _writers = soon("three writers", fill(&running, &direct)).await;
+    // Another process takes the place of the shared link.
+    proxy.refuse();
+    assert!(server.expire(shared));
+    let mut fresh = RawClient::connect(&running.main).await.session;
+    fresh.session_id = 0;
+    let _other = RawClient::resume(&address, &fresh).await.unwrap();
+    running.until_isro("ro").await;
+    proxy.join();
+    running.until_isro("rw").await;
+    assert!(running.metric("zkcells_gateway_client_links").await < 3);
+}
+
+mod real_time {
+    use super::*;
+
+    /// The replies wait for a ping to the other cell, whose answer must be read although the output is full.
+    #[tokio::test]
+    async fn large_replies_reach_a_client_with_sessions_in_two_cells() {
+        let (server, proxy, _direct) = cell().await;
+        let config = json!({ "nyc": "memory:", "sjc": whole(&proxy.addr()) });
+        let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+        let running = Running::start(Gateway::to(cells)).await;
+        let mut client =
+            RawClient::connect_with_timeout(&running.main, Duration::from_secs(6)).await;
+        client.call_all([create("/zk/sjc/b"), create("/zk/nyc/b")]).await;
+        client.call(set("/zk/nyc/b", &"x".repeat(3 * LARGE))).await.unwrap();
+        server.delay(Duration::from_millis(300));
+        tokio::time::sleep(Duration::from_millis(1200)).await;
+        client.call_all([(); 8].map(|()| get("/zk/nyc/b"))).await;
+    }
+}

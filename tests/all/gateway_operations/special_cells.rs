@@ -1,0 +1,236 @@
+//! Cells that refuse records, enforce authentication, see a client certificate, or are replicated.
+
+use std::sync::Arc;
+
+use zkcells::replication::Replicate;
+use zkcells::testing::cells::fresh_root;
+use zkcells::testing::servers::Ensemble;
+use zkcells::{
+    Acl, Auth, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Perms, Secret, SessionOptions,
+    Version, ZkConn, ZkPath,
+};
+
+use super::*;
+use crate::support::raw::{ALICE, ALICE_ID, add_auth, create_private, delete};
+use crate::support::secured::{PASSWORD, Secured};
+
+fn alice() -> Auth {
+    Auth::new("digest", Secret::new(ALICE))
+}
+
+/// Returns the options of a gateway to `nyc` at `address`, with credentials in its configuration.
+fn gateway_with_credentials(address: &str) -> GatewayOptions {
+    let cells = Cells::builder().config_json(json!({ "nyc": whole(address) }).to_string());
+    Gateway::to(cells.auth(alice()).build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10)
+}
+
+#[tokio::test]
+async fn configured_credentials_create_the_directory_and_serve_no_client() {
+    let (_server, proxy, direct) = cell().await;
+    let own = Acl::digest(Perms::ALL, "alice", "secret");
+    direct
+        .create("/private", "", CreateOptions::default().with_acl(vec![own.clone()]))
+        .await
+        .unwrap();
+    direct.set_acl("/", vec![own, Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    let running = Running::start(gateway_with_credentials(&proxy.addr())).await;
+    for port in [&running.main, &running.cell_port] {
+        let mut client = RawClient::connect(port).await;
+        let replies = client.pipeline([get("/private"), create("/b"), get("/private")]).await;
+        assert_eq!(replies, [const { Err(ErrorCode::NO_AUTH) }; 3]);
+    }
+    assert_eq!(
+        direct.acl("/zkcells/sessions").await.unwrap().0,
+        [Acl::world(Perms::READ | Perms::CREATE)]
+    );
+    let records = direct.children("/zkcells/sessions").await.unwrap().names;
+    let err =
+        direct.delete(format!("/zkcells/sessions/{}", records[0]), Version::Any).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::NoAuth);
+}
+
+#[tokio::test]
+async fn a_session_whose_record_is_refused_resumes_only_at_its_gateway() {
+    let (_server, proxy, direct) = cell().await;
+    direct.set_acl("/", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    let options = gateway_to(whole(&proxy.addr()));
+    assert_eq!(options.check().await[0].kind(), ErrorKind::Config);
+    let (own, other) = (Running::start(options.clone()).await, Running::start(options).await);
+    let mut client = RawClient::connect(&own.main).await;
+    client.call(ephemeral("/a/e")).await.unwrap();
+    assert_eq!(own.metric("zkcells_gateway_unmovable_sessions").await, 1);
+    assert_eq!(RawClient::resume(&other.main, &client.session).await.err(), Some(Refusal::Expired));
+    let mut client = RawClient::resume(&own.main, &client.session).await.unwrap();
+    client.call(Request::CloseSession {}).await.unwrap();
+    assert_eq!(direct.exists("/a/e").await.unwrap(), None);
+    assert_eq!(own.metric("zkcells_gateway_unmovable_sessions").await, 0);
+}
+
+/// Curator 5.9 finds its lock node by name after a lost reply, and takes it for its own.
+#[tokio::test]
+async fn a_client_that_lost_all_replies_finds_its_sessions_from_any_cell() {
+    let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build().unwrap();
+    let running = Running::start(Gateway::to(cells)).await;
+    for (first, second) in [("nyc", "sjc"), ("sjc", "nyc")] {
+        let mut client = RawClient::connect(&running.main).await;
+        client.call(get("/zk")).await.unwrap();
+        let before = client.session.clone();
+        client.call_all([ephemeral("/zk/nyc/e"), ephemeral("/zk/sjc/e")]).await;
+        let mut client = RawClient::resume(&running.main, &before).await.unwrap();
+        for cell in [first, second] {
+            let Ok(Response::GetData { stat, .. }) =
+                client.call(get(&format!("/zk/{cell}/e"))).await
+            else {
+                panic!("no node in {cell}");
+            };
+            assert_eq!(stat.ephemeral_owner, before.session_id, "{cell}");
+        }
+        client.call(Request::CloseSession {}).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn sessions_move_in_a_cell_that_enforces_authentication() {
+    let settings = "enforce.auth.enabled=true\nenforce.auth.schemes=digest\n";
+    let ensemble = Ensemble::start_with(1, "", settings).await.unwrap();
+    let options = gateway_with_credentials(ensemble.addr(1));
+    let (old, new) = (Running::start(options.clone()).await, Running::start(options).await);
+    let refused = RawClient::connect(&old.main).await.call(get("/")).await;
+    assert_eq!(refused, Err(ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH));
+    let mut client = RawClient::connect(&old.main).await;
+    client.call_all([add_auth("bob:secret"), get("/"), ephemeral("/e")]).await;
+    drop(old);
+    let mut client = RawClient::resume(&new.main, &client.session).await.unwrap();
+    let [_, own] = client
+        .pipeline([add_auth("bob:secret"), Request::GetEphemerals { prefix: "/".into() }])
+        .await;
+    assert_eq!(own, Ok(Response::GetEphemerals { paths: vec!["/e".into()] }));
+}
+
+#[tokio::test]
+async fn sasl_passes_a_cell_port_and_is_refused_on_the_main_port() {
+    let server = Secured::shared().await;
+    let running = Running::start(gateway_to(whole(server.ensemble.addr(1)))).await;
+    let sasl = SessionOptions::default()
+        .with_auth(Auth::new("sasl", Secret::new(format!("alice:{PASSWORD}"))));
+    let conn = ZkConn::connect(&running.cell_port, sasl.clone()).await.unwrap();
+    let (path, own) = (format!("/{}", fresh_root()), vec![Acl::creator(Perms::ALL)]);
+    conn.create(&path, "", CreateOptions::from(Mode::Ephemeral).with_acl(own)).await.unwrap();
+    assert_eq!(conn.acl(&path).await.unwrap().0[0].to_string(), "sasl:alice rwdca");
+    assert_eq!(
+        ZkConn::connect(&running.main, sasl).await.unwrap_err().kind(),
+        ErrorKind::AuthFailed
+    );
+}
+
+#[tokio::test]
+async fn the_certificate_of_the_gateway_gets_into_no_acl() {
+    let server = Secured::shared().await;
+    let tls = json!({ "ca": server.file("ca.pem"), "cert": server.file("client.pem"), "key": server.file("client.key") });
+    let nyc = json!({ "addrs": server.address.to_string(), "root": "/", "tls": tls });
+    let running = Running::start(gateway_to(nyc)).await;
+    for port in [&running.main, &running.cell_port] {
+        let path = format!("/{}", fresh_root());
+        let with = |scheme, id| Request::Create {
+            path: path.clone(),
+            data: None,
+            acl: acl(scheme, id),
+            flags: 1,
+        };
+        let mut client = RawClient::connect(port).await;
+        let refused =
+            client.pipeline([with("auth", ""), with("x509", "CN=rcgen self signed cert")]).await;
+        assert_eq!(refused, [const { Err(ErrorCode::INVALID_ACL) }; 2]);
+        client.call_all([with("x509", "CN=another")]).await;
+        client.call_all([delete(&path)]).await;
+        client.call(add_auth(ALICE)).await.unwrap();
+        let [_, stored] =
+            client.pipeline([with("auth", ""), Request::GetAcl { path: path.clone() }]).await;
+        let Ok(Response::GetAcl { acl: stored, .. }) = stored else { panic!("{stored:?}") };
+        assert_eq!(Some(stored), acl("digest", ALICE_ID));
+        assert_eq!(RawClient::connect(port).await.call(get(&path)).await, Err(ErrorCode::NO_AUTH));
+    }
+}
+
+/// A replicated cell of two servers, each behind a proxy.
+struct Replicated {
+    servers: [(Server, FaultProxy, MemoryConn); 2],
+    admin: GlobalConn,
+    running: Running,
+}
+
+impl Replicated {
+    async fn start() -> Replicated {
+        let empty = async || {
+            let (server, proxy, direct) = cell().await;
+            direct.delete("/a", Version::Any).await.unwrap();
+            (server, proxy, direct)
+        };
+        let servers = [empty().await, empty().await];
+        let connect = |server: &Server| {
+            server.quorum().connect_with(SessionOptions::default().with_auth(alice()))
+        };
+        let conns = servers.iter().map(|it| Arc::new(connect(&it.0)) as Arc<dyn zkcells::Conn>);
+        let options = GlobalOptions::default().with_home(ZkPath::new("/zkcells/nyc").unwrap());
+        let first = GlobalConn::new(conns.clone(), options.clone());
+        first.init().await.unwrap();
+        zkcells::Conn::close(&first).await.unwrap();
+        let admin = GlobalConn::new(conns, options.with_replicate(Replicate::Never));
+        let nyc = json!({ "replicas": servers.each_ref().map(|it| it.1.addr()), "root": "/" });
+        let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).auth(alice());
+        let options =
+            Gateway::to(cells.build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10);
+        Replicated { servers, admin, running: Running::start(options).await }
+    }
+}
+
+#[tokio::test]
+async fn replicas_have_a_write_before_its_reply() {
+    let Replicated { servers: [_primary, (replica, proxy, _)], running, .. } =
+        Replicated::start().await;
+    let replica = replica.quorum().connect_with(SessionOptions::default().with_auth(alice()));
+    // An anonymous reader must not become the replicator, which could not copy private nodes.
+    fetch(&running.http, "/v1/zk/nyc").await;
+    proxy.delay(Duration::from_millis(20));
+    for (port, path) in [(&running.main, "/a"), (&running.cell_port, "/b")] {
+        let mut client = RawClient::connect(port).await;
+        client.call_all([add_auth(ALICE), create_private(path), set(path, "2")]).await;
+        assert_eq!(replica.get(path).await.unwrap().data, "2");
+    }
+}
+
+#[tokio::test]
+async fn locks_work_while_a_replica_is_down_and_other_writes_get_no_reply() {
+    let Replicated { servers: [_primary, (_replica, proxy, _)], running, .. } =
+        Replicated::start().await;
+    let mut client = RawClient::connect(&running.main).await;
+    proxy.down();
+    client.call_all([ephemeral("/lock"), delete("/lock")]).await;
+    client.send(&[create("/a")]).await;
+    assert_eq!(client.reply().await, None);
+}
+
+#[tokio::test]
+async fn a_promotion_expires_writers_and_moves_readers() {
+    let Replicated { servers, admin, running } = Replicated::start().await;
+    let mut writers =
+        [RawClient::connect(&running.main).await, RawClient::connect(&running.cell_port).await];
+    for (writer, path) in writers.iter_mut().zip(["/a", "/b"]) {
+        writer.call(create(path)).await.unwrap();
+    }
+    // The old primary's zxids are ahead of the new one's.
+    for _ in 0..1000 {
+        servers[0].2.delete("/none", Version::Any).await.unwrap_err();
+    }
+    writers[1].call(get("/a")).await.unwrap();
+    let mut reader = RawClient::connect(&running.main).await;
+    reader.call(get("/a")).await.unwrap();
+    assert_eq!(admin.promote(Default::default()).await.unwrap(), 2);
+    for (mut writer, port) in writers.into_iter().zip([&running.main, &running.cell_port]) {
+        assert_eq!(writer.reply().await, None);
+        assert_eq!(RawClient::resume(port, &writer.session).await.err(), Some(Refusal::Expired));
+    }
+    let mut reader = RawClient::resume(&running.main, &reader.session).await.unwrap();
+    reader.call_all([get("/b"), ephemeral("/e")]).await;
+    assert!(servers[1].2.exists("/e").await.unwrap().is_some());
+}
