@@ -203,6 +203,30 @@ async fn get_does_not_mix_cached_and_fresh_nodes() {
 }
 
 #[tokio::test]
+async fn the_stat_of_a_node_agrees_with_its_children() {
+    let site = Site::new(|options| options).await;
+    site.admin.create("/a", "", Mode::Persistent).await.unwrap();
+    let writes = async {
+        for number in 0.. {
+            site.admin.create(format!("/a/{number}"), "", Mode::Persistent).await.unwrap();
+            tokio::task::yield_now().await;
+            site.admin.delete(format!("/a/{number}"), Version::Any).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+    };
+    let reads = async {
+        for _ in 0..200 {
+            let (_, node) = site.json("GET /v1/zk/nyc/a", &Value::Null).await;
+            assert_eq!(node["stat"]["num_children"], node["children"].as_array().unwrap().len());
+        }
+    };
+    tokio::select! {
+        () = writes => {}
+        () = reads => {}
+    }
+}
+
+#[tokio::test]
 async fn get_refuses_a_reply_of_unbounded_size() {
     let site = Site::new(|options| options).await;
     site.admin.create("/large", vec![b'x'; 1_000_000], Mode::Persistent).await.unwrap();
