@@ -1,5 +1,8 @@
 //! Clients of a gateway and direct ones contend for the same guards.
 
+mod clients;
+mod drill;
+
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
@@ -15,7 +18,7 @@ fn some() -> impl Iterator<Item = Arc<dyn Recipe>> {
     all().into_iter().filter(|recipe| ["lock", "queue", "election"].contains(&recipe.name()))
 }
 
-/// `zk serve` as a process that is killed and started again.
+/// `zk serve` as a process that is killed and started again. `ZKCELLS_GATEWAY` names another binary.
 struct Program {
     child: Child,
     arguments: Vec<String>,
@@ -23,7 +26,8 @@ struct Program {
 
 impl Program {
     fn start(arguments: Vec<String>) -> Program {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+        let binary = std::env::var("ZKCELLS_GATEWAY");
+        let mut command = Command::new(binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_zk")));
         let child = command.args(&arguments).stdout(Stdio::piped()).spawn().unwrap();
         let mut program = Program { child, arguments };
         let mut line = String::new();
@@ -32,12 +36,17 @@ impl Program {
         program
     }
 
-    /// Starts a gateway to `servers` at a free port.
+    /// Starts a gateway to `servers` at a free port, for short sessions.
     fn to(servers: &str) -> (Program, String) {
+        Program::with_options(servers, &["--tick", "100ms"])
+    }
+
+    /// Starts a gateway to `servers` at a free port.
+    fn with_options(servers: &str, options: &[&str]) -> (Program, String) {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let arguments = ["--server", servers, "serve", "--tick", "100ms", "--port"];
-        let arguments = arguments.iter().map(|argument| argument.to_string());
-        let program = Program::start(arguments.chain([port.to_string()]).collect());
+        let arguments = ["--server", servers, "serve", "--port", &port.to_string()];
+        let program =
+            Program::start(arguments.iter().chain(options).map(ToString::to_string).collect());
         (program, format!("127.0.0.1:{port}"))
     }
 

@@ -86,7 +86,8 @@ pub struct Counter {
     file: PathBuf,
 }
 
-fn now() -> i64 {
+/// Returns the time of `CLOCK_MONOTONIC` in nanoseconds, which other processes can read, too.
+pub fn now() -> i64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec * 1_000_000_000 + now.tv_nsec
 }
