@@ -1,22 +1,39 @@
-//! Clients of the gateway and of the quorum itself, with the same requests.
+//! Speed and memory of the gateway, beside a direct connection and an older build.
 //!
-//! `cargo bench --bench gateway`
+//! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates writes readers takeover`
 //!
-//! The server has one core for itself, so that the gateway and the clients do not slow it down.
+//! `ZKCELLS_GATEWAY` names the binary of `zk` to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names one
+//! to compare it with. The server has one core for itself, so that the gateway and the clients do not slow it
+//! down. It needs `maxClientCnxns=0`, as in `cells/zoo.cfg`, and this process needs 11,000 open files.
 
 #[path = "support/cells.rs"]
 mod cells;
+#[path = "support/crowd.rs"]
+mod crowd;
 #[path = "support/load.rs"]
 mod load;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use load::{CLIENTS, Failure, ROUNDS, WINDOW, connect, median, memory, rate, reply, request, text};
+use crowd::{Crowd, create};
+use load::{
+    CLIENTS, Failure, ROUND, ROUNDS, WINDOW, connect, median, memory, rate_after, request, success,
+    text,
+};
 use zkcells::Cells;
 
 const READERS: usize = 10_000;
+/// The number of clients with an ephemeral node.
+const OWNERS: usize = 1000;
+/// The number of writes to a node that no client reads.
+const UNREAD_WRITES: usize = 5000;
+/// The unit of CPU times in `/proc`, in microseconds.
+const CLOCK_TICK: f64 = 10_000.0;
+
+const ANY_VERSION: [u8; 4] = (-1_i32).to_be_bytes();
 
 fn main() {
     if let Err(why) = run() {
@@ -25,94 +42,287 @@ fn main() {
     }
 }
 
-/// `zk serve` for one quorum, until it is dropped.
+/// A binary of `zk`.
+struct Build {
+    name: &'static str,
+    binary: String,
+    /// The options with which a client that has written gets no reads from the cache.
+    relay_options: &'static [&'static str],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Port {
+    Main,
+    Cell,
+}
+
+/// `zk serve` for one ensemble. Dropping it is `kill -9`.
 struct Gateway {
     child: Child,
-    address: String,
+    /// The address of each [`Port`].
+    addresses: Vec<String>,
 }
 
 impl Gateway {
-    fn start(quorum: &str, options: &[&str]) -> Result<Gateway, Failure> {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_zk"))
-            .args(["--server", quorum, "serve", "--port", "0"])
+    fn start(build: &Build, server: &str, options: &[&str]) -> Result<Gateway, Failure> {
+        let mut child = Command::new(&build.binary)
+            .args(["--server", server, "serve", "--port", "0", "--port", "server=0"])
+            .arg("--no-acl-check")
             .args(options)
             .stdout(Stdio::piped())
             .spawn()?;
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().ok_or("no output")?).read_line(&mut line)?;
-        let address = line.split_whitespace().last().ok_or("no address")?.to_string();
-        Ok(Gateway { child, address })
+        let mut lines = BufReader::new(child.stdout.take().ok_or("no output")?).lines();
+        let mut gateway = Gateway { child, addresses: Vec::new() };
+        for _ in [Port::Main, Port::Cell] {
+            let line = lines.next().ok_or("the gateway has ended")??;
+            gateway.addresses.push(line.split_whitespace().last().ok_or("no address")?.into());
+        }
+        Ok(gateway)
+    }
+
+    fn address(&self, port: Port) -> &str {
+        &self.addresses[port as usize]
+    }
+
+    /// Its CPU time so far, in microseconds.
+    fn cpu(&self) -> Result<f64, Failure> {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
+        let fields = stat.rsplit_once(") ").ok_or("no CPU time")?.1.split(' ');
+        let ticks: Result<f64, _> = fields.skip(11).take(2).map(str::parse::<f64>).sum();
+        Ok(ticks? * CLOCK_TICK)
+    }
+
+    fn memory(&self) -> Result<f64, Failure> {
+        memory(self.child.id())
     }
 }
 
 impl Drop for Gateway {
     fn drop(&mut self) {
+        // Both fail only if it has ended already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The connections of a server.
-fn connections(server: &str) -> Result<usize, Failure> {
-    let mut stream = std::net::TcpStream::connect(server)?;
-    stream.write_all(b"srvr")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let line = answer.lines().find_map(|line| line.strip_prefix("Connections: "));
-    // One of them is that of the question.
-    Ok(line.ok_or("no number of connections")?.parse::<usize>()? - 1)
+fn get(path: &str, watch: bool) -> Vec<u8> {
+    request(4, &[text(path), vec![watch.into()]])
 }
 
-fn compare(
-    name: &str,
-    goal: &str,
-    (direct, through): (&str, &str),
-    batches: &[Vec<u8>],
-) -> Result<(), Failure> {
-    let (mut ratios, mut rates) = (Vec::new(), Vec::new());
-    for _ in 0..ROUNDS {
-        let (theirs, ours) = (rate(direct, batches)?, rate(through, batches)?);
-        ratios.push(ours / theirs);
-        rates.push(ours);
-    }
-    println!(
-        "{name}: {:.0} a second, {:.2} times as many as without the gateway (goal: {goal})",
-        median(rates),
-        median(ratios)
-    );
-    Ok(())
+fn set(path: &str) -> Vec<u8> {
+    request(5, &[text(path), text("another value"), ANY_VERSION.into()])
 }
 
-fn get(path: &str, watch: u8) -> Vec<u8> {
-    request(4, &[text(path), vec![watch]])
+fn multi_read(paths: &[String]) -> Vec<u8> {
+    let header = |op: i32, is_end| [&op.to_be_bytes()[..], &[is_end], &ANY_VERSION].concat();
+    let reads = paths.iter().flat_map(|path| [header(4, 0), text(path), vec![0]].concat());
+    request(22, &[reads.collect(), header(-1, 1)])
 }
 
-/// The time from a write until `clients` have their events.
-fn until_all(
-    clients: &mut [std::net::TcpStream],
-    path: &str,
-    writer: &mut std::net::TcpStream,
-) -> Result<Duration, Failure> {
-    for client in &mut *clients {
-        client.write_all(&get(path, 1))?;
+/// Returns how `value` compares with the figure of the older build, if there is one.
+fn versus_older(value: f64, older: Option<f64>) -> String {
+    older.map_or(String::new(), |older| format!(" ({:.2} × older)", value / older))
+}
+
+/// A server with some nodes, and the builds to measure: the older one first, if there is one.
+struct Bench {
+    server: String,
+    root: String,
+    nodes: Vec<String>,
+    builds: Vec<Build>,
+}
+
+impl Bench {
+    /// Returns a figure of the server's reply to `srvr`.
+    fn figure(&self, name: &str) -> Result<f64, Failure> {
+        let (mut stream, mut reply) = (TcpStream::connect(&self.server)?, String::new());
+        stream.write_all(b"srvr")?;
+        stream.read_to_string(&mut reply)?;
+        let line = reply.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+        Ok(line.ok_or("srvr lacks a figure")?.parse()?)
     }
-    for client in &mut *clients {
-        reply(client)?;
+
+    /// Sends `requests` directly, in a new session.
+    fn send(&self, requests: impl IntoIterator<Item = Vec<u8>>) -> Result<(), Failure> {
+        let mut stream = connect(&self.server)?;
+        for one in requests.into_iter().chain([request(-11, &[])]) {
+            stream.write_all(&one)?;
+            success(&mut stream)?;
+        }
+        Ok(())
     }
-    let begin = Instant::now();
-    writer.write_all(&request(5, &[text(path), text("x"), (-1_i32).to_be_bytes().to_vec()]))?;
-    for client in clients {
-        reply(client)?;
+
+    fn rates(&self) -> Result<(), Failure> {
+        let cached = [get(&self.root, false)];
+        self.compare("cached gets (goal: 1 × older)", &[], &cached)?;
+        self.compare("cached multi-reads of 64 nodes", &[], &[multi_read(&self.nodes[..64])])?;
+        let batches = |each: fn(&str) -> Vec<u8>| -> Vec<Vec<u8>> {
+            let batch = |paths: &[String]| paths.iter().flat_map(|path| each(path)).collect();
+            self.nodes.chunks(WINDOW).map(batch).collect()
+        };
+        let (write, goal) = (set(&self.root), "goal: 0.9 × direct, CPU 0.25 × older");
+        self.compare(&format!("relayed gets ({goal})"), &write, &batches(|path| get(path, false)))?;
+        self.compare(&format!("relayed sets ({goal})"), &write, &batches(set))
     }
-    let took = begin.elapsed();
-    reply(writer)?;
-    Ok(took)
+
+    /// Prints rates and CPU times for clients that send `write` once, and then repeat `batches`.
+    ///
+    /// Without `write`, the main port answers from its cache. With it, both ports relay.
+    fn compare(&self, title: &str, write: &[u8], batches: &[Vec<u8>]) -> Result<(), Failure> {
+        println!("{title}");
+        let is_relayed = !write.is_empty();
+        for port in if is_relayed { &[Port::Main, Port::Cell][..] } else { &[Port::Main] } {
+            let mut rounds = vec![Vec::new(); self.builds.len()];
+            let mut direct = Vec::new();
+            for _ in 0..ROUNDS {
+                let base = rate_after(&self.server, write, batches)?;
+                direct.push(base);
+                for (build, rounds) in self.builds.iter().zip(&mut rounds) {
+                    // An idle gateway may get events for the writes of others, so only one runs at a time.
+                    let options = if is_relayed { build.relay_options } else { &[] };
+                    let gateway = Gateway::start(build, &self.server, options)?;
+                    let before = gateway.cpu()?;
+                    let rate = rate_after(gateway.address(*port), write, batches)?;
+                    let cpu = (gateway.cpu()? - before) / (rate * ROUND.as_secs_f64());
+                    rounds.push([rate, rate / base, cpu]);
+                }
+            }
+            println!("  direct: {:.0} a second", median(direct));
+            let mut older: Option<(f64, f64)> = None;
+            for (build, rounds) in self.builds.iter().zip(rounds) {
+                let [rate, ratio, cpu] =
+                    [0, 1, 2].map(|at| median(rounds.iter().map(|round| round[at]).collect()));
+                println!(
+                    "  {}, {port:?} port: {rate:.0} a second ({ratio:.2} × direct){}, {cpu:.2} µs of CPU each{}",
+                    build.name,
+                    versus_older(rate, older.map(|older| older.0)),
+                    versus_older(cpu, older.map(|older| older.1)),
+                );
+                older = Some((rate, cpu));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the frames that the server receives and sends for each write of a node that nobody reads.
+    fn frames_per_write(&self) -> Result<f64, Failure> {
+        let frames = || Ok::<_, Failure>(self.figure("Received")? + self.figure("Sent")?);
+        let before = frames()?;
+        self.send(vec![set(&self.nodes[0]); UNREAD_WRITES])?;
+        Ok((frames()? - before) / UNREAD_WRITES as f64)
+    }
+
+    fn writes(&self) -> Result<(), Failure> {
+        println!("frames to the gateway for a write to a node that no client reads (goal: 0)");
+        let direct = self.frames_per_write()?;
+        for build in &self.builds {
+            let gateway = Gateway::start(build, &self.server, &[])?;
+            let read = |_| get(&self.nodes[1], true);
+            let readers = Crowd::connect(gateway.address(Port::Main), 100, read)?;
+            println!("  {}: {:.2}", build.name, (self.frames_per_write()? - direct).max(0.0));
+            readers.close()?;
+        }
+        Ok(())
+    }
+
+    /// Returns the median time from a write until all `readers` have their events, in milliseconds.
+    fn until_all(&self, readers: &mut Crowd) -> Result<f64, Failure> {
+        let (mut writer, mut times) = (connect(&self.server)?, Vec::new());
+        for _ in 0..ROUNDS {
+            readers.ask(&get(&self.root, true))?;
+            let begin = Instant::now();
+            writer.write_all(&set(&self.root))?;
+            readers.receive()?;
+            times.push(begin.elapsed().as_secs_f64() * 1000.0);
+            success(&mut writer)?;
+        }
+        Ok(median(times))
+    }
+
+    fn readers(&self) -> Result<(), Failure> {
+        println!(
+            "{READERS} readers (goal: 8 KiB each, 2 sessions, a change reaches all in 250 ms)"
+        );
+        let read = |_| get(&self.root, false);
+        let mut one = Crowd::connect(&self.server, 1, read)?;
+        println!("  direct: a change reaches one client in {:.1} ms", self.until_all(&mut one)?);
+        one.close()?;
+        let mut older: Option<(f64, f64)> = None;
+        for build in &self.builds {
+            let connections = self.figure("Connections")?;
+            let gateway = Gateway::start(build, &self.server, &[])?;
+            let address = gateway.address(Port::Main);
+            Crowd::connect(address, 1, read)?.close()?;
+            let before = gateway.memory()?;
+            let mut readers = Crowd::connect(address, READERS, read)?;
+            let time = self.until_all(&mut readers)?;
+            let size = (gateway.memory()? - before) / READERS as f64;
+            println!(
+                "  {}: {size:.1} KiB each{}, {} sessions, a change reaches all in {time:.0} ms{}",
+                build.name,
+                versus_older(size, older.map(|older| older.0)),
+                self.figure("Connections")? - connections,
+                versus_older(time, older.map(|older| older.1)),
+            );
+            older = Some((size, time));
+            readers.close()?;
+        }
+        Ok(())
+    }
+
+    fn takeover(&self) -> Result<(), Failure> {
+        println!(
+            "{OWNERS} clients with ephemeral nodes (goal: 32 KiB each, served 2 s after kill -9)"
+        );
+        let path = |number: usize| format!("{}/owner-{number}", self.root);
+        let own = |number| create(&path(number), true);
+        let mut owners = Crowd::connect(&self.server, OWNERS, own)?;
+        let begin = Instant::now();
+        owners.move_to(&self.server, path)?;
+        let direct = begin.elapsed().as_secs_f64();
+        println!("  direct: served {direct:.2} s after a reconnect");
+        owners.close()?;
+        for port in [Port::Main, Port::Cell] {
+            let mut older: Option<(f64, f64)> = None;
+            for build in &self.builds {
+                let start = || Gateway::start(build, &self.server, &[]);
+                let (first, second) = (start()?, start()?);
+                Crowd::connect(first.address(port), 1, |_| set(&self.root))?.close()?;
+                let before = first.memory()?;
+                let mut owners = Crowd::connect(first.address(port), OWNERS, own)?;
+                let size = (first.memory()? - before) / OWNERS as f64;
+                let begin = Instant::now();
+                drop(first);
+                let lost = owners.move_to(second.address(port), path)?;
+                let time = begin.elapsed().as_secs_f64();
+                println!(
+                    "  {}, {port:?} port: {size:.1} KiB each{}, served after {time:.2} s ({:.2} × direct){}, \
+                     {lost} sessions lost",
+                    build.name,
+                    versus_older(size, older.map(|older| older.0)),
+                    time / direct,
+                    versus_older(time, older.map(|older| older.1)),
+                );
+                older = Some((size, time));
+                owners.close()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn builds() -> Vec<Build> {
+    // The first design answered all reads from its cache.
+    let relay_options = &["--acl-bound", "0s"];
+    let older = std::env::var("ZKCELLS_OLDER_GATEWAY").ok();
+    let older = older.map(|binary| Build { name: "older", binary, relay_options });
+    let binary = std::env::var("ZKCELLS_GATEWAY").unwrap_or(env!("CARGO_BIN_EXE_zk").into());
+    older.into_iter().chain([Build { name: "gateway", binary, relay_options: &[] }]).collect()
 }
 
 fn run() -> Result<(), Failure> {
     cells::provide()?;
-    let cells = Cells::from_env()?;
-    let real = cells.address_of(&zkcells::ZkPath::new("/zk/nyc")?)?.to_string();
+    let server = Cells::from_env()?.address_of(&zkcells::ZkPath::new("/zk/nyc")?)?.to_string();
     let process = std::fs::read_to_string(format!("{}/nyc/1/pid", std::env::var("ZKCELLS_RUN")?))?;
     let pinned = Command::new("taskset")
         .args(["--all-tasks", "--cpu-list", "--pid", "0", process.trim()])
@@ -123,83 +333,22 @@ fn run() -> Result<(), Failure> {
     }
 
     let root = format!("/bench-gateway-{}", std::process::id());
-    let open = [
-        1_i32.to_be_bytes().to_vec(),
-        31_i32.to_be_bytes().to_vec(),
-        text("world"),
-        text("anyone"),
-    ];
-    let mut writer = connect(&real)?;
-    let nodes: Vec<String> =
-        (0..CLIENTS * WINDOW).map(|number| format!("{root}/{number}")).collect();
-    for path in [&root].into_iter().chain(&nodes) {
-        let body = [text(path), text("a value of some bytes"), open.concat(), vec![0; 4]];
-        writer.write_all(&request(1, &body))?;
-        reply(&mut writer)?;
+    let nodes = (0..CLIENTS * WINDOW).map(|number| format!("{root}/{number}")).collect();
+    let bench = Bench { server, root, nodes, builds: builds() };
+    let all = || [&bench.root].into_iter().chain(&bench.nodes);
+    bench.send(all().map(|path| create(path, false)))?;
+    let mut parts: Vec<_> = std::env::args().skip(1).filter(|part| part != "--bench").collect();
+    if parts.is_empty() {
+        parts = ["rates", "writes", "readers", "takeover"].map(String::from).into();
     }
-
-    let gateway = Gateway::start(&real, &[])?;
-    let both = (&*real, &*gateway.address);
-    // The first read starts the watch of the quorum.
-    rate(&gateway.address, &[get(&root, 0)])?;
-    compare("cached gets", "5", both, &[get(&root, 0)])?;
-    let each = |path: &String| {
-        [
-            4_i32.to_be_bytes().to_vec(),
-            vec![0],
-            (-1_i32).to_be_bytes().to_vec(),
-            text(path),
-            vec![0],
-        ]
-        .concat()
-    };
-    let end = [(-1_i32).to_be_bytes().to_vec(), vec![1], (-1_i32).to_be_bytes().to_vec()].concat();
-    let many = request(22, &[nodes[..64].iter().flat_map(each).collect(), end]);
-    compare("cached multi-reads of 64 nodes", "3", both, &[many])?;
-
-    let uncached = Gateway::start(&real, &["--acl-bound", "0s"])?;
-    let both = (&*real, &*uncached.address);
-    let batches: Vec<Vec<u8>> = nodes
-        .chunks(WINDOW)
-        .map(|paths| paths.iter().flat_map(|path| get(path, 0)).collect())
-        .collect();
-    compare("uncached gets", "0.8", both, &batches)?;
-    let set = |path: &String| {
-        request(5, &[text(path), text("another value"), (-1_i32).to_be_bytes().to_vec()])
-    };
-    let batches: Vec<Vec<u8>> =
-        nodes.chunks(WINDOW).map(|paths| paths.iter().flat_map(set).collect()).collect();
-    compare("sets", "0.8", both, &batches)?;
-    drop(uncached);
-
-    // The session of the old one has expired by now.
-    let mut writer = connect(&real)?;
-    let before = (memory(gateway.child.id())?, connections(&real)?);
-    let mut readers = Vec::new();
-    while readers.len() < READERS {
-        readers.push(connect(&gateway.address)?);
+    for part in parts {
+        match &*part {
+            "rates" => bench.rates()?,
+            "writes" => bench.writes()?,
+            "readers" => bench.readers()?,
+            "takeover" => bench.takeover()?,
+            _ => return Err(format!("{part} is not rates, writes, readers or takeover").into()),
+        }
     }
-    let (mut times, mut ratios) = (Vec::new(), Vec::new());
-    for _ in 0..ROUNDS {
-        let one = until_all(&mut [connect(&real)?], &root, &mut writer)?;
-        let all = until_all(&mut readers, &root, &mut writer)?;
-        times.push(all.as_secs_f64() * 1000.0);
-        ratios.push(all.as_secs_f64() / one.as_secs_f64());
-    }
-    println!(
-        "a change reaches {READERS} clients in {:.0} ms (goal: 250), {:.0} times as long as one direct client",
-        median(times),
-        median(ratios)
-    );
-    println!(
-        "{READERS} readers: {:.1} KB each (goal: 20), {} more connections to the quorum (goal: 10)",
-        (memory(gateway.child.id())? - before.0) / READERS as f64,
-        connections(&real)? - before.1
-    );
-    drop(readers);
-    for path in nodes.iter().chain([&root]) {
-        writer.write_all(&request(2, &[text(path), (-1_i32).to_be_bytes().to_vec()]))?;
-        reply(&mut writer)?;
-    }
-    Ok(())
+    bench.send(all().rev().map(|path| request(2, &[text(path), ANY_VERSION.into()])))
 }

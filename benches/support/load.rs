@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 pub(crate) const CLIENTS: usize = 8;
 pub(crate) const WINDOW: usize = 64;
 pub(crate) const ROUNDS: usize = 5;
-const ROUND: Duration = Duration::from_millis(1500);
+pub(crate) const ROUND: Duration = Duration::from_millis(1500);
 
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -32,25 +32,53 @@ pub(crate) fn connect(address: &str) -> Result<TcpStream, Failure> {
 pub(crate) fn connect_within(address: &str, wait: Duration) -> Result<TcpStream, Failure> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    let mut hello = vec![0; 12];
-    hello.extend(30_000_i32.to_be_bytes());
-    hello.extend([0; 8]);
-    hello.extend(16_i32.to_be_bytes());
-    hello.extend([0; 16]);
-    stream.write_all(&framed(&hello))?;
+    stream.write_all(&handshake(0, 0, &[0; 16]))?;
     stream.set_read_timeout(Some(wait))?;
     reply(&mut stream)?;
     stream.set_read_timeout(None)?;
     Ok(stream)
 }
 
-/// The length of the next frame, which it reads.
-pub(crate) fn reply(stream: &mut TcpStream) -> Result<usize, Failure> {
+/// The first frame of a client, for a session timeout of 30 s.
+pub(crate) fn handshake(zxid: i64, session: i64, password: &[u8]) -> Vec<u8> {
+    let timeout = 30_000_i32.to_be_bytes();
+    framed(
+        &[&[0; 4][..], &zxid.to_be_bytes(), &timeout, &session.to_be_bytes(), &framed(password)]
+            .concat(),
+    )
+}
+
+/// Reads the next frame, and returns its payload.
+pub(crate) fn payload(stream: &mut TcpStream) -> Result<Vec<u8>, Failure> {
     let mut head = [0; 4];
     stream.read_exact(&mut head)?;
     let mut rest = vec![0; u32::from_be_bytes(head) as usize];
     stream.read_exact(&mut rest)?;
-    Ok(4 + rest.len())
+    Ok(rest)
+}
+
+/// The length of the next frame, which it reads.
+pub(crate) fn reply(stream: &mut TcpStream) -> Result<usize, Failure> {
+    Ok(4 + payload(stream)?.len())
+}
+
+/// Returns the `N` bytes at `offset` of a payload.
+pub(crate) fn field<const N: usize>(payload: &[u8], offset: usize) -> Result<[u8; N], Failure> {
+    Ok(payload.get(offset..offset + N).ok_or("a reply is too short")?.try_into()?)
+}
+
+/// Returns the error code in the payload of a reply.
+pub(crate) fn code(payload: &[u8]) -> Result<i32, Failure> {
+    field(payload, 12).map(i32::from_be_bytes)
+}
+
+/// Reads the next reply, and returns its payload. Fails if it has an error code.
+pub(crate) fn success(stream: &mut TcpStream) -> Result<Vec<u8>, Failure> {
+    let payload = payload(stream)?;
+    match code(&payload)? {
+        0 => Ok(payload),
+        code => Err(format!("a request failed with the code {code}").into()),
+    }
 }
 
 pub(crate) fn text(value: &str) -> Vec<u8> {
@@ -63,17 +91,27 @@ pub(crate) fn request(op: i32, body: &[Vec<u8>]) -> Vec<u8> {
 
 /// Requests per second of all clients together. Each client repeats one of `batches`.
 pub(crate) fn rate(address: &str, batches: &[Vec<u8>]) -> Result<f64, Failure> {
+    rate_after(address, &[], batches)
+}
+
+/// As [`rate`], for clients that begin with the requests `first`.
+pub(crate) fn rate_after(address: &str, first: &[u8], batches: &[Vec<u8>]) -> Result<f64, Failure> {
     let client = |address: String, batch: Vec<u8>| {
+        let first = first.to_vec();
         move || -> Result<usize, Failure> {
             let requests = count(&batch);
             // A single request stands for a window of equal ones.
             let (batch, requests) =
                 if requests == 1 { (batch.repeat(WINDOW), WINDOW) } else { (batch, requests) };
             let mut stream = connect(&address)?;
+            stream.write_all(&first)?;
+            for _ in 0..count(&first) {
+                success(&mut stream)?;
+            }
             stream.write_all(&batch)?;
             let mut length = 0;
             for _ in 0..requests {
-                length += reply(&mut stream)?;
+                length += 4 + success(&mut stream)?.len();
             }
             let mut replies = vec![0; length];
             let (start, mut done) = (Instant::now(), 0);
