@@ -89,8 +89,16 @@ mod relayed {
         }
 
         /// Returns the event, or `None` if this is the reply to a request.
+        ///
+        /// The path need not be UTF-8: servers echo the invalid paths of a `setWatches` in their own encoding.
         pub(crate) fn event(&self) -> Result<Option<WatchEvent>, WireError> {
-            (self.xid == xid::EVENT).then(|| WatchEvent::read(&mut self.body.clone())).transpose()
+            if self.xid != xid::EVENT {
+                return Ok(None);
+            }
+            let from = &mut self.body.clone();
+            let (kind, state) = (i32::read(from)?, i32::read(from)?);
+            let path = Option::<Bytes>::read(from)?.unwrap_or_default();
+            Ok(Some(WatchEvent { kind, state, path: String::from_utf8_lossy(&path).into_owned() }))
         }
 
         /// Decodes the reply to a request for `op`. A malformed body counts as `MarshallingError`.

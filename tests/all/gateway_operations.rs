@@ -213,8 +213,39 @@ async fn sigterm_leaves_sessions_open_for_the_next_gateway() {
     }
 }
 
+/// ZooKeeper 3.8.0 names such a path in an event in an encoding of its own.
+#[tokio::test]
+async fn a_path_that_servers_cannot_store_leaves_the_shared_link_alone() {
+    let running = Running::start(gateway_to(whole(&crate::support::servers::nyc()))).await;
+    let mut client = RawClient::connect(&running.main).await;
+    assert_eq!(client.call(get("/\u{1f600}")).await, Err(ErrorCode::NO_NODE));
+}
+
+#[tokio::test]
+async fn a_watched_node_is_cached_again_after_a_change_of_its_stat() {
+    let (_server, proxy, direct) = cell().await;
+    let cache = CacheOptions::default().with_acl_bound(Duration::from_secs(1));
+    let running = Running::start(gateway_to(whole(&proxy.addr())).with_cache(cache)).await;
+    let mut client = RawClient::connect(&running.main).await;
+    client.call(Request::GetData { path: "/a".into(), watch: true }).await.unwrap();
+    direct.create("/a/child", "", Mode::Persistent).await.unwrap();
+    until("a second read", || async { sent(&proxy, OpCode::GetData) >= 2 }).await;
+}
+
 mod real_time {
     use super::*;
+
+    #[tokio::test]
+    async fn a_client_that_only_watches_leaves_a_frozen_server() {
+        let (_server, proxy, _direct) = cell().await;
+        let options = gateway_to(whole(&proxy.addr())).with_tick(Duration::from_secs(1));
+        let running = Running::start(options).await;
+        let mut client =
+            RawClient::connect_with_timeout(&running.main, Duration::from_secs(4)).await;
+        client.call(Request::AddWatch { path: "/a".into(), mode: 0 }).await.unwrap();
+        proxy.black_hole(Direction::ToClient);
+        assert_eq!(client.reply().await, None);
+    }
 
     /// APScheduler 3.11.3 deletes a job whose read fails.
     #[tokio::test]

@@ -175,19 +175,23 @@ async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
     let (mut raw, _) = Raw::connect(&gateway.address().to_string(), 0, Hidden(None)).await;
     let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
     let (data, exist, child) = (vec![], vec!["/zk/nyc/a".into()], vec![]);
+    let restore = Request::SetWatches { relative_zxid: 0, data, exist, child };
     let acl = Some(vec![Acl::world(Perms::ALL).into()]);
     let create = Request::Create { path: "/zk/nyc/".into(), data: None, acl, flags: 0 };
     let mut codes = Vec::new();
     for (op, request) in [
         (OpCode::Exists, watch("/")),
         (OpCode::Exists, watch("/zk")),
-        (OpCode::SetWatches, Request::SetWatches { relative_zxid: 0, data, exist, child }),
         (OpCode::Create, create),
+        (OpCode::SetWatches, restore.clone()),
+        (OpCode::SetWatches, restore),
     ] {
         raw.send(1, op.number(), &request.encode()).await;
         codes.push(i32::from_be_bytes(raw.payload().await.unwrap()[12..16].try_into().unwrap()));
     }
-    assert_eq!(codes, [0, -127, -127, -8]);
+    assert_eq!(codes, [0, -127, -8, 0, -127]);
+    // Client libraries ignore the error of a `setWatches`.
+    assert!(raw.payload().await.is_none());
 }
 
 #[tokio::test]

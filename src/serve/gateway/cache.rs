@@ -86,6 +86,8 @@ struct Node {
     armed: Kinds,
     /// For each `Part` that is being fetched, the clients that wait for it.
     fetches: [Option<Vec<(Reader, Wanted)>>; 3],
+    /// The parts that watchers have read. They are fetched again, so that they can be read during an outage.
+    kept: Kinds,
     /// What the node counts in the budget; 0 if it is not in `Cache::by_age`.
     weight: usize,
 }
@@ -174,6 +176,18 @@ impl Cache {
             Err(ErrorCode::NO_NODE) => Ok(None),
             Err(code) => Err(*code),
         };
+        let read = match (wanted, part) {
+            (Wanted::Watch, Part::Data) | (Wanted::Restored(List::Data, _), _) => Kinds::DATA,
+            (Wanted::Watch, Part::Children) | (Wanted::Restored(List::Child, _), _) => {
+                Kinds::CHILDREN
+            }
+            _ => Kinds::NONE,
+        };
+        if read != Kinds::NONE
+            && let Some(node) = self.nodes.get_mut(path)
+        {
+            node.kept = node.kept.with(read);
+        }
         match (wanted, stat, part) {
             (Wanted::Watch, Ok(_), Part::Stat) | (Wanted::Watch, Ok(Some(_)), Part::Data) => {
                 self.watches.add(reader.id(), path, Kinds::DATA);
@@ -207,6 +221,7 @@ impl Cache {
             fetched: (Deadline::now(), 0),
             armed: Kinds::NONE,
             fetches: Default::default(),
+            kept: Kinds::NONE,
             weight: 0,
         });
         let is_new = node.fetch(part).is_none();
@@ -256,6 +271,31 @@ impl Cache {
                 peer.post(Mail::Found(found.clone()));
             }
         }
+    }
+
+    /// Returns a part of a watched node that is no longer cached, and not for lack of room.
+    pub(super) fn missing_part(&self, path: &str) -> Option<Part> {
+        let node = self.nodes.get(path).filter(|node| node.stat.is_some())?;
+        let entry = node.entry.as_ref();
+        if node.kept.has(Kinds::DATA) && entry.is_none_or(|entry| entry.data.is_none()) {
+            return Some(Part::Data);
+        }
+        let lacks_children = entry.is_none_or(|entry| entry.children.is_none());
+        (node.kept.has(Kinds::CHILDREN) && lacks_children).then_some(Part::Children)
+    }
+
+    /// Renews a node whose stat is still `stat`, as of the link's reply `number`. Returns `false` if it is not.
+    pub(super) fn renew(&mut self, path: &Arc<str>, stat: Option<Stat>, number: u64) -> bool {
+        let Some(node) = self.nodes.get_mut(path) else { return true };
+        if node.stat != stat {
+            return false;
+        }
+        let (_, before) = std::mem::replace(&mut node.fetched, (Deadline::now(), number));
+        if node.weight > 0 {
+            self.by_age.remove(&before);
+            self.by_age.insert(number, path.clone());
+        }
+        true
     }
 
     /// Fires the watches that have missed a change from `seen` to `now`.
@@ -318,7 +358,7 @@ impl Cache {
     pub(super) fn evict(&mut self, path: &str) -> bool {
         self.unweigh(path);
         let Some(node) = self.nodes.get_mut(path) else { return false };
-        node.entry = None;
+        (node.entry, node.kept) = (None, Kinds::NONE);
         if node.is_fetching() || self.watches.is_watched(path) {
             return false;
         }

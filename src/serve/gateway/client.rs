@@ -320,15 +320,16 @@ impl Client {
         let may_prove = is_held && now < self.last_heard.plus(self.timeout / 3);
         for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
             let due = session.last_request.plus(sixth);
-            if due <= self.last_heard || (may_prove && session.has_record && due <= now) {
+            if due <= self.last_heard || (may_prove && due <= now) {
                 session.ping(now);
             }
         }
     }
 
-    /// Rule 4: lets the output go only while each session with a record is known to be alive.
+    /// Rule 4: lets the output go only while each dedicated session is known to be alive.
     ///
-    /// So a client reports "disconnected" before any cell can expire one of its sessions.
+    /// So a client reports "disconnected" before any cell can expire one of its sessions, and leaves a
+    /// frozen server.
     fn release(&mut self) {
         if self.released == self.socket.output.len() {
             return;

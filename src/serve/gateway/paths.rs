@@ -222,11 +222,31 @@ impl Translation {
         (op, paths): (OpCode, &[String]),
         reply: &RawReply,
     ) {
-        let is_opaque = matches!(op, OpCode::GetChildren | OpCode::Delete) || paths.is_empty();
-        if is_opaque || op == OpCode::AddWatch || reply.code != ErrorCode::OK {
-            raw::put_reply_with(to, (xid, zxid, reply.code), |to| to.put_slice(&reply.body));
-        } else {
-            raw::put_reply(to, xid, zxid, &self.inbound(op, paths, reply));
+        use OpCode::{
+            AddWatch, Delete, Exists, GetAcl, GetChildren, GetChildren2, SetAcl, SetData,
+        };
+        let header = (xid, zxid, reply.code);
+        match (op, paths.first().filter(|_| reply.code == ErrorCode::OK)) {
+            (_, None) | (GetChildren | Delete | AddWatch, _) => {
+                raw::put_reply_with(to, header, |to| to.put_slice(&reply.body));
+            }
+            // These end in a stat, and what comes before it need not be understood.
+            (Exists | SetData | GetAcl | SetAcl | GetChildren2, Some(path)) => {
+                match reply.split_stat() {
+                    Ok((before, mut stat)) => {
+                        self.stat(&mut stat, path);
+                        raw::put_reply_with(to, header, |to| {
+                            to.put_slice(&before);
+                            raw::put_stat(to, &stat);
+                        });
+                    }
+                    Err(code) => raw::put_reply(to, xid, zxid, &Err(code)),
+                }
+            }
+            (OpCode::Sync, Some(path)) => {
+                raw::put_reply(to, xid, zxid, &Ok(Response::Sync { path: path.clone() }));
+            }
+            _ => raw::put_reply(to, xid, zxid, &self.inbound(op, paths, reply)),
         }
     }
 
@@ -266,13 +286,7 @@ impl Translation {
                 }
                 self.stat(stat, asked);
             }
-            Response::Exists { stat }
-            | Response::SetData { stat }
-            | Response::GetAcl { stat, .. }
-            | Response::SetAcl { stat }
-            | Response::GetChildren2 { stat, .. }
-            | Response::Check { stat } => self.stat(stat, asked),
-            Response::Sync { path } => asked.clone_into(path),
+            Response::SetData { stat } | Response::Check { stat } => self.stat(stat, asked),
             Response::GetEphemerals { paths } => {
                 let own = paths.iter().filter(|path| !self.upstream.is_record(path));
                 let own = own.filter_map(|path| to_client(path));

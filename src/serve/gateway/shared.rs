@@ -39,6 +39,9 @@ const MAX_AHEAD: usize = 2048;
 /// From this many requests in flight, watched nodes wait to be read again, so that clients go first.
 const MAX_REFRESHING: usize = 512;
 
+/// How many watched nodes are read again in a second, so that idle watches cannot overload a server.
+const REFRESH_RATE: u32 = 2000;
+
 /// The shortest time between two reads of a watched node, whatever the ACL bound is.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -95,6 +98,8 @@ enum Purpose {
     ChildWatch(Arc<str>),
     DataWatch(Arc<str>),
     Fetch(Arc<str>, Part),
+    /// An `exists` that shows whether a watched node has changed without an event.
+    Renewal(Arc<str>),
     Client(i64),
     Caller(oneshot::Sender<SharedReply>),
 }
@@ -117,6 +122,8 @@ struct State {
     /// Rule 8: events wait for the next reply, which comes after all events of their transaction.
     staged: Vec<(Arc<str>, EventKind, i64)>,
     to_refresh: Vec<Arc<str>>,
+    /// How many of them may be read before the next tick.
+    refreshes_left: u32,
     /// The cache and the clients' mail are as of this zxid.
     zxid: i64,
     replies: u64,
@@ -146,6 +153,7 @@ impl SharedLink {
             last_xid: 0,
             staged: Vec::new(),
             to_refresh: Vec::new(),
+            refreshes_left: 0,
             zxid: 0,
             replies: 0,
             is_retired: false,
@@ -415,6 +423,8 @@ impl SharedLink {
                         )));
                     }
                     self.sweep(&mut state);
+                    let allowed = (ticks.period() * REFRESH_RATE).as_secs();
+                    state.refreshes_left = allowed.try_into().unwrap_or(REFRESH_RATE);
                 }
                 self.refresh(&mut state, newest);
                 let is_idle = is_tick && heard.elapsed() >= ping_interval;
@@ -449,13 +459,22 @@ impl SharedLink {
 
     /// Reads the next watched nodes again. A new link is up once it has read them all.
     fn refresh(&self, state: &mut State, newest: i64) {
+        let is_restoring = self.status().phase == Phase::Restoring;
         while state.in_flight.len() < MAX_REFRESHING
+            && (is_restoring || state.refreshes_left > 0)
             && let Some(path) = state.to_refresh.pop()
         {
-            self.fetch(state, &path, Part::Stat, None);
+            state.refreshes_left = state.refreshes_left.saturating_sub(1);
+            match if is_restoring { Some(Part::Stat) } else { state.cache.missing_part(&path) } {
+                Some(part) => self.fetch(state, &path, part, None),
+                None => {
+                    let exists = Request::Exists { path: path.to_string(), watch: true };
+                    state.send(&exists, Purpose::Renewal(path));
+                }
+            }
         }
         let is_settled = state.in_flight.is_empty() && state.staged.is_empty();
-        if is_settled && self.status().phase == Phase::Restoring {
+        if is_settled && is_restoring {
             state.zxid = newest;
             self.set_status(state, Phase::Up, Deadline::now());
         }
@@ -500,6 +519,15 @@ impl SharedLink {
                 }
                 let found = Found { zxid: state.zxid, result: reply.split_stat() };
                 state.cache.finish_fetch(&path, part, &found, number);
+            }
+            Purpose::Renewal(path) => {
+                if exists_has_watch {
+                    state.cache.arm(&path, Kinds::DATA);
+                }
+                let stat = reply.split_stat().ok().map(|(_, stat)| stat);
+                if !exists_has_watch || !state.cache.renew(&path, stat, number) {
+                    self.fetch(state, &path, Part::Stat, None);
+                }
             }
             Purpose::Client(key) => {
                 if let Some(peer) = state.cache.peer(key) {

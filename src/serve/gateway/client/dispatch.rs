@@ -51,6 +51,9 @@ pub(super) enum Action {
     Watch(usize, List, String, i64),
 }
 
+/// The kinds of watches that a `checkWatches` or `removeWatches` asks about, and those that it removes.
+type Removal = Result<(Kinds, Kinds), ErrorCode>;
+
 /// What a request needs of its route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Need {
@@ -428,17 +431,16 @@ impl Client {
         Ok(false)
     }
 
-    /// Returns the xid, the path and the kinds of the first request, a `checkWatches` or `removeWatches`, and
-    /// the kinds that it removes.
-    fn removal(&self) -> Option<(i32, &str, Result<(Kinds, Kinds), ErrorCode>)> {
+    /// Returns the xid, the path and the kinds of the first request, a `checkWatches` or `removeWatches`.
+    fn removal(&self) -> Option<(i32, &str, Removal)> {
         let Step { xid, action: Action::Request(request), .. } = self.queue.front()? else {
             return None;
         };
         Some((*xid, request.path()?, self.kinds_of(request)?))
     }
 
-    /// Returns the kinds that a `checkWatches` or `removeWatches` asks about, and those that it removes.
-    pub(super) fn kinds_of(&self, request: &Request) -> Option<Result<(Kinds, Kinds), ErrorCode>> {
+    /// Returns the kinds of watches in `request`, if it is a `checkWatches` or `removeWatches`.
+    pub(super) fn kinds_of(&self, request: &Request) -> Option<Removal> {
         let kinds = |kind: &i32| Kinds::of(*kind, self.core.options.version >= [3, 9, 0]);
         match request {
             Request::CheckWatches { kind, .. } => {

@@ -159,9 +159,9 @@ impl Session {
         self.relay.send(request, paths, purpose, now);
     }
 
-    /// Whether the session has a record, and has shown no sign of life after `recent`.
+    /// Whether the session has shown no sign of life after `recent`.
     pub(super) fn lacks_proof(&self, recent: Deadline) -> bool {
-        self.has_record && self.proved <= recent && self.spoke <= Some(recent)
+        self.proved <= recent && self.spoke <= Some(recent)
     }
 
     pub(super) fn ping(&mut self, now: Deadline) {

@@ -50,10 +50,13 @@ pub(super) struct Hold {
     pub(super) end: i64,
 }
 
+/// Makes a client with this name contend.
+type Contend = Box<dyn Fn(Arc<ZkConn>, &str) -> Acquire + Send + Sync>;
+
 /// A lock or election, and all its holds.
 pub(super) struct Prize {
     pub(super) path: String,
-    pub(super) acquire: Box<dyn Fn(Arc<ZkConn>, &str) -> Acquire + Send + Sync>,
+    pub(super) acquire: Contend,
     pub(super) contenders: Mutex<BTreeSet<String>>,
     pub(super) holds: Mutex<Vec<Hold>>,
 }
