@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{sleep, timeout};
 
-use crate::wire::{ConnectRequest, frame, raw};
+use crate::wire::{ConnectRequest, ErrorCode, frame, raw};
 
 /// How many bytes one read may take.
 const READ_BYTES: usize = 64 << 10;
@@ -64,12 +64,14 @@ pub(super) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
 pub(super) struct Socket<S> {
     stream: S,
     input: BytesMut,
+    /// How many of the next bytes belong to a frame that is dropped.
+    skipped: usize,
     pub(super) output: BytesMut,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     pub(super) fn new(stream: S) -> Self {
-        Socket { stream, input: BytesMut::new(), output: BytesMut::new() }
+        Socket { stream, input: BytesMut::new(), skipped: 0, output: BytesMut::new() }
     }
 
     pub(super) fn stream(&self) -> &S {
@@ -89,7 +91,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         if read.filled().is_empty() {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
-        self.input.extend_from_slice(read.filled());
+        let skipped = self.skipped.min(read.filled().len());
+        self.skipped -= skipped;
+        self.input.extend_from_slice(read.filled().get(skipped..).unwrap_or_default());
         Poll::Ready(Ok(()))
     }
 
@@ -104,6 +108,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             self.input = BytesMut::new();
         }
         Ok(payload)
+    }
+
+    /// As [`next_frame`](Self::next_frame) for a server's frames, but a reply above `limit` is dropped as it
+    /// arrives. Its header is returned with the error `code`.
+    pub(super) fn next_reply(
+        &mut self,
+        limit: usize,
+        code: ErrorCode,
+    ) -> io::Result<Option<Bytes>> {
+        let length = self.input.first_chunk().map_or(0, |head| u32::from_be_bytes(*head) as usize);
+        if length <= limit {
+            return self.next_frame(limit);
+        }
+        let Some(xid_and_zxid) = self.input.get(4..16) else { return Ok(None) };
+        let header = [xid_and_zxid, &code.0.to_be_bytes()].concat();
+        let arrived = self.input.len().min(4 + length);
+        self.input.advance(arrived);
+        self.skipped = 4 + length - arrived;
+        Ok(Some(header.into()))
     }
 
     /// Waits for the next payload. Cancel-safe.

@@ -235,6 +235,81 @@ async fn a_watched_node_is_cached_again_after_a_change_of_its_stat() {
 mod real_time {
     use super::*;
 
+    /// tokio-zookeeper pings every 2T/3, according to its source.
+    #[tokio::test]
+    async fn an_idle_client_may_ping_rarely() {
+        let running =
+            Running::start(gateway_to(json!("memory:")).with_tick(Duration::from_secs(1))).await;
+        let mut client =
+            RawClient::connect_with_timeout(&running.main, Duration::from_secs(4)).await;
+        client.call(ephemeral("/e")).await.unwrap();
+        for _ in 0..2 {
+            tokio::time::sleep(client.timeout() * 2 / 3).await;
+            client.send(&[Request::Ping {}]).await;
+            assert!(client.receive().await.is_some());
+        }
+        client.call(get("/e")).await.unwrap();
+    }
+
+    /// The client may have sent it long ago, and have written through another gateway since.
+    #[tokio::test]
+    async fn a_first_write_that_ends_a_long_silence_is_not_sent() {
+        let (_server, proxy, direct) = cell().await;
+        let running =
+            Running::start(gateway_to(whole(&proxy.addr())).with_tick(Duration::from_secs(1)))
+                .await;
+        let mut client =
+            RawClient::connect_with_timeout(&running.main, Duration::from_secs(4)).await;
+        tokio::time::sleep(client.timeout() * 2 / 3).await;
+        client.send(&[set("/a", "late")]).await;
+        assert_eq!(client.reply().await, None);
+        assert_eq!(direct.get("/a").await.unwrap().data, "1");
+    }
+
+    #[tokio::test]
+    async fn the_shared_link_leaves_a_frozen_server_in_time_for_short_sessions() {
+        let ensemble = zkcells::testing::servers::Ensemble::start(3).await.unwrap();
+        let followers: Vec<_> = {
+            let leader = ensemble.until_one_leads().await;
+            (1..=3).filter(|n| *n != leader).collect()
+        };
+        let addresses = [ensemble.addr(followers[0]), ensemble.addr(followers[1])].join(",");
+        let running = Running::start(gateway_to(whole(&addresses))).await;
+        let mut client = RawClient::connect(&running.main).await;
+        client.call(get("/")).await.unwrap();
+        let is_on_first = !ensemble.connected(followers[0]).await.is_empty();
+        ensemble.stop(followers[usize::from(!is_on_first)]);
+        let start = std::time::Instant::now();
+        client.call(crate::support::raw::sync("/")).await.unwrap();
+        assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+    }
+
+    #[tokio::test]
+    async fn a_gateway_that_alone_has_lost_a_cell_does_not_expire_a_client() {
+        let ((nyc, _, _), (sjc, proxy, _)) = (cell().await, cell().await);
+        let to = |sjc: &str| {
+            let config = json!({ "nyc": whole(&nyc.address().to_string()), "sjc": whole(sjc) });
+            let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+            Running::start(Gateway::to(cells).with_tick(Duration::from_secs(1)))
+        };
+        let (healthy, cut_off) = (to(&sjc.address().to_string()).await, to(&proxy.addr()).await);
+        proxy.down();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let mut client =
+            RawClient::connect_with_timeout(&healthy.main, Duration::from_secs(4)).await;
+        client.call_all([ephemeral("/zk/nyc/e"), ephemeral("/zk/sjc/e")]).await;
+        assert_eq!(
+            RawClient::handshake(&cut_off.main, &client.session).await.err(),
+            Some(Refusal::Closed)
+        );
+        RawClient::resume(&healthy.main, &client.session)
+            .await
+            .unwrap()
+            .call(get("/zk/nyc/e"))
+            .await
+            .unwrap();
+    }
+
     #[tokio::test]
     async fn a_client_that_only_watches_leaves_a_frozen_server() {
         let (_server, proxy, _direct) = cell().await;

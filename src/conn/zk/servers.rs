@@ -3,6 +3,7 @@
 //! It shares name lookup, probing and TLS with `ZkConn`.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,6 +87,10 @@ impl Servers {
 impl Server {
     pub(crate) fn host(&self) -> &str {
         &self.candidate.host
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.candidate.address
     }
 
     /// Returns how long the probe took.

@@ -255,8 +255,9 @@ impl Cache {
             }
             let is_armed = node.armed.has(Kinds::DATA)
                 && (node.stat.is_none() || node.armed.has(Kinds::CHILDREN));
-            // Servers read an empty path as the root, but send no events for it.
-            node.entry = entry.filter(|_| is_armed && ZkPath::new(path).is_ok());
+            // Servers send no events for the empty path, which is the root, nor for the usage of quotas.
+            let has_events = ZkPath::new(path).is_ok() && !path.starts_with("/zookeeper/quota/");
+            node.entry = entry.filter(|_| is_armed && has_events);
         }
         let parts = node.entry.iter().flat_map(|entry| [&entry.data, &entry.children]).flatten();
         node.weight = NODE_OVERHEAD + path.len() + parts.map(Bytes::len).sum::<usize>();

@@ -33,6 +33,9 @@ use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 /// session is tried again.
 const PROBES: (Duration, usize) = (Duration::from_secs(2), 30);
 
+/// After this silence of the shared link's server, the others are probed. Resuming clients wait for the link.
+const SUSPICIOUS_SILENCE: Duration = Duration::from_millis(500);
+
 /// How long the result of an attempt to create the records' directory is reused.
 const DIRECTORY_RETRY: Duration = Duration::from_secs(2);
 
@@ -48,6 +51,8 @@ pub(super) struct Settings {
     pub(super) upstreams: Mutex<Vec<Weak<Upstream>>>,
     /// The file descriptors for clients and their links. The rest is kept for the shared links.
     pub(super) files: Arc<Semaphore>,
+    /// The file descriptors for HTTP connections.
+    pub(super) http_files: Arc<Semaphore>,
     /// The number of links that belong to one client.
     pub(super) dedicated: AtomicUsize,
     pub(super) warnings: Warnings,
@@ -326,7 +331,8 @@ impl Upstream {
                 Ok(Some((link, zxid))) => {
                     backoff.reset();
                     *lock(&self.refusing_since) = None;
-                    let err = self.shared.serve(link, zxid).await;
+                    let frozen = self.until_frozen(link.server);
+                    let err = self.shared.serve(link, zxid, frozen).await;
                     self.warn(format_args!("the shared link broke ({err}); reconnecting"));
                 }
                 Ok(None) => {
@@ -344,6 +350,14 @@ impl Upstream {
                 }
             }
             sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Waits until the shared link's `server` is silent while another one serves.
+    async fn until_frozen(&self, server: Option<std::net::SocketAddr>) {
+        let is_silent = || self.shared.silence() > SUSPICIOUS_SILENCE;
+        while !(is_silent() && self.dialer.has_better_than(server).await && is_silent()) {
+            sleep(SUSPICIOUS_SILENCE / 4).await;
         }
     }
 

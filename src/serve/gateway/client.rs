@@ -98,6 +98,10 @@ struct Client {
     now: Deadline,
     last_heard: Deadline,
     last_sent: Deadline,
+    /// When the client last waited for nothing.
+    last_quiet: Deadline,
+    /// Requests that arrive until then follow a long silence, so the client may have sent them before it left.
+    doubted_until: Option<Deadline>,
     /// How many bytes of the output may be sent.
     released: usize,
     /// When the first request in the queue stops waiting for its cell.
@@ -168,6 +172,8 @@ impl Client {
             now,
             last_heard: now,
             last_sent: now,
+            last_quiet: now,
+            doubted_until: None,
             released: 0,
             give_up_at: None,
             timer: (Box::pin(sleep(Duration::ZERO)), now),
@@ -193,6 +199,7 @@ impl Client {
             return Err(Stop::Finish);
         }
         self.is_greeted = true;
+        self.core.forget_refusals(self.id);
         *lock(&self.peer.session) = (session_id, timeout.into());
         loop {
             self.pump().await?;
@@ -272,12 +279,15 @@ impl Client {
 
     /// Fails if the client may have given this connection up. Otherwise returns when that will be the case.
     ///
-    /// Clients leave after 2T/3 of silence. So a gateway that wakes up from a pause acts for none that has left.
+    /// Clients that wait for a reply leave after 2T/3 of silence. So a gateway that wakes up from a pause acts
+    /// for none that has left.
     fn check_time(&mut self) -> Result<Deadline, Stop> {
         self.now = Deadline::now();
         let mut deadline = self.last_heard.plus(self.timeout);
-        if self.keeps(Rule::FirstWriteWhileConnected) {
-            deadline = deadline.min(self.last_sent.plus(self.timeout / 2));
+        if self.is_greeted && self.is_quiet() {
+            self.last_quiet = self.now;
+        } else if self.keeps(Rule::FirstWriteWhileConnected) {
+            deadline = deadline.min(self.last_sent.max(self.last_quiet).plus(self.timeout / 2));
         }
         if self.peer.is_cut() || deadline <= self.now { Err(Stop::Abort) } else { Ok(deadline) }
     }
@@ -371,6 +381,9 @@ impl Client {
             }
         }
         if has_read || count > 0 {
+            if self.last_sent.plus(self.timeout / 2) <= self.now {
+                self.doubted_until = Some(self.now.plus(self.timeout / 20));
+            }
             self.last_heard = self.now;
             self.core.count_requests(&self.peer, count);
         }

@@ -4,6 +4,7 @@
 //! All replies are what a client without credentials may see.
 
 mod listable;
+mod listener;
 mod reads;
 pub(super) mod source;
 mod streams;
@@ -92,6 +93,7 @@ pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metri
         true => Router::new().route("/v1/zk/{*path}", put(writes::put).delete(writes::delete)),
         false => Router::new(),
     };
+    let listener = listener::Bounded::new(listener, core.settings.clone());
     let hosts = AllowedHosts::new(&core.options.allowed_hosts);
     let routes = Router::new()
         .route("/", get(async || file("text/html", include_str!("page/index.html"))))

@@ -16,7 +16,7 @@ use crate::serve::{Shared, connection};
 use crate::wire::raw::{self, RawReply};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, xid};
 
-/// The size limit of a reply. A longer one breaks its link.
+/// The size limit of a reply. A longer one breaks a client's own link, and is an error on a shared link.
 pub(super) const MAX_REPLY: usize = 64 << 20;
 
 /// How old a survey of the servers may be for the first attempt to connect.
@@ -35,6 +35,8 @@ pub(super) struct Link {
     pub(super) greeting: Bytes,
     /// When the handshake was sent.
     pub(super) opened: Deadline,
+    /// The server, unless the cell is in memory.
+    pub(super) server: Option<SocketAddr>,
 }
 
 /// Opens links to one ensemble.
@@ -94,7 +96,7 @@ impl Link {
         socket.put(&request.encode());
         socket.flush().await?;
         let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
-        Ok(Link { socket, greeting, opened })
+        Ok(Link { socket, greeting, opened, server: None })
     }
 
     /// Decodes the reply to the handshake. A read-only server may have sent something else.
@@ -142,6 +144,16 @@ impl Dialer {
         }
     }
 
+    /// Whether `server` does not answer a probe that another server answers.
+    pub(super) async fn has_better_than(&self, server: Option<SocketAddr>) -> bool {
+        let (Dialer::Servers(all), Some(server)) = (self, server) else { return false };
+        let survey = all.survey(Deadline::now(), FIRST_WAIT).await;
+        // A full server closes probes, and still serves its links.
+        let is_absent =
+            survey.full.is_empty() && survey.servers.iter().all(|it| it.address() != server);
+        is_absent && !survey.servers.is_empty()
+    }
+
     /// Whether a server says that it serves clients.
     pub(super) async fn is_serving(&self, wait: Duration) -> bool {
         match self {
@@ -172,7 +184,7 @@ async fn open_any(
         for server in order {
             let opening = async { Link::open(server.connect().await?, request).await };
             match timeout(wait + server.latency() * 4, opening).await {
-                Ok(Ok(link)) => return Ok(link),
+                Ok(Ok(link)) => return Ok(Link { server: Some(server.address()), ..link }),
                 Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host())),
                 Err(_) => is_silent = true,
             }

@@ -127,6 +127,8 @@ struct State {
     /// The cache and the clients' mail are as of this zxid.
     zxid: i64,
     replies: u64,
+    /// Since when the server has sent nothing although a reply is due.
+    asked: Option<Deadline>,
     is_retired: bool,
 }
 
@@ -156,6 +158,7 @@ impl SharedLink {
             refreshes_left: 0,
             zxid: 0,
             replies: 0,
+            asked: None,
             is_retired: false,
         };
         let status = watch::Sender::new(Status { phase: Phase::Starting, since: Deadline::now() });
@@ -185,6 +188,11 @@ impl SharedLink {
         let mut status = self.status.subscribe();
         let reached = timeout(deadline.remaining(), status.wait_for(|status| accept(status.phase)));
         Some(reached.await.ok()?.ok()?.phase)
+    }
+
+    /// Returns for how long the server has sent nothing although a reply is due.
+    pub(super) fn silence(&self) -> Duration {
+        self.state().asked.map(Deadline::elapsed).unwrap_or_default()
     }
 
     /// Returns the cell's newest zxid that the link has seen.
@@ -366,8 +374,14 @@ impl SharedLink {
         self.set_status(&state, Phase::Enforcing, Deadline::now());
     }
 
-    /// Serves clients through `link`, whose server has reached `zxid`, until it breaks. Returns why it did.
-    pub(super) async fn serve(&self, mut link: Link, zxid: i64) -> io::Error {
+    /// Serves clients through `link`, whose server has reached `zxid`, until it breaks or `leave` is ready.
+    /// Returns the reason.
+    pub(super) async fn serve(
+        &self,
+        mut link: Link,
+        zxid: i64,
+        leave: impl Future<Output = ()>,
+    ) -> io::Error {
         {
             let mut state = self.state();
             if zxid < state.zxid {
@@ -382,8 +396,12 @@ impl SharedLink {
             self.set_status(&state, Phase::Restoring, since);
         }
         let mut heard = Deadline::now();
-        let Err(err) = self.exchange(&mut link, zxid, &mut heard).await;
+        let err = tokio::select! {
+            Err(err) = self.exchange(&mut link, zxid, &mut heard) => err,
+            () = leave => io::Error::other("its server is silent, and another one is not"),
+        };
         let mut state = self.state();
+        state.asked = None;
         state.in_flight.clear();
         state.staged.clear();
         match self.status().down_since() {
@@ -403,21 +421,21 @@ impl SharedLink {
         let ping_interval = PING_INTERVAL.min(link.timeout() / 4);
         let mut ticks = interval((bound / 4).min(ping_interval / 2).max(MIN_REFRESH_INTERVAL / 4));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (socket, mut asked) = (&mut link.socket, None::<Deadline>);
+        let socket = &mut link.socket;
         poll_fn(|cx| {
             loop {
                 self.waker.register(cx.waker());
                 let has_read = socket.poll_fill(cx)?.is_ready();
                 let is_tick = ticks.poll_tick(cx).is_ready();
-                if has_read {
-                    (*heard, asked) = (Deadline::now(), None);
-                }
                 let mut state = self.state();
-                while let Some(payload) = socket.next_frame(MAX_REPLY)? {
+                if has_read {
+                    (*heard, state.asked) = (Deadline::now(), None);
+                }
+                while let Some(payload) = socket.next_reply(MAX_REPLY, ErrorCode::MARSHALLING)? {
                     self.receive(&mut state, payload, &mut newest)?;
                 }
                 if is_tick {
-                    if asked.is_some_and(|asked| asked.elapsed() > MAX_SILENCE) {
+                    if state.asked.is_some_and(|asked| asked.elapsed() > MAX_SILENCE) {
                         return Poll::Ready(Err(io::Error::other(
                             "the server has stopped replying",
                         )));
@@ -432,7 +450,7 @@ impl SharedLink {
                     state.send(&Request::Ping {}, Purpose::Nobody);
                 }
                 if !state.in_flight.is_empty() {
-                    asked.get_or_insert_with(Deadline::now);
+                    state.asked.get_or_insert_with(Deadline::now);
                 }
                 socket.output.unsplit(std::mem::take(&mut state.output));
                 drop(state);

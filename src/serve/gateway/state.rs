@@ -30,6 +30,9 @@ const MAX_BUFFERED_CHANGES: usize = 1024;
 /// How many file descriptors clients cannot take: for the process, and for each cell's links and probes.
 const RESERVED_FILES: (u64, u64) = (128, 16);
 
+/// How many HTTP connections may be open. They get at most an eighth of the file descriptors.
+const MAX_HTTP_CONNECTIONS: usize = 1024;
+
 pub(super) struct Core {
     pub(super) options: GatewayOptions,
     pub(super) settings: Arc<Settings>,
@@ -38,6 +41,8 @@ pub(super) struct Core {
     pub(super) clients: Mutex<Clients>,
     /// The records that their cell has refused, by session id, and until when they are kept.
     kept: Mutex<HashMap<i64, (Vec<Record>, Deadline)>>,
+    /// The first and the last time that a session could not resume because one of its cells is down.
+    refused: Mutex<HashMap<i64, (Deadline, Deadline)>>,
     pub(super) received: AtomicU64,
     /// The number of requests that failed because their cell was down or full.
     pub(super) unsent: AtomicU64,
@@ -82,6 +87,7 @@ impl Core {
             (RESERVED_FILES.0 + RESERVED_FILES.1 * cells.known().len() as u64).min(files / 2);
         let files =
             usize::try_from(files - reserved).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+        let http_files = (files / 8).min(MAX_HTTP_CONNECTIONS);
         let settings = Arc::new(Settings {
             cache: options.cache.clone(),
             max_timeout: options.tick.saturating_mul(20),
@@ -89,7 +95,8 @@ impl Core {
             broken_rule: options.broken_rule,
             cached_bytes: Arc::default(),
             upstreams: Mutex::default(),
-            files: Arc::new(Semaphore::new(files)),
+            files: Arc::new(Semaphore::new(files - http_files)),
+            http_files: Arc::new(Semaphore::new(http_files)),
             dedicated: AtomicUsize::new(0),
             warnings: Warnings::default(),
         });
@@ -97,6 +104,7 @@ impl Core {
             cells: Mutex::new((cells.clone(), BTreeMap::new())),
             clients: Mutex::default(),
             kept: Mutex::default(),
+            refused: Mutex::default(),
             received: AtomicU64::new(0),
             unsent: AtomicU64::new(0),
             is_draining: AtomicBool::new(false),
@@ -239,6 +247,18 @@ impl Core {
         lock(&self.kept).remove(&session);
     }
 
+    /// Notes that `session` cannot resume because one of its cells is down. Returns for how long it has tried.
+    pub(super) fn note_refusal(&self, session: i64) -> Duration {
+        let (mut refused, now) = (lock(&self.refused), Deadline::now());
+        let (first, last) = refused.entry(session).or_insert((now, now));
+        *last = now;
+        first.elapsed()
+    }
+
+    pub(super) fn forget_refusals(&self, session: i64) {
+        lock(&self.refused).remove(&session);
+    }
+
     /// Returns the number of sessions that cannot move to another gateway.
     pub(super) fn unmovable_sessions(&self) -> usize {
         lock(&self.kept).len()
@@ -247,6 +267,7 @@ impl Core {
     /// Drops what has not been used for a while.
     pub(super) fn tidy(&self) {
         self.http.close_if_idle();
+        lock(&self.refused).retain(|_, (_, last)| last.elapsed() < self.settings.max_timeout * 2);
         let clients = lock(&self.clients);
         lock(&self.kept)
             .retain(|id, (_, until)| !until.is_past() || clients.sessions.contains_key(id));

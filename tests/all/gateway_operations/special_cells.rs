@@ -90,6 +90,24 @@ async fn a_client_that_lost_all_replies_finds_its_sessions_from_any_cell() {
 }
 
 #[tokio::test]
+async fn a_client_that_lost_its_only_reply_lists_and_closes_its_node() {
+    let (_server, proxy, direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    for last in [Request::GetEphemerals { prefix: "/".into() }, Request::WhoAmI {}] {
+        let mut client = RawClient::connect(&running.main).await;
+        client.call(get("/")).await.unwrap();
+        let before = client.session.clone();
+        client.call(ephemeral("/e")).await.unwrap();
+        let mut client = RawClient::resume(&running.main, &before).await.unwrap();
+        if let Response::GetEphemerals { paths } = client.call(last).await.unwrap() {
+            assert_eq!(paths, ["/e"]);
+        }
+        client.call(Request::CloseSession {}).await.unwrap();
+        assert_eq!(direct.exists("/e").await.unwrap(), None);
+    }
+}
+
+#[tokio::test]
 async fn sessions_move_in_a_cell_that_enforces_authentication() {
     let settings = "enforce.auth.enabled=true\nenforce.auth.schemes=digest\n";
     let ensemble = Ensemble::start_with(1, "", settings).await.unwrap();

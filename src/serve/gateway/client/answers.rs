@@ -43,6 +43,7 @@ impl Client {
                 return Err(Stop::Finish);
             }
             Request::CloseSession {} => {
+                self.adopt_unknown_sessions().await?;
                 self.close_sessions().await?;
                 self.core.forget_records(self.id);
                 self.finish(xid, &Ok(Response::CloseSession {}))?;
@@ -188,10 +189,7 @@ impl Client {
     }
 
     async fn ephemerals(&mut self, prefix: String) -> Result<Result<Response, ErrorCode>, Stop> {
-        // A resumed client may have a session in this cell that it has not heard of.
-        if let Some(index) = self.locate(&prefix).filter(|_| self.is_resumed) {
-            self.prepare(index, Need::SharedLink).await?;
-        }
+        self.adopt_unknown_sessions().await?;
         let mut all = Vec::new();
         for index in 0..self.routes.len() {
             if self.route(index).session.as_ref().is_some_and(|session| session.has_record) {

@@ -370,7 +370,7 @@ impl Client {
             return Ok(false);
         };
         let has_long_reply = |step: &Step| match &step.action {
-            Action::Request(Request::MultiRead { .. }) => true,
+            Action::Request(Request::MultiRead { .. } | Request::GetAcl { .. }) => true,
             action => action.cached_read().is_some(),
         };
         if self.forwarded >= MAX_FORWARDED || steps.next_back().is_some_and(has_long_reply) {

@@ -220,7 +220,10 @@ impl Client {
         self.create_root(index).await?;
         self.add_record(index).await?;
         // Rule 9: a client that has left may have looked for this record on another gateway, and missed it.
-        if self.keeps(Rule::FirstWriteWhileConnected) && has_left(&self.socket) {
+        let is_doubtful =
+            self.queue.front().is_some_and(|step| Some(step.arrived) <= self.doubted_until);
+        let may_have_left = !self.wants_close && (is_doubtful || has_left(&self.socket));
+        if may_have_left && self.keeps(Rule::FirstWriteWhileConnected) {
             return Err(Stop::Abort);
         }
         self.check_time().map(drop)
@@ -346,8 +349,7 @@ impl Client {
             // The client has only read.
             return Ok(true);
         }
-        let mut cells = self.core.upstreams();
-        cells.retain(|it| self.root.as_ref().is_none_or(|root| *root == it.config.name));
+        let mut cells = self.cells();
         // After a promotion, no cell has the tag.
         let is_home_known = cells.iter().any(|upstream| upstream.tag == seen.tag);
         cells.retain(|upstream| !is_home_known || upstream.tag == seen.tag);
@@ -386,9 +388,13 @@ impl Client {
         let Some(home) = self.attach(&first, false).await? else { return Ok(false) };
         let (mut adopted, mut count) = (vec![home], 1);
         while let Some(record) = self.read_record(home, count).await? {
-            let Some(route) = self.attach(&record, true).await? else { return Ok(false) };
-            adopted.push(route);
             count += 1;
+            let is_same =
+                |it: &Session| it.record.cell == record.cell && it.record.session == record.session;
+            if !self.sessions().any(is_same) {
+                let Some(route) = self.attach(&record, true).await? else { return Ok(false) };
+                adopted.push(route);
+            }
         }
         if self.home.is_none() {
             self.set_home(Home { route: home, count, is_stored: true });
@@ -419,7 +425,7 @@ impl Client {
 
     /// Attaches to the session in `record`, and returns its route. `None` if the session counts as expired.
     ///
-    /// With `is_bounded`, so does a session whose cell has been down for T. Otherwise each attempt of the client
+    /// With `is_bounded`, so does a session whose cell the client has tried for T. Otherwise each attempt of the client
     /// would renew its home session, and its locks there would stay for ever.
     async fn attach(&mut self, record: &Record, is_bounded: bool) -> Result<Option<usize>, Stop> {
         let index =
@@ -430,9 +436,7 @@ impl Client {
             return Err(Stop::Abort);
         }
         let (link, permit) = match self.dial(index, Some(record)).await {
-            Err(Stop::Unavailable)
-                if is_bounded && self.route(index).upstream().down_for() >= self.timeout =>
-            {
+            Err(Stop::Unavailable) if is_bounded && self.has_tried_for_a_timeout(index) => {
                 return Ok(None);
             }
             dialled => dialled?,
@@ -448,6 +452,34 @@ impl Client {
             session.has_record = true;
         }
         Ok(Some(index))
+    }
+
+    /// Whether the client has waited T for a cell. Until then, another gateway may still reach that cell.
+    fn has_tried_for_a_timeout(&self, index: usize) -> bool {
+        self.core.note_refusal(self.id).min(self.route(index).upstream().down_for()) >= self.timeout
+    }
+
+    /// Looks in all cells that are up for sessions of which a resumed client has never heard.
+    pub(super) async fn adopt_unknown_sessions(&mut self) -> Result<(), Stop> {
+        if !self.is_resumed || self.home.is_some() {
+            return Ok(());
+        }
+        let mut cells = self.cells();
+        cells.retain(|upstream| upstream.shared.status().down_since().is_none());
+        let (password, timeout) = (self.password.clone(), self.timeout);
+        for record in self.wait(search(&cells, &password, timeout)).await?.unwrap_or_default() {
+            if self.adopt(record).await != Ok(true) {
+                return Err(Stop::Disconnect);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the cells of the client's port.
+    fn cells(&self) -> Vec<Arc<Upstream>> {
+        let mut cells = self.core.upstreams();
+        cells.retain(|it| self.root.as_ref().is_none_or(|root| *root == it.config.name));
+        cells
     }
 
     /// Closes all dedicated sessions, and waits until their cells have confirmed that.

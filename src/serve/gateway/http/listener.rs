@@ -1,0 +1,102 @@
+//! Bounds the number and the idle time of HTTP connections, so that they cannot take the files of links.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::serve::gateway::cell::Settings;
+use crate::serve::socket;
+
+/// How long a connection may be sent nothing: longer than the usual interval of scrapes. Event
+/// streams send a comment every 15 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+pub(super) struct Bounded {
+    listener: TcpListener,
+    settings: Arc<Settings>,
+}
+
+impl Bounded {
+    pub(super) fn new(listener: TcpListener, settings: Arc<Settings>) -> Self {
+        Bounded { listener, settings }
+    }
+}
+
+impl axum::serve::Listener for Bounded {
+    type Io = Connection;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
+        if self.settings.http_files.available_permits() == 0 {
+            self.settings.warnings.emit("too many HTTP connections; new ones wait".into());
+        }
+        let _file = self.settings.http_files.clone().acquire_owned().await.ok();
+        let (stream, address) = socket::accept(&self.listener).await;
+        (Connection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file }, address)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+/// A connection that fails when it is idle.
+pub(super) struct Connection {
+    stream: TcpStream,
+    idle: Pin<Box<Sleep>>,
+    _file: Option<OwnedSemaphorePermit>,
+}
+
+impl Connection {
+    fn or_timeout<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        polled: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        match self.idle.as_mut().poll(cx) {
+            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            Poll::Pending => polled,
+        }
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.stream).poll_read(cx, to);
+        self.or_timeout(cx, read)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        if written.is_ready() {
+            self.idle.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+        }
+        self.or_timeout(cx, written)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
