@@ -232,6 +232,27 @@ async fn a_watched_node_is_cached_again_after_a_change_of_its_stat() {
     until("a second read", || async { sent(&proxy, OpCode::GetData) >= 2 }).await;
 }
 
+/// Reading each watched node first kept writers from resuming after an election, until they had expired.
+#[tokio::test]
+async fn a_new_shared_link_restores_all_watches_in_few_requests() {
+    let (_server, proxy, direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let mut client = RawClient::connect(&running.main).await;
+    let watch = |number| Request::Exists { path: format!("/{number}"), watch: true };
+    client.send(&(0..500).map(watch).collect::<Vec<_>>()).await;
+    for _ in 0..500 {
+        client.reply().await.unwrap().unwrap_err();
+    }
+    proxy.down();
+    running.until_isro("ro").await;
+    direct.create("/7", "", Mode::Persistent).await.unwrap();
+    proxy.clear_log();
+    proxy.join();
+    running.until_isro("rw").await;
+    client.call(crate::support::raw::sync("/")).await.unwrap();
+    assert_eq!((client.events.len(), sent(&proxy, OpCode::Exists)), (1, 0));
+}
+
 mod real_time {
     use super::*;
 

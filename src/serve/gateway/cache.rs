@@ -15,7 +15,7 @@ use crate::node::Stat;
 use crate::path::ZkPath;
 use crate::watch::EventKind;
 use crate::wire::ErrorCode;
-use crate::wire::watches::{Kinds, List, Watches};
+use crate::wire::watches::{Kinds, List, WatchLists, Watches};
 
 /// The memory that a node takes besides its path and its data, in bytes.
 const NODE_OVERHEAD: usize = 400;
@@ -388,16 +388,20 @@ impl Cache {
         [watched, unused]
     }
 
-    /// Forgets all that depends on the old link. Returns the watched nodes.
-    pub(super) fn clear(&mut self) -> Vec<Arc<str>> {
+    /// Forgets all that depends on the old link. Returns the watches that a new one must set.
+    pub(super) fn clear(&mut self) -> WatchLists {
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.by_age.clear();
-        self.nodes.retain(|path, node| {
-            (node.entry, node.armed, node.weight) = (None, Kinds::NONE, 0);
-            node.fetches = Default::default();
-            self.watches.is_watched(path)
-        });
-        self.nodes.keys().cloned().collect()
+        self.nodes.retain(|path, _| self.watches.is_watched(path));
+        let mut needed = Vec::new();
+        for (path, node) in &mut self.nodes {
+            let lists: &[List] =
+                if node.stat.is_some() { &[List::Data, List::Child] } else { &[List::Exist] };
+            needed.extend(lists.iter().map(|list| (*list, path.to_string())));
+            node.armed = lists.iter().fold(Kinds::NONE, |armed, list| armed.with(list.kinds()));
+            (node.entry, node.weight, node.fetches) = (None, 0, Default::default());
+        }
+        needed.into_iter().collect()
     }
 
     pub(super) fn subscribe(&mut self, peer: &Arc<Peer>, route: usize) {

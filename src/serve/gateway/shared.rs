@@ -50,7 +50,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) enum Phase {
     /// The first attempt to connect has not ended.
     Starting,
-    /// A new link checks the watched nodes. Reads wait, because they could show changes before their events.
+    /// A new link sets the clients' watches again. Reads wait, because they could show changes before their events.
     Restoring,
     Up,
     /// The cell is up, but refuses anonymous sessions.
@@ -95,6 +95,8 @@ pub(super) enum Outcome<T> {
 /// Who gets a reply.
 enum Purpose {
     Nobody,
+    /// The clients' watches on a new link.
+    Watches,
     ChildWatch(Arc<str>),
     DataWatch(Arc<str>),
     Fetch(Arc<str>, Part),
@@ -126,6 +128,8 @@ struct State {
     refreshes_left: u32,
     /// The cache and the clients' mail are as of this zxid.
     zxid: i64,
+    /// The zxid of the last reply. It is ahead of `zxid` while watches are restored.
+    newest: i64,
     replies: u64,
     /// Since when the server has sent nothing although a reply is due.
     asked: Option<Deadline>,
@@ -157,6 +161,7 @@ impl SharedLink {
             to_refresh: Vec::new(),
             refreshes_left: 0,
             zxid: 0,
+            newest: 0,
             replies: 0,
             asked: None,
             is_retired: false,
@@ -197,7 +202,7 @@ impl SharedLink {
 
     /// Returns the cell's newest zxid that the link has seen.
     pub(super) fn zxid(&self) -> Option<i64> {
-        Some(self.state().zxid).filter(|_| self.status().phase != Phase::Enforcing)
+        Some(self.state().newest).filter(|_| self.status().phase != Phase::Enforcing)
     }
 
     pub(super) fn subscribe(&self, peer: &Arc<Peer>, route: usize) {
@@ -368,7 +373,7 @@ impl SharedLink {
     /// Notes that the cell refuses anonymous sessions. Clients with watches here must reconnect.
     pub(super) fn set_enforcing(&self) {
         let mut state = self.state();
-        if !state.cache.clear().is_empty() {
+        if state.cache.clear().iter().next().is_some() {
             state.cache.cut_all();
         }
         self.set_status(&state, Phase::Enforcing, Deadline::now());
@@ -391,13 +396,17 @@ impl SharedLink {
             }
             state.output.clear();
             state.in_flight.clear();
-            state.to_refresh = state.cache.clear();
+            state.to_refresh.clear();
+            state.newest = zxid;
+            for request in state.cache.clear().into_requests(state.zxid) {
+                state.send(&request, Purpose::Watches);
+            }
             let since = self.status().down_since().unwrap_or_else(Deadline::now);
             self.set_status(&state, Phase::Restoring, since);
         }
         let mut heard = Deadline::now();
         let err = tokio::select! {
-            Err(err) = self.exchange(&mut link, zxid, &mut heard) => err,
+            Err(err) = self.exchange(&mut link, &mut heard) => err,
             () = leave => io::Error::other("its server is silent, and another one is not"),
         };
         let mut state = self.state();
@@ -414,7 +423,6 @@ impl SharedLink {
     async fn exchange(
         &self,
         link: &mut Link,
-        mut newest: i64,
         heard: &mut Deadline,
     ) -> io::Result<std::convert::Infallible> {
         let bound = self.settings.cache.acl_bound;
@@ -432,7 +440,7 @@ impl SharedLink {
                     (*heard, state.asked) = (Deadline::now(), None);
                 }
                 while let Some(payload) = socket.next_reply(MAX_REPLY, ErrorCode::MARSHALLING)? {
-                    self.receive(&mut state, payload, &mut newest)?;
+                    self.receive(&mut state, payload)?;
                 }
                 if is_tick {
                     if state.asked.is_some_and(|asked| asked.elapsed() > MAX_SILENCE) {
@@ -444,7 +452,7 @@ impl SharedLink {
                     let allowed = (ticks.period() * REFRESH_RATE).as_secs();
                     state.refreshes_left = allowed.try_into().unwrap_or(REFRESH_RATE);
                 }
-                self.refresh(&mut state, newest);
+                self.refresh(&mut state);
                 let is_idle = is_tick && heard.elapsed() >= ping_interval;
                 if state.in_flight.is_empty() && (is_idle || !state.staged.is_empty()) {
                     state.send(&Request::Ping {}, Purpose::Nobody);
@@ -475,15 +483,15 @@ impl SharedLink {
         }
     }
 
-    /// Reads the next watched nodes again. A new link is up once it has read them all.
-    fn refresh(&self, state: &mut State, newest: i64) {
+    /// Reads the next watched nodes again. A new link is up once the server has all its watches.
+    fn refresh(&self, state: &mut State) {
         let is_restoring = self.status().phase == Phase::Restoring;
         while state.in_flight.len() < MAX_REFRESHING
-            && (is_restoring || state.refreshes_left > 0)
+            && state.refreshes_left > 0
             && let Some(path) = state.to_refresh.pop()
         {
             state.refreshes_left = state.refreshes_left.saturating_sub(1);
-            match if is_restoring { Some(Part::Stat) } else { state.cache.missing_part(&path) } {
+            match state.cache.missing_part(&path) {
                 Some(part) => self.fetch(state, &path, part, None),
                 None => {
                     let exists = Request::Exists { path: path.to_string(), watch: true };
@@ -493,12 +501,12 @@ impl SharedLink {
         }
         let is_settled = state.in_flight.is_empty() && state.staged.is_empty();
         if is_settled && is_restoring {
-            state.zxid = newest;
+            state.zxid = state.newest;
             self.set_status(state, Phase::Up, Deadline::now());
         }
     }
 
-    fn receive(&self, state: &mut State, payload: Bytes, newest: &mut i64) -> io::Result<()> {
+    fn receive(&self, state: &mut State, payload: Bytes) -> io::Result<()> {
         let reply = RawReply::split(payload).map_err(io::Error::other)?;
         if let Some(event) = reply.event().map_err(io::Error::other)? {
             let Some(kind) = event.change() else { return Ok(()) };
@@ -513,9 +521,9 @@ impl SharedLink {
         let (_, purpose) = expected.ok_or_else(|| io::Error::other("a reply came out of order"))?;
         let staged = std::mem::take(&mut state.staged);
         staged.iter().for_each(|(path, kind, zxid)| state.cache.apply(path, *kind, *zxid));
-        *newest = reply.zxid.max(*newest);
+        state.newest = reply.zxid.max(state.newest);
         if self.status().phase == Phase::Up {
-            state.zxid = *newest;
+            state.zxid = state.newest;
         }
         state.replies += 1;
         let (is_ok, number) = (reply.code == ErrorCode::OK, state.replies);
@@ -554,7 +562,8 @@ impl SharedLink {
             }
             // The caller may be gone.
             Purpose::Caller(sender) => drop(sender.send(SharedReply { reply, number })),
-            Purpose::Nobody | Purpose::DataWatch(_) => {}
+            Purpose::Watches if !is_ok => return Err(io::Error::other(reply.code.to_string())),
+            Purpose::Nobody | Purpose::Watches | Purpose::DataWatch(_) => {}
         }
         Ok(())
     }
