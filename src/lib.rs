@@ -156,14 +156,14 @@ mod session;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod tls;
-#[doc = include_str!("../etc/promises.md")]
+#[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
 pub mod recipes;
 #[cfg(feature = "serve")]
-#[doc = include_str!("../etc/gateways.md")]
+#[doc = include_str!("../etc/docs/gateway.md")]
 pub mod gateways {}
 
-#[doc = include_str!("../etc/replication.md")]
+#[doc = include_str!("../etc/docs/replication.md")]
 pub mod replication {
     pub use crate::conn::global::{Existing, Lag, Promotion, QuorumStatus, Replicate, Role};
 }

@@ -19,7 +19,7 @@ fn source(directory: &Path) -> String {
 #[test]
 fn each_name_of_vitess_is_an_alias_or_explained() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (source, table) = (source(&root.join("src")), root.join("etc/vitess.md"));
+    let (source, table) = (source(&root.join("src")), root.join("etc/docs/vitess.md"));
     let table = fs::read_to_string(table).unwrap();
     let explained: Vec<&str> =
         table.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();
@@ -28,7 +28,7 @@ fn each_name_of_vitess_is_an_alias_or_explained() {
         let is_explained = explained.iter().any(|names| names.contains(&format!("`{name}`")));
         assert!(
             is_alias != is_explained,
-            "{name}: alias {is_alias}, in etc/vitess.md {is_explained}"
+            "{name}: alias {is_alias}, in etc/docs/vitess.md {is_explained}"
         );
     }
 }
