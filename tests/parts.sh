@@ -17,13 +17,13 @@ build_tests() {
 
 # Runs the command $2… with its output in the log $1, and prints one line about it.
 part() {
-    local name=$1 start=$SECONDS result=ok
+    local name=$1 start=$SECONDS result=ok counts=''
     shift
     timeout --foreground --verbose 60m "$@" >"$logs/$name" 2>&1 </dev/null &
     trap 'kill $!; exit 143' TERM
     wait $! && touch "$ZKCELLS_RUN/$name.passed" || result=FAILED
-    printf '%-36s %-6s %4d s  %s\n' "$name" $result $((SECONDS - start)) \
-        "$(sed -n 's/^test result: [a-zA-Z]*\. \(.* failed\).*/\1/p' "$logs/$name" | tail -n 1)"
+    ! grep -q '^test result: ' "$logs/$name" || counts=$(count_tests "$logs/$name")
+    printf '%-36s %-6s %4d s  %s\n' "$name" $result $((SECONDS - start)) "$counts"
 }
 
 declare -A modules=()
@@ -45,14 +45,36 @@ run_modules() {
     wait
 }
 
-# Prints the logs of the modules and of the parts $1… that have not passed. Fails if there are any.
-report_failures() {
-    local name status=0
+# Prints the logs of the modules and of the parts $1… that have not passed, and then the totals. Fails if there are any.
+report() {
+    local name
     for name in "$@" "${!modules[@]}"; do
         [[ ! -e $ZKCELLS_RUN/$name.passed ]] || continue
-        status=1
         printf '\n== %s failed; see %s\n' "$name" "$logs/$name"
         sed -E '/ \.\.\. ok$|^ +(Checking|Compiling) /d' "$logs/$name" | tail -n 200
     done >&2
-    return $status
+    report_totals "$@" "${!modules[@]}"
+}
+
+# Prints one line with the totals of the parts $1…, which names those that have not passed. Fails if there are any.
+report_totals() {
+    local name failed=() result=ok
+    for name; do
+        [[ -e $ZKCELLS_RUN/$name.passed ]] || failed+=("$name")
+    done
+    ((${#failed[@]} == 0)) || result="FAILED (${failed[*]})"
+    printf '\n%s: tests: %s; parts: %d passed, %d failed; %d s\n' \
+        "$result" "$(count_tests "${@/#/$logs/}")" $(($# - ${#failed[@]})) ${#failed[@]} $SECONDS
+    [[ $result == ok ]]
+}
+
+# Prints how many tests have passed and failed in the logs $1…. Only the last failed result of a log counts: a test that
+# fails in a process of its own quotes the result of that process.
+count_tests() {
+    awk '/^test result: ok/ { passed += $4 }
+        /^test result: FAILED/ { others[FILENAME] = $4; failures[FILENAME] = $6 }
+        END {
+            for (file in failures) { passed += others[file]; failed += failures[file] }
+            printf "%d passed, %d failed", passed, failed
+        }' "$@"
 }
