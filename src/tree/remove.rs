@@ -94,4 +94,188 @@ pub fn remove_all(
 const VERB: &str = "remove_all";
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::node::{Acl, CreateOptions, Mode, Perms};
+    use crate::path::ZkPath;
+    use crate::request::Op;
+    use crate::spy::{Spy, refuse};
+    use crate::tree::{create_all, create_many};
+
+    async fn wide(nodes: usize) -> MemoryConn {
+        let conn = MemoryConn::new();
+        let nodes = (0..nodes).map(|n| (format!("/top/{}/{n}", n % 7), ""));
+        create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        conn
+    }
+
+    #[tokio::test]
+    async fn a_node_without_children_takes_one_request() {
+        let conn = MemoryConn::new();
+        conn.create("/a", "", Mode::Persistent).await.unwrap();
+        let spy = Spy::new(conn);
+        assert_eq!(remove_all(&spy, "/a").await.unwrap(), 1);
+        assert_eq!(spy.take(), ["delete /a"]);
+        let err = remove_all(&spy, "/a").await.unwrap_err();
+        assert_eq!(err.to_string(), "remove_all /a: no such node");
+    }
+
+    #[tokio::test]
+    async fn a_subtree_is_listed_by_level_and_deleted_in_batches() {
+        let spy = Spy::new(wide(2000).await);
+        assert_eq!(remove_all(&spy, "/top").await.unwrap(), 2008);
+        assert_eq!(spy.exists("/top").await.unwrap(), None);
+        let sent = spy.take();
+        let multis = sent.iter().filter(|line| line.starts_with("multi")).count();
+        assert_eq!(multis, 5, "four of leaves, one of all above: {sent:?}");
+        assert!(sent.len() < 14, "{sent:?}");
+    }
+
+    /// Vitess changed the access list of the top, and did not restore it after an error.
+    #[tokio::test]
+    async fn access_lists_are_not_changed() {
+        let conn = MemoryConn::new();
+        create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();
+        for _ in 0..3 {
+            conn.set("/a", "other version", Version::Any).await.unwrap();
+        }
+        let no_delete = vec![Acl::world(Perms::READ | Perms::ADMIN)];
+        conn.set_acl("/a/b", no_delete, Version::Any).await.unwrap();
+        let spy = Spy::new(conn);
+        let err = remove_all(&spy, "/a").await.unwrap_err();
+        assert_eq!((err.kind(), err.path()), (ErrorKind::NoAuth, "/a/b/c"));
+        assert_eq!(spy.acl("/a").await.unwrap().0, Acl::open());
+        assert_eq!(spy.count("set_acl"), 0);
+    }
+
+    /// Vitess reported this as an error.
+    #[tokio::test]
+    async fn nodes_that_another_client_deletes_are_no_error() {
+        for victim in ["/a/b/c", "/a/b", "/a"] {
+            let conn = MemoryConn::new();
+            create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();
+            let victim = ZkPath::new(victim).unwrap();
+            let spy = Spy::meddling(conn, move |request, other| {
+                if matches!(request.op, Op::Multi(_)) {
+                    for path in ["/a/b/c", "/a/b", "/a"].map(|path| ZkPath::new(path).unwrap()) {
+                        if path.is_in(&victim) {
+                            drop(other.delete(path, Version::Any));
+                        }
+                    }
+                }
+                None
+            });
+            remove_all(&spy, "/a").await.unwrap();
+            assert_eq!(spy.exists("/a").await.unwrap(), None);
+        }
+        let conn = MemoryConn::new();
+        create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
+        let spy = Spy::meddling(conn, |request, other| {
+            if matches!(request.op, Op::Children(_)) {
+                drop(other.delete("/a/b", Version::Any));
+                drop(other.delete("/a", Version::Any));
+            }
+            None
+        });
+        assert_eq!(remove_all(&spy, "/a").await.unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn the_cost_is_linear_if_other_clients_delete_many_nodes() {
+        let mut next = 0;
+        let spy = Spy::meddling(wide(3000).await, move |request, other| {
+            if matches!(request.op, Op::Multi(_)) {
+                for _ in 0..100 {
+                    drop(other.delete(format!("/top/{}/{next}", next % 7), Version::Any));
+                    next += 1;
+                }
+            }
+            None
+        });
+        let removed = remove_all(&spy, "/top").await.unwrap();
+        assert!((1000..3008).contains(&removed), "{removed}");
+        assert_eq!(spy.exists("/top").await.unwrap(), None);
+        // In the worst case, each node is deleted alone, after one listing.
+        assert!(spy.take().len() < 3008 + 50);
+    }
+
+    #[tokio::test]
+    async fn two_concurrent_calls_succeed_and_share_the_work() {
+        let conn = wide(1500).await;
+        let other = conn.quorum().connect();
+        let (one, two) = tokio::join!(remove_all(&conn, "/top"), remove_all(&other, "/top"));
+        assert_eq!(one.unwrap() + two.unwrap_or(0), 1508);
+    }
+
+    #[tokio::test]
+    async fn nodes_that_are_created_on_every_try_are_contended() {
+        let conn = MemoryConn::new();
+        create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
+        let mut turn = 0;
+        let spy = Spy::meddling(conn, move |request, other| {
+            if matches!(request.op, Op::Multi(_)) {
+                turn += 1;
+                drop(other.create(format!("/a/b/{turn}"), "", Mode::Persistent));
+            }
+            None
+        });
+        let err = remove_all(&spy, "/a").await.unwrap_err();
+        assert_eq!((err.kind(), err.path()), (ErrorKind::Contended, "/a"));
+        assert!(err.detail().unwrap().contains("/a/b"), "{err}");
+    }
+
+    #[tokio::test]
+    async fn a_node_that_is_created_once_is_deleted_too() {
+        let conn = MemoryConn::new();
+        create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
+        let mut first = true;
+        let spy = Spy::meddling(conn, move |request, other| {
+            if matches!(request.op, Op::Multi(_)) && std::mem::take(&mut first) {
+                drop(other.create("/a/b/new", "", Mode::Persistent));
+            }
+            None
+        });
+        assert_eq!(remove_all(&spy, "/a").await.unwrap(), 3);
+        assert_eq!(spy.exists("/a").await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn other_failures_keep_their_kind() {
+        let conn = MemoryConn::new();
+        let options = CreateOptions::default();
+        create_all(&conn, "/a/b", "", options).await.unwrap();
+        let spy = Spy::meddling(conn, |request, _| match request.op {
+            Op::Multi(_) => refuse(request, ErrorKind::OutcomeUnknown),
+            _ => None,
+        });
+        let err = remove_all(&spy, "/a").await.unwrap_err();
+        assert_eq!((err.kind(), err.op()), (ErrorKind::OutcomeUnknown, "remove_all"));
+        assert_eq!(remove_all(&spy, "/").await.unwrap_err().kind(), ErrorKind::BadArguments);
+    }
+
+    async fn hide(conn: &MemoryConn, path: &str) {
+        let unlisted = vec![Acl::world(Perms::from_bits(Perms::ALL.bits() - Perms::READ.bits()))];
+        conn.set_acl(path, unlisted, Version::Any).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_leaf_that_may_not_be_listed_is_deleted() {
+        let conn = MemoryConn::new();
+        create_all(&conn, "/a/b/hidden", "", Mode::Persistent).await.unwrap();
+        hide(&conn, "/a/b/hidden").await;
+        assert_eq!(remove_all(&conn, "/a").await.unwrap(), 3);
+        assert_eq!(conn.exists("/a").await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn the_error_names_a_node_whose_children_may_not_be_listed() {
+        let conn = MemoryConn::new();
+        create_all(&conn, "/a/hidden/x", "", Mode::Persistent).await.unwrap();
+        create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
+        hide(&conn, "/a/hidden").await;
+        let err = remove_all(&conn, "/a").await.unwrap_err();
+        assert_eq!((err.kind(), err.path()), (ErrorKind::NoAuth, "/a/hidden"));
+        assert_eq!(conn.children("/a").await.unwrap().names, ["hidden"]);
+    }
+}
