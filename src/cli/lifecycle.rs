@@ -11,15 +11,13 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::cells::{Cells, CellsBuilder};
-use crate::conn::Conn;
+use crate::conn::{Conn, dialer};
 use crate::conn::cache::ConnCache;
-use crate::conn::dialer;
 use crate::conn::meta::MetaConn;
 use crate::conn::timeout::WithTimeout;
 use crate::deadline::Deadline;
 use crate::error::{Error, ErrorKind};
-use crate::hosts::Hosts;
-use crate::hosts::UNNAMED_CELL;
+use crate::hosts::{Hosts, UNNAMED_CELL};
 use crate::path::CellName;
 
 use super::acl;

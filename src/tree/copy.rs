@@ -109,8 +109,7 @@ fn is_conflict(kind: ErrorKind) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::ConnExt as _;
-    use crate::conn::MemoryConn;
+    use crate::conn::{ConnExt as _, MemoryConn};
     use crate::node::{Acl, Mode, Perms, Version};
     use crate::request::{Op, Read};
     use crate::spy::Spy;

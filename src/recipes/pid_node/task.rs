@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, if_exists};
 use crate::lease::Loss;
 use crate::node::{CreateOptions, Mode, Node, Version};
 use crate::path::ZkPath;
-use crate::recipes::directory;
+use crate::recipes::{directory, watched_read};
 use crate::recipes::grant::Grant;
 use crate::recipes::guard::{Guard, Released};
 use crate::recipes::names::LockMode;
@@ -26,7 +26,6 @@ use crate::recipes::primary_ack::PrimaryAckConn;
 use crate::recipes::token::Token;
 use crate::recipes::wait::WaitLimit;
 use crate::recipes::waiting::{Waiter, with_long_timeout};
-use crate::recipes::watched_read;
 use crate::request::Multi;
 use crate::session::Session;
 
