@@ -4,13 +4,12 @@ use std::future::Future;
 
 use bytes::Bytes;
 
-use crate::backoff;
 use crate::conn::Conn;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::{CreateOptions, Node, Stat, Version};
-use crate::path::{IntoPath, ZkPath};
-use crate::request::{LeaveWatch, Op, Reply, Request};
+use crate::model::{
+    CreateOptions, Deadline, Error, ErrorKind, IntoPath, LeaveWatch, Node, Op, Reply, Request,
+    Stat, Version, ZkPath,
+};
+use crate::runtime::backoff;
 
 /// The result of [`retry_change`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,7 +217,7 @@ mod tests {
 
     use super::*;
     use crate::conn::{ConnExt, MemoryConn};
-    use crate::node::{Acl, Mode, Perms};
+    use crate::model::{Acl, Mode, Perms};
     use crate::spy::Spy;
 
     type Never = Result<Option<&'static str>, Error>;

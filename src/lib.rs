@@ -127,35 +127,22 @@ compile_error!("zkcells runs on Linux only: leases need its clock, which counts 
 
 #[cfg(feature = "archive")]
 pub mod archive;
-mod auth;
-mod background;
-mod backoff;
 pub mod cells;
 pub mod change;
 #[cfg(feature = "cli")]
 pub mod cli;
 pub mod conn;
-mod deadline;
 #[cfg(feature = "decode")]
 pub mod decode;
-mod error;
-pub mod fault;
-mod hosts;
 #[cfg(any(feature = "cli", feature = "serve"))]
-mod item;
-mod lease;
+mod inspect;
+mod model;
 pub mod naming;
-mod node;
-pub mod null;
-mod path;
-mod reports;
-mod request;
+mod runtime;
 #[cfg(feature = "serve")]
 pub mod serve;
-mod session;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-mod tls;
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
 pub mod recipes;
@@ -169,33 +156,25 @@ pub mod replication {
 }
 pub mod tree;
 pub mod view;
-mod watch;
-#[cfg(any(feature = "cli", feature = "serve"))]
-mod who;
 pub mod wildcard;
 pub mod wire;
 
-pub use auth::{Auth, Secret};
 pub use cells::{Address, CellConfig, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};
-pub use conn::cache::ConnCache;
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
 pub use conn::global::{GlobalConn, GlobalOptions};
 pub use conn::meta::MetaConn;
+pub use conn::meta::pool::ConnCache;
 pub use conn::options::SessionOptions;
 pub use conn::timeout::WithTimeout;
 pub use conn::zk::ZkConn;
 pub use conn::{Conn, ConnExt, MemoryConn, MemoryQuorum, Pending};
-pub use deadline::Deadline;
-pub use error::{Error, ErrorKind};
-pub use hosts::Hosts;
-pub use lease::{Lease, Loss};
-pub use node::{Acl, Children, CreateOptions, Mode, Node, Perms, Stat, Version, is_directory};
-pub use path::{CellName, IntoPath, ZkPath};
-pub use request::{Multi, MultiOp, MultiReply, Read, ReadReply};
-pub use session::{Session, SessionState};
-pub use tls::Tls;
-pub use watch::{Event, EventKind, TreeEvent, TreeWatch, Watch};
+pub use model::{
+    Acl, Auth, CellName, Children, CreateOptions, Deadline, Error, ErrorKind, Event, EventKind,
+    Hosts, IntoPath, Lease, Loss, Mode, Multi, MultiOp, MultiReply, Node, Perms, Read, ReadReply,
+    Secret, Session, SessionState, Stat, Tls, TreeEvent, TreeWatch, Version, Watch, ZkPath, fault,
+    is_directory, null,
+};
 
 #[cfg(test)]
 use testing::spy;

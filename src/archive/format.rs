@@ -12,10 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::BackupOptions;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, Perms, Stat};
-use crate::null;
-use crate::path::ZkPath;
+use crate::model::{Acl, Error, ErrorKind, Perms, Stat, ZkPath, null};
 use crate::tree::{Entry, Scope, depth_first};
 
 const VERSION: u64 = 1;

@@ -30,8 +30,7 @@ use futures::stream::{self, StreamExt as _};
 
 use self::format::{End, Header, Line, Reader, write_line};
 use crate::cells::Cells;
-use crate::error::{Error, ErrorKind};
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, ZkPath};
 use crate::tree::{
     Entries, Entry, ScanOptions, Scope, Source, check_root_identity, hidden_acl, root_identity,
     scope_without_keeper,

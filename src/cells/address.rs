@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::json::Json;
 use super::replicas::Replicas;
-use crate::hosts::{Hosts, hosts_and_ports, safe_reason, without_credentials};
+use crate::model::{Hosts, hosts_and_ports, safe_reason, without_credentials};
 
 /// The address of a cell.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

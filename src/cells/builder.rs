@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth::Auth;
-use crate::error::{Error, ErrorKind};
-use crate::tls::Tls;
+use crate::model::{Auth, Error, ErrorKind, Tls};
 
 use super::address::Address;
 use super::embedded::Embedded;
@@ -154,7 +152,7 @@ impl CellsBuilder {
         self
     }
 
-    /// Keeps [null data](crate::null) apart from empty data in all cells, which exact copies need.
+    /// Keeps [null data](crate::model::null) apart from empty data in all cells, which exact copies need.
     pub fn null_data(mut self) -> Self {
         self.null_data = true;
         self

@@ -8,8 +8,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::address::Address;
-use crate::error::Error;
-use crate::path::CellName;
+use crate::model::{CellName, Error};
 
 /// The quorums in memory of one configuration, shared by all its connections.
 ///

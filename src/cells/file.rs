@@ -5,11 +5,7 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::auth::{Auth, Secret};
-use crate::error::Error;
-use crate::node::{Acl, Perms, without_password};
-use crate::path::{CellName, ZkPath};
-use crate::tls::Tls;
+use crate::model::{Acl, Auth, CellName, Error, Perms, Secret, Tls, ZkPath, without_password};
 
 use super::CellConfig;
 use super::address::{self, Address};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use crate::hosts::without_credentials;
+use crate::model::without_credentials;
 
 /// A JSON value. `serde_json::Value` would silently accept duplicate keys.
 #[derive(Clone, Debug)]

@@ -1,7 +1,6 @@
 //! Finds the local cell: from a setting, the environment, or the host name.
 
-use crate::error::{Error, ErrorKind};
-use crate::path::CellName;
+use crate::model::{CellName, Error, ErrorKind};
 
 use super::environment::Environment;
 

@@ -1,7 +1,6 @@
 //! The error message for an unknown cell.
 
-use crate::error::Error;
-use crate::path::CellName;
+use crate::model::{CellName, Error};
 
 use super::{Cells, unknown};
 

@@ -79,11 +79,7 @@ pub use builder::CellsBuilder;
 pub use replicas::{Reads, Replicas, Require};
 pub use subprocess::Subprocess;
 
-use crate::auth::Auth;
-use crate::error::{Error, ErrorKind};
-use crate::node::Acl;
-use crate::path::{CellName, Rebase, ZkPath};
-use crate::tls::Tls;
+use crate::model::{Acl, Auth, CellName, Error, ErrorKind, Rebase, Tls, ZkPath};
 
 use embedded::Embedded;
 use file::Entries;
@@ -137,7 +133,7 @@ pub struct CellConfig {
     /// The `jute.maxbuffer` of its servers in bytes, if it is not the default. It limits the size of
     /// requests and of nodes.
     pub max_request: Option<usize>,
-    /// Whether sessions keep [null data](crate::null) apart from empty data.
+    /// Whether sessions keep [null data](crate::model::null) apart from empty data.
     pub null_data: bool,
     /// The index of this quorum in a replicated cell, from 0.
     pub(crate) replica: usize,

@@ -1,6 +1,6 @@
 //! Reads secrets from environment variables.
 
-use crate::auth::Secret;
+use crate::model::Secret;
 
 use super::environment::Environment;
 

@@ -7,8 +7,7 @@ use std::convert::Infallible;
 
 use clap::{ArgMatches, Command};
 
-use crate::error::{Error, ErrorKind};
-use crate::hosts::{Hosts, without_credentials};
+use crate::model::{Error, ErrorKind, Hosts, without_credentials};
 
 /// The ids of the PATH arguments of all verbs.
 const PATH_IDS: [&str; 2] = ["path", "paths"];

@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::archive::{self, BackupOptions, Format};
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind};
 
 use super::args::Nodes;
 use super::context::{Context, FAILED};

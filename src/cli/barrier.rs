@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use crate::error::ErrorKind;
+use crate::model::ErrorKind;
 use crate::recipes;
 
 use super::context::Context;

@@ -7,7 +7,7 @@ use super::output::Stop;
 use super::read_ahead::ReadAhead;
 use super::target;
 use crate::decode;
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 pub(super) async fn run(context: &mut Context, args: Cat) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;

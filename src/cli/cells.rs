@@ -6,14 +6,12 @@ use futures::future::join_all;
 
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::path::CellName;
-use crate::session::Session;
+use crate::model::{CellName, Error, ErrorKind, Session};
 
 use super::args;
 use super::context::Context;
 use super::output::{Stop, print_error, table_with_header, with_causes};
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 /// The result of a check of a reachable cell.
 struct Probe {

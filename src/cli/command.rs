@@ -17,10 +17,7 @@ use super::names::display_name;
 use super::output::{Stop, print_message};
 use super::signals::{Owner, Signals};
 use super::who;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::lease::Loss;
-use crate::path::ZkPath;
+use crate::model::{Deadline, Error, ErrorKind, Loss, ZkPath};
 use crate::recipes::{Guard, Released};
 
 /// How long before the end of an unrenewed lease the command gets TERM, unless the session timeout is short.

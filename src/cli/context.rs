@@ -9,9 +9,9 @@ use futures::stream::{self, StreamExt as _};
 use crate::cells::Cells;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::path::{CellName, ZkPath};
-use crate::request::{MAX_REQUEST, Read, ReadReply, largest_request};
+use crate::model::{
+    CellName, Error, ErrorKind, MAX_REQUEST, Read, ReadReply, ZkPath, largest_request,
+};
 
 use super::args::Args;
 use super::names::is_cell_list;

@@ -6,10 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
-use crate::node::{CreateOptions, Mode};
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{CreateOptions, Error, ErrorKind, Mode, ZkPath};
 use crate::tree;
 
 use super::command::lost_error;

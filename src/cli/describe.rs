@@ -5,8 +5,7 @@ use jiff::tz::TimeZone;
 
 use super::output::{Colour, Output};
 use crate::decode::Decoded;
-use crate::node::Stat;
-use crate::path::ZkPath;
+use crate::model::{Stat, ZkPath};
 use crate::recipes::Owner;
 
 /// How many characters of text from another client are printed.

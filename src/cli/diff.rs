@@ -6,10 +6,8 @@ use futures::stream::StreamExt as _;
 use similar::TextDiff;
 
 use crate::decode;
-use crate::error::ErrorKind;
-use crate::item::Item;
-use crate::node::Acl;
-use crate::null;
+use crate::inspect::item::Item;
+use crate::model::{Acl, ErrorKind, null};
 use crate::tree::{self, Aspects, Entry, Pair};
 
 use super::context::Context;

@@ -8,11 +8,9 @@ use rustix::process::{Pid, kill_process};
 use tokio::process::Command;
 
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Version, ZkPath};
 use crate::naming::{self, Entry, Service};
-use crate::node::Version;
-use crate::path::ZkPath;
 
 use super::args::Nodes;
 use super::context::{Context, FAILED, Missing};

@@ -12,10 +12,8 @@ use tokio::process::Command;
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::decode::{self, Compression, MAX_UNPACKED};
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
-use crate::node::{Node, Stat, Version};
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Node, Stat, Version, ZkPath};
 
 use super::context::{Context, Missing};
 use super::endpoint::Endpoint;

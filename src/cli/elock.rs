@@ -3,15 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::background::sleep;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::lease::{Lease, Loss};
-use crate::node::{Mode, Version};
-use crate::path::ZkPath;
+use crate::model::{Deadline, Error, ErrorKind, Lease, Loss, Mode, Version, ZkPath};
 use crate::recipes::{Json, Owner};
+use crate::runtime::background::sleep;
 
 use super::args;
 use super::command::lost_error;

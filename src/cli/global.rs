@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use crate::cells::{Address, CellConfig, Cells};
+use crate::conn::ConnExt as _;
 use crate::conn::global::{Existing, GlobalConn, Promotion, Replicate, Role};
-use crate::conn::{ConnExt as _, dialer};
-use crate::error::Error;
-use crate::item::Item;
-use crate::path::{CellName, Rebase};
+use crate::conn::meta::dialer;
+use crate::inspect::item::Item;
+use crate::model::{CellName, Error, Rebase};
 use crate::tree::{Aspects, Pair};
 
 use super::context::{Context, Missing};

@@ -27,7 +27,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::context::FAILED;
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 
 /// How long to wait for processes to end after KILL. One that hangs in the kernel may take longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);

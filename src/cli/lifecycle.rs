@@ -11,14 +11,11 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::cells::{Cells, CellsBuilder};
-use crate::conn::{Conn, dialer};
-use crate::conn::cache::ConnCache;
-use crate::conn::meta::MetaConn;
+use crate::conn::Conn;
+use crate::conn::meta::pool::ConnCache;
+use crate::conn::meta::{MetaConn, dialer};
 use crate::conn::timeout::WithTimeout;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::hosts::{Hosts, UNNAMED_CELL};
-use crate::path::CellName;
+use crate::model::{CellName, Deadline, Error, ErrorKind, Hosts, UNNAMED_CELL};
 
 use super::acl;
 use super::args::{Args, Verb};

@@ -10,10 +10,8 @@ use futures::future::{join_all, try_join_all};
 use hdrhistogram::Histogram;
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::Error;
-use crate::item::Item;
-use crate::node::{Mode, Version};
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Error, Mode, Version, ZkPath};
 
 use super::args::Nodes;
 use super::context::{Context, FAILED, Missing};

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use crate::archive::Archive;
 use crate::cells::Cells;
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::{Aspects, Entries, ScanOptions, Scope, Source, Subtree, scan_all};
 
 use super::context::Context;
@@ -77,7 +76,7 @@ impl Location {
     pub(super) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Location {
         let mut scope = Scope::new(roots);
         // A cell with the root `/` exposes the quorum's reserved nodes, which must be left out.
-        for name in context.cells.known().into_iter().chain([crate::path::CellName::local()]) {
+        for name in context.cells.known().into_iter().chain([crate::model::CellName::local()]) {
             let top = Cells::path_of(&name);
             let is_whole = context.cells.cell(&name).is_ok_and(|cell| cell.mount().to().is_root());
             if is_whole && names::cell_depth() > 0 && scope.roots.iter().any(|root| top.is_in(root))

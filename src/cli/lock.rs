@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::conn::Conn;
-use crate::error::Error;
-use crate::path::ZkPath;
+use crate::model::{Error, ZkPath};
 use crate::recipes::{Guard, Lock, RwLock, Wait};
 
 use super::args;

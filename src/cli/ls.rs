@@ -3,10 +3,7 @@
 use futures::stream::{self, StreamExt as _};
 
 use crate::cells::Cells;
-use crate::error::{Error, ErrorKind};
-use crate::node::Stat;
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply};
+use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 use crate::tree::{self, Walked};
 
 use super::args::Ls;
@@ -17,7 +14,7 @@ use super::observed::ObservedConn;
 use super::output::Stop;
 use super::read_ahead::ReadAhead;
 use super::target::{self, Target};
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 /// How many subtrees are listed at the same time. Several dead cells then cost one timeout together.
 const MAX_CONCURRENT_WALKS: usize = 16;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Command, CommandFactory as _};
 
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind};
 
 use super::args::Args;
 use super::usage;

@@ -148,8 +148,7 @@ mod tests {
     use super::*;
     use crate::cells::Cells;
     use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::node::{Mode, Version};
-    use crate::request::Op;
+    use crate::model::{Mode, Op, Version};
     use crate::spy::Spy;
     use crate::tree;
 

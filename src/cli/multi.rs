@@ -5,10 +5,8 @@ use std::path::PathBuf;
 use clap::Parser;
 
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
-use crate::node::Version;
-use crate::request::{MultiOp, MultiReply};
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, MultiOp, MultiReply, Version};
 
 use super::context::Context;
 use super::create::{Data, NewNode};

@@ -6,8 +6,7 @@
 use std::sync::OnceLock;
 
 use crate::cells::Cells;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::wildcard;
 
 use super::address;

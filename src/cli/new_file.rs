@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempPath;
 
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind};
 
 use super::address;
 use super::output::print_message;

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::conn::{Conn, Pending};
-use crate::request::{ReadReply, Reply, Request};
+use crate::model::{ReadReply, Reply, Request};
 
 use super::progress::Progress;
 

@@ -12,11 +12,11 @@ use clap::builder::styling::AnsiColor;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind};
 
 use super::names::{display_name, is_node};
 use super::progress;
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 /// Why a command ends early.
 #[derive(Debug)]

@@ -150,7 +150,7 @@ mod tests {
     use crate::cells::Cells;
     use crate::conn::ConnExt as _;
     use crate::conn::meta::MetaConn;
-    use crate::node::Mode;
+    use crate::model::Mode;
 
     /// Pieces of contents and questions: what can be in them, and what could break a line.
     const PIECES: [&str; 24] = [

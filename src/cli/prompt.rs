@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind};
 
 use super::progress;
 

@@ -11,13 +11,11 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::cells::Cells;
+use crate::conn::meta::dialer;
 use crate::conn::timeout::WithTimeout;
-use crate::conn::{Conn, ConnExt as _, dialer};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::item::Item;
-use crate::node::{Mode, Version};
-use crate::path::{CellName, Rebase, ZkPath};
-use crate::request::Multi;
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{CellName, Error, ErrorKind, Mode, Multi, Rebase, Version, ZkPath, if_exists};
 use crate::tree;
 
 use super::args::Nodes;

@@ -9,10 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::task::JoinHandle;
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::Error;
-use crate::node::Node;
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply};
+use crate::model::{Error, Node, Read, ReadReply, ZkPath};
 
 /// The maximum number of nodes that one request reads.
 const MAX_NODES_PER_REQUEST: usize = 32;
@@ -148,7 +145,7 @@ fn read(conn: &dyn Conn, paths: Vec<ZkPath>) -> impl Future<Output = Replies> + 
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::node::Mode;
+    use crate::model::Mode;
     use crate::spy::Spy;
     use crate::tree;
 

@@ -5,10 +5,7 @@ use std::collections::{HashMap, HashSet};
 use futures::stream::{self, StreamExt as _};
 
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind};
-use crate::node::Version;
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply, Reply};
+use crate::model::{Error, ErrorKind, Read, ReadReply, Reply, Version, ZkPath};
 use crate::tree;
 
 use super::args::Rm;
@@ -20,7 +17,7 @@ use super::output::{Stop, print_message};
 use super::progress::Progress;
 use super::prompt;
 use super::target::{self, Target};
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 /// How many nodes are deleted at the same time.
 const MAX_CONCURRENT_DELETES: usize = 64;

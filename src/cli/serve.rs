@@ -17,13 +17,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::context::FAILED;
 use super::output::print_error;
 use super::supervise::report_spawn_error;
-use crate::auth::Secret;
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
-use crate::error::{Error, ErrorKind};
+use crate::model::{CellName, Error, ErrorKind, Secret};
 #[cfg(feature = "dns")]
 use crate::naming::{Zone, ZoneOptions};
-use crate::path::CellName;
 #[cfg(feature = "dns")]
 use crate::serve::Dns;
 use crate::serve::{Gateway, GatewayOptions, Limits, Server, ServerOptions};

@@ -1,8 +1,7 @@
 //! `zk set`: writes data to an existing node.
 
 use crate::conn::ConnExt as _;
-use crate::error::ErrorKind;
-use crate::node::Version;
+use crate::model::{ErrorKind, Version};
 
 use super::args::Set;
 use super::context::Context;
@@ -10,7 +9,7 @@ use super::endpoint::Endpoint;
 use super::names::shell_quoted;
 use super::output::Stop;
 use super::target;
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 pub(super) async fn run(context: &mut Context, args: Set) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;

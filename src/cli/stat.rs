@@ -3,8 +3,7 @@
 use futures::stream::{self, StreamExt as _};
 
 use crate::conn::ConnExt as _;
-use crate::node::{Acl, Stat};
-use crate::path::ZkPath;
+use crate::model::{Acl, Stat, ZkPath};
 
 use super::args;
 use super::context::Context;
@@ -12,7 +11,7 @@ use super::describe::time;
 use super::names::display_name;
 use super::output::Stop;
 use super::target;
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 /// How many access lists are read at the same time. ZooKeeper has no request for several.
 const MAX_CONCURRENT_READS: usize = 1024;

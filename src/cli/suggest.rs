@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::conn::ConnExt as _;
-use crate::path::ZkPath;
+use crate::model::ZkPath;
 
 use super::context::Context;
 use super::names::{self, display_name, is_cell_list};

@@ -23,8 +23,7 @@ use super::context::FAILED;
 use super::group::{Scope, children, exit_code};
 use super::output::print_error;
 use super::signals::listen_unless_ignored;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
+use crate::model::{Deadline, Error, ErrorKind};
 
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;

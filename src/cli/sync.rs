@@ -1,8 +1,7 @@
 //! `zk sync` and `zk restore`: make a subtree equal to another tree.
 
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::{self, Source as _, Step, SyncOptions};
 
 use super::address;

@@ -5,8 +5,7 @@ use std::collections::HashSet;
 use futures::stream::{self, StreamExt as _};
 
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::wildcard::{self, IntoPattern as _, Pattern};
 
 use super::args::Nodes;

@@ -3,9 +3,7 @@
 use std::collections::HashMap;
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Mode, Stat, Version};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, Mode, Stat, Version, ZkPath};
 use crate::tree;
 
 use super::args::Touch;
@@ -13,7 +11,7 @@ use super::context::{Context, Missing};
 use super::names::with_parent_hint;
 use super::output::Stop;
 use super::target;
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 pub(super) async fn run(context: &mut Context, args: Touch) -> Result<(), Stop> {
     // In order, because parents come before children. A dead cell costs one timeout, not one per path.
@@ -77,7 +75,7 @@ async fn create(conn: &dyn Conn, path: &ZkPath, parents: bool) -> Result<Stat, E
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::request::Op;
+    use crate::model::Op;
     use crate::spy::Spy;
 
     fn args(parents: bool) -> Touch {

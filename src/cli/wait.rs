@@ -10,12 +10,9 @@ use super::names::display_name;
 use super::output::Stop;
 use super::target;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::item::Item;
-use crate::node::Node;
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, EventKind, Node, ZkPath, if_exists};
 use crate::recipes::wait_for;
-use crate::watch::EventKind;
 
 /// The arguments of `zk wait`.
 #[derive(Debug, Args)]

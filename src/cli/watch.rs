@@ -21,10 +21,8 @@ use super::names::display_name;
 use super::output::{Stop, print_message, reader_gone};
 use super::supervise::report_spawn_error;
 use super::target;
-use crate::error::Error;
-use crate::item::Item;
-use crate::node::Node;
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Error, Node, ZkPath};
 use crate::view::{self, Change, State, ViewOptions};
 
 /// If changes do not stop, the command runs after this many times `--debounce`.

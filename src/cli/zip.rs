@@ -9,10 +9,8 @@ use futures::stream::StreamExt as _;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
 
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
-use crate::node::Mode;
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Mode, ZkPath};
 use crate::tree::openness::is_open;
 use crate::tree::{
     self, Entry, ScanOptions, Scope, Source as _, check_root_identity, root_identity,

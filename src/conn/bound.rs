@@ -3,9 +3,7 @@
 use std::fmt;
 
 use super::{Conn, Pending};
-use crate::deadline::Deadline;
-use crate::request::{Ack, Reply, Request};
-use crate::session::Session;
+use crate::model::{Ack, Deadline, Reply, Request, Session};
 
 /// Sends its requests in one session only. When that session has ended, they fail with
 /// `SessionExpired`.

@@ -3,20 +3,13 @@
 use std::time::Duration;
 
 use super::{Conn, Pending};
-use crate::background::sleep;
-use crate::backoff::Backoff;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::lease::Lease;
-use crate::node::{Acl, Children, CreateOptions, Node, Stat, Version};
-use crate::null;
-use crate::path::{IntoPath, ZkPath};
-use crate::request::{
-    LeaseFrom, LeaveWatch, Multi, MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request,
-    create_path,
+use crate::model::{
+    Acl, Children, CreateOptions, Deadline, Error, ErrorKind, IntoPath, Lease, LeaseFrom,
+    LeaveWatch, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request, Session,
+    Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
 };
-use crate::session::Session;
-use crate::watch::{TreeWatch, Watch};
+use crate::runtime::background::sleep;
+use crate::runtime::backoff::Backoff;
 
 /// A function that takes the result out of the expected reply.
 macro_rules! expect {
@@ -395,7 +388,7 @@ fn send<C: Conn + ?Sized, T: Send + 'static>(
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::node::Mode;
+    use crate::model::Mode;
 
     #[tokio::test]
     async fn an_error_for_a_missing_parent_says_how_to_create_it() {

@@ -5,19 +5,14 @@
 //! wrap another connection. Callers use the methods of `ConnExt`.
 
 pub(crate) mod bound;
-pub(crate) mod cache;
 #[cfg(feature = "cache")]
 pub(crate) mod cached;
-pub(crate) mod dialer;
+pub(crate) mod engine;
 mod ext;
 pub(crate) mod global;
-mod job;
 pub(crate) mod memory;
 pub(crate) mod meta;
-mod meters;
 pub(crate) mod options;
-pub(crate) mod outcome;
-pub(crate) mod owned_node;
 mod pending;
 pub(crate) mod rebase;
 pub(crate) mod timeout;
@@ -28,13 +23,12 @@ pub(crate) mod zk;
 /// Programs that only use connections do not need them.
 pub mod plumbing {
     pub use super::bound::BoundConn;
-    pub use super::dialer::{CellConnection, Dialer};
+    pub use super::meta::dialer::{CellConnection, Dialer};
     pub use super::pending::Responder;
-    pub use crate::lease::LeaseSender;
-    pub use crate::path::Rebase;
-    pub use crate::request::{LeaseFrom, LeaveWatch, MAX_REQUEST, Op, Reply, Request, Unclaimed};
-    pub use crate::session::SessionSender;
-    pub use crate::watch::{TreeSender, WatchSender};
+    pub use crate::model::{
+        LeaseFrom, LeaseSender, LeaveWatch, MAX_REQUEST, Op, Rebase, Reply, Request, SessionSender,
+        TreeSender, Unclaimed, WatchSender,
+    };
 }
 
 use std::fmt::{Debug, Display};
@@ -46,7 +40,7 @@ pub use memory::{MemoryConn, MemoryQuorum};
 pub use pending::Pending;
 pub(crate) use pending::Responder;
 
-use crate::request::{Reply, Request};
+use crate::model::{Reply, Request};
 
 /// How long `close` waits for a server that does not answer.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use crate::auth::Auth;
-use crate::node::Acl;
-use crate::tls::Tls;
+use crate::model::{Acl, Auth, Tls};
 
 /// Options of a session, with servers or in memory.
 ///
@@ -59,7 +57,7 @@ pub struct SessionOptions {
     /// ([`Session::valid_until`](crate::Session::valid_until)). `None` assumes half of the session
     /// timeout, the longest that servers allow.
     pub tick: Option<Duration>,
-    /// Whether [null data](crate::null) is kept apart from empty data. Default: no.
+    /// Whether [null data](crate::model::null) is kept apart from empty data. Default: no.
     ///
     /// All requests then pass through a port of this process, which costs some microseconds each.
     pub null_data: bool,

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use crate::error::Error;
+use crate::model::Error;
 
 /// The future reply to a request. It borrows nothing.
 ///

@@ -3,9 +3,7 @@
 //! `ZkConn` uses this for its chroot, and `MetaConn` to map `/zk/<cell>` to the path on the servers.
 
 use super::Pending;
-use crate::error::{Error, ErrorKind};
-use crate::path::{Rebase, ZkPath};
-use crate::request::{MultiReply, Reply, Request};
+use crate::model::{Error, ErrorKind, MultiReply, Rebase, Reply, Request, ZkPath};
 
 /// Sends `request` to `inner` with its paths mapped by `rebase`, and maps the paths of the reply back.
 pub(crate) fn call(
@@ -29,7 +27,7 @@ pub(crate) fn call(
 /// Maps the paths of `reply` with `back`. `caller_path` is the path of the request, as the caller wrote it.
 pub(crate) fn rebase_reply(reply: Reply, caller_path: &ZkPath, back: &Rebase) -> Reply {
     let map_back = |path: ZkPath| back.apply(&path).unwrap_or(path);
-    let at = |watch: Option<crate::watch::Watch>| watch.map(|watch| watch.at(caller_path.clone()));
+    let at = |watch: Option<crate::model::Watch>| watch.map(|watch| watch.at(caller_path.clone()));
     match reply {
         Reply::Node(node, watch) => Reply::Node(node, at(watch)),
         Reply::Children(children, watch) => Reply::Children(children, at(watch)),

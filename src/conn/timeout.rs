@@ -4,8 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Conn, Pending};
-use crate::background::sleep;
-use crate::request::{Reply, Request};
+use crate::model::{Reply, Request};
+use crate::runtime::background::sleep;
 
 /// A connection whose requests time out after `wait`.
 ///

@@ -7,7 +7,7 @@ use bytes::Buf as _;
 use super::protobuf::Type::{self, Enum, Hex, Message, Number, Text};
 use super::protobuf::{self, Fields};
 use super::{Compression, java};
-use crate::path::ZkPath;
+use crate::model::ZkPath;
 
 use PathFilter::{Anywhere, Below, Named};
 

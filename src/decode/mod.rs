@@ -21,7 +21,7 @@ mod protobuf;
 
 use std::borrow::Cow;
 
-use crate::path::ZkPath;
+use crate::model::ZkPath;
 
 pub use compression::Compression;
 

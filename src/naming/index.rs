@@ -7,8 +7,7 @@ use std::collections::HashMap;
 
 use super::entry::{Entry, Service, is_label, is_label_char};
 use super::lookup::is_member;
-use crate::node::Node;
-use crate::path::ZkPath;
+use crate::model::{Node, ZkPath};
 
 /// The longest DNS name in bytes. No query can ask for a longer one.
 const MAX_NAME: usize = 253;

@@ -2,11 +2,10 @@
 
 use super::entry::{Entry, Service, is_label};
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Mode, Node, Stat, Version};
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{
+    Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Stat, Version, ZkPath, if_exists,
+};
 use crate::recipes::{PidGuard, PidNode};
-use crate::request::{Read, ReadReply};
 use crate::tree;
 
 /// Where a service can be reached.

@@ -13,9 +13,7 @@ use super::entry::{Entry, is_label};
 use super::index::Index;
 use crate::cells::Cells;
 use crate::conn::Conn;
-use crate::deadline::{Deadline, wall_clock};
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Deadline, Error, ErrorKind, ZkPath, wall_clock};
 use crate::view::{Change, State, TreeView, ViewOptions};
 
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.

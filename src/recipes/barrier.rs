@@ -20,18 +20,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use super::json::Json;
-use super::names;
-use super::owner::Owner;
-use super::primary_ack::PrimaryAckConn;
-use super::transient::{may_be_applied, pause_or_reopen, retry_pause};
-use super::wait::{Wait, WaitLimit};
-use super::waiting::session as session_of;
-use super::watched_read::{self, Hint};
+use super::common::blocking_call::{Wait, WaitLimit};
+use super::common::json::Json;
+use super::common::node_names as names;
+use super::common::owner::Owner;
+use super::common::primary_ack::PrimaryAckConn;
+use super::common::retry::{may_be_applied, pause_or_reopen, retry_pause};
+use super::common::waiter::session as session_of;
+use super::common::watched_read::{self, Hint};
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Mode, Stat, Version};
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Stat, Version, ZkPath};
 use crate::tree;
 
 /// A barrier at a path. It is closed while the node exists.

@@ -14,15 +14,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::directory;
-use super::json::Json;
-use super::names::{LockMode, random_id};
-use super::token::Token;
+use super::common::directory;
+use super::common::json::Json;
+use super::common::node_names::{LockMode, random_id};
+use super::common::token::Token;
 use crate::change::{Change, retry_change};
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Acl, CreateOptions, Mode, Node, Stat};
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, ZkPath, if_exists,
+};
 
 /// The most attempts of one `write`. An attempt is repeated after an unknown outcome.
 const MAX_WRITE_ATTEMPTS: u32 = 4;
@@ -276,8 +276,8 @@ fn encode(fence: &Fence, data: &[u8]) -> Bytes {
 mod tests {
     use super::*;
     use crate::conn::MemoryQuorum;
-    use crate::fault::OpKind;
-    use crate::node::Version;
+    use crate::model::Version;
+    use crate::model::fault::OpKind;
     use crate::tree;
 
     fn token(mode: LockMode, zxid: i64) -> Token {
@@ -360,7 +360,7 @@ mod tests {
     fn overtaken(quorum: &MemoryQuorum, theirs: Bytes) -> FencedRegister {
         let mut done = false;
         let spy = crate::spy::Spy::meddling(quorum.connect(), move |request, conn| {
-            let is_set = matches!(request.op, crate::request::Op::Set { .. });
+            let is_set = matches!(request.op, crate::model::Op::Set { .. });
             if !is_set || std::mem::replace(&mut done, true) {
                 return None;
             }

@@ -11,17 +11,15 @@
 
 use std::time::Duration;
 
-use super::contenders::{Contender, contenders};
-use super::guard::Guard;
-use super::name_choice::NameChoice;
-use super::names::{LockNames, Role};
-use super::primary_ack::PrimaryAckConn;
-use super::wait::Wait;
-use super::wait_queue::WaitQueue;
+use super::common::blocking_call::Wait;
+use super::common::contender_queue::WaitQueue;
+use super::common::contenders::{Contender, contenders};
+use super::common::guard::Guard;
+use super::common::name_choice::NameChoice;
+use super::common::node_names::{LockNames, Role};
+use super::common::primary_ack::PrimaryAckConn;
 use crate::conn::Conn;
-use crate::error::Error;
-use crate::node::Acl;
-use crate::path::IntoPath;
+use crate::model::{Acl, Error, IntoPath};
 
 /// A lock at a path. At most one [`Guard`] of it is valid at a time.
 ///
@@ -139,11 +137,8 @@ mod tests {
 
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
-    use crate::error::ErrorKind;
-    use crate::lease::Loss;
-    use crate::node::{Mode, Version};
-    use crate::recipes::guard::Released;
-    use crate::request::{Multi, Request};
+    use crate::model::{ErrorKind, Loss, Mode, Multi, Request, Version};
+    use crate::recipes::common::guard::Released;
     use crate::spy::Spy;
 
     fn lock(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, Lock) {

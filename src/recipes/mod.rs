@@ -90,39 +90,38 @@
 //!   as configured.
 
 mod barrier;
-mod contenders;
+mod common;
 mod cyclic_barrier;
-mod delay;
-mod directory;
 mod double_barrier;
 mod election;
 mod fence;
-mod grant;
-mod guard;
-mod json;
 mod lock;
-mod name_choice;
-mod names;
-mod owner;
 mod pid_node;
-mod primary_ack;
 mod queue_lock;
-mod read_nodes;
-mod record;
 mod rw_lock;
 mod shard_lock;
-mod token;
-mod transient;
-mod wait;
 mod wait_for;
-mod wait_queue;
-mod waiting;
-mod watched_read;
 
 pub use barrier::Barrier;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use barrier::parse_barrier_owner;
-pub use contenders::{Contender, contenders};
+pub use common::blocking_call::Wait;
+pub use common::contenders::{Contender, contenders};
+pub use common::grant::{Grant, GuardState};
+pub use common::guard::{Guard, Released, with};
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use common::json::Json;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use common::name_choice::mixed_names_warning;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use common::node_names::ContenderName;
+pub use common::node_names::{LockMode, LockNames};
+pub use common::owner::Owner;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use common::read_nodes::PartyInfo;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use common::record::GrantRecord;
+pub use common::token::Token;
 pub use cyclic_barrier::CyclicBarrier;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use cyclic_barrier::{CyclicSnapshot, read_cyclic_snapshot};
@@ -131,27 +130,11 @@ pub use double_barrier::{DoubleBarrier, Inside};
 pub(crate) use double_barrier::{DoubleSnapshot, read_double_snapshot};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
-pub use grant::{Grant, GuardState};
-pub use guard::{Guard, Released, with};
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use json::Json;
 pub use lock::Lock;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use name_choice::mixed_names_warning;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use names::ContenderName;
-pub use names::{LockMode, LockNames};
-pub use owner::Owner;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
 pub use queue_lock::QueueLock;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use read_nodes::PartyInfo;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use record::GrantRecord;
 pub use rw_lock::{RwLock, WriteGuard};
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use shard_lock::is_shard_group;
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock, shard_contenders};
-pub use token::Token;
-pub use wait::Wait;
 pub use wait_for::wait_for;

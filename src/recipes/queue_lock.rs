@@ -19,22 +19,19 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::guard::Guard;
-use super::json::Json;
-use super::names::LockMode;
-use super::primary_ack::PrimaryAckConn;
-use super::record::GrantRecord;
-use super::token::Token;
-use super::transient::may_retry;
-use super::wait::{Wait, WaitLimit};
-use super::waiting::{Waiter, retry_after_expiry, session as session_of};
-use crate::background::{BACKGROUND, sleep};
+use super::common::blocking_call::{Wait, WaitLimit};
+use super::common::guard::Guard;
+use super::common::json::Json;
+use super::common::node_names::LockMode;
+use super::common::primary_ack::PrimaryAckConn;
+use super::common::record::GrantRecord;
+use super::common::retry::may_retry;
+use super::common::token::Token;
+use super::common::waiter::{Waiter, retry_after_expiry, session as session_of};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Node, Stat};
-use crate::path::{IntoPath, ZkPath};
-use crate::request::MultiReply;
+use crate::model::{Error, ErrorKind, IntoPath, MultiReply, Node, Stat, ZkPath};
+use crate::runtime::background::{BACKGROUND, sleep};
 
 /// The operation name in error messages.
 const VERB: &str = "queue_lock";
@@ -308,9 +305,8 @@ mod tests {
 
     use super::*;
     use crate::conn::{MemoryConn, MemoryQuorum};
-    use crate::node::{Mode, Version};
-    use crate::recipes::guard::Released;
-    use crate::request::Op;
+    use crate::model::{Mode, Op, Version};
+    use crate::recipes::common::guard::Released;
     use crate::spy::Spy;
 
     async fn queue(quorum: &MemoryQuorum) -> Arc<MemoryConn> {
@@ -412,7 +408,7 @@ mod tests {
         assert_eq!(waits.await.unwrap_err().kind(), ErrorKind::Revoked);
         // A holder notices it as well.
         quorum.connect().delete("/queue/a", Version::Any).await.unwrap();
-        assert_eq!(held.lost().await, crate::lease::Loss::Deleted);
+        assert_eq!(held.lost().await, crate::model::Loss::Deleted);
     }
 
     #[tokio::test]
@@ -432,7 +428,7 @@ mod tests {
         queue(&quorum).await;
         let mut first = true;
         let spy = Arc::new(crate::spy::Spy::meddling(quorum.connect(), move |request, _| {
-            let is_look = matches!(request.op, crate::request::Op::Exists(_));
+            let is_look = matches!(request.op, crate::model::Op::Exists(_));
             (is_look && std::mem::take(&mut first)).then(|| request.error(ErrorKind::NotSent))
         }));
         let (node, _) = spy.create("/queue/a-", "", Mode::EphemeralSequential).await.unwrap();

@@ -1,12 +1,10 @@
 //! `wait_for`: watches one node until it meets the caller's condition.
 
-use super::transient::pause_or_reopen;
-use super::wait::{Wait, WaitLimit};
-use super::watched_read;
+use super::common::blocking_call::{Wait, WaitLimit};
+use super::common::retry::pause_or_reopen;
+use super::common::watched_read;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::node::Node;
-use crate::path::IntoPath;
+use crate::model::{Error, ErrorKind, IntoPath, Node};
 
 /// Waits until `is_met` is true for the node at `path`, or for `None` while there is no node. Returns that
 /// node. [`Wait`] sets a limit.

@@ -13,10 +13,10 @@ use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use super::Shared;
+use super::four_letter_words::{self as words, Health};
 use super::socket::{self, Socket};
-use super::words::{self, Health};
 use crate::conn::memory::served::Attached;
-use crate::wire::outbox::{End, Outbox};
+use crate::wire::server::outbox::{End, Outbox};
 
 /// Accepts connections for as long as the server exists.
 pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {

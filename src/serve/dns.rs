@@ -15,7 +15,7 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::net::{ToSocketAddrs, UdpSocket};
 
 use super::{listen_error, socket};
-use crate::error::Error;
+use crate::model::Error;
 use crate::naming::{Answer, Kind, Record, RecordData, Zone};
 
 /// How long a TCP connection may be idle.

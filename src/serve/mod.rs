@@ -20,9 +20,9 @@ mod connection;
 mod control;
 #[cfg(feature = "dns")]
 mod dns;
+mod four_letter_words;
 mod gateway;
 mod socket;
-mod words;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,10 +36,9 @@ use self::allowed_hosts::AllowedHosts;
 #[cfg(feature = "dns")]
 pub use self::dns::Dns;
 pub use self::gateway::{Gateway, GatewayOptions};
-use crate::auth::Secret;
 use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::Settings;
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind, Secret};
 
 /// A running server. Dropping it closes all connections.
 #[must_use = "dropping it ends the server"]

@@ -6,8 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::deadline::wall_clock;
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind, wall_clock};
 
 /// The cells of `cells/cells.map`, running.
 ///

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::conn::{Conn, Pending};
-use crate::request::{Reply, Request};
+use crate::model::{Reply, Request};
 
 type Handler = Box<dyn FnMut(&Request) -> Option<Pending<Reply>> + Send>;
 

@@ -6,8 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use super::Intercept;
 use crate::conn::{Conn, MemoryConn, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::request::{Op, Reply, Request};
+use crate::model::{Error, ErrorKind, Op, Reply, Request};
 
 /// A session on a quorum in memory that records its requests.
 #[derive(Debug)]

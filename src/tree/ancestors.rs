@@ -4,10 +4,9 @@ use bytes::Bytes;
 
 use super::READS_PER_REQUEST;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Mode, Perms};
-use crate::path::ZkPath;
-use crate::request::{MultiOp, Read, ReadReply};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, ZkPath,
+};
 
 /// Returns the ancestors of `path`, from its parent upwards, without the root.
 pub(super) fn ancestors(path: &ZkPath) -> impl Iterator<Item = ZkPath> + use<> {

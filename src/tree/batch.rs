@@ -11,10 +11,10 @@ use futures::stream::{FuturesOrdered, StreamExt, TryStreamExt};
 use super::{MAX_IN_FLIGHT, ancestors};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Version};
-use crate::path::{CellName, ZkPath};
-use crate::request::{LeaveWatch, MAX_REQUEST, MultiOp, Op, Request};
+use crate::model::{
+    Acl, CellName, CreateOptions, Error, ErrorKind, LeaveWatch, MAX_REQUEST, MultiOp, Op, Request,
+    Version, ZkPath,
+};
 
 /// The maximum number of operations in a batch of a `Wave`.
 const MAX_BATCH_OPS: usize = 500;

@@ -4,9 +4,7 @@ use std::future::Future;
 
 use super::{Step, Subtree, SyncOptions, sync};
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::node::{CreateOptions, Mode};
-use crate::path::IntoPath;
+use crate::model::{CreateOptions, Error, ErrorKind, IntoPath, Mode};
 
 /// The result of [`copy`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,8 +108,7 @@ fn is_conflict(kind: ErrorKind) -> bool {
 mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::node::{Acl, Mode, Perms, Version};
-    use crate::request::{Op, Read};
+    use crate::model::{Acl, Mode, Op, Perms, Read, Version};
     use crate::spy::Spy;
     use crate::tree::{create_all, walk};
 

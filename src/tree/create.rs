@@ -7,13 +7,12 @@ use bytes::Bytes;
 
 use super::batch::{self, attribute_error};
 use super::{MAX_ATTEMPTS, ancestors};
-use crate::backoff;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::node::{CreateOptions, Mode, Stat, Version};
-use crate::null;
-use crate::path::{IntoPath, ZkPath};
-use crate::request::{MultiOp, MultiReply, create_path};
+use crate::model::{
+    CreateOptions, Error, ErrorKind, IntoPath, Mode, MultiOp, MultiReply, Stat, Version, ZkPath,
+    create_path, null,
+};
+use crate::runtime::backoff;
 
 /// Creates `path` and all missing ancestors. Returns the created path and its [`Stat`].
 ///
@@ -250,8 +249,7 @@ pub fn put(
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::node::{Acl, Mode, Perms};
-    use crate::request::{MAX_REQUEST, Op};
+    use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
     use crate::spy::{Spy, refuse};
 
     #[tokio::test]

@@ -7,11 +7,7 @@ use bytes::Bytes;
 
 use super::{ancestors, batch, put};
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::node::{CreateOptions, Version};
-use crate::null;
-use crate::path::{IntoPath, ZkPath};
-use crate::request::MultiOp;
+use crate::model::{CreateOptions, Error, ErrorKind, IntoPath, MultiOp, Version, ZkPath, null};
 
 /// The result of [`create_many`] and [`put_many`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -190,8 +186,7 @@ async fn create_or_set(
 mod tests {
     use super::*;
     use crate::conn::{ConnExt, MemoryConn};
-    use crate::node::{Acl, Mode, Perms};
-    use crate::request::{MAX_REQUEST, Op};
+    use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
     use crate::spy::{Spy, refuse};
     use crate::tree::walk;
 

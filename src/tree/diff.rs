@@ -12,10 +12,7 @@ use super::keeper::{Counters, check_counters, scope_without_keeper};
 use super::scan::{Entries, Entry, ScanOptions, scan_all};
 use super::walk::depth_first;
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::node::Acl;
-use crate::null;
-use crate::path::{IntoPath, Rebase, ZkPath};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, ZkPath, null};
 
 /// Which nodes belong to a [`Source`].
 #[derive(Clone, Debug, PartialEq, Eq)]

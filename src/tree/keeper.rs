@@ -11,8 +11,7 @@ use super::diff::{Pair, Scope, Source};
 use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind};
-use crate::path::{CellName, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, ZkPath};
 
 /// Whether `path` of `tree` is on Keeper. If no server answers, the reads of the tree report that.
 async fn is_on_keeper(tree: &dyn Source, path: &ZkPath) -> bool {

@@ -1,6 +1,6 @@
 //! Compares ACLs, so that a copy is never more open than its source.
 
-use crate::node::{Acl, Perms, Stat};
+use crate::model::{Acl, Perms, Stat};
 
 /// Whether `acl` protects nothing, because every client may replace it.
 pub(crate) fn is_open(acl: &[Acl]) -> bool {

@@ -4,12 +4,9 @@ use std::future::Future;
 use std::time::Duration;
 
 use super::{MAX_ATTEMPTS, batch, walk_partial};
-use crate::backoff;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::node::Version;
-use crate::path::IntoPath;
-use crate::request::MultiOp;
+use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Version};
+use crate::runtime::backoff;
 
 /// Deletes `path` and all its descendants. Returns the number of nodes that this call deleted.
 ///
@@ -97,9 +94,7 @@ const VERB: &str = "remove_all";
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::node::{Acl, CreateOptions, Mode, Perms};
-    use crate::path::ZkPath;
-    use crate::request::Op;
+    use crate::model::{Acl, CreateOptions, Mode, Op, Perms, ZkPath};
     use crate::spy::{Spy, refuse};
     use crate::tree::{create_all, create_many};
 

@@ -13,10 +13,7 @@ use super::MAX_ATTEMPTS;
 use super::openness::is_same_acl_version;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, Children, Stat};
-use crate::path::{IntoPath, ZkPath};
-use crate::request::{Read, ReadReply};
+use crate::model::{Acl, Children, Error, ErrorKind, IntoPath, Read, ReadReply, Stat, ZkPath};
 
 /// The number of nodes in one request, and in the first round.
 const NODES_PER_REQUEST: usize = 32;
@@ -32,7 +29,7 @@ const VERB: &str = "scan";
 pub struct Entry {
     /// The whole path.
     pub path: ZkPath,
-    /// The data, which may be [null](crate::null).
+    /// The data, which may be [null](crate::model::null).
     pub data: Bytes,
     /// The metadata.
     pub stat: Stat,

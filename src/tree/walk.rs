@@ -7,9 +7,7 @@ use futures::stream::{self, StreamExt};
 
 use super::{MAX_IN_FLIGHT, READS_PER_REQUEST};
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::path::{IntoPath, ZkPath};
-use crate::request::{Read, ReadReply};
+use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, ZkPath};
 
 /// Lists all descendants of `path`. Each node comes before its children, and siblings are sorted.
 ///
@@ -144,8 +142,7 @@ pub(crate) fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::node::{Acl, Mode, Perms, Version};
-    use crate::request::Op;
+    use crate::model::{Acl, Mode, Op, Perms, Version};
     use crate::spy::Spy;
     use crate::tree::{create_all, create_many};
 

@@ -7,9 +7,7 @@ use std::task::{Context, Poll};
 
 use futures::stream::{BoxStream, Stream, StreamExt as _};
 
-use crate::error::{Error, ErrorKind};
-use crate::node::Node;
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, Node, ZkPath};
 
 /// A difference between two states of a view.
 ///

@@ -1,7 +1,7 @@
 //! Selects the nodes of a `TreeView` by the depth limit and the pattern of its `ViewOptions`.
 
 use super::options::ViewOptions;
-use crate::path::ZkPath;
+use crate::model::ZkPath;
 use crate::wildcard::Pattern;
 
 /// The nodes at or below `root` that a view has.

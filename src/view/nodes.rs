@@ -8,8 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::changes::Change;
-use crate::node::Node;
-use crate::path::ZkPath;
+use crate::model::{Node, ZkPath};
 
 /// The nodes of a [`TreeView`](super::TreeView) at one time. Later changes do not affect it.
 ///
@@ -149,7 +148,7 @@ pub(super) fn size(path: &ZkPath, node: &Node) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Stat;
+    use crate::model::Stat;
 
     fn node(czxid: i64, mzxid: i64) -> Option<Node> {
         Some(Node { stat: Stat { czxid, mzxid, ..Stat::default() }, data: "x".into() })

@@ -8,9 +8,7 @@ use super::filter::Filter;
 use super::nodes::{Updates, size, sort};
 use super::options::ViewOptions;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply};
+use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
 
 /// How many reads one request contains at most.
 const MAX_READS_PER_REQUEST: usize = 1000;

@@ -12,9 +12,7 @@ use super::changes::{Change, Changes, State};
 use super::options::ViewOptions;
 use super::tree_view::TreeView;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
-use crate::watch::Watch;
+use crate::model::{Error, ErrorKind, Watch, ZkPath};
 use crate::wildcard::{IntoPattern, Pattern};
 
 /// Follows all nodes that match `pattern`: first the current ones, and then each change.

@@ -34,7 +34,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::path::ZkPath;
+    use crate::model::ZkPath;
     use crate::wildcard::Pattern;
 
     /// Removes backslashes as `xargs` and `read` do.

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use super::escape::escape;
 use super::syntax::{self, Parsed};
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath};
 
 /// An absolute path that may contain wildcards, such as `/zk/*/vt/tablets/{a,b}-?`.
 ///

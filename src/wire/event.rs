@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use super::error::WireError;
 use super::jute::Record;
 #[cfg(any(test, feature = "serve"))]
-use crate::watch::EventKind;
+use crate::model::EventKind;
 
 /// A watch event.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -31,14 +31,12 @@ pub mod frame;
 mod jute;
 mod multi;
 #[cfg(any(test, feature = "serve"))]
-pub(crate) mod outbox;
-#[cfg(any(test, feature = "serve"))]
 pub(crate) mod raw;
 mod records;
 mod request;
 mod response;
 #[cfg(any(test, feature = "serve"))]
-pub(crate) mod watches;
+pub(crate) mod server;
 
 pub use code::{ErrorCode, OpCode, xid};
 pub use connect::{ConnectRequest, ConnectResponse};

@@ -66,7 +66,7 @@ pub(crate) use relayed::{RawReply, put_request, put_stat};
 #[cfg(feature = "serve")]
 mod relayed {
     use super::*;
-    use crate::node::Stat;
+    use crate::model::Stat;
     use crate::wire::{OpCode, Request};
 
     /// The encoded size of a `Stat`.

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
 use super::jute::Record;
-use crate::node::{self, Perms, Stat};
+use crate::model::{Perms, Stat, node};
 
 impl Record for Stat {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {

@@ -6,7 +6,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::*;
-use crate::node::Stat;
+use crate::model::Stat;
 
 fn text() -> impl Strategy<Value = String> {
     prop_oneof!["/[a-zé/]{0,12}", Just(String::new())]
@@ -327,7 +327,7 @@ fn bytes_are_those_of_zookeeper() {
         request: Request::Create {
             path: "/a".into(),
             data: Some(Bytes::from_static(b"x")),
-            acl: Some(vec![crate::node::Acl::open().remove(0).into()]),
+            acl: Some(vec![crate::model::Acl::open().remove(0).into()]),
             flags: 1,
         },
     };

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use crate::cli::args::AclNodes;
 use crate::cli::context::Context;
 use crate::cli::output::Stop;
-use crate::node::{Acl, Perms};
+use crate::model::{Acl, Perms};
 
 use super::{Change, Update, is_for_user, refused_top, update_all};
 

@@ -12,11 +12,8 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 
-use crate::auth::Secret;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, Perms, Version};
-use crate::path::ZkPath;
+use crate::model::{Acl, Error, ErrorKind, Perms, Secret, Version, ZkPath};
 use crate::tree;
 
 use super::args::{self, AclAction, AclChange, AclNodes};
@@ -26,7 +23,7 @@ use super::observed::ObservedConn;
 use super::output::Stop;
 use super::progress::Progress;
 use super::target::{self, Target};
-use crate::item::Item;
+use crate::inspect::item::Item;
 
 /// How many lists are read or written at the same time.
 const MAX_CONCURRENT_UPDATES: usize = 256;

@@ -11,9 +11,7 @@ use std::time::Duration;
 use clap::builder::FalseyValueParser;
 use clap::{Parser, Subcommand};
 
-use crate::auth::{Auth, Secret};
-use crate::error::{Error, ErrorKind};
-use crate::tls::Tls;
+use crate::model::{Auth, Error, ErrorKind, Secret, Tls};
 
 use super::output::OutputFormat;
 

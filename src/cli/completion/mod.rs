@@ -15,8 +15,7 @@ use tokio::time::timeout;
 
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::request::{Read, ReadReply};
+use crate::model::{Error, ErrorKind, Read, ReadReply};
 
 use super::args::Args;
 use super::{lifecycle, names, target, usage};

@@ -6,8 +6,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::{Aspects, SyncOptions};
 
 use self::write::{Copy, Writer, item};

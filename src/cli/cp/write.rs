@@ -8,10 +8,8 @@ use crate::cli::endpoint::Endpoint;
 use crate::cli::new_file::{self, Readers, file_error};
 use crate::cli::output::Stop;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::item::Item;
-use crate::node::{Acl, CreateOptions, Mode, Stat, Version};
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, if_exists};
 use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
 use crate::tree::{self, ScanOptions};
 
@@ -169,7 +167,7 @@ pub(super) fn item(from: &Endpoint, to: &Endpoint, data: &[u8]) -> Item {
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::node::Perms;
+    use crate::model::Perms;
 
     #[tokio::test]
     async fn a_secret_does_not_get_the_acl_of_the_data_that_replaced_it() {

@@ -10,8 +10,8 @@ use crate::cli::args::Nodes;
 use crate::cli::context::Context;
 use crate::cli::names::display_name;
 use crate::cli::output::{Colour, Output, Stop};
-use crate::item::Item;
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::ZkPath;
 
 /// The arguments of `zk du`.
 #[derive(Debug, clap::Args)]

@@ -12,10 +12,9 @@ use crate::cli::describe::{coloured, long_line};
 use crate::cli::names::display_name;
 use crate::cli::output::Stop;
 use crate::cli::target;
-use crate::deadline::wall_clock;
 use crate::decode::Decoded;
-use crate::item::Item;
-use crate::node::Stat;
+use crate::inspect::item::Item;
+use crate::model::{Stat, wall_clock};
 use crate::wildcard::Pattern;
 
 /// The arguments of `zk find`.

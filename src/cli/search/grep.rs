@@ -10,8 +10,8 @@ use crate::cli::context::Context;
 use crate::cli::names::display_name;
 use crate::cli::output::{Colour, Output, Stop};
 use crate::decode::{Decoded, escaped};
-use crate::item::Item;
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::ZkPath;
 
 /// How many characters a terminal shows on each side of a match. JSON is often one long line.
 const CONTEXT_CHARS: usize = 60;

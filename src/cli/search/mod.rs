@@ -14,8 +14,7 @@ use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::{Entries, Entry, ScanOptions, scan};
 
 use super::args::Nodes;

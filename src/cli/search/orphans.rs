@@ -5,10 +5,9 @@ use crate::cli::args::Nodes;
 use crate::cli::context::Context;
 use crate::cli::names::{cell_depth, display_name};
 use crate::cli::output::{Colour, Output, Stop};
-use crate::item::Item;
-use crate::path::ZkPath;
+use crate::inspect::item::Item;
+use crate::model::{Read, ReadReply, ZkPath};
 use crate::recipes::ContenderName;
-use crate::request::{Read, ReadReply};
 
 /// The number of nodes to visit between two checks of the collected suspects.
 const CHECK_EVERY: usize = 1000;

@@ -9,8 +9,8 @@ use crate::cli::context::Context;
 use crate::cli::describe::time;
 use crate::cli::names::{cell_depth, display_name};
 use crate::cli::output::{Colour, Stop};
-use crate::item::{Item, session};
-use crate::path::ZkPath;
+use crate::inspect::item::{Item, session};
+use crate::model::ZkPath;
 
 /// The arguments of `zk sessions`.
 #[derive(Debug, clap::Args)]

@@ -6,7 +6,7 @@ use crate::cli::context::Context;
 use crate::cli::describe::{coloured, preview};
 use crate::cli::names::display_name;
 use crate::cli::output::{Colour, Stop};
-use crate::item::Item;
+use crate::inspect::item::Item;
 use crate::tree::Entry;
 
 /// The arguments of `zk tree`.

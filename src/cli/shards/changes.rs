@@ -5,11 +5,9 @@ use std::time::Duration;
 
 use futures::stream::{self, Stream};
 
-use crate::backoff::Backoff;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::Error;
-use crate::path::ZkPath;
-use crate::watch::TreeWatch;
+use crate::model::{Error, TreeWatch, ZkPath};
+use crate::runtime::backoff::Backoff;
 
 /// The backoff before an unavailable cell is watched again.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
@@ -72,9 +70,7 @@ mod tests {
 
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::error::ErrorKind;
-    use crate::node::Mode;
-    use crate::request::Op;
+    use crate::model::{ErrorKind, Mode, Op};
     use crate::spy::Spy;
 
     /// Returns the changes of a cell whose first watch fails with `kind`.

@@ -10,10 +10,9 @@ use clap::Args;
 use futures::stream::{StreamExt as _, select_all};
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::inspect::who::shards_item;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::recipes::{ShardContender, shard_contenders};
-use crate::who::shards_item;
 
 use self::bar::bar;
 use self::changes::changes;

@@ -3,10 +3,10 @@
 use crate::cli::describe::{owner_columns, printable, short_text, since};
 use crate::cli::names::display_name;
 use crate::cli::output::{Output, Stop, table_with_header};
-use crate::item::session;
-use crate::path::ZkPath;
+use crate::inspect::item::session;
+use crate::inspect::who::{BarrierState, state_of};
+use crate::model::ZkPath;
 use crate::recipes::{CyclicSnapshot, PartyInfo};
-use crate::who::{BarrierState, state_of};
 
 impl BarrierState {
     pub(super) fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {

@@ -6,10 +6,10 @@ use super::owner_text;
 use crate::cli::describe::{counted, since};
 use crate::cli::names::display_name;
 use crate::cli::output::{Output, Stop};
-use crate::item::session;
-use crate::path::ZkPath;
+use crate::inspect::item::session;
+use crate::inspect::who::{Foreign, Holder};
+use crate::model::ZkPath;
 use crate::recipes::Owner;
-use crate::who::{Foreign, Holder};
 
 impl Foreign {
     pub(super) fn show(&self, top: &ZkPath, out: &mut Output) -> Result<(), Stop> {

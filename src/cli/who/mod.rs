@@ -6,10 +6,10 @@ mod foreign;
 use futures::stream::{self, StreamExt as _};
 
 use crate::conn::Conn;
-use crate::item::{Item, session};
-use crate::path::ZkPath;
+use crate::inspect::item::{Item, session};
+use crate::inspect::who::{Found, Queue, Report, find};
+use crate::model::ZkPath;
 use crate::recipes::{Contender, LockMode, Owner};
-use crate::who::{Found, Queue, Report, find};
 
 use super::args::Nodes;
 use super::context::Context;

@@ -3,11 +3,9 @@
 use std::mem::size_of;
 
 use super::subtree::Ticket;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Children, Node, Stat};
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply, Reply, Request};
+use crate::model::{
+    Children, Deadline, Error, ErrorKind, Node, Read, ReadReply, Reply, Request, Stat, ZkPath,
+};
 
 /// The kind of a cached read: `get`, `exists` or `children`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -32,11 +32,9 @@ use self::order::Callers;
 use self::subtree::{Subtree, Subtrees, Ticket};
 use self::sync_queue::SyncQueues;
 use super::{Conn, Pending};
-use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::node::Stat;
-use crate::path::ZkPath;
-use crate::request::{LeaveWatch, Op, Read, ReadReply, Reply, Request};
+use crate::model::{
+    Deadline, Error, LeaveWatch, Op, Read, ReadReply, Reply, Request, Stat, ZkPath,
+};
 
 /// A connection that answers reads from memory. All else goes to the connection that it wraps.
 ///

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::error::Error;
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{Error, IntoPath, ZkPath};
 
 /// How much a [`CachedConn`](crate::CachedConn) keeps, and how old its replies may be.
 ///

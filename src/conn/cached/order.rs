@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::subtree::Subtree;
 use crate::conn::Pending;
-use crate::request::Reply;
+use crate::model::Reply;
 
 /// Who calls a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

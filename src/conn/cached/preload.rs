@@ -6,10 +6,9 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 
 use super::Cache;
-use crate::background::{BACKGROUND, sleep};
 use crate::conn::ConnExt as _;
-use crate::path::ZkPath;
-use crate::request::{Op, Read, ReadReply, Reply, Request};
+use crate::model::{Op, Read, ReadReply, Reply, Request, ZkPath};
+use crate::runtime::background::{BACKGROUND, sleep};
 
 /// The limit for nodes that one `read_many` reads.
 const MAX_NODES_PER_REQUEST: usize = 1000;

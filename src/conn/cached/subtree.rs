@@ -12,16 +12,14 @@ use tokio::sync::{Notify, watch};
 
 use super::order::InFlight;
 use super::stamps::{Stamp, Stamps};
-use crate::background::{BACKGROUND, sleep};
-use crate::backoff::Backoff;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
-use crate::request::{MultiOp, Op, Request};
-use crate::session::{Session, SessionState};
-use crate::watch::{Event, EventKind, TreeEvent};
+use crate::model::{
+    Deadline, Error, ErrorKind, Event, EventKind, MultiOp, Op, Request, Session, SessionState,
+    TreeEvent, ZkPath,
+};
+use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::backoff::Backoff;
 
 /// Delays between attempts to watch a subtree.
 const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));

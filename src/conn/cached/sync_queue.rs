@@ -7,8 +7,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 
 use crate::conn::{Conn, Pending};
-use crate::error::Error;
-use crate::request::{Reply, Request};
+use crate::model::{Error, Reply, Request};
 
 type SharedSync = Shared<BoxFuture<'static, Result<(), Error>>>;
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::cells::Cells;
 use crate::conn::meta::MetaConn;
 use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
-use crate::node::{Acl, Mode, Perms, Version};
+use crate::model::{Acl, Mode, Perms, Version};
 use crate::testing::Intercept;
 
 /// A cache, and the number of reads that reach its connection.

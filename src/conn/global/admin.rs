@@ -9,13 +9,10 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 use super::nodes::{Applied, Identity, Term, age, json, random};
 use super::replicator::{IDLE_ROUND_INTERVAL, KEEPALIVE_INTERVAL};
 use super::route::Route;
-use super::survey::{GRACE, Member, Survey};
+use super::topology::{GRACE, Member, Survey};
 use super::{GlobalConn, Shared};
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Mode, Version};
-use crate::path::ZkPath;
-use crate::request::{Multi, Op, Request};
+use crate::model::{Error, ErrorKind, Mode, Multi, Op, Request, Version, ZkPath, if_exists};
 use crate::tree::{self, ScanOptions};
 
 /// The policy of `init` for a quorum that already has nodes or an invalid identity.
@@ -98,7 +95,7 @@ impl GlobalConn {
     ///
     /// `NotReplicated` if a replica is not valid or has no replicator.
     pub async fn settled(&self) -> Result<(), Error> {
-        let (shared, end) = (&self.0, crate::deadline::Deadline::after(Duration::from_secs(3600)));
+        let (shared, end) = (&self.0, crate::model::Deadline::after(Duration::from_secs(3600)));
         loop {
             let route = shared.current_route().await?;
             let flushed =

@@ -11,13 +11,10 @@ use futures::stream::StreamExt as _;
 use super::Shared;
 use super::compare::{Pairs, children_only_in};
 use super::nodes::{Applied, Beat, Position, json};
-use super::survey::Member;
+use super::topology::Member;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Mode, Version};
-use crate::path::ZkPath;
-use crate::request::{Multi, MultiOp};
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Version, ZkPath};
 use crate::tree::batch::{Batch, counter_step};
 use crate::tree::{self, Entry, Pair, ScanOptions, hidden_acl};
 

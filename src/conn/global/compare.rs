@@ -9,11 +9,9 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 use super::apply::CHUNK_SIZE;
 use super::route::Route;
 use super::{GlobalConn, Shared};
-use crate::background::sleep;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::path::{IntoPath, ZkPath};
-use crate::request::{Op, Request};
+use crate::model::{Error, ErrorKind, IntoPath, Op, Request, ZkPath, if_exists};
+use crate::runtime::background::sleep;
 use crate::tree::{self, Aspects, Entry, Pair, Subtree, get_all};
 
 /// Nodes of the primary and a replica, parents first. `None` is a node that may not be read.

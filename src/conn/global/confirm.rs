@@ -14,11 +14,9 @@ use tokio::sync::watch;
 use super::nodes::{Applied, Position, parse};
 use super::route::Route;
 use super::{Shared, reason, until};
-use crate::background::sleep;
 use crate::conn::ConnExt as _;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Deadline, Error, ErrorKind, ZkPath};
+use crate::runtime::background::sleep;
 
 /// How long `close` waits for replicas to get the last write.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

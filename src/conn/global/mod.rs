@@ -22,7 +22,7 @@ mod promote;
 mod relayed;
 mod replicator;
 mod route;
-mod survey;
+mod topology;
 mod write;
 
 use std::fmt;
@@ -40,9 +40,8 @@ pub(crate) use self::relayed::Primary;
 use self::confirm::Confirmations;
 use self::route::{Gate, Route};
 use super::{Conn, Pending};
-use crate::background::Background;
-use crate::error::{Error, ErrorKind};
-use crate::request::{Reply, Request};
+use crate::model::{Error, ErrorKind, Reply, Request};
+use crate::runtime::background::Background;
 
 /// The thread of all replicated cells. Copying a large tree must not delay sessions or guards.
 static THREAD: Background = Background::new("zkcells-global", || {});
@@ -88,7 +87,7 @@ struct Shared {
 impl GlobalConn {
     /// Connects `quorums`, which are numbered from 1. The first is the primary until another is promoted.
     ///
-    /// Each quorum needs a session of its own, which should keep [null data](crate::null).
+    /// Each quorum needs a session of its own, which should keep [null data](crate::model::null).
     pub fn new(quorums: impl IntoIterator<Item = Arc<dyn Conn>>, options: GlobalOptions) -> Self {
         let quorums: Vec<_> = quorums.into_iter().collect();
         GlobalConn(Arc::new(Shared {

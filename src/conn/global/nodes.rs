@@ -18,9 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::GlobalOptions;
-use crate::deadline::wall_clock;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath, wall_clock};
 use crate::tree::Scope;
 
 /// The start of the name of a node `follower-<session>`.

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use crate::cells::{Reads, Require};
-use crate::deadline::Deadline;
-use crate::node::Acl;
-use crate::path::ZkPath;
+use crate::model::{Acl, Deadline, ZkPath};
 
 /// Options of a [`GlobalConn`](super::GlobalConn). All clients of a cell need the same `home` and `top`.
 #[derive(Clone, Debug, PartialEq, Eq)]

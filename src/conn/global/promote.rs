@@ -12,13 +12,10 @@
 use futures::future::{join_all, try_join_all};
 
 use super::nodes::{FOLLOWER_PREFIX, Identity, Term, json, random};
-use super::survey::{GRACE, Member, Survey};
+use super::topology::{GRACE, Member, Survey};
 use super::{GlobalConn, Shared, reason};
 use crate::conn::ConnExt as _;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::Version;
-use crate::request::Multi;
+use crate::model::{Deadline, Error, ErrorKind, Multi, Version};
 
 /// How often the trees are compared while the old primary is sealed, before a promotion gives up.
 const MAX_SEALED_COMPARISONS: usize = 3;

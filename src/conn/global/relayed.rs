@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use super::nodes::Term;
 use super::{GlobalConn, until};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
-use crate::request::{Op, Request};
+use crate::model::{Deadline, Error, ErrorKind, Op, Request, ZkPath};
 
 /// The primary of a replicated cell, until the next promotion.
 #[derive(Clone)]

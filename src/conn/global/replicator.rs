@@ -22,18 +22,15 @@ use tokio::time::{sleep, timeout};
 use super::apply::{CHUNK_SIZE, Copier};
 use super::nodes::{Applied, Beat, Blocked, Heartbeat, json, random};
 use super::route::Route;
-use super::survey::Member;
+use super::topology::Member;
 use super::{Replicate, Shared, lock, until};
-use crate::backoff::Backoff;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Mode, Version};
-use crate::path::ZkPath;
-use crate::request::Multi;
+use crate::model::{
+    Deadline, Error, ErrorKind, Mode, Multi, TreeEvent, TreeWatch, Version, ZkPath, if_exists,
+};
+use crate::runtime::backoff::Backoff;
 use crate::tree::{self, Entries, ScanOptions, Scope, Source, Subtree};
-use crate::watch::{TreeEvent, TreeWatch};
 
 /// How often a replicator rewrites its election node. After three intervals without a write, it is replaced.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,7 +89,7 @@ impl Shared {
             let work = async {
                 let Err(err) = self.run_replicator(&route, index, &member, &mut backoff).await;
                 let cell = self.options.home.name().to_string();
-                crate::reports::send(tracing::Level::INFO, move || {
+                crate::runtime::reports::send(tracing::Level::INFO, move || {
                     tracing::info!(target: "zkcells::conn::global", cell, quorum = index + 1, reason = %err, "replicator stopped");
                 });
                 // A new survey result ends the backoff early.

@@ -10,15 +10,12 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 
-use super::survey::{GRACE, Member, Survey};
+use super::topology::{GRACE, Member, Survey};
 use super::{Existing, Shared, lock, until, write};
-use crate::background::{or_pending, sleep};
 use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::request::{Op, Reply, Request};
-use crate::session::SessionState;
+use crate::model::{Deadline, Error, ErrorKind, Op, Reply, Request, SessionState};
+use crate::runtime::background::{or_pending, sleep};
 
 /// The maximum number of calls in the `Gate`.
 const MAX_WAITING: usize = 64 * 1024;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use super::Shared;
 use super::route::Route;
-use crate::conn::outcome::at_creation;
+use crate::conn::engine::outcome::at_creation;
 use crate::conn::{Conn as _, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Perms, Stat, Version};
-use crate::path::ZkPath;
-use crate::request::{LeaveWatch, MultiOp, MultiReply, Op, Reply, Request, largest_request};
+use crate::model::{
+    Error, ErrorKind, LeaveWatch, MultiOp, MultiReply, Op, Perms, Reply, Request, Stat, Version,
+    ZkPath, largest_request,
+};
 use crate::tree::batch::create_and_delete;
 
 /// Bytes that a write leaves free for the operations that are added to it, here and on replicas.

@@ -6,8 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest as _, Sha1};
 
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, Perms};
+use crate::model::{Acl, Error, ErrorKind, Perms};
 
 /// An identity of a session in one scheme. Passwords are only kept as hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::deadline::wall_clock;
+use crate::model::wall_clock;
 
 /// A clock that shows milliseconds since 1970 and never goes back.
 #[derive(Debug)]

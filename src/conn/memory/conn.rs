@@ -6,8 +6,7 @@ use std::sync::Arc;
 use super::link::Link;
 use super::quorum::MemoryQuorum;
 use crate::conn::{Conn, Pending};
-use crate::node::Acl;
-use crate::request::{Reply, Request};
+use crate::model::{Acl, Reply, Request};
 
 /// A session on a [`MemoryQuorum`].
 ///
@@ -35,15 +34,15 @@ use crate::request::{Reply, Request};
 ///
 /// | method | fault | counter |
 /// |---|---|---|
-/// | [`cut`](Self::cut) | the connection breaks and is restored at once | [`cut`](crate::fault::FaultCounts::cut) |
-/// | [`lose_connection`](Self::lose_connection) until [`join`](Self::join) | the connection breaks and is not restored | `cut`, and [`held`](crate::fault::FaultCounts::held) for each call meanwhile |
+/// | [`cut`](Self::cut) | the connection breaks and is restored at once | [`cut`](crate::model::fault::FaultCounts::cut) |
+/// | [`lose_connection`](Self::lose_connection) until [`join`](Self::join) | the connection breaks and is not restored | `cut`, and [`held`](crate::model::fault::FaultCounts::held) for each call meanwhile |
 /// | [`refuse`](Self::refuse) until [`join`](Self::join) | the connection is not restored after it breaks | `held` |
-/// | [`delay`](Self::delay) | replies are delayed | [`delayed`](crate::fault::FaultCounts::delayed) |
-/// | [`swallow_reply`](Self::swallow_reply) | a request is applied, its reply is lost | [`swallowed`](crate::fault::FaultCounts::swallowed) |
-/// | [`drop_request`](Self::drop_request) | a request is lost before it is applied | [`dropped`](crate::fault::FaultCounts::dropped) |
-/// | [`late_event`](Self::late_event) | a watch event comes after later replies | [`late`](crate::fault::FaultCounts::late) |
-/// | [`duplicate_event`](Self::duplicate_event) | a watch event comes twice | [`doubled`](crate::fault::FaultCounts::doubled) |
-/// | [`expire`](Self::expire) | the session ends | [`ended`](crate::fault::FaultCounts::ended) |
+/// | [`delay`](Self::delay) | replies are delayed | [`delayed`](crate::model::fault::FaultCounts::delayed) |
+/// | [`swallow_reply`](Self::swallow_reply) | a request is applied, its reply is lost | [`swallowed`](crate::model::fault::FaultCounts::swallowed) |
+/// | [`drop_request`](Self::drop_request) | a request is lost before it is applied | [`dropped`](crate::model::fault::FaultCounts::dropped) |
+/// | [`late_event`](Self::late_event) | a watch event comes after later replies | [`late`](crate::model::fault::FaultCounts::late) |
+/// | [`duplicate_event`](Self::duplicate_event) | a watch event comes twice | [`doubled`](crate::model::fault::FaultCounts::doubled) |
+/// | [`expire`](Self::expire) | the session ends | [`ended`](crate::model::fault::FaultCounts::ended) |
 /// | [`MemoryQuorum::advance`] | time passes; a session without a connection ends | `ended` |
 #[doc(alias = "fakezk")]
 pub struct MemoryConn {

@@ -8,8 +8,7 @@ use std::time::Duration;
 use super::state::State;
 use super::tree::Record;
 use super::watches::{Detached, Watcher};
-use crate::deadline::Deadline;
-use crate::session::{SessionSender, SessionState};
+use crate::model::{Deadline, SessionSender, SessionState};
 
 /// The client-side state of a disconnected session, including its watches and leases.
 pub(super) struct Disconnected {

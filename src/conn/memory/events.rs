@@ -7,9 +7,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::watches::Watcher;
-use crate::deadline::Deadline;
-use crate::fault::FaultCounts;
-use crate::watch::Event;
+use crate::model::fault::FaultCounts;
+use crate::model::{Deadline, Event};
 
 /// The events of one connection.
 ///

@@ -6,9 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::state::State;
-use crate::node::Mode;
-use crate::path::ZkPath;
-use crate::session::SessionState;
+use crate::model::{Mode, SessionState, ZkPath};
 
 /// The lifetime of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

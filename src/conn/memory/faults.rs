@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::conn::MemoryConn;
-use crate::fault::{FaultCounts, Target};
+use crate::model::fault::{FaultCounts, Target};
 
 impl MemoryConn {
     /// How often each fault has happened so far.
@@ -277,11 +277,11 @@ mod tests {
 
     use crate::conn::timeout::WithTimeout;
     use crate::conn::{Conn as _, ConnExt as _, MemoryConn};
-    use crate::error::{Error, ErrorKind};
-    use crate::fault::{FaultCounts, OpKind};
-    use crate::node::{Acl, CreateOptions, Mode, Version};
-    use crate::request::{Multi, MultiReply};
-    use crate::watch::{EventKind, TreeEvent};
+    use crate::model::fault::{FaultCounts, OpKind};
+    use crate::model::{
+        Acl, CreateOptions, Error, ErrorKind, EventKind, Mode, Multi, MultiReply, TreeEvent,
+        Version,
+    };
 
     const ANY: Version = Version::Any;
     const PERSISTENT: Mode = Mode::Persistent;

@@ -8,10 +8,9 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 
 use super::state::State;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Version};
-use crate::path::ZkPath;
-use crate::request::{MAX_REQUEST, Op, Request};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Version, ZkPath,
+};
 
 /// Parses `text` into paths and data, parents first. `source` names its origin in errors.
 ///

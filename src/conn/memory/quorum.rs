@@ -15,12 +15,8 @@ use super::json;
 use super::link::Link;
 use super::session_params::SessionParams;
 use super::state::{Client, State};
-use crate::auth::{Auth, Secret};
 use crate::conn::options::SessionOptions;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::path::IntoPath;
-use crate::session::{Session, SessionState};
+use crate::model::{Auth, Deadline, Error, ErrorKind, IntoPath, Secret, Session, SessionState};
 
 /// A quorum in this process, with ZooKeeper's semantics.
 ///

@@ -15,15 +15,10 @@ use super::served::Served;
 use super::transaction::Transaction;
 use super::tree::{Record, Stamp, Tree};
 use super::watches::{Registration, WatchScope, Watcher, Watches};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::lease::Lease;
-use crate::node::{Children, Perms};
-use crate::null;
-use crate::path::ZkPath;
-use crate::request::{LeaseFrom, MultiOp, Op, Reply};
-use crate::session::{Session, SessionSender};
-use crate::watch::{TreeWatch, Watch};
+use crate::model::{
+    Children, Deadline, Error, ErrorKind, Lease, LeaseFrom, MultiOp, Op, Perms, Reply, Session,
+    SessionSender, TreeWatch, Watch, ZkPath, null,
+};
 
 /// A session on the quorum.
 pub(super) struct Client {

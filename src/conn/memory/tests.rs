@@ -7,13 +7,10 @@ use std::time::Duration;
 use super::*;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt};
-use crate::deadline::Deadline;
-use crate::error::ErrorKind;
-use crate::node::{Acl, Mode, Perms, Version};
-use crate::path::ZkPath;
-use crate::request::{Multi, MultiReply};
-use crate::session::SessionState;
-use crate::watch::{Event, EventKind, TreeEvent};
+use crate::model::{
+    Acl, Deadline, ErrorKind, Event, EventKind, Mode, Multi, MultiReply, Perms, SessionState,
+    TreeEvent, Version, ZkPath,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -236,7 +233,7 @@ async fn credentials_give_access_to_private_nodes() {
     let quorum = MemoryQuorum::new();
     let alice = quorum.connect_as(&[("digest", "alice:secret")]);
     let other = quorum.connect();
-    let private = crate::node::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
+    let private = crate::model::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
     alice.create("/private", "", &private).await.unwrap();
     let mut tree = other.watch_tree("/").await.unwrap();
     let err = other.get("/private").await.unwrap_err();
@@ -256,7 +253,7 @@ async fn a_watch_on_an_unreadable_node_is_removed_silently() {
     let quorum = MemoryQuorum::new();
     let alice = quorum.connect_as(&[("digest", "alice:secret")]);
     let other = quorum.connect();
-    let private = crate::node::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
+    let private = crate::model::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
     alice.create("/private", "", &private).await.unwrap();
     let (_, watch) = other.exists_watch("/private").await.unwrap();
     alice.set("/private", "x", Version::Any).await.unwrap();

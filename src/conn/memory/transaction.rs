@@ -10,12 +10,10 @@ use bytes::Bytes;
 use super::access::{self, Identity};
 use super::expiry::Lifetime;
 use super::tree::{Record, Stamp, Tree, Undo};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Perms, Stat, Version};
-use crate::null;
-use crate::path::ZkPath;
-use crate::request::{MultiOp, MultiReply};
-use crate::watch::{Event, EventKind};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Stat,
+    Version, ZkPath, null,
+};
 
 /// An event, and the ACL that decides which sessions may see it.
 #[derive(Debug)]

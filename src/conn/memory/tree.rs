@@ -8,9 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::expiry::{ExpiryIndex, Lifetime};
-use crate::node::{Acl, Node, Perms, Stat};
-use crate::null;
-use crate::path::ZkPath;
+use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
 
 /// The number and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]

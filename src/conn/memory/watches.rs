@@ -6,11 +6,10 @@ use std::sync::Arc;
 use super::access::{self, Identity};
 use super::events::Events;
 use super::transaction::Change;
-use crate::deadline::Deadline;
-use crate::lease::{LeaseSender, Loss};
-use crate::node::{Perms, Stat};
-use crate::path::ZkPath;
-use crate::watch::{Event, EventKind, TreeSender, WatchKind, WatchSender};
+use crate::model::{
+    Deadline, Event, EventKind, LeaseSender, Loss, Perms, Stat, TreeSender, WatchKind, WatchSender,
+    ZkPath,
+};
 
 /// The sender of a watch or a lease. Dropping it reports the end of the session.
 pub(super) enum Watcher {

@@ -3,11 +3,10 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::cells::Cells;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, Children, Node, Perms, Stat};
-use crate::path::ZkPath;
-use crate::request::{LeaveWatch, Op, Reply, Request};
-use crate::watch::{EventKind, Watch, WatchSender};
+use crate::model::{
+    Acl, Children, Error, ErrorKind, EventKind, LeaveWatch, Node, Op, Perms, Reply, Request, Stat,
+    Watch, WatchSender, ZkPath,
+};
 
 pub(super) fn is_cell_list(path: &ZkPath) -> bool {
     path.as_str() == Cells::PREFIX

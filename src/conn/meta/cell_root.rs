@@ -6,10 +6,7 @@ use bytes::Bytes;
 
 use super::{MetaConn, Route};
 use crate::conn::{Conn as _, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::node::Mode;
-use crate::path::ZkPath;
-use crate::request::{Op, Reply, Request};
+use crate::model::{Error, ErrorKind, Mode, Op, Reply, Request, ZkPath};
 
 impl MetaConn {
     pub(super) fn create(&self, request: Request) -> Result<Pending<Reply>, Error> {

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use super::{MetaConn, Route, cell_list, cell_root};
 use crate::conn::rebase::{rebase_error, rebase_multi_reply};
 use crate::conn::{Conn as _, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::path::Rebase;
-use crate::request::{MultiOp, Op, Read, ReadReply, Reply, Request};
+use crate::model::{Error, ErrorKind, MultiOp, Op, Read, ReadReply, Rebase, Reply, Request};
 
 /// The reads for one cell, with their indexes in the reply and the mappings of their paths.
 struct CellReads {

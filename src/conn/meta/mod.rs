@@ -2,20 +2,20 @@
 
 mod cell_list;
 mod cell_root;
+pub(crate) mod dialer;
 mod many;
+pub(crate) mod pool;
 pub(super) mod read_server;
 mod reload;
 
 use std::fmt;
 use std::sync::Arc;
 
-use super::cache::{ConnCache, Route};
-use super::dialer::Dialer;
 use super::{Conn, Pending, rebase};
 use crate::cells::Cells;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
-use crate::request::{Op, Reply, Request};
+use crate::model::{Error, ErrorKind, Op, Reply, Request, ZkPath};
+use dialer::Dialer;
+use pool::{ConnCache, Route};
 
 /// One tree over all cells.
 ///

@@ -11,10 +11,7 @@ use crate::cells::{CellConfig, Cells};
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::{Conn, Pending, rebase};
-use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::path::Rebase;
-use crate::request::{LeaveWatch, Op, Reply, Request};
+use crate::model::{Deadline, Error, LeaveWatch, Op, Rebase, Reply, Request};
 
 /// How long reads go to the quorum after the read server has failed.
 const FALLBACK_DURATION: Duration = Duration::from_secs(10);
@@ -179,7 +176,7 @@ pub(in crate::conn) fn wrap(
 mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::path::ZkPath;
+    use crate::model::ZkPath;
 
     fn through(server: &str, target: ReadTarget) -> ReadServer {
         ReadServer(Arc::new(Inner {

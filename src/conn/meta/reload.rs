@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 use tracing::{info, warn};
 
 use super::MetaConn;
-use crate::background::SESSION_IO;
 use crate::cells::Cells;
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind};
+use crate::runtime::background::SESSION_IO;
 
 /// The log target of this module.
 const TARGET: &str = "zkcells::conn::meta";

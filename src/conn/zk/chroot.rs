@@ -7,11 +7,7 @@ use bytes::Bytes;
 
 use super::ZkConn;
 use crate::conn::{Pending, rebase};
-use crate::error::{Error, ErrorKind};
-use crate::hosts::Hosts;
-use crate::node::Mode;
-use crate::path::{Rebase, ZkPath};
-use crate::request::{LeaveWatch, Op, Reply, Request};
+use crate::model::{Error, ErrorKind, Hosts, LeaveWatch, Mode, Op, Rebase, Reply, Request, ZkPath};
 
 /// The chroot of a connection.
 #[derive(Debug)]

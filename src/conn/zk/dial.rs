@@ -21,10 +21,9 @@ use super::survey::{
 use super::tls::Encryption;
 use super::transport::Transport;
 use super::tunnel::{Destination, Tunnel};
-use crate::background::SESSION_IO;
 use crate::conn::options::SessionOptions;
-use crate::deadline::Deadline;
-use crate::error::ErrorKind;
+use crate::model::{Deadline, ErrorKind};
+use crate::runtime::background::SESSION_IO;
 
 /// The longest time for one dial. Callers have their own, usually earlier, deadlines.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,10 +7,10 @@ use futures::future::BoxFuture;
 use zookeeper_client as zk;
 
 use super::translate::{self, error};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Children, Node};
-use crate::path::ZkPath;
-use crate::request::{MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request};
+use crate::model::{
+    Children, Error, ErrorKind, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request,
+    ZkPath,
+};
 
 /// A reply, and the watcher that the client crate returned with it.
 pub(super) struct Answer {

@@ -5,9 +5,7 @@
 
 use zookeeper_client as zk;
 
-use crate::error::{Error, ErrorKind};
-use crate::node::Mode;
-use crate::request::{MultiOp, Op, Request};
+use crate::model::{Error, ErrorKind, Mode, MultiOp, Op, Request};
 
 /// Keeper counts sessions from 1. ZooKeeper's ids have the server's number and a time above this limit, so
 /// its clients need not ask.

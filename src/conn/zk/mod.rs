@@ -46,15 +46,12 @@ mod watches;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::background::SESSION_IO;
+use super::engine::meters::Meters;
 use crate::cells::check_timeout;
-use crate::conn::meters::Meters;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::hosts::Hosts;
-use crate::node::Acl;
-use crate::request::{Op, Reply, Request, largest_request};
+use crate::model::{Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request};
+use crate::runtime::background::SESSION_IO;
 use chroot::Chroot;
 use driver::Driver;
 use names::Lookup;

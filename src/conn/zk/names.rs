@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::hosts::Hosts;
+use crate::model::Hosts;
 
 /// How long to wait for a lookup before using the previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);

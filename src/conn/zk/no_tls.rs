@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::net::TcpStream;
 
-use crate::tls::Tls;
+use crate::model::Tls;
 
 /// Cannot be created in this build.
 #[derive(Clone)]

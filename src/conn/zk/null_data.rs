@@ -11,8 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 
 use super::traffic::Traffic;
 use super::tunnel::BUFFER_SIZE;
-use crate::null;
-use crate::request::{MultiOp, Op, Request};
+use crate::model::{MultiOp, Op, Request, null};
 use crate::wire::{self, ClientFrame, Dialogue, Response, ServerFrame, WireError, frame};
 
 /// Random bytes, which no node contains.

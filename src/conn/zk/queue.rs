@@ -9,14 +9,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::conn::meters::Meters;
-use crate::conn::owned_node::Call;
-use crate::conn::{Pending, Responder, job};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::hosts::Hosts;
-use crate::path::ZkPath;
-use crate::request::{Reply, Request};
+use crate::conn::engine::job;
+use crate::conn::engine::meters::Meters;
+use crate::conn::engine::owned_node::Call;
+use crate::conn::{Pending, Responder};
+use crate::model::{Deadline, Error, ErrorKind, Hosts, Reply, Request, ZkPath};
 
 /// The limit for queued calls. Further ones fail with `NotSent`.
 const MAX_CALLS: usize = 64 * 1024;
@@ -226,7 +223,7 @@ impl Waiting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::Op;
+    use crate::model::Op;
 
     fn job(wait: u64) -> Job {
         let (queue, mut commands) = Queue::new(Arc::new(Meters::new("nyc")));
@@ -282,7 +279,7 @@ mod tests {
     fn queued_requests_are_limited_by_bytes() {
         let (queue, _commands) = Queue::new(Arc::new(Meters::new("nyc")));
         let data = bytes::Bytes::from(vec![0; 1 << 20]);
-        let set = Op::Set { data, version: crate::node::Version::Any };
+        let set = Op::Set { data, version: crate::model::Version::Any };
         let request = Request::new(set, ZkPath::root());
         let most = MAX_BYTES / request.wire_size();
         let _answers: Vec<_> = (0..most).map(|_| queue.push(request.clone())).collect();

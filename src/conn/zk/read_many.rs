@@ -8,8 +8,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use super::queue::Queue;
 use crate::conn::Pending;
-use crate::error::{Error, ErrorKind};
-use crate::request::{MAX_REQUEST, Op, Read, ReadReply, Reply, Request};
+use crate::model::{Error, ErrorKind, MAX_REQUEST, Op, Read, ReadReply, Reply, Request};
 
 /// The limit for reads in the first multi-read, before the size of replies is known.
 const MAX_FIRST_BATCH: usize = 32;

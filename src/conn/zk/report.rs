@@ -14,14 +14,9 @@ use tracing::field::{DisplayValue, display};
 use tracing::{Level, event, warn};
 
 use super::dial::DialError;
-use crate::conn::meters::Meters;
-use crate::deadline::Deadline;
-use crate::hosts::Hosts;
-use crate::lease::Loss;
-use crate::path::ZkPath;
-use crate::reports;
-use crate::request::Request;
-use crate::session::Session;
+use crate::conn::engine::meters::Meters;
+use crate::model::{Deadline, Hosts, Loss, Request, Session, ZkPath};
+use crate::runtime::reports;
 
 /// The target of all events in this folder.
 pub(super) const TARGET: &str = "zkcells::conn::zk";

@@ -14,9 +14,7 @@ use super::names::{self, Names};
 use super::survey::{Avoided, Candidate, HostFailures, ProbeResult, survey};
 use super::tls::Encryption;
 use super::tunnel::{Destination, Stream};
-use crate::deadline::Deadline;
-use crate::hosts::Hosts;
-use crate::tls::Tls;
+use crate::model::{Deadline, Hosts, Tls};
 
 /// The servers of one ensemble.
 pub(crate) struct Servers {

@@ -14,15 +14,11 @@ use tokio::sync::watch;
 use tracing::{Level, warn};
 
 use super::ZkConn;
-use crate::background::{self, SESSION_IO};
 use crate::conn::options::SessionOptions;
 use crate::conn::{CLOSE_TIMEOUT, Conn as _, Pending, Responder};
-use crate::error::{Error, ErrorKind};
-use crate::hosts::Hosts;
-use crate::node::Version;
-use crate::path::ZkPath;
-use crate::reports;
-use crate::request::{Op, Reply, Request};
+use crate::model::{Error, ErrorKind, Hosts, Op, Reply, Request, Version, ZkPath};
+use crate::runtime::background::{self, SESSION_IO};
+use crate::runtime::reports;
 
 /// How long to try to delete the ephemeral nodes of a closed cell. No session outlives a longer
 /// outage.

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::names::{Names, error_text};
 use super::tls::Encryption;
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 
 /// How long to wait for further addresses after one has answered.
 const SERVING_GRACE: Duration = Duration::from_millis(100);

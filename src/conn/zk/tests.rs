@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::names::Lookup;
 use super::*;
-use crate::session::Session;
+use crate::model::Session;
 use crate::testing::cells::LocalCells;
 use crate::testing::proxy::FaultProxy;
 

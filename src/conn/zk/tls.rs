@@ -18,8 +18,7 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, Error as TlsError, RootCertStore, crypto,
 };
 
-use crate::auth::Secret;
-use crate::tls::Tls;
+use crate::model::{Secret, Tls};
 
 /// A larger file is not a list of certificates.
 const MAX_FILE_BYTES: u64 = 4 << 20;

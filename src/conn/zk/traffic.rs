@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::task::AtomicWaker;
 
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 
 /// How often the timer of the client crate ticks within one session timeout.
 const TICKS_PER_TIMEOUT: u32 = 20;

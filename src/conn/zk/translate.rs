@@ -2,9 +2,7 @@
 
 use zookeeper_client as zk;
 
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, Mode, Perms, Stat};
-use crate::watch::EventKind;
+use crate::model::{Acl, Error, ErrorKind, EventKind, Mode, Perms, Stat};
 
 /// Converts an error of the client crate. Operation and path are missing.
 ///

@@ -20,10 +20,8 @@ use std::collections::HashMap;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use crate::conn::meters::{ActiveWatch, WatchGauge};
-use crate::node::Stat;
-use crate::path::ZkPath;
-use crate::watch::{EventKind, TreeSender, WatchKind, WatchSender};
+use crate::conn::engine::meters::{ActiveWatch, WatchGauge};
+use crate::model::{EventKind, Stat, TreeSender, WatchKind, WatchSender, ZkPath};
 
 /// A one-shot watch of the client crate that has not fired.
 pub(super) type PendingEvent = BoxFuture<'static, zookeeper_client::WatchedEvent>;
@@ -416,7 +414,7 @@ mod tests {
     use oneshot::error::TryRecvError;
 
     use super::*;
-    use crate::watch::{TreeWatch, Watch};
+    use crate::model::{TreeWatch, Watch};
 
     fn path(text: &str) -> ZkPath {
         ZkPath::new(text).unwrap()

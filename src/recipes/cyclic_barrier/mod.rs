@@ -50,17 +50,16 @@ use self::party::Party;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use self::snapshot::{CyclicSnapshot, read_cyclic_snapshot};
 use self::state::{Arrival, State};
-use super::directory;
-use super::json::Json;
-use super::owner::Owner;
-use super::primary_ack::PrimaryAckConn;
-use super::wait::Wait;
-use crate::backoff;
+use super::common::blocking_call::Wait;
+use super::common::directory;
+use super::common::json::Json;
+use super::common::owner::Owner;
+use super::common::primary_ack::PrimaryAckConn;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Acl, Mode, Node, Version};
-use crate::path::{IntoPath, ZkPath};
-use crate::request::Multi;
+use crate::model::{
+    Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Version, ZkPath, if_exists,
+};
+use crate::runtime::backoff;
 
 /// The operation name in error messages.
 const VERB: &str = "wait";
@@ -305,7 +304,7 @@ mod tests {
 
     use super::*;
     use crate::conn::MemoryQuorum;
-    use crate::request::Op;
+    use crate::model::Op;
     use crate::spy::{Spy, refuse};
 
     /// The outcome of a reset is unknown, and another party arrives before the next read.

@@ -9,22 +9,20 @@ use tracing::warn;
 
 use super::state::{Arrival, Outcome, State};
 use super::{CyclicBarrier, existing_party_nodes};
-use crate::background::{BACKGROUND, or_pending, sleep};
-use crate::backoff::{self, Backoff};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{CreateOptions, Mode, Node, Version};
-use crate::path::ZkPath;
-use crate::recipes::json::Json;
-use crate::recipes::names;
-use crate::recipes::owner::Owner;
-use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::transient::{pause_after, pause_or_reopen};
-use crate::recipes::wait::WaitLimit;
-use crate::recipes::watched_read::{self, Hint};
-use crate::request::Multi;
-use crate::session::Session;
+use crate::model::{
+    CreateOptions, Error, ErrorKind, Mode, Multi, Node, Session, Version, ZkPath, if_exists,
+};
+use crate::recipes::common::blocking_call::WaitLimit;
+use crate::recipes::common::json::Json;
+use crate::recipes::common::node_names as names;
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::primary_ack::PrimaryAckConn;
+use crate::recipes::common::retry::{pause_after, pause_or_reopen};
+use crate::recipes::common::watched_read::{self, Hint};
+use crate::runtime::background::{BACKGROUND, or_pending, sleep};
+use crate::runtime::backoff::{self, Backoff};
 
 /// How long a party that gives up waits for the servers to confirm the break.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_millis(500);

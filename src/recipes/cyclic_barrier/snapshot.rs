@@ -2,10 +2,9 @@
 
 use super::state::State;
 use crate::conn::Conn;
-use crate::error::Error;
-use crate::path::ZkPath;
-use crate::recipes::owner::Owner;
-use crate::recipes::read_nodes::{PartyInfo, read_nodes};
+use crate::model::{Error, ZkPath};
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::read_nodes::{PartyInfo, read_nodes};
 
 /// A snapshot of the current generation of a cyclic barrier.
 #[derive(Clone, Debug)]

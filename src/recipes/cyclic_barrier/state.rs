@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::CyclicBarrier;
-use crate::recipes::json::Json;
+use crate::recipes::common::json::Json;
 
 /// For how many broken generations the reason is kept.
 const MAX_RECORDED_BREAKS: usize = 64;

@@ -11,27 +11,23 @@ use super::round::{
     members, read_ready,
 };
 use super::{DoubleBarrier, READY};
-use crate::background::{or_pending, sleep};
-use crate::backoff;
 use crate::conn::bound::BoundConn;
-use crate::conn::owned_node::OwnedNode;
+use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::lease::Lease;
-use crate::node::{Children, CreateOptions, Mode, Node, Stat, Version};
-use crate::path::ZkPath;
-use crate::recipes::directory;
-use crate::recipes::json::Json;
-use crate::recipes::names::{self, LockMode};
-use crate::recipes::owner::Owner;
-use crate::recipes::token::Token;
-use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, recheck_interval, with_long_timeout};
-use crate::recipes::watched_read::{self, Hint};
-use crate::request::Multi;
-use crate::session::Session;
-use crate::watch::EventKind;
+use crate::model::{
+    Children, CreateOptions, Deadline, Error, ErrorKind, EventKind, Lease, Mode, Multi, Node,
+    Session, Stat, Version, ZkPath,
+};
+use crate::recipes::common::blocking_call::WaitLimit;
+use crate::recipes::common::directory;
+use crate::recipes::common::json::Json;
+use crate::recipes::common::node_names::{self as names, LockMode};
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::token::Token;
+use crate::recipes::common::waiter::{Waiter, recheck_interval, with_long_timeout};
+use crate::recipes::common::watched_read::{self, Hint};
+use crate::runtime::background::{or_pending, sleep};
+use crate::runtime::backoff;
 
 /// How often to try to create this party's node, for example while other clients delete the directory.
 const MAX_CREATE_ATTEMPTS: u32 = 10;

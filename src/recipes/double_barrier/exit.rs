@@ -10,19 +10,16 @@ use std::time::Duration;
 
 use super::round::Round;
 use super::{DoubleBarrier, READY};
-use crate::background::{or_pending, sleep};
 use crate::conn::ConnExt;
-use crate::conn::owned_node::{OwnedNode, Removed};
-use crate::error::{Error, ErrorKind};
-use crate::lease::Loss;
-use crate::node::{Children, Node, Version};
-use crate::recipes::grant::{Grant, loss_error};
-use crate::recipes::guard::Guard;
-use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::transient::{is_session_over, pause_after, pause_or_reopen};
-use crate::recipes::wait::{Wait, WaitLimit};
-use crate::recipes::watched_read;
-use crate::request::Multi;
+use crate::conn::engine::owned_node::{OwnedNode, Removed};
+use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Version};
+use crate::recipes::common::blocking_call::{Wait, WaitLimit};
+use crate::recipes::common::grant::{Grant, loss_error};
+use crate::recipes::common::guard::Guard;
+use crate::recipes::common::primary_ack::PrimaryAckConn;
+use crate::recipes::common::retry::{is_session_over, pause_after, pause_or_reopen};
+use crate::recipes::common::watched_read;
+use crate::runtime::background::{or_pending, sleep};
 
 /// The operation name in error messages.
 const VERB: &str = "exit";

@@ -50,12 +50,10 @@ pub(crate) use snapshot::{DoubleSnapshot, read_double_snapshot};
 
 use self::enter::Entrant;
 use self::round::wait_for_round_end;
-use super::primary_ack::PrimaryAckConn;
-use super::wait::{Wait, WaitLimit};
+use super::common::blocking_call::{Wait, WaitLimit};
+use super::common::primary_ack::PrimaryAckConn;
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::node::Acl;
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, ZkPath};
 
 /// The child that exists during a round.
 const READY: &str = "ready";

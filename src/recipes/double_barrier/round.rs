@@ -6,15 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use super::READY;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Children, Stat};
-use crate::path::ZkPath;
-use crate::recipes::json::Json;
-use crate::recipes::owner::Owner;
-use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::read_nodes::read_nodes;
-use crate::recipes::transient::pause_or_reopen;
-use crate::recipes::watched_read::{self, Hint};
+use crate::model::{Children, Error, ErrorKind, Stat, ZkPath, if_exists};
+use crate::recipes::common::json::Json;
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::primary_ack::PrimaryAckConn;
+use crate::recipes::common::read_nodes::read_nodes;
+use crate::recipes::common::retry::pause_or_reopen;
+use crate::recipes::common::watched_read::{self, Hint};
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -3,11 +3,9 @@
 use super::READY;
 use super::round::{MemberData, Ready};
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, if_exists};
-use crate::node::Stat;
-use crate::path::ZkPath;
-use crate::recipes::json::Json;
-use crate::recipes::read_nodes::{PartyInfo, read_nodes};
+use crate::model::{Error, Stat, ZkPath, if_exists};
+use crate::recipes::common::json::Json;
+use crate::recipes::common::read_nodes::{PartyInfo, read_nodes};
 
 /// The state of a double barrier.
 #[derive(Clone, Debug)]
@@ -75,7 +73,7 @@ mod tests {
 
     use super::*;
     use crate::conn::{MemoryConn, MemoryQuorum};
-    use crate::node::Mode;
+    use crate::model::Mode;
     use crate::recipes::DoubleBarrier;
 
     async fn seen(conn: &MemoryConn) -> Option<(Option<usize>, bool, Vec<(String, bool)>)> {

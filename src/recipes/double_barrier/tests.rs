@@ -2,8 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::conn::{ConnExt, MemoryConn, MemoryQuorum};
-use crate::node::{Mode, Version};
-use crate::request::{Multi, Op};
+use crate::model::{Mode, Multi, Op, Version};
 use crate::spy::Spy;
 use crate::testing::Intercept;
 

@@ -27,22 +27,19 @@ use serde::{Deserialize, Serialize};
 pub use run::Leadership;
 
 use self::observe::Observer;
-use super::contenders::{Contender, contenders};
-use super::guard::Guard;
-use super::json::Json;
-use super::name_choice::NameChoice;
-use super::names::{LockNames, Role};
-use super::owner::Owner;
-use super::primary_ack::PrimaryAckConn;
-use super::token::Token;
-use super::wait::Wait;
-use super::wait_queue::WaitQueue;
-use crate::background::sleep;
+use super::common::blocking_call::Wait;
+use super::common::contender_queue::WaitQueue;
+use super::common::contenders::{Contender, contenders};
+use super::common::guard::Guard;
+use super::common::json::Json;
+use super::common::name_choice::NameChoice;
+use super::common::node_names::{LockNames, Role};
+use super::common::owner::Owner;
+use super::common::primary_ack::PrimaryAckConn;
+use super::common::token::Token;
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Mode, Version};
-use crate::path::{IntoPath, ZkPath};
-use crate::request::Multi;
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath};
+use crate::runtime::background::sleep;
 
 const VERB: &str = "campaign";
 /// The pause after a failed write of `leader`.

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
-use crate::background::sleep;
-use crate::error::{Error, if_exists};
-use crate::path::ZkPath;
-use crate::recipes::contenders::{Contender, contenders};
-use crate::recipes::json::Json;
-use crate::recipes::names::LockMode;
-use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::token::Token;
-use crate::recipes::watched_read::{self, Hint};
+use crate::model::{Error, ZkPath, if_exists};
+use crate::recipes::common::contenders::{Contender, contenders};
+use crate::recipes::common::json::Json;
+use crate::recipes::common::node_names::LockMode;
+use crate::recipes::common::primary_ack::PrimaryAckConn;
+use crate::recipes::common::token::Token;
+use crate::recipes::common::watched_read::{self, Hint};
+use crate::runtime::background::sleep;
 
 /// How long an observer waits for a watch before it reads again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);

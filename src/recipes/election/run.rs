@@ -8,10 +8,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::{Election, VERB};
-use crate::error::{Error, ErrorKind};
-use crate::recipes::grant::Grant;
-use crate::recipes::guard::Guard;
-use crate::recipes::transient::acquire_with_retries;
+use crate::model::{Error, ErrorKind};
+use crate::recipes::common::grant::Grant;
+use crate::recipes::common::guard::Guard;
+use crate::recipes::common::retry::acquire_with_retries;
 
 /// The handle to the leadership that the task of [`Election::run`] gets. Clones do not delay resigning.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@ use futures::{FutureExt as _, StreamExt as _};
 
 use super::*;
 use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
-use crate::node::Version;
+use crate::model::Version;
 
 fn election(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, Election) {
     let conn = Arc::new(quorum.connect());
@@ -148,7 +148,7 @@ async fn a_task_gets_a_signal_on_loss_and_is_waited_for() {
                         other.delete(format!("{candidates}/{name}"), Version::Any).await.unwrap();
                     }
                     leadership.stopped().await;
-                    assert_eq!(leadership.lost().await, crate::lease::Loss::Deleted);
+                    assert_eq!(leadership.lost().await, crate::model::Loss::Deleted);
                     // No other task starts before this one has ended.
                     tokio::task::yield_now().await;
                     ControlFlow::Continue(())
@@ -196,7 +196,7 @@ async fn clones_of_a_leadership_end_before_the_candidate_is_deleted() {
         kept.lock().unwrap().replace(leadership);
         // The candidate is deleted, and the reply of the deletion is lost.
         conn.refuse();
-        conn.swallow_reply(crate::fault::OpKind::Delete);
+        conn.swallow_reply(crate::model::fault::OpKind::Delete);
         std::future::ready(ControlFlow::Break(()))
     });
     let (_, second) = election(&quorum);

@@ -27,20 +27,17 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
 use self::task::PidTask;
-use super::grant::Grant;
-use super::guard::Released;
-use super::json::Json;
-use super::names::random_id;
-use super::owner::Owner;
-use super::primary_ack::PrimaryAckConn;
-use super::token::Token;
-use super::wait::{Wait, WaitLimit};
-use crate::background::{BACKGROUND, or_pending, sleep};
+use super::common::blocking_call::{Wait, WaitLimit};
+use super::common::grant::Grant;
+use super::common::guard::Released;
+use super::common::json::Json;
+use super::common::node_names::random_id;
+use super::common::owner::Owner;
+use super::common::primary_ack::PrimaryAckConn;
+use super::common::token::Token;
 use crate::conn::Conn;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::Acl;
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, ZkPath};
+use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
 const VERB: &str = "pid_node";
 
@@ -312,9 +309,8 @@ mod tests {
     use super::*;
     use crate::conn::options::SessionOptions;
     use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
-    use crate::fault::OpKind;
-    use crate::node::{Mode, Version};
-    use crate::request::{Multi, Op};
+    use crate::model::fault::OpKind;
+    use crate::model::{Mode, Multi, Op, Version};
     use crate::spy::Spy;
 
     const PATH: &str = "/app/pid";

@@ -7,27 +7,24 @@ use tokio::sync::{oneshot, watch};
 use tracing::info;
 
 use super::{PidLoss, PidNode, PidPolicy, TaskState, VERB, taken_error};
-use crate::background::{or_pending, sleep};
-use crate::backoff::Backoff;
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
-use crate::conn::owned_node::OwnedNode;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::lease::Loss;
-use crate::node::{CreateOptions, Mode, Node, Version};
-use crate::path::ZkPath;
-use crate::recipes::{directory, watched_read};
-use crate::recipes::grant::Grant;
-use crate::recipes::guard::{Guard, Released};
-use crate::recipes::names::LockMode;
-use crate::recipes::owner::Owner;
-use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::token::Token;
-use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, with_long_timeout};
-use crate::request::Multi;
-use crate::session::Session;
+use crate::conn::engine::owned_node::OwnedNode;
+use crate::model::{
+    CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Multi, Node, Session, Version, ZkPath,
+    if_exists,
+};
+use crate::recipes::common::blocking_call::WaitLimit;
+use crate::recipes::common::grant::Grant;
+use crate::recipes::common::guard::{Guard, Released};
+use crate::recipes::common::node_names::LockMode;
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::primary_ack::PrimaryAckConn;
+use crate::recipes::common::token::Token;
+use crate::recipes::common::waiter::{Waiter, with_long_timeout};
+use crate::recipes::common::{directory, watched_read};
+use crate::runtime::background::{or_pending, sleep};
+use crate::runtime::backoff::Backoff;
 
 /// The pauses after failed attempts.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));

@@ -31,17 +31,15 @@ mod write_guard;
 
 pub use write_guard::WriteGuard;
 
-use super::contenders::{Contender, contenders};
-use super::guard::Guard;
-use super::name_choice::NameChoice;
-use super::names::{LockNames, Role};
-use super::primary_ack::PrimaryAckConn;
-use super::wait::Wait;
-use super::wait_queue::WaitQueue;
+use super::common::blocking_call::Wait;
+use super::common::contender_queue::WaitQueue;
+use super::common::contenders::{Contender, contenders};
+use super::common::guard::Guard;
+use super::common::name_choice::NameChoice;
+use super::common::node_names::{LockNames, Role};
+use super::common::primary_ack::PrimaryAckConn;
 use crate::conn::Conn;
-use crate::error::Error;
-use crate::node::Acl;
-use crate::path::IntoPath;
+use crate::model::{Acl, Error, IntoPath};
 
 /// A read-write lock at a path.
 ///
@@ -195,7 +193,7 @@ impl RwLock {
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::error::ErrorKind;
+    use crate::model::ErrorKind;
 
     #[tokio::test]
     async fn vitess_has_no_readers() {

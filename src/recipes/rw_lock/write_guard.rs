@@ -2,19 +2,16 @@
 
 use std::ops::Deref;
 
-use crate::conn::owned_node::OwnedNode;
-use crate::error::{Error, ErrorKind};
-use crate::lease::Loss;
-use crate::node::{Acl, CreateOptions, Mode, Version};
-use crate::recipes::grant::loss_error;
-use crate::recipes::guard::{Guard, Released};
-use crate::recipes::json::Json;
-use crate::recipes::names::{self, ContenderName, LockMode, Role};
-use crate::recipes::owner::Owner;
-use crate::recipes::token::Token;
-use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, with_long_timeout};
-use crate::request::Multi;
+use crate::conn::engine::owned_node::OwnedNode;
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Loss, Mode, Multi, Version};
+use crate::recipes::common::blocking_call::WaitLimit;
+use crate::recipes::common::grant::loss_error;
+use crate::recipes::common::guard::{Guard, Released};
+use crate::recipes::common::json::Json;
+use crate::recipes::common::node_names::{self as names, ContenderName, LockMode, Role};
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::token::Token;
+use crate::recipes::common::waiter::{Waiter, with_long_timeout};
 
 /// The operation name in error messages.
 const VERB: &str = "downgrade";

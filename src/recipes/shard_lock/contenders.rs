@@ -3,14 +3,11 @@
 use super::groups::{Group, View};
 use super::shard::Range;
 use crate::conn::{Conn, ConnExt};
-use crate::error::Error;
-use crate::node::Stat;
-use crate::path::{IntoPath, ZkPath};
-use crate::recipes::names::LockMode;
-use crate::recipes::owner::Owner;
-use crate::recipes::read_nodes::read_nodes;
-use crate::recipes::token::Token;
-use crate::session::Session;
+use crate::model::{Error, IntoPath, Session, Stat, ZkPath};
+use crate::recipes::common::node_names::LockMode;
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::read_nodes::read_nodes;
+use crate::recipes::common::token::Token;
 
 /// A worker that holds a range or waits for one.
 #[derive(Clone, Debug, PartialEq, Eq)]

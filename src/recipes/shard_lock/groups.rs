@@ -5,19 +5,19 @@
 
 use std::time::Duration;
 
-use crate::background::{BACKGROUND, sleep};
-use crate::backoff::Backoff;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Children, CreateOptions, Mode, Node, Stat, Version};
-use crate::path::ZkPath;
-use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::transient::retry_pause;
-use crate::request::{Multi, Read, ReadReply};
+use crate::model::{
+    Children, CreateOptions, Error, ErrorKind, Mode, Multi, Node, Read, ReadReply, Stat, Version,
+    ZkPath, if_exists,
+};
+use crate::recipes::common::primary_ack::PrimaryAckConn;
+use crate::recipes::common::retry::retry_pause;
+use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::backoff::Backoff;
 
 use super::list::decode;
-use super::names::{ACK, GROUP, NODE, number_in, number_of_group, overflow_error};
+use super::sequence_numbers::{ACK, GROUP, NODE, number_in, number_of_group, overflow_error};
 
 /// The name prefix of the temporary node of `expect_creations`. Such a name is never taken for a group,
 /// member or ack.

@@ -2,15 +2,13 @@
 
 use std::ops::Deref;
 
-use super::names::ACK;
+use super::sequence_numbers::ACK;
 use super::shard::{Assignment, Shard};
-use crate::node::{Acl, CreateOptions, Mode};
-use crate::path::ZkPath;
-use crate::recipes::guard::{Guard, Released};
-use crate::recipes::json::Json;
-use crate::recipes::names;
-use crate::recipes::owner::Owner;
-use crate::request::Multi;
+use crate::model::{Acl, CreateOptions, Mode, Multi, ZkPath};
+use crate::recipes::common::guard::{Guard, Released};
+use crate::recipes::common::json::Json;
+use crate::recipes::common::node_names as names;
+use crate::recipes::common::owner::Owner;
 
 /// The guard of a range. It holds until it is released, acknowledged, dropped or lost.
 ///

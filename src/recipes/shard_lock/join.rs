@@ -17,26 +17,23 @@ use std::time::Duration;
 
 use super::groups::{self, Group, GroupCleanup, View};
 use super::member::Member;
-use super::names::NODE;
+use super::sequence_numbers::NODE;
 use super::{ShardLock, VERB};
-use crate::background::{BACKGROUND, or_pending, sleep};
-use crate::backoff;
 use crate::conn::bound::BoundConn;
-use crate::conn::owned_node::{Created, OwnedNode};
+use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::{Conn, ConnExt, Pending};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::{CreateOptions, Mode, Version};
-use crate::path::ZkPath;
-use crate::recipes::json::Json;
-use crate::recipes::names;
-use crate::recipes::owner::Owner;
-use crate::recipes::primary_ack::PrimaryAckConn;
-use crate::recipes::transient::may_be_applied;
-use crate::recipes::wait::WaitLimit;
-use crate::recipes::waiting::{Waiter, session as session_of};
-use crate::request::Multi;
-use crate::session::Session;
+use crate::model::{
+    CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, Session, Version, ZkPath,
+};
+use crate::recipes::common::blocking_call::WaitLimit;
+use crate::recipes::common::json::Json;
+use crate::recipes::common::node_names as names;
+use crate::recipes::common::owner::Owner;
+use crate::recipes::common::primary_ack::PrimaryAckConn;
+use crate::recipes::common::retry::may_be_applied;
+use crate::recipes::common::waiter::{Waiter, session as session_of};
+use crate::runtime::background::{BACKGROUND, or_pending, sleep};
+use crate::runtime::backoff;
 
 /// How often to try again after conflicts.
 const MAX_JOIN_ATTEMPTS: u32 = 100;

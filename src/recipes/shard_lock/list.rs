@@ -3,10 +3,8 @@
 //! The position of a member in the list decides its range.
 
 use super::VERB;
-use super::names::overflow_error;
-use crate::error::{Error, ErrorKind};
-use crate::node::Node;
-use crate::path::ZkPath;
+use super::sequence_numbers::overflow_error;
+use crate::model::{Error, ErrorKind, Node, ZkPath};
 
 /// The members in a group's data; `None` before the publication.
 ///
@@ -56,7 +54,7 @@ pub(super) fn encode(members: impl IntoIterator<Item = i32>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Stat;
+    use crate::model::Stat;
 
     fn read(data: &[u8]) -> Result<Option<Vec<i32>>, Error> {
         let group = ZkPath::new("/sys/group-0000000002").unwrap();

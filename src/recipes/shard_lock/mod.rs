@@ -68,10 +68,11 @@ mod contenders;
 mod groups;
 mod guard;
 mod join;
+pub(crate) mod lead;
 mod list;
 mod member;
-mod names;
 mod run;
+mod sequence_numbers;
 mod shard;
 
 use std::time::Duration;
@@ -86,13 +87,11 @@ pub(crate) fn is_shard_group(name: &str) -> bool {
     names::number_of_group(name).is_some()
 }
 
-use super::primary_ack::PrimaryAckConn;
-use super::wait::Wait;
-use super::waiting::retry_after_expiry;
+use super::common::blocking_call::Wait;
+use super::common::primary_ack::PrimaryAckConn;
+use super::common::waiter::retry_after_expiry;
 use crate::conn::Conn;
-use crate::error::Error;
-use crate::node::Acl;
-use crate::path::{IntoPath, ZkPath};
+use crate::model::{Acl, Error, IntoPath, ZkPath};
 
 /// The operation name in error messages.
 const VERB: &str = "acquire";

@@ -11,9 +11,9 @@ use futures::future::{Fuse, FusedFuture as _};
 use super::guard::ShardGuard;
 use super::shard::{Shard, StopSignal};
 use super::{ShardLock, VERB};
-use crate::background::sleep;
-use crate::error::{Error, ErrorKind};
-use crate::recipes::transient::{acquire_with_retries, may_retry};
+use crate::model::{Error, ErrorKind};
+use crate::recipes::common::retry::{acquire_with_retries, may_retry};
+use crate::runtime::background::sleep;
 
 /// The pause after a failed check.
 const CHECK_RETRY_PAUSE: Duration = Duration::from_millis(100);

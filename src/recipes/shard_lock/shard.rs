@@ -8,13 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
 use super::groups::{Nodes, View};
-use crate::background::or_pending;
 use crate::conn::ConnExt;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
-use crate::recipes::grant::Grant;
-use crate::recipes::transient::{is_session_over, pause_after};
-use crate::recipes::watched_read;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::recipes::common::grant::Grant;
+use crate::recipes::common::retry::{is_session_over, pause_after};
+use crate::recipes::common::watched_read;
+use crate::runtime::background::or_pending;
 
 /// One of several equal ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

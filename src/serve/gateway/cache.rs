@@ -10,12 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use super::peer::{Mail, Peer};
-use crate::deadline::Deadline;
-use crate::node::Stat;
-use crate::path::ZkPath;
-use crate::watch::EventKind;
+use crate::model::{Deadline, EventKind, Stat, ZkPath};
 use crate::wire::ErrorCode;
-use crate::wire::watches::{Kinds, List, WatchLists, Watches};
+use crate::wire::server::watch_table::{Kinds, List, WatchLists, Watches};
 
 /// The memory that a node takes besides its path and its data, in bytes.
 const NODE_OVERHEAD: usize = 400;

@@ -16,16 +16,16 @@ use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
 use super::shared::{Phase, SharedLink};
 use super::{Warnings, lock};
-use crate::backoff::Backoff;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::CacheOptions;
 use crate::conn::global::Primary;
+use crate::conn::meta::dialer;
 use crate::conn::zk::servers::Servers;
-use crate::conn::{Conn, ConnExt as _, dialer};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Acl, CreateOptions, Mode, Perms};
-use crate::path::{CellName, ZkPath};
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{
+    Acl, CellName, CreateOptions, Deadline, Error, ErrorKind, Mode, Perms, ZkPath, if_exists,
+};
+use crate::runtime::backoff::Backoff;
 use crate::serve::{Limits, Shared};
 use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 

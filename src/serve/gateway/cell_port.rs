@@ -14,7 +14,7 @@ use super::peer::Peer;
 use super::port::has_left;
 use super::relay::{Incoming, Relay};
 use super::{Core, lock};
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 use crate::serve::socket::Socket;
 use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 

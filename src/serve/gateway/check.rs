@@ -12,12 +12,10 @@ use super::link::explain_full;
 use super::record::DIRECTORY;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::memory::access::in_network;
+use crate::conn::meta::{MetaConn, dialer};
 use crate::conn::zk::servers::Servers;
-use crate::conn::{Conn as _, ConnExt as _, dialer, meta::MetaConn};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind, if_exists};
-use crate::node::{Acl, Perms};
-use crate::path::{CellName, ZkPath};
+use crate::conn::{Conn as _, ConnExt as _};
+use crate::model::{Acl, CellName, Deadline, Error, ErrorKind, Perms, ZkPath, if_exists};
 use crate::tree;
 
 /// The maximum number of concurrent ACL reads per cell.

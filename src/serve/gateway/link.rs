@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::conn::zk::Stream;
 use crate::conn::zk::servers::{Server, Servers};
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
 use crate::serve::{Shared, connection};
 use crate::wire::raw::{self, RawReply};

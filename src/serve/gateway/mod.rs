@@ -46,9 +46,7 @@ use self::shared::Phase;
 use self::state::{Core, Warnings};
 use super::{listen_error, socket};
 use crate::cells::Cells;
-use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::path::CellName;
+use crate::model::{CellName, Deadline, Error};
 
 /// How long a new gateway waits for its cells before it accepts clients.
 const START_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,8 +7,7 @@ use tokio::net::ToSocketAddrs;
 use super::{Gateway, check};
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
-use crate::error::Error;
-use crate::path::CellName;
+use crate::model::{CellName, Error};
 use crate::serve::Limits;
 use crate::wire::frame;
 

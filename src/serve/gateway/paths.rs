@@ -10,7 +10,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::cell::Upstream;
 use crate::conn::memory::access::digest_id;
-use crate::node::Stat;
+use crate::model::Stat;
 use crate::wire::raw::{self, RawReply};
 use crate::wire::{Acl, ErrorCode, OpCode, Request, Response};
 

@@ -10,7 +10,7 @@ use futures::task::AtomicWaker;
 use super::cache::Found;
 use super::lock;
 use super::shared::SharedReply;
-use crate::watch::EventKind;
+use crate::model::EventKind;
 
 /// A connection of a client, after its handshake.
 pub(super) struct Peer {

@@ -12,9 +12,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::peer::Peer;
 use super::{Core, cell_port, client, lock};
 use crate::conn::memory::served::Status;
-use crate::path::CellName;
+use crate::model::CellName;
+use crate::serve::four_letter_words::{self as words, Health};
 use crate::serve::socket::{self, Socket};
-use crate::serve::words::{self, Health};
 
 /// The kind of a port.
 #[derive(Clone, Debug)]

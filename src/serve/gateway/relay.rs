@@ -11,8 +11,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 
 use super::cell::{LinkPermit, Upstream};
 use super::link::{Link, MAX_REPLY, next_xid};
-use crate::deadline::Deadline;
-use crate::error::Error;
+use crate::model::{Deadline, Error};
 use crate::wire::raw::{self, RawReply};
 use crate::wire::{OpCode, Request, Response, WatchEvent};
 

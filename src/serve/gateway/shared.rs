@@ -21,10 +21,9 @@ use super::link::{Link, MAX_REPLY, next_xid};
 use super::lock;
 use super::options::Rule;
 use super::peer::{Mail, Peer};
-use crate::deadline::Deadline;
-use crate::watch::EventKind;
+use crate::model::{Deadline, EventKind};
 use crate::wire::raw::{self, RawReply};
-use crate::wire::watches::{Kinds, List};
+use crate::wire::server::watch_table::{Kinds, List};
 use crate::wire::{ErrorCode, Request};
 
 /// How long the link may be idle before it is pinged.

@@ -19,10 +19,8 @@ use super::port::Port;
 use super::record::Record;
 use super::shared::Phase;
 use crate::cells::Cells;
-use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::path::{CellName, ZkPath};
-use crate::serve::words::Health;
+use crate::model::{CellName, Deadline, Error, ZkPath};
+use crate::serve::four_letter_words::Health;
 
 /// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
 const MAX_BUFFERED_CHANGES: usize = 1024;
@@ -288,7 +286,9 @@ impl Warnings {
         recent.retain(|_, until| *until > now);
         if recent.len() < Self::MAX_COUNT && !recent.contains_key(&text) {
             recent.insert(text.clone(), now.plus(Self::INTERVAL));
-            crate::reports::send(Level::WARN, move || warn!(warning = text.as_str(), "gateway"));
+            crate::runtime::reports::send(Level::WARN, move || {
+                warn!(warning = text.as_str(), "gateway")
+            });
         }
     }
 }

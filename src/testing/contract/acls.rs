@@ -6,10 +6,8 @@ use std::sync::Arc;
 
 use super::{Bench, password};
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::ErrorKind::{InvalidAcl, NoAuth, NodeExists};
-use crate::node::{Acl, CreateOptions, Mode, Perms, Version};
-use crate::request::{Multi, Read, ReadReply};
-use crate::watch::EventKind;
+use crate::model::ErrorKind::{InvalidAcl, NoAuth, NodeExists};
+use crate::model::{Acl, CreateOptions, EventKind, Mode, Multi, Perms, Read, ReadReply, Version};
 
 fn with_acl(acl: impl Into<Vec<Acl>>) -> CreateOptions {
     CreateOptions::from(Mode::Persistent).with_acl(acl.into())

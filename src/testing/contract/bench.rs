@@ -7,14 +7,12 @@ use std::time::Duration;
 use futures::FutureExt as _;
 
 use super::{CHECK_INTERVAL, Subject, TIMEOUT};
-use crate::auth::Auth;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Mode, Stat, Version};
-use crate::path::ZkPath;
-use crate::session::Session;
+use crate::model::{
+    Auth, Error, ErrorKind, EventKind, Mode, Session, Stat, TreeEvent, TreeWatch, Version, Watch,
+    ZkPath,
+};
 use crate::testing::cells::fresh_root;
-use crate::watch::{EventKind, TreeEvent, TreeWatch, Watch};
 
 /// The environment of a clause: a connection, a fresh root node, and common assertions.
 ///

@@ -8,11 +8,9 @@ use bytes::Bytes;
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::error::ErrorKind;
-use crate::node::{Acl, CreateOptions, Mode, Version};
-use crate::path::ZkPath;
-use crate::request::{MultiOp, Op, Request};
-use crate::watch::EventKind;
+use crate::model::{
+    Acl, CreateOptions, ErrorKind, EventKind, Mode, MultiOp, Op, Request, Version, ZkPath,
+};
 
 /// The longest time to live that ZooKeeper can store, in milliseconds.
 const LONGEST: u64 = (1 << 40) - 1;

@@ -4,8 +4,7 @@
 
 use super::Bench;
 use crate::conn::ConnExt as _;
-use crate::error::ErrorKind;
-use crate::node::Version;
+use crate::model::{ErrorKind, Version};
 
 pub async fn delete_removes_a_leaf(b: Bench) {
     b.make("/a", "").await;

@@ -4,9 +4,7 @@
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::node::{Mode, Version};
-use crate::request::Multi;
-use crate::watch::EventKind;
+use crate::model::{EventKind, Mode, Multi, Version};
 
 pub async fn an_ephemeral_belongs_to_its_session(b: Bench) {
     let (_, stat) = b.ok(b.conn.create(b.at("/e"), "", Mode::Ephemeral).await);

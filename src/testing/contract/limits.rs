@@ -9,10 +9,9 @@ use futures::FutureExt as _;
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::error::ErrorKind;
-use crate::node::{Acl, Mode, Perms, Version};
-use crate::path::ZkPath;
-use crate::request::{LeaveWatch, MAX_REQUEST, Multi, Op, Request};
+use crate::model::{
+    Acl, ErrorKind, LeaveWatch, MAX_REQUEST, Mode, Multi, Op, Perms, Request, Version, ZkPath,
+};
 
 const MILLION: usize = 1_000_000;
 
@@ -112,7 +111,7 @@ pub async fn long_names_and_deep_paths_work(b: Bench) {
 
 /// Refused without the server, so the error comes at once.
 pub async fn bad_paths_are_refused_before_sending(b: Bench) {
-    let refused = |answer: Option<Result<(), crate::error::Error>>, path: &str| {
+    let refused = |answer: Option<Result<(), crate::model::Error>>, path: &str| {
         let answer = answer.unwrap_or_else(|| panic!("{b}: asked a server about {path:?}"));
         b.refused(answer, ErrorKind::BadPath);
     };

@@ -42,9 +42,8 @@ use std::time::Duration;
 
 pub use self::bench::{Bench, password};
 pub use self::suite::clauses;
-use crate::auth::Auth;
 use crate::conn::{Conn, Pending};
-use crate::path::ZkPath;
+use crate::model::{Auth, ZkPath};
 
 #[doc(hidden)]
 pub mod acls;
@@ -130,9 +129,7 @@ pub fn run(subject: impl Subject, clause: Clause) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Stat;
-    use crate::session::Session;
-    use crate::watch::{TreeWatch, Watch};
+    use crate::model::{Session, Stat, TreeWatch, Watch};
 
     #[test]
     fn futures_and_watches_are_send() {

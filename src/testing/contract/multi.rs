@@ -4,10 +4,7 @@
 
 use super::Bench;
 use crate::conn::ConnExt as _;
-use crate::error::ErrorKind;
-use crate::node::{Acl, CreateOptions, Mode, Version};
-use crate::request::{Multi, MultiReply};
-use crate::watch::EventKind;
+use crate::model::{Acl, CreateOptions, ErrorKind, EventKind, Mode, Multi, MultiReply, Version};
 
 /// Asserts that `steps` fail at `index` with `kind`.
 async fn refused_at(b: &Bench, steps: Multi, index: usize, kind: ErrorKind) {

@@ -4,10 +4,7 @@
 
 use super::Bench;
 use crate::conn::ConnExt as _;
-use crate::error::ErrorKind;
-use crate::node::{Mode, Version};
-use crate::request::Multi;
-use crate::watch::EventKind;
+use crate::model::{ErrorKind, EventKind, Mode, Multi, Version};
 
 /// More than a connection sends at once.
 const MANY: usize = 300;

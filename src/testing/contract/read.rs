@@ -6,8 +6,7 @@ use futures::future::join_all;
 
 use super::Bench;
 use crate::conn::ConnExt as _;
-use crate::error::ErrorKind;
-use crate::node::{Acl, CreateOptions, Mode, Perms};
+use crate::model::{Acl, CreateOptions, ErrorKind, Mode, Perms};
 
 pub async fn get_returns_the_data_of_the_last_set(b: Bench) {
     b.make("/a", "one").await;

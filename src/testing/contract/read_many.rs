@@ -4,9 +4,7 @@
 
 use super::Bench;
 use crate::conn::ConnExt as _;
-use crate::error::ErrorKind;
-use crate::node::{Mode, Version};
-use crate::request::{Read, ReadReply};
+use crate::model::{ErrorKind, Mode, Read, ReadReply, Version};
 
 pub async fn read_many_replies_in_the_order_of_the_reads(b: Bench) {
     b.make("/a", "data").await;

@@ -4,8 +4,7 @@
 
 use super::Bench;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::ErrorKind;
-use crate::node::{Mode, Version};
+use crate::model::{ErrorKind, Mode, Version};
 
 /// The name of a created sequential node.
 async fn next(b: &Bench, conn: &dyn Conn, prefix: &str, mode: Mode) -> String {

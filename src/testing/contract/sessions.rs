@@ -7,12 +7,7 @@ use std::time::Duration;
 use super::Bench;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::deadline::Deadline;
-use crate::error::ErrorKind;
-use crate::lease::Loss;
-use crate::node::{Acl, Mode, Version};
-use crate::request::{Multi, Read};
-use crate::session::SessionState;
+use crate::model::{Acl, Deadline, ErrorKind, Loss, Mode, Multi, Read, SessionState, Version};
 
 pub async fn a_session_describes_itself(b: Bench) {
     let session = b.session().await;

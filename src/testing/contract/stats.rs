@@ -4,7 +4,7 @@
 
 use super::Bench;
 use crate::conn::ConnExt as _;
-use crate::node::{Acl, Mode, Perms, Stat, Version};
+use crate::model::{Acl, Mode, Perms, Stat, Version};
 
 pub async fn a_new_node_starts_all_its_counters(b: Bench) {
     let stat = b.make("/a", "four").await;

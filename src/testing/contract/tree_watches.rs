@@ -4,10 +4,8 @@
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::node::{Acl, Mode, Version};
-use crate::request::Multi;
-use crate::watch::EventKind::{ChildrenChanged, Created, DataChanged, Deleted};
-use crate::watch::{TreeEvent, TreeWatch, Watch};
+use crate::model::EventKind::{ChildrenChanged, Created, DataChanged, Deleted};
+use crate::model::{Acl, Mode, Multi, TreeEvent, TreeWatch, Version, Watch};
 
 pub async fn a_tree_watch_reports_changes_below_its_node(b: Bench) {
     b.make("/p", "").await;

@@ -4,10 +4,7 @@
 
 use super::Bench;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::error::ErrorKind;
-use crate::node::{Acl, Mode, Version};
-use crate::request::Multi;
-use crate::watch::EventKind;
+use crate::model::{Acl, ErrorKind, EventKind, Mode, Multi, Version};
 
 pub async fn get_watch_fires_for_new_data(b: Bench) {
     b.make("/a", "old").await;

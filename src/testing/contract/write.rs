@@ -4,8 +4,7 @@
 
 use super::Bench;
 use crate::conn::ConnExt as _;
-use crate::error::ErrorKind;
-use crate::node::{Acl, Perms, Version};
+use crate::model::{Acl, ErrorKind, Perms, Version};
 
 pub async fn set_needs_a_node(b: Bench) {
     let err = b.refused(b.conn.set(b.at("/none"), "", Version::Any).await, ErrorKind::NoNode);

@@ -11,8 +11,7 @@ use super::record::{Call, Outcome, Requested};
 use super::register::{End, Step};
 use super::report::{Fault, Report, Violation};
 use super::search::{Operation, Order, find_order};
-use crate::error::ErrorKind;
-use crate::path::ZkPath;
+use crate::model::{ErrorKind, ZkPath};
 
 /// The longest search for an order, per node.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -262,7 +261,7 @@ mod tests {
 
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::node::{Mode, Stat, Version};
+    use crate::model::{Mode, Stat, Version};
     use crate::testing::history::History;
 
     /// A history of one node, written by hand.

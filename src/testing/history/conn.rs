@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use super::record::{History, Outcome, Requested};
 use crate::conn::{Conn, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::node::Mode;
-use crate::request::{MultiOp, Op, Reply, Request};
+use crate::model::{Error, ErrorKind, Mode, MultiOp, Op, Reply, Request};
 
 /// A connection that records its calls in a [`History`]. Created by [`History::conn`].
 ///

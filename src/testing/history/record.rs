@@ -13,9 +13,7 @@ use super::check;
 use super::check::leaves_open;
 use super::report::Report;
 use crate::conn::Conn;
-use crate::error::ErrorKind;
-use crate::node::{Stat, Version};
-use crate::path::ZkPath;
+use crate::model::{ErrorKind, Stat, Version, ZkPath};
 
 /// The requests for some nodes, and their replies.
 ///

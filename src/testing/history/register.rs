@@ -2,8 +2,7 @@
 //!
 //! The checker tries orders of the recorded calls. `step` decides whether a call can come next.
 
-use crate::error::ErrorKind;
-use crate::node::Version;
+use crate::model::{ErrorKind, Version};
 
 /// The state of a node: its version and a number that identifies its data. `None` if the node is absent.
 pub(super) type Held = Option<(i32, usize)>;

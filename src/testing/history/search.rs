@@ -132,7 +132,7 @@ impl Timeline {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Version;
+    use crate::model::Version;
     use crate::testing::history::register::End;
 
     fn random_step() -> Step {

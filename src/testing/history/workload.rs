@@ -10,10 +10,7 @@ use futures::future::{join, join_all, try_join_all};
 use super::check::leaves_open;
 use super::{History, HistoryConn};
 use crate::conn::{Conn, ConnExt as _};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Mode, Version};
-use crate::path::ZkPath;
+use crate::model::{Deadline, Error, ErrorKind, Mode, Version, ZkPath};
 use crate::tree;
 
 /// Writes of unknown outcome on one node, at most. More would make the search too slow.

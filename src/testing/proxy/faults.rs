@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::connection::{End, Live};
 use super::log::Log;
-use crate::fault::{FaultCounts, OpKind, Target};
+use crate::model::fault::{FaultCounts, OpKind, Target};
 use crate::wire::Request;
 
 /// A direction of traffic.

@@ -10,7 +10,7 @@ use super::connection::Live;
 use super::faults::{Direction, Shared, kind_of};
 use super::log::{Fate, LogEntry};
 use super::queue::CountedFault;
-use crate::fault::{OpKind, take};
+use crate::model::fault::{OpKind, take};
 use crate::wire::{
     ClientFrame, ConnectRequest, ConnectResponse, Dialogue, ErrorCode, OpCode, Request, Response,
     ServerFrame, frame, xid,

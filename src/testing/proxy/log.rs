@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use super::faults::Direction;
-use crate::fault::OpKind;
+use crate::model::fault::OpKind;
 use crate::wire::{ErrorCode, OpCode};
 
 /// Frames in the log, at most.

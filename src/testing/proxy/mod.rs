@@ -57,11 +57,11 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-pub use crate::fault::{FaultCounts, OpKind, Target};
+pub use crate::model::fault::{FaultCounts, OpKind, Target};
 pub use faults::Direction;
 pub use log::{Fate, LogEntry};
 
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind};
 use faults::Shared;
 
 /// How long [`FaultProxy::until`] waits.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::connection::{End, Live};
 use super::faults::{Direction, Shared};
-use crate::fault::FaultCounts;
+use crate::model::fault::FaultCounts;
 use crate::wire::frame;
 
 /// Queued frames, at most. Then senders must wait.

@@ -35,10 +35,10 @@
 //!
 //! The servers end with the `Ensemble`, or with the process that created it, however that ends.
 
+mod four_letter_words;
 mod links;
 mod process;
 mod run;
-mod words;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -47,9 +47,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-pub use words::{Mode, ServerInfo, ask};
+pub use four_letter_words::{Mode, ServerInfo, ask};
 
-use crate::error::Error;
+use crate::model::Error;
 use links::Links;
 use process::Process;
 use run::Run;

@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Output, Stdio};
 
-use crate::error::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind};
 use crate::testing::cells::fresh_root;
 
 /// The servers of one directory. Dropping it ends them and deletes the directory.

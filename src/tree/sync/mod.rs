@@ -15,10 +15,7 @@ use super::diff::{Aspects, Pair, Source, Subtree, common_scope, pairs};
 use super::openness::{is_more_open, is_open, may_replace, reveals};
 use super::scan::Entry;
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Mode, Perms, Version};
-use crate::path::ZkPath;
-use crate::request::MultiOp;
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Version, ZkPath};
 
 /// How many deletes one pass remembers. If there are more, another pass follows.
 const MAX_DELETES_PER_PASS: usize = if cfg!(test) { 100 } else { 200_000 };
@@ -75,7 +72,7 @@ pub enum Step {
 
 /// Makes `target` equal to `source`, and passes each step to `report`.
 ///
-/// - Data and access lists are exact, and so is [null data](crate::null) if both connections keep it.
+/// - Data and access lists are exact, and so is [null data](crate::model::null) if both connections keep it.
 /// - Sequence counters are raised to those of the source, by creating and deleting a child once for
 ///   each missing number.
 /// - Ephemeral nodes are neither copied nor deleted.

@@ -7,9 +7,7 @@ use futures::future::{join_all, try_join_all};
 use super::{SyncOptions, VERB};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Stat, Version};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, Stat, Version, ZkPath};
 use crate::tree::diff::common_scope;
 use crate::tree::{Scope, Source, Subtree};
 

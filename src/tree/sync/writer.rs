@@ -5,10 +5,10 @@ use std::collections::{HashMap, VecDeque};
 use super::{Step, SyncOptions, VERB};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::error::{Error, ErrorKind};
-use crate::node::{Acl, CreateOptions, Perms, Version};
-use crate::path::ZkPath;
-use crate::request::{MAX_REQUEST, Multi, MultiOp, MultiReply};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Multi, MultiOp, MultiReply, Perms, Version,
+    ZkPath,
+};
 use crate::tree::batch::{Batch, counter_step, to_request};
 use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
 

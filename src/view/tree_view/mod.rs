@@ -19,16 +19,13 @@ use super::filter::Filter;
 use super::nodes::{Nodes, Snapshot, has};
 use super::options::ViewOptions;
 use super::read::{Found, check_size, read_all, read_some};
-use crate::background::{or_pending, sleep};
-use crate::backoff::Backoff;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::Node;
-use crate::path::{IntoPath, ZkPath};
-use crate::session::{Session, SessionState};
-use crate::watch::{TreeEvent, TreeWatch};
+use crate::model::{
+    Deadline, Error, ErrorKind, IntoPath, Node, Session, SessionState, TreeEvent, TreeWatch, ZkPath,
+};
+use crate::runtime::background::{or_pending, sleep};
+use crate::runtime::backoff::Backoff;
 
 /// Delays between attempts to watch a subtree.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));

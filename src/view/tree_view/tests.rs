@@ -2,8 +2,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::conn::{MemoryConn, MemoryQuorum, Pending};
-use crate::node::{Acl, Mode, Perms, Version};
-use crate::request::Op;
+use crate::model::{Acl, Mode, Op, Perms, Version};
 use crate::testing::Intercept;
 use crate::tree;
 use crate::wildcard::Pattern;

@@ -7,9 +7,7 @@ use futures::stream::{self, StreamExt};
 
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::{Conn, ConnExt};
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply};
+use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
 
 /// The result of [`resolve`].
 #[derive(Clone, Debug, Default)]

@@ -2,8 +2,7 @@
 
 use super::*;
 use crate::conn::MemoryConn;
-use crate::node::Mode;
-use crate::request::Op;
+use crate::model::{Mode, Op};
 use crate::spy::{Spy, refuse};
 use crate::tree;
 
@@ -179,7 +178,7 @@ async fn a_failed_listing_of_cells_does_not_affect_other_patterns() {
 #[tokio::test]
 async fn a_node_that_denies_access_affects_only_its_descendants() {
     let conn = tree_of(&["/zk/a/open/1", "/zk/a/secret/2", "/zk/a/tail/3"]).await;
-    use crate::node::{Acl, Perms, Version};
+    use crate::model::{Acl, Perms, Version};
     conn.set_acl("/zk/a/secret", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
     let found = resolve(&conn, ["/zk/a/*/*"]).await.unwrap();
     assert_eq!(found.paths, ["/zk/a/open/1", "/zk/a/tail/3"]);

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 
 use super::{Inner, Link, LinkState};
-use crate::conn::owned_node::CallbackConn;
-use crate::conn::{Pending, outcome};
-use crate::error::ErrorKind;
-use crate::request::Request;
-use crate::session::SessionState;
+use crate::conn::Pending;
+use crate::conn::engine::outcome;
+use crate::conn::engine::owned_node::CallbackConn;
+use crate::model::{ErrorKind, Request, SessionState};
 
 impl Link {
     /// Ends the session, also while the link is broken.

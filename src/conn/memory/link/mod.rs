@@ -23,14 +23,13 @@ use super::events::Events;
 use super::quorum::MemoryQuorum;
 use super::session_params::SessionParams;
 use crate::conn::Pending;
-use crate::conn::job::Job;
-use crate::conn::outcome::max_zxid;
-use crate::conn::owned_node::{Call, unclaimed};
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::fault::{FaultCounts, OpKind, Target, take};
-use crate::request::{MultiOp, Op, Reply, Request, largest_request};
-use crate::session::{Session, SessionState};
+use crate::conn::engine::job::Job;
+use crate::conn::engine::outcome::max_zxid;
+use crate::conn::engine::owned_node::{Call, unclaimed};
+use crate::model::fault::{FaultCounts, OpKind, Target, take};
+use crate::model::{
+    Deadline, Error, ErrorKind, MultiOp, Op, Reply, Request, Session, SessionState, largest_request,
+};
 
 /// The error detail of a call that was still waiting for the link at its deadline.
 const LOST_UNTIL_DEADLINE: &str = "the connection was lost until the deadline";

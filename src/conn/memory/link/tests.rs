@@ -7,13 +7,10 @@ use futures::FutureExt as _;
 use crate::conn::options::SessionOptions;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn as _, ConnExt as _, MemoryConn, MemoryQuorum};
-use crate::error::ErrorKind;
-use crate::lease::Loss;
-use crate::node::{Mode, Version};
-use crate::path::ZkPath;
-use crate::request::{LeaveWatch, Op, Request};
-use crate::session::SessionState;
-use crate::watch::{Event, EventKind, TreeEvent};
+use crate::model::{
+    ErrorKind, Event, EventKind, LeaveWatch, Loss, Mode, Op, Request, SessionState, TreeEvent,
+    Version, ZkPath,
+};
 
 const ANY: Version = Version::Any;
 const PERSISTENT: Mode = Mode::Persistent;

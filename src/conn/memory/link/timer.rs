@@ -6,10 +6,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::{Inner, LOST_UNTIL_DEADLINE, Link, LinkState};
-use crate::background::SESSION_IO;
 use crate::conn::memory::events::Events;
-use crate::deadline::Deadline;
-use crate::error::ErrorKind;
+use crate::model::{Deadline, ErrorKind};
+use crate::runtime::background::SESSION_IO;
 
 /// The longest time between two checks. Timers stop while the machine is suspended; the clock of
 /// deadlines does not.

@@ -14,11 +14,9 @@ use super::super::state::State;
 use super::super::transaction::Transaction;
 use super::super::tree::Record;
 use super::{Attached, sasl};
-use crate::error::{Error, ErrorKind};
-use crate::node::{self, Mode, Perms, Stat, Version};
-use crate::path::ZkPath;
-use crate::wire::outbox::{End, Outbox};
-use crate::wire::watches::{Kinds, WatchLists};
+use crate::model::{Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath, node};
+use crate::wire::server::outbox::{End, Outbox};
+use crate::wire::server::watch_table::{Kinds, WatchLists};
 use crate::wire::{
     Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
     WatchEvent, raw, xid,

@@ -20,12 +20,9 @@ use super::quorum::MemoryQuorum;
 use super::state::State;
 use super::transaction::Change;
 use super::tree::Tree;
-use crate::auth::Secret;
-use crate::error::Error;
-use crate::node::Perms;
-use crate::path::ZkPath;
-use crate::wire::outbox::{End, Outbox};
-use crate::wire::watches::Watches;
+use crate::model::{Error, Perms, Secret, ZkPath};
+use crate::wire::server::outbox::{End, Outbox};
+use crate::wire::server::watch_table::Watches;
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, WatchEvent};
 
 /// The sessions and watches of all network clients, and the settings of the server.
@@ -120,7 +117,7 @@ impl Default for Served {
     fn default() -> Self {
         // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is the
         // server id.
-        let millis = i64::try_from(crate::deadline::wall_clock().as_millis()).unwrap_or_default();
+        let millis = i64::try_from(crate::model::wall_clock().as_millis()).unwrap_or_default();
         let last_session = (1 << 56) | (((millis << 24).cast_unsigned() >> 8).cast_signed());
         Served {
             clients: HashMap::new(),

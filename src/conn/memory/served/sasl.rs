@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::auth::Secret;
+use crate::model::Secret;
 
 const REALM: &str = "zk-sasl-md5";
 

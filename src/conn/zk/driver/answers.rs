@@ -1,13 +1,10 @@
 //! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
 
 use super::{Driver, Signal};
-use crate::conn::outcome;
+use crate::conn::engine::outcome;
 use crate::conn::zk::exec::Answer;
 use crate::conn::zk::queue::Job;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Stat, Version};
-use crate::request::{MultiOp, Op, ReadReply, Reply};
+use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
 
 /// How often a read is repeated at most if it races with the recursive watch on its path.
 const MAX_REREADS: u32 = 3;

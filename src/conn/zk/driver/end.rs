@@ -11,10 +11,8 @@ use super::leases::Leases;
 use super::life::{Link, LiveSession};
 use crate::conn::zk::queue::Job;
 use crate::conn::{CLOSE_TIMEOUT, Responder};
-use crate::deadline::Deadline;
-use crate::error::ErrorKind;
-use crate::reports;
-use crate::session::SessionState;
+use crate::model::{Deadline, ErrorKind, SessionState};
+use crate::runtime::reports;
 
 /// The least time that a server gets to confirm the end of the session.
 const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_millis(100);

@@ -8,9 +8,7 @@ use std::collections::HashSet;
 
 use super::Driver;
 use crate::conn::zk::queue::Job;
-use crate::error::ErrorKind;
-use crate::path::ZkPath;
-use crate::request::{MultiOp, MultiReply, Op, Reply, Request, largest_request};
+use crate::model::{ErrorKind, MultiOp, MultiReply, Op, Reply, Request, ZkPath, largest_request};
 
 /// The bytes before each path in the transaction.
 const LENGTH_PREFIX: usize = 4;

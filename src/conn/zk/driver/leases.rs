@@ -18,14 +18,10 @@ use crate::conn::Pending;
 use crate::conn::zk::exec::Answer;
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::report::Report;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::lease::{Lease, LeaseSender, Loss};
-use crate::node::Version;
-use crate::path::ZkPath;
-use crate::request::{LeaseFrom, LeaveWatch, MultiOp, Op, Reply, Request};
-use crate::session::Session;
-use crate::watch::EventKind;
+use crate::model::{
+    Deadline, Error, ErrorKind, EventKind, Lease, LeaseFrom, LeaseSender, LeaveWatch, Loss,
+    MultiOp, Op, Reply, Request, Session, Version, ZkPath,
+};
 
 /// How often leases are renewed within one session timeout.
 const RENEWALS_PER_TIMEOUT: u32 = 12;

@@ -16,10 +16,7 @@ use super::{Driver, Signal, callback};
 use crate::conn::zk::dial::{DialError, Dialled, Wanted, dial, version};
 use crate::conn::zk::survey::{Avoided, Candidate};
 use crate::conn::zk::transport::Transport;
-use crate::deadline::Deadline;
-use crate::error::ErrorKind;
-use crate::hosts::Hosts;
-use crate::session::{Session, SessionSender, SessionState};
+use crate::model::{Deadline, ErrorKind, Hosts, Session, SessionSender, SessionState};
 
 /// The delay between dials is this, doubled for each failure in a row, with jitter.
 const BASE_DIAL_DELAY: Duration = Duration::from_millis(50);

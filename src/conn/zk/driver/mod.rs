@@ -44,14 +44,11 @@ use super::queue::{Command, Job, Waiting};
 use super::report::Report;
 use super::transport::Transport;
 use super::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId, Watches};
-use crate::conn::meters::Meters;
+use crate::conn::engine::meters::Meters;
 use crate::conn::options::SessionOptions;
-use crate::deadline::Deadline;
-use crate::error::{Error, ErrorKind};
-use crate::hosts::Hosts;
-use crate::path::ZkPath;
-use crate::request::{LeaveWatch, Op, Reply, Request};
-use crate::session::Session;
+use crate::model::{
+    Deadline, Error, ErrorKind, Hosts, LeaveWatch, Op, Reply, Request, Session, ZkPath,
+};
 
 /// The limit for requests that were sent and not answered yet.
 const MAX_IN_FLIGHT: usize = 256;

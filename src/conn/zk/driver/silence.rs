@@ -19,7 +19,7 @@ use super::life::Link;
 use super::{Driver, callback};
 use crate::conn::zk::dial::{Diagnosis, diagnose};
 use crate::conn::zk::traffic::Mark;
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 
 /// The time between two checks while requests are pending.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,14 +9,13 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use super::life::Link;
 use super::{Driver, callback};
 use crate::conn::Pending;
-use crate::conn::outcome::{self, Outcome};
-use crate::conn::owned_node::CallbackConn;
+use crate::conn::engine::outcome::{self, Outcome};
+use crate::conn::engine::owned_node::CallbackConn;
 use crate::conn::zk::exec::{self, commit};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::translate;
 use crate::conn::zk::transport::Transport;
-use crate::error::{Error, ErrorKind};
-use crate::request::Request;
+use crate::model::{Error, ErrorKind, Request};
 
 const UNKNOWN: &str = "unknown";
 

@@ -13,11 +13,10 @@ use crate::conn::zk::exec::{Answer, Watcher};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::translate;
 use crate::conn::zk::watches::{OneShotId, PendingEvent};
-use crate::error::{Error, ErrorKind};
-use crate::lease::Loss;
-use crate::path::ZkPath;
-use crate::request::{LeaveWatch, Op, Reply};
-use crate::watch::{Event, EventKind, TreeSender, TreeWatch, Watch, WatchKind};
+use crate::model::{
+    Error, ErrorKind, Event, EventKind, LeaveWatch, Loss, Op, Reply, TreeSender, TreeWatch, Watch,
+    WatchKind, ZkPath,
+};
 
 /// The consumer of the events of a tree watch.
 pub(super) enum Follower {

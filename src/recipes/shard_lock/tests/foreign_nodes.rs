@@ -1,14 +1,14 @@
 //! Nodes that other clients, copies of a tree and operators left at the path.
 
 use super::*;
-use crate::request::Op;
+use crate::model::Op;
 
 #[tokio::test]
 async fn data_and_access_list_of_the_path_stay() {
     let quorum = MemoryQuorum::new();
     let (conn, lock) = worker(&quorum);
     let acl = vec![Acl::world(Perms::ALL), Acl::digest(Perms::READ, "a", "b")];
-    let options = crate::node::CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
+    let options = crate::model::CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
     conn.create(BASE, "for us", &options).await.unwrap();
     for foreign in ["group-x", "group-7", "readme", "lock-0000000000"] {
         conn.create(format!("{BASE}/{foreign}"), "", Mode::Persistent).await.unwrap();
@@ -244,7 +244,7 @@ fn second_of(quorum: &MemoryQuorum) -> ShardLock {
 
 #[tokio::test]
 async fn a_denied_worker_gets_the_path_and_leaves_no_node() {
-    use crate::node::CreateOptions;
+    use crate::model::CreateOptions;
     for (perms, op) in [
         (Perms::READ | Perms::WRITE | Perms::DELETE | Perms::ADMIN, "create in the path"),
         (Perms::CREATE | Perms::WRITE | Perms::DELETE | Perms::ADMIN, "list the path"),

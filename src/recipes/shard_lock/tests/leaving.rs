@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::conn::Pending;
-use crate::request::Op;
+use crate::model::Op;
 
 #[tokio::test]
 async fn lost_replies_cause_no_second_ack() {
-    use crate::fault::OpKind;
+    use crate::model::fault::OpKind;
     for lost in [true, false] {
         let quorum = MemoryQuorum::new();
         let (conn, lock) = worker(&quorum);
@@ -318,7 +318,7 @@ async fn the_last_member_deletes_the_group_on_every_exit() {
     // A lost connection does not prevent that.
     let shard = lock.acquire().await.unwrap();
     let group = shard.node().parent().unwrap();
-    conn.drop_request(crate::fault::OpKind::Multi);
+    conn.drop_request(crate::model::fault::OpKind::Multi);
     shard.release().await;
     until(async || conn.fault_counts().dropped == 1 && names(&conn, BASE).await.is_empty()).await;
     assert!(conn.exists(group).await.unwrap().is_none());

@@ -3,7 +3,7 @@
 use super::*;
 use crate::conn::Pending;
 use crate::conn::options::SessionOptions;
-use crate::request::{LeaveWatch, Op};
+use crate::model::{LeaveWatch, Op};
 
 /// A connection whose session has no room for another watch.
 fn full(conn: MemoryConn) -> Arc<Intercept<MemoryConn>> {

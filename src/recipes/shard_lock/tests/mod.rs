@@ -18,11 +18,8 @@ use futures::future::{join_all, try_join_all};
 use super::*;
 use crate::conn::bound::BoundConn;
 use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
-use crate::error::ErrorKind;
-use crate::lease::Loss;
-use crate::node::{Mode, Perms, Version};
-use crate::recipes::guard::Released;
-use crate::request::Multi;
+use crate::model::{ErrorKind, Loss, Mode, Multi, Perms, Version};
+use crate::recipes::common::guard::Released;
 use crate::spy::Spy;
 use crate::testing::Intercept;
 
@@ -63,7 +60,7 @@ async fn together(locks: impl IntoIterator<Item = &ShardLock>) -> Vec<ShardGuard
 async fn for_a_while<T>(future: impl Future<Output = T>) -> Option<T> {
     let sleeps = async {
         for _ in 0..20 {
-            crate::background::sleep(WAIT / 4).await;
+            crate::runtime::background::sleep(WAIT / 4).await;
         }
     };
     tokio::select! { biased; done = future => Some(done), () = sleeps => None }

@@ -1,8 +1,8 @@
 //! Races: another worker acts between a read and the write that depends on it.
 
 use super::*;
-use crate::fault::OpKind;
-use crate::request::{MultiOp, Op};
+use crate::model::fault::OpKind;
+use crate::model::{MultiOp, Op};
 
 /// Whether a transaction publishes the list of a group.
 fn publishes(ops: &[MultiOp]) -> bool {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::conn::Pending;
-use crate::request::{MultiOp, Op};
+use crate::model::{MultiOp, Op};
 
 /// A connection that applies the first transaction with a worker's node, and answers it with an error.
 /// Also returns how many such transactions are left.

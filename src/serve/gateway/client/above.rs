@@ -7,10 +7,9 @@ use bytes::Bytes;
 use super::route::WatchChange;
 use super::{Client, Stop};
 use crate::cells::Cells;
-use crate::node::{Acl, Perms, Stat};
+use crate::model::{Acl, EventKind, Perms, Stat};
 use crate::serve::gateway::paths::CONFIG;
-use crate::watch::EventKind;
-use crate::wire::watches::{Kinds, List};
+use crate::wire::server::watch_table::{Kinds, List};
 use crate::wire::{
     ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, WatchEvent, raw,
 };

@@ -7,7 +7,7 @@ use super::route::Purpose;
 use super::{Client, Stop};
 use crate::serve::gateway::link::MAX_REPLY;
 use crate::serve::gateway::record::Position;
-use crate::wire::watches::{List, WatchLists};
+use crate::wire::server::watch_table::{List, WatchLists};
 use crate::wire::{
     ClientInfo, ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, raw,
 };

@@ -9,13 +9,13 @@ use bytes::{BufMut as _, Bytes};
 
 use super::route::{Purpose, WatchChange};
 use super::{Client, Stop};
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 use crate::serve::gateway::cache::{Found, Part, Reader, Wanted};
 use crate::serve::gateway::options::Rule;
 use crate::serve::gateway::record::Position;
 use crate::serve::gateway::relay::is_transaction;
 use crate::serve::gateway::shared::{Outcome, SharedReply};
-use crate::wire::watches::{Kinds, List, WatchLists};
+use crate::wire::server::watch_table::{Kinds, List, WatchLists};
 use crate::wire::{ErrorCode, OpCode, Request, Response, raw};
 
 /// A longer request moves its client to a dedicated session, so that it does not delay other clients.

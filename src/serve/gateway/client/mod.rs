@@ -30,11 +30,10 @@ use super::peer::{Mail, Peer};
 use super::record::{Password, Position};
 use super::relay::{Incoming, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
 use super::{Core, lock};
-use crate::deadline::Deadline;
-use crate::path::CellName;
+use crate::model::{CellName, Deadline};
+use crate::serve::four_letter_words::Health;
 use crate::serve::socket::Socket;
-use crate::serve::words::Health;
-use crate::wire::watches::Watches;
+use crate::wire::server::watch_table::Watches;
 use crate::wire::{
     ConnectRequest, ConnectResponse, ErrorCode, Hidden, OpCode, Request, Response, WatchEvent, raw,
     xid,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::{Client, Stop};
-use crate::deadline::Deadline;
+use crate::model::Deadline;
 use crate::serve::gateway::cell::{Subscription, Upstream};
 use crate::serve::gateway::paths::{Mount, Translation};
 use crate::serve::gateway::record::Record;
 use crate::serve::gateway::relay::Relay;
 use crate::wire::raw::{self, RawReply};
-use crate::wire::watches::{Kinds, WatchLists, Watches};
+use crate::wire::server::watch_table::{Kinds, WatchLists, Watches};
 use crate::wire::{ErrorCode, OpCode, Request, WatchEvent};
 
 /// How one client reaches one cell.

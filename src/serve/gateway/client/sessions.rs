@@ -14,8 +14,7 @@ use tracing::{Level, info};
 use super::dispatch::Need;
 use super::route::{Purpose, Session};
 use super::{Client, Stop};
-use crate::deadline::Deadline;
-use crate::node::{Acl, Perms};
+use crate::model::{Acl, Deadline, Perms};
 use crate::serve::gateway::cell::{LinkPermit, Unavailable, Upstream};
 use crate::serve::gateway::link::{Link, handshake};
 use crate::serve::gateway::options::Rule;
@@ -24,7 +23,7 @@ use crate::serve::gateway::record::{Password, Position, Record, Tag};
 use crate::serve::gateway::relay::Relay;
 use crate::serve::gateway::shared::Phase;
 use crate::wire::raw::RawReply;
-use crate::wire::watches::Watches;
+use crate::wire::server::watch_table::Watches;
 use crate::wire::{ErrorCode, OpCode, Request, Response};
 
 /// The pause between two attempts to open a session.
@@ -181,7 +180,7 @@ impl Client {
         route.set_watches(spelled.collect(), zxid, now);
         // The audit log of a cell has only the gateway's address and this id.
         let (client, session) = (self.peer.address, granted.session_id);
-        crate::reports::send(Level::INFO, move || {
+        crate::runtime::reports::send(Level::INFO, move || {
             info!(cell = upstream.name(), session = %format_args!("{session:#x}"), %client, "dedicated session");
         });
         Ok(())

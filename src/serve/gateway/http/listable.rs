@@ -6,9 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::error::ErrorKind;
-use crate::path::ZkPath;
-use crate::request::Read;
+use crate::model::{ErrorKind, Read, ZkPath};
 
 /// The ancestors that could not be listed, each with the reason.
 pub(super) struct Unlistable(BTreeMap<ZkPath, ErrorKind>);

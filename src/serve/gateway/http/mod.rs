@@ -35,13 +35,11 @@ use super::port::{self, Port};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
-use crate::error::{Error, ErrorKind};
-use crate::item::Item;
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply};
+use crate::inspect::item::Item;
+use crate::inspect::who::{Found, Report, shards_item};
+use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
 use crate::serve::allowed_hosts::{self, AllowedHosts};
-use crate::serve::words::Health;
-use crate::who::{Found, Report, shards_item};
+use crate::serve::four_letter_words::Health;
 
 /// The maximum number of paths in one request, of children listed with their stats, and of nodes that
 /// `/v1/who` searches.

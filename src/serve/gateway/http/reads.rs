@@ -12,10 +12,7 @@ use serde_json::{Value, json};
 use super::data;
 use crate::cells::Cells;
 use crate::conn::cached::{CachedConn, CachedReply};
-use crate::error::Error;
-use crate::node::Node;
-use crate::path::ZkPath;
-use crate::request::{Read, ReadReply};
+use crate::model::{Error, Node, Read, ReadReply, ZkPath};
 
 /// The maximum size of a reply to `POST /v1/get`.
 pub(super) const MAX_REPLY_BYTES: usize = 16 << 20;

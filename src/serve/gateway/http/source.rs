@@ -8,12 +8,10 @@ use tokio::sync::broadcast;
 
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::{CacheOptions, CachedConn, Notification};
-use crate::conn::dialer::{self, CellConnection, Dialer};
 use crate::conn::global::Replicate;
 use crate::conn::meta::MetaConn;
-use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::path::ZkPath;
+use crate::conn::meta::dialer::{self, CellConnection, Dialer};
+use crate::model::{Deadline, Error, ZkPath};
 use crate::serve::gateway::{Core, lock};
 
 /// How long the connection stays open after the last request.

@@ -23,8 +23,7 @@ use super::listable::Unlistable;
 use super::{AppState, MAX_PATHS, REACHABILITY_TIMEOUT, Reply, data, error_reply};
 use crate::cells::Cells;
 use crate::conn::Conn;
-use crate::error::{Error, ErrorKind};
-use crate::path::ZkPath;
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::view::{self, Change, ViewOptions};
 use crate::wildcard;
 

@@ -9,8 +9,7 @@ use serde_json::{Value, json};
 use super::{AppState, Reply, error_reply};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
-use crate::error::{Error, ErrorKind};
-use crate::node::{Mode, Version};
+use crate::model::{Error, ErrorKind, Mode, Version};
 
 /// The query parameters that say which `Stat` the node must have.
 #[derive(Deserialize)]

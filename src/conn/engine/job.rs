@@ -1,0 +1,111 @@
+//! `Job`: a request in progress inside `ZkConn` or `MemoryConn`, with the channel for its reply.
+//!
+//! A job outlives a broken connection, so that its request can be resolved or sent again.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::meters::Meters;
+use super::outcome::{self, Outcome};
+use super::owned_node::{Call, unclaimed};
+use crate::conn::{Pending, Responder};
+use crate::model::{Error, ErrorKind, Reply, Request};
+
+/// A request in progress. `S` is extra state that is specific to the kind of connection.
+pub(crate) struct Job<S = ()> {
+    pub(crate) request: Arc<Request>,
+    pub(crate) state: S,
+    /// The highest zxid that the connection had seen when the request was sent.
+    pub(crate) zxid_before: i64,
+    /// The meters that count the reply, and the time of the call.
+    pub(crate) meter: Option<(Arc<Meters>, Instant)>,
+    /// `None` after the reply. A call that timed out is answered before the server does.
+    responder: Option<Responder<Reply>>,
+    /// Sends the deletes if the reply is not claimed. `None` unless the request deletes abandoned nodes.
+    abandon: Option<Call>,
+    /// Whether an earlier attempt may have been applied, and undone by another client.
+    may_be_applied: bool,
+}
+
+impl<S: Default> Job<S> {
+    /// A call and its future reply.
+    pub(crate) fn new(request: Request, abandon: Option<Call>) -> (Self, Pending<Reply>) {
+        let request = Arc::new(request);
+        let for_error = request.clone();
+        let (responder, pending) = Pending::channel(move || for_error.error(ErrorKind::Closed));
+        let job = Job {
+            request,
+            state: S::default(),
+            zxid_before: 0,
+            meter: None,
+            responder: Some(responder),
+            abandon,
+            may_be_applied: false,
+        };
+        (job, pending)
+    }
+}
+
+impl<S> Job<S> {
+    /// Sends the reply to the caller. Only the first one counts.
+    pub(crate) fn answer(&mut self, answer: Result<Reply, Error>) {
+        let answer = unclaimed(answer, &self.request, self.abandon.as_ref());
+        if let Some(responder) = self.responder.take() {
+            let answer = if self.may_be_applied {
+                outcome::after_retry(&self.request, answer)
+            } else {
+                answer
+            };
+            if let Some((meters, called)) = &self.meter {
+                meters.answered(self.request.op.name(), called.elapsed(), &answer);
+            }
+            responder.send(answer);
+        }
+    }
+
+    pub(crate) fn fail(&mut self, kind: ErrorKind, detail: impl Into<String>) {
+        let err = self.request.error(kind).with_detail(detail);
+        self.answer(Err(err));
+    }
+
+    /// Refuses the call, because the connection is closed.
+    pub(crate) fn refuse(&mut self) {
+        let err = self.request.error(ErrorKind::Closed);
+        self.answer(Err(err));
+    }
+
+    /// Fails a sent call whose deadline has passed.
+    pub(crate) fn unanswered(&mut self, detail: impl Into<String>) {
+        let is_write = self.request.op.is_write();
+        let kind = if is_write { ErrorKind::OutcomeUnknown } else { ErrorKind::Timeout };
+        self.fail(kind, detail);
+    }
+
+    /// Answers a write whose reply was lost. Returns the job instead if the write must be sent again.
+    pub(crate) fn resolved(mut self, outcome: Result<Outcome, Error>) -> Option<Self> {
+        let broke = "the connection broke";
+        match outcome {
+            Ok(Outcome::Applied(reply)) => self.answer(Ok(reply)),
+            Ok(Outcome::NotApplied) => return Some(self),
+            Ok(Outcome::Absent) => {
+                self.may_be_applied = true;
+                return Some(self);
+            }
+            Ok(Outcome::Unknown(seen)) => {
+                self.fail(ErrorKind::OutcomeUnknown, format!("{broke}; {seen}"));
+            }
+            Err(_) => self.fail(ErrorKind::OutcomeUnknown, broke),
+        }
+        None
+    }
+
+    /// Whether no caller waits for the reply: it was dropped, or the call was answered already.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.responder.as_ref().is_none_or(Responder::is_withdrawn)
+    }
+
+    /// Whether the outcome is needed: by the caller, or to delete abandoned nodes.
+    pub(crate) fn is_needed(&self) -> bool {
+        !self.is_withdrawn() || self.abandon.is_some()
+    }
+}

@@ -1,0 +1,142 @@
+//! Metrics of a connection, through the `metrics` facade.
+//!
+//! The only labels are `cell` and `op`, so their number is bounded. The crate page lists the names.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use metrics::{Counter, Gauge, Histogram, Unit};
+
+use crate::model::{Error, ErrorKind};
+
+/// The meters of one connection.
+pub(crate) struct Meters {
+    cell: String,
+    pub(crate) connected: Gauge,
+    pub(crate) disconnected: Gauge,
+    pub(crate) opened: Counter,
+    pub(crate) watches: WatchGauge,
+    /// Keyed by operation, created with the first reply.
+    by_op: Mutex<BTreeMap<&'static str, OpMeters>>,
+}
+
+/// The meters of one kind of operation.
+#[derive(Clone)]
+struct OpMeters {
+    ok: Counter,
+    refused: Counter,
+    not_sent: Counter,
+    unknown: Counter,
+    seconds: Histogram,
+    retries: Counter,
+}
+
+impl Meters {
+    pub(crate) fn new(cell: &str) -> Self {
+        describe();
+        let gauge = |name: &'static str| metrics::gauge!(name, "cell" => cell.to_string());
+        Meters {
+            cell: cell.to_string(),
+            connected: gauge("zkcells_sessions_connected"),
+            disconnected: gauge("zkcells_sessions_disconnected"),
+            opened: metrics::counter!("zkcells_sessions_opened_total", "cell" => cell.to_string()),
+            watches: WatchGauge(gauge("zkcells_watches")),
+            by_op: Mutex::default(),
+        }
+    }
+
+    /// Counts a reply that came `took` after the call.
+    pub(crate) fn answered<T>(&self, op: &'static str, took: Duration, answer: &Result<T, Error>) {
+        self.update_op(op, |meters| {
+            let outcome = match answer {
+                Ok(_) => &meters.ok,
+                Err(err) => match err.kind() {
+                    ErrorKind::NotSent
+                    | ErrorKind::AuthFailed
+                    | ErrorKind::Closed
+                    | ErrorKind::TooManyWatches => return meters.not_sent.increment(1),
+                    ErrorKind::Timeout
+                    | ErrorKind::ConnectionLoss
+                    | ErrorKind::SessionExpired
+                    | ErrorKind::OutcomeUnknown => return meters.unknown.increment(1),
+                    _ => &meters.refused,
+                },
+            };
+            outcome.increment(1);
+            meters.seconds.record(took);
+        });
+    }
+
+    /// Counts a retry.
+    pub(crate) fn retried(&self, op: &'static str) {
+        self.update_op(op, |meters| meters.retries.increment(1));
+    }
+
+    fn update_op(&self, op: &'static str, update: impl FnOnce(&OpMeters)) {
+        // Mostly called on one thread, so the lock is rarely contended.
+        let mut by_op = self.by_op.lock().unwrap_or_else(PoisonError::into_inner);
+        update(by_op.entry(op).or_insert_with(|| OpMeters::new(&self.cell, op)));
+    }
+}
+
+impl OpMeters {
+    fn new(cell: &str, op: &'static str) -> Self {
+        let counter =
+            |name: &'static str| metrics::counter!(name, "cell" => cell.to_string(), "op" => op);
+        OpMeters {
+            ok: counter("zkcells_operations_ok_total"),
+            refused: counter("zkcells_operations_refused_total"),
+            not_sent: counter("zkcells_operations_not_sent_total"),
+            unknown: counter("zkcells_operations_unknown_total"),
+            seconds: metrics::histogram!(
+                "zkcells_operation_seconds", "cell" => cell.to_string(), "op" => op
+            ),
+            retries: counter("zkcells_retries_total"),
+        }
+    }
+}
+
+/// The gauge of active watches.
+#[derive(Clone)]
+pub(crate) struct WatchGauge(Gauge);
+
+/// Counts one active watch until it is dropped.
+pub(crate) struct ActiveWatch(Gauge);
+
+impl WatchGauge {
+    pub(crate) fn track(&self) -> ActiveWatch {
+        self.0.increment(1.0);
+        ActiveWatch(self.0.clone())
+    }
+}
+
+impl Default for WatchGauge {
+    fn default() -> Self {
+        WatchGauge(Gauge::noop())
+    }
+}
+
+impl Drop for ActiveWatch {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
+fn describe() {
+    use metrics::{describe_counter as counter, describe_gauge as gauge};
+    gauge!("zkcells_sessions_connected", "sessions that a server answers");
+    gauge!("zkcells_sessions_disconnected", "sessions that no server answers at present");
+    counter!("zkcells_sessions_opened_total", "sessions opened");
+    gauge!("zkcells_watches", "active watches");
+    counter!("zkcells_operations_ok_total", "operations that succeeded");
+    counter!("zkcells_operations_refused_total", "operations that a server refused");
+    counter!("zkcells_operations_not_sent_total", "operations that no server received");
+    counter!("zkcells_operations_unknown_total", "operations whose reply was lost or late");
+    counter!("zkcells_retries_total", "operations sent again");
+    metrics::describe_histogram!(
+        "zkcells_operation_seconds",
+        Unit::Seconds,
+        "from the call to the server's reply, queueing and dials included"
+    );
+}

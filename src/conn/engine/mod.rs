@@ -1,0 +1,6 @@
+//! What `ZkConn` and `MemoryConn` share: requests in progress, lost replies, cleanup and metrics.
+
+pub(crate) mod job;
+pub(crate) mod meters;
+pub(crate) mod outcome;
+pub(crate) mod owned_node;

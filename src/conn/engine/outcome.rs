@@ -1,0 +1,383 @@
+//! Finds out whether a write was applied after its reply was lost.
+//!
+//! `ZkConn` and `MemoryConn` call `resolve` after a reconnect. It reads the affected nodes and returns an
+//! `Outcome`.
+//!
+//! The check runs after the quorum has committed something newer. So nothing that an earlier connection of
+//! the session sent can still be applied. ZooKeeper has one exception, which `ZkConn` avoids when it chooses a
+//! server (see `Avoided`).
+//!
+//! The proofs compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
+//! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
+
+use bytes::Bytes;
+
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{
+    CreateOptions, Error, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Stat, Version, ZkPath,
+};
+
+/// The outcome of a write, or of one operation.
+#[derive(Debug)]
+pub(crate) enum Outcome<T = Reply> {
+    /// It was applied; this is its result.
+    Applied(T),
+    /// It was not applied, so it can be sent again.
+    NotApplied,
+    /// Its node does not exist now, but may have existed.
+    ///
+    /// It can be sent again. If that fails, the first attempt may still have been applied.
+    Absent,
+    /// The servers cannot tell. The text says what they show.
+    Unknown(String),
+}
+
+impl Outcome {
+    /// The highest zxid in the reply of an applied write; otherwise 0.
+    pub(crate) fn max_zxid(&self) -> i64 {
+        if let Outcome::Applied(reply) = self { max_zxid(reply) } else { 0 }
+    }
+}
+
+/// The outcome of one operation. If it created a node, with its path and stat.
+type Step = Outcome<(ZkPath, Stat)>;
+
+/// Finds out whether `request` was applied, by reading through `conn`.
+///
+/// `zxid_before` is the highest zxid that was seen when the request was sent.
+///
+/// # Errors
+///
+/// Those of `conn`, except missing nodes.
+pub(crate) async fn resolve(
+    conn: &dyn Conn,
+    request: &Request,
+    zxid_before: i64,
+) -> Result<Outcome, Error> {
+    let is_single_write = match &request.op {
+        // Checks and the retryable prefix can be repeated, so they do not count.
+        Op::Multi(ops) => {
+            let asked = ops.iter().skip(request.retryable_prefix);
+            asked.filter(|op| !matches!(op, MultiOp::Check { .. })).count() == 1
+        }
+        _ => true,
+    };
+    let resolver =
+        Resolver { conn, zxid_before, is_single_write, retryable_prefix: request.retryable_prefix };
+    let path = &request.path;
+    let step = match &request.op {
+        Op::Create { data, options } => resolver.create(path, data, options).await?,
+        Op::Set { data, version } => resolver.set(path, data, *version).await?,
+        Op::Delete { .. } => resolver.delete(path).await?,
+        Op::SetAcl { version, .. } => resolver.set_acl(path, *version).await?,
+        Op::Multi(ops) => return resolver.multi(ops).await,
+        op => Step::Unknown(format!("the outcome of {} cannot be checked", op.name())),
+    };
+    Ok(match step {
+        Step::Applied((path, stat)) => Outcome::Applied(Reply::Created(path, stat)),
+        Step::NotApplied => Outcome::NotApplied,
+        Step::Absent => Outcome::Absent,
+        Step::Unknown(seen) => Outcome::Unknown(seen),
+    })
+}
+
+/// The context for resolving one write: the connection to read from, and the last zxid before the write.
+struct Resolver<'a> {
+    conn: &'a dyn Conn,
+    zxid_before: i64,
+    /// Whether the write has one operation only, so that repeating it cannot repeat another one.
+    is_single_write: bool,
+    /// How many operations at the start may be applied twice.
+    retryable_prefix: usize,
+}
+
+impl Resolver<'_> {
+    /// Data and stat of a node, if it exists and may be read.
+    async fn data(&self, path: &ZkPath) -> Result<Option<(Bytes, Stat)>, Error> {
+        match self.conn.get(path).await {
+            Ok(node) => Ok(Some((node.data, node.stat))),
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Ok(None),
+            Err(err) => Err(err),
+        }
+    }
+
+    /// Whether the parent of `path` has neither got nor lost a child since the write was sent.
+    async fn is_directory_unchanged(&self, path: &ZkPath) -> Result<bool, Error> {
+        Ok(self
+            .conn
+            .exists(directory(path))
+            .await?
+            .is_some_and(|stat| stat.pzxid <= self.zxid_before))
+    }
+
+    async fn create(
+        &self,
+        path: &ZkPath,
+        data: &[u8],
+        options: &CreateOptions,
+    ) -> Result<Step, Error> {
+        if self.is_directory_unchanged(path).await? {
+            return Ok(Step::NotApplied);
+        }
+        if options.mode.is_sequential() {
+            return self.create_sequential(path, data, options).await;
+        }
+        let Some(stat) = self.conn.exists(path).await? else {
+            return Ok(match &options.id {
+                // The node may have been created and deleted since. Sending again is still what the caller
+                // wants.
+                Some(_) if self.is_single_write => Step::Absent,
+                _ => Step::Unknown("there is no node now".into()),
+            });
+        };
+        if stat.czxid <= self.zxid_before {
+            return Ok(Step::NotApplied);
+        }
+        if options.id.as_ref().is_some_and(|id| path.name().contains(&**id)) {
+            return Ok(Step::Applied((path.clone(), at_creation(&stat, data))));
+        }
+        let Some((found, stat)) = self.data(path).await? else {
+            return Ok(Step::Unknown("the node cannot be read".into()));
+        };
+        Ok(match &options.id {
+            Some(id) if contains(&found, id) => {
+                Step::Applied((path.clone(), at_creation(&stat, data)))
+            }
+            // Our node may have existed before this one.
+            Some(_) => Step::Unknown("the node belongs to another client now".into()),
+            None if found == data => Step::Unknown("there is a node with the same data".into()),
+            None => Step::Unknown("there is a node with other data".into()),
+        })
+    }
+
+    async fn create_sequential(
+        &self,
+        path: &ZkPath,
+        data: &[u8],
+        options: &CreateOptions,
+    ) -> Result<Step, Error> {
+        let Some(id) = &options.id else {
+            return Ok(Step::Unknown("its sequence number is not known".into()));
+        };
+        let parent = directory(path);
+        let names = match self.conn.children(&parent).await {
+            Ok(children) => children.names,
+            Err(err) if err.kind() == ErrorKind::NoNode => {
+                return Ok(Step::Unknown("the directory is gone".into()));
+            }
+            Err(err) => return Err(err),
+        };
+        let stem = path.name();
+        let (named, rest): (Vec<_>, Vec<_>) = names
+            .iter()
+            .filter(|name| name.starts_with(stem))
+            .partition(|name| name.contains(&**id));
+        // The id in the name is enough, even if the node may not be read.
+        for found in named.into_iter().map(|name| parent.child(name)) {
+            if let Some(stat) = self.conn.exists(&found).await? {
+                return Ok(Step::Applied((found, at_creation(&stat, data))));
+            }
+        }
+        let mut may_be_ours = false;
+        for found in rest.into_iter().map(|name| parent.child(name)) {
+            match self.data(&found).await? {
+                Some((text, stat)) if contains(&text, id) => {
+                    return Ok(Step::Applied((found, at_creation(&stat, data))));
+                }
+                // The data may have had the id before it was changed.
+                Some((_, stat)) => {
+                    may_be_ours |= stat.czxid > self.zxid_before && stat.mzxid != stat.czxid;
+                }
+                None => {
+                    let stat = self.conn.exists(&found).await?;
+                    may_be_ours |= stat.is_some_and(|stat| stat.czxid > self.zxid_before);
+                }
+            }
+        }
+        Ok(if may_be_ours {
+            Step::Unknown("a new node may be ours, but does not show its id".into())
+        } else if self.is_single_write {
+            Step::Absent
+        } else {
+            Step::Unknown("no node has its id now".into())
+        })
+    }
+
+    async fn set(&self, path: &ZkPath, data: &[u8], version: Version) -> Result<Step, Error> {
+        let Some((found, stat)) = self.data(path).await? else {
+            return Ok(Step::Unknown("the node is gone, or cannot be read".into()));
+        };
+        if stat.mzxid <= self.zxid_before {
+            return Ok(Step::NotApplied);
+        }
+        let same_node = stat.czxid <= self.zxid_before;
+        Ok(match version {
+            Version::Exact(expected) if same_node && stat.version == expected => Step::NotApplied,
+            // Only one write creates the next version of a node, and it was not ours.
+            Version::Exact(expected)
+                if same_node && stat.version == expected.wrapping_add(1) && found != data =>
+            {
+                Step::NotApplied
+            }
+            _ if found == data => {
+                Step::Unknown(format!("version {} has the same data", stat.version))
+            }
+            _ => Step::Unknown(format!("version {} has other data", stat.version)),
+        })
+    }
+
+    async fn delete(&self, path: &ZkPath) -> Result<Step, Error> {
+        Ok(match self.conn.exists(path).await? {
+            Some(stat) if stat.czxid <= self.zxid_before => Step::NotApplied,
+            Some(_) => Step::Unknown("there is another node now".into()),
+            None if self.is_directory_unchanged(path).await? => Step::NotApplied,
+            None => Step::Unknown("there is no node now".into()),
+        })
+    }
+
+    async fn set_acl(&self, path: &ZkPath, version: Version) -> Result<Step, Error> {
+        let stat = self.conn.exists(path).await?;
+        Ok(match (stat, version) {
+            (Some(stat), Version::Exact(expected))
+                if stat.czxid <= self.zxid_before && stat.aversion == expected =>
+            {
+                Step::NotApplied
+            }
+            (Some(stat), _) => Step::Unknown(format!("the ACL version is {}", stat.aversion)),
+            (None, _) => Step::Unknown("the node is gone".into()),
+        })
+    }
+
+    /// The outcome of a transaction. If it is known for one operation, it is known for all.
+    async fn multi(&self, ops: &[MultiOp]) -> Result<Outcome, Error> {
+        // Checks change nothing and can be repeated.
+        if ops.iter().all(|op| matches!(op, MultiOp::Check { .. })) {
+            return Ok(Outcome::NotApplied);
+        }
+        let mut seen = String::new();
+        for op in ops {
+            let step = match op {
+                MultiOp::Create { path, data, options } => self.create(path, data, options).await?,
+                MultiOp::Set { path, data, version } => self.set(path, data, *version).await?,
+                MultiOp::Delete { path, .. } => self.delete(path).await?,
+                MultiOp::Check { .. } => continue,
+            };
+            match step {
+                Step::NotApplied => return Ok(Outcome::NotApplied),
+                Step::Applied((_, stat)) => return self.applied_multi(ops, stat.czxid).await,
+                Step::Absent => return Ok(Outcome::Absent),
+                Step::Unknown(what) => seen = format!("{}: {what}", op.path()),
+            }
+        }
+        Ok(Outcome::Unknown(seen))
+    }
+
+    /// The reply to a multi that transaction `zxid` applied, as far as the servers still show it.
+    async fn applied_multi(&self, ops: &[MultiOp], zxid: i64) -> Result<Outcome, Error> {
+        let mut replies = Vec::with_capacity(ops.len());
+        for (index, op) in ops.iter().enumerate() {
+            replies.push(match op {
+                MultiOp::Create { path, data, options } => {
+                    match self.create(path, data, options).await? {
+                        Step::Applied((path, stat)) => {
+                            MultiReply::Created { path, stat: Some(stat) }
+                        }
+                        _ if index < self.retryable_prefix => MultiReply::Checked,
+                        _ if options.mode.is_sequential() => {
+                            let lost = "it was applied, but a sequence number is not known";
+                            return Ok(Outcome::Unknown(lost.into()));
+                        }
+                        _ => MultiReply::Created { path: path.clone(), stat: None },
+                    }
+                }
+                MultiOp::Set { path, .. } => match self.conn.exists(path).await? {
+                    // Another client's version is not ours: a caller who used it would overwrite
+                    // that client's data.
+                    Some(stat) if stat.mzxid == zxid && is_set_once(ops, path) => {
+                        MultiReply::Set(stat)
+                    }
+                    _ if index < self.retryable_prefix => MultiReply::Checked,
+                    _ => {
+                        let lost = format!(
+                            "it was applied, but the resulting stat of {path} is not known"
+                        );
+                        return Ok(Outcome::Unknown(lost));
+                    }
+                },
+                MultiOp::Delete { .. } => MultiReply::Deleted,
+                MultiOp::Check { .. } => MultiReply::Checked,
+            });
+        }
+        Ok(Outcome::Applied(Reply::Multi(replies)))
+    }
+}
+
+/// Whether a multi sets `path` once and does not delete it.
+fn is_set_once(ops: &[MultiOp], path: &ZkPath) -> bool {
+    let touches = |op: &&MultiOp| {
+        matches!(op, MultiOp::Set { .. } | MultiOp::Delete { .. }) && op.path() == path
+    };
+    ops.iter().filter(touches).count() == 1
+}
+
+/// The stat that a node had when it was created with `data`.
+pub(crate) fn at_creation(stat: &Stat, data: &[u8]) -> Stat {
+    Stat {
+        czxid: stat.czxid,
+        mzxid: stat.czxid,
+        pzxid: stat.czxid,
+        ctime: stat.ctime,
+        mtime: stat.ctime,
+        ephemeral_owner: stat.ephemeral_owner,
+        data_length: i32::try_from(data.len()).unwrap_or(i32::MAX),
+        ..Stat::default()
+    }
+}
+
+/// The parent of `path`, also for the prefix of a sequential node.
+fn directory(path: &ZkPath) -> ZkPath {
+    path.parent().unwrap_or_else(ZkPath::root)
+}
+
+fn contains(data: &[u8], id: &str) -> bool {
+    data.windows(id.len().max(1)).any(|window| window == id.as_bytes())
+}
+
+/// Turns any error into `OutcomeUnknown`, for a write that was [`Absent`](Outcome::Absent) and sent again.
+pub(crate) fn after_retry(request: &Request, answer: Result<Reply, Error>) -> Result<Reply, Error> {
+    answer.map_err(|err| match err.kind() {
+        ErrorKind::OutcomeUnknown => err,
+        _ => request
+            .error(ErrorKind::OutcomeUnknown)
+            .with_detail(format!("the connection broke; tried again: {err}")),
+    })
+}
+
+/// The highest zxid in the stats of `reply`; 0 if it has none.
+pub(crate) fn max_zxid(reply: &Reply) -> i64 {
+    let of = |stat: &Stat| stat.czxid.max(stat.mzxid).max(stat.pzxid);
+    match reply {
+        Reply::Node(node, _) => of(&node.stat),
+        Reply::Children(children, _) => of(&children.stat),
+        Reply::Exists(Some(stat), _)
+        | Reply::Acl(_, stat)
+        | Reply::Created(_, stat)
+        | Reply::Stat(stat) => of(stat),
+        Reply::Many(found) => {
+            let each = found.iter().map(|reply| match reply {
+                Ok(crate::model::ReadReply::Node(node)) => of(&node.stat),
+                Ok(crate::model::ReadReply::Exists(Some(stat))) => of(stat),
+                _ => 0,
+            });
+            each.max().unwrap_or(0)
+        }
+        Reply::Multi(replies) => {
+            let each = replies.iter().map(|reply| match reply {
+                MultiReply::Created { stat: Some(stat), .. } | MultiReply::Set(stat) => of(stat),
+                _ => 0,
+            });
+            each.max().unwrap_or(0)
+        }
+        _ => 0,
+    }
+}

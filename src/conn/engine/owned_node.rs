@@ -1,0 +1,441 @@
+//! `OwnedNode`: a handle that deletes its node when dropped. Recipes use it to clean up their nodes.
+//!
+//! The deletion goes on in the background until the node is gone or its session is over.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::ready;
+use tokio::sync::Notify;
+use tracing::warn;
+
+use crate::conn::timeout::WithTimeout;
+use crate::conn::{Conn, ConnExt, Pending};
+use crate::model::{
+    CreateOptions, Deadline, Error, ErrorKind, Lease, Loss, Multi, MultiOp, MultiReply, Op, Reply,
+    Request, Session, SessionState, Stat, Unclaimed, Version, ZkPath,
+};
+use crate::runtime::background::{BACKGROUND, or_pending, sleep};
+use crate::runtime::backoff::Backoff;
+
+/// The pauses between attempts to delete a node.
+const DELETE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+
+/// A node that is deleted when this is dropped.
+#[derive(Debug)]
+pub(crate) struct OwnedNode(Option<Owned>);
+
+/// An owned node, its path, and its stat when it was created.
+pub(crate) type Created = (OwnedNode, ZkPath, Stat);
+
+/// The state of an `OwnedNode` that still has a node to delete.
+#[derive(Debug)]
+struct Owned {
+    conn: Arc<dyn Conn>,
+    /// The session whose end deletes the node, if it is known here.
+    session: Option<Session>,
+    path: ZkPath,
+    /// The node as it was created. If its `czxid` is 0, only the session is known.
+    stat: Stat,
+    /// Reports the end of the node.
+    lease: Option<Lease>,
+    /// Writes for the transaction that deletes the node. They are left out once their deadline has passed.
+    release_write: Option<(Multi, Option<Deadline>)>,
+    /// Notified when the deletion is refused.
+    denied: Arc<Notify>,
+    /// Dropped after the deletion.
+    _cleanup: Option<Box<dyn fmt::Debug + Send + Sync>>,
+}
+
+/// How the deletion of an owned node ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removed {
+    /// The owner deleted the node.
+    ByOwner,
+    /// The node was already gone.
+    Absent,
+    /// The session has ended, which deletes the node.
+    WithSession,
+}
+
+impl OwnedNode {
+    /// Creates an ephemeral node. The request is queued before this returns. If the future is dropped, the
+    /// connection deletes the node.
+    pub(crate) fn create<C: Conn + Clone>(
+        conn: &C,
+        session: &Session,
+        path: &ZkPath,
+        data: impl Into<Bytes>,
+        options: &CreateOptions,
+    ) -> Pending<Created> {
+        let op = Op::Create { data: data.into(), options: options.clone() };
+        OwnedNode::send_create(conn, session, Request::new(op, path.clone()))
+    }
+
+    /// Like [`create`](Self::create), for the node that the last operation of `steps` creates.
+    pub(crate) fn create_last<C: Conn + Clone>(
+        conn: &C,
+        session: &Session,
+        steps: Multi,
+    ) -> Pending<Created> {
+        let steps = match steps.into_ops() {
+            Ok(steps) => steps,
+            Err(err) => return Pending::ready(Err(err)),
+        };
+        let path = steps.first().map_or_else(ZkPath::root, |step| step.path().clone());
+        // After a lost reply, only the node matters.
+        let retryable_prefix = steps.len().saturating_sub(1);
+        let request = Request { retryable_prefix, ..Request::new(Op::Multi(steps), path) };
+        let created = OwnedNode::send_create(conn, session, request);
+        let conn = conn.clone();
+        Pending::new(async move {
+            let (node, path, stat) = created.await?;
+            if stat.czxid > 0 {
+                return Ok((node, path, stat));
+            }
+            // Servers before 3.8.2 do not return the stat for a multi. The node exists, so no error of this
+            // read may look like a refusal.
+            match conn.exists(&path).await {
+                Ok(Some(stat)) => Ok((node.with_stat(&stat), path, stat)),
+                Ok(None) => Err(Error::new("multi", &path, ErrorKind::Revoked)),
+                Err(err) if err.kind() == ErrorKind::SessionExpired => Err(err),
+                Err(err) => {
+                    Err(Error::new("multi", &path, ErrorKind::OutcomeUnknown).with_cause(err))
+                }
+            }
+        })
+    }
+
+    fn send_create<C: Conn + Clone>(
+        conn: &C,
+        session: &Session,
+        mut request: Request,
+    ) -> Pending<Created> {
+        request.delete_if_abandoned = true;
+        let unexpected = request.error(ErrorKind::Unexpected);
+        let (owner, session) = (conn.clone(), session.clone());
+        conn.call(request).and_then(move |reply| {
+            let created = match reply.claimed() {
+                Reply::Created(path, stat) => Some((path, Some(stat))),
+                Reply::Multi(mut replies) => match replies.pop() {
+                    Some(MultiReply::Created { path, stat }) => Some((path, stat)),
+                    _ => None,
+                },
+                _ => None,
+            };
+            let (path, stat) = created.ok_or(unexpected)?;
+            let stat = stat.unwrap_or_else(|| owner_only_stat(session.id()));
+            Ok((OwnedNode::new(owner, &session, &path, &stat), path, stat))
+        })
+    }
+
+    /// Takes ownership of the existing node at `path`, which was seen with `stat`.
+    pub(crate) fn new(conn: impl Conn, session: &Session, path: &ZkPath, stat: &Stat) -> Self {
+        OwnedNode::from_parts(Arc::new(conn), Some(session.clone()), path, stat)
+    }
+
+    fn from_parts(
+        conn: Arc<dyn Conn>,
+        session: Option<Session>,
+        path: &ZkPath,
+        stat: &Stat,
+    ) -> Self {
+        let (path, stat) = (path.clone(), *stat);
+        let (lease, release_write, denied) = (None, None, Arc::default());
+        OwnedNode(Some(Owned {
+            conn,
+            session,
+            path,
+            stat,
+            lease,
+            release_write,
+            denied,
+            _cleanup: None,
+        }))
+    }
+
+    /// Records the `stat` of the node once it is known.
+    pub(crate) fn with_stat(mut self, stat: &Stat) -> Self {
+        if let Some(node) = &mut self.0 {
+            node.stat = *stat;
+        }
+        self
+    }
+
+    /// A lease that is not renewed and reports the end of the node. `None` if the cell does not answer.
+    pub(crate) async fn watch(&mut self) -> Option<Lease> {
+        let node = self.0.as_mut()?;
+        if node.lease.is_none() {
+            node.lease = node.conn.lease_unrenewed(&node.path, &node.stat).await.ok();
+        }
+        node.lease.clone()
+    }
+
+    /// Sets the lease that reports the end of the node, unless there is one already.
+    ///
+    /// Once the lease reports a deletion, the node is treated as by [`confirm_gone`](Self::confirm_gone).
+    pub(crate) fn set_lease(&mut self, lease: &Lease) {
+        if let Some(node) = &mut self.0 {
+            node.lease.get_or_insert_with(|| lease.clone());
+        }
+    }
+
+    /// Adds `write` to the transaction that deletes the node. It is left out once `by` has passed.
+    pub(crate) fn on_release_write(&mut self, write: Multi, by: Option<Deadline>) {
+        if let Some(node) = &mut self.0 {
+            node.release_write = Some((write, by));
+        }
+    }
+
+    /// Drops `cleanup` after the node is deleted or disowned.
+    pub(crate) fn set_cleanup(&mut self, cleanup: impl fmt::Debug + Send + Sync + 'static) {
+        if let Some(node) = &mut self.0 {
+            node._cleanup = Some(Box::new(cleanup));
+        }
+    }
+
+    /// Removes the writes that `on_release_write` added.
+    pub(crate) fn forget_release_write(&mut self) {
+        if let Some(node) = &mut self.0 {
+            node.release_write = None;
+        }
+    }
+
+    /// Moves the node to a new owner.
+    pub(crate) fn take(&mut self) -> OwnedNode {
+        OwnedNode(self.0.take())
+    }
+
+    /// Gives up ownership without deleting the node.
+    pub(crate) fn disown(&mut self) {
+        self.0 = None;
+    }
+
+    /// Gives up a node that an event or a listing shows as gone. A read in the background confirms that.
+    ///
+    /// Such a report can be about an earlier node of the same name. A node that stays blocks all other
+    /// clients, so it is deleted if the read finds it. Another node of that name is left alone.
+    pub(crate) fn confirm_gone(&mut self) {
+        // Without a `czxid`, the read cannot tell the node from a later one of this session.
+        let Some(node) = self.0.take().filter(|node| node.stat.czxid > 0) else { return };
+        let denied = Arc::new(Notify::new());
+        let node = Owned { release_write: None, denied: denied.clone(), ..node };
+        drop(Deletion(Some(Box::pin(async move {
+            tokio::select! {
+                removed = node.delete(None) => removed,
+                // Most likely, the node of another client has the name now.
+                () = denied.notified() => Removed::Absent,
+            }
+        }))));
+    }
+
+    /// Resolves when the deletion fails with `NoAuth`. The deletion is still retried.
+    pub(crate) fn delete_denied(&self) -> impl Future<Output = ()> + use<> {
+        let denied = self.0.as_ref().map(|node| node.denied.clone()).unwrap_or_default();
+        async move { denied.notified().await }
+    }
+
+    /// Deletes the node. The request is queued before this returns.
+    ///
+    /// # Cancel safety
+    ///
+    /// The deletion goes on in the background when the future is dropped.
+    pub(crate) fn delete(&mut self) -> Deletion {
+        let lease = self.0.as_ref().and_then(|node| node.lease.as_ref());
+        if lease.and_then(Lease::loss) == Some(Loss::Deleted) {
+            self.confirm_gone();
+        }
+        Deletion(self.0.take().map(Owned::start_deletion))
+    }
+}
+
+/// The deletion of an owned node. If this is dropped before the end, it goes on in the background.
+#[must_use = "the result tells who deleted the node"]
+pub(crate) struct Deletion(Option<BoxFuture<'static, Removed>>);
+
+impl Future for Deletion {
+    type Output = Removed;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Removed> {
+        let Some(deletion) = &mut self.0 else { return Poll::Ready(Removed::Absent) };
+        let removed = ready!(deletion.as_mut().poll(cx));
+        self.0 = None;
+        Poll::Ready(removed)
+    }
+}
+
+impl Drop for Deletion {
+    fn drop(&mut self) {
+        if let Some(deletion) = self.0.take()
+            && let Err(why) = BACKGROUND.spawn(async { _ = deletion.await })
+        {
+            warn!(target: "zkcells::recipes", why, "an own node stays until its session ends");
+        }
+    }
+}
+
+impl Drop for OwnedNode {
+    fn drop(&mut self) {
+        drop(self.delete());
+    }
+}
+
+/// The stat of an ephemeral node of which only the session is known.
+fn owner_only_stat(session: i64) -> Stat {
+    Stat { ephemeral_owner: session, ..Stat::default() }
+}
+
+impl Owned {
+    /// Queues the first request.
+    fn start_deletion(self) -> BoxFuture<'static, Removed> {
+        let is_connected = |session: &Session| session.state() == SessionState::Connected;
+        // Without a `czxid` or a connection, the node is read first: another client may have reused its name.
+        let may_skip_read = self.stat.czxid > 0 && self.session.as_ref().is_some_and(is_connected);
+        let pending_delete = may_skip_read.then(|| self.send_delete());
+        Box::pin(self.delete(pending_delete))
+    }
+
+    fn send_delete(&self) -> Pending<()> {
+        match &self.release_write {
+            Some((write, by)) if !by.is_some_and(Deadline::is_past) => {
+                let delete = MultiOp::Delete { path: self.path.clone(), version: Version::Any };
+                let write = write.clone().into_ops().unwrap_or_default();
+                let steps: Multi = std::iter::once(delete).chain(write).collect();
+                let timeout = by.map_or(Deadline::DEFAULT, Deadline::remaining);
+                WithTimeout::new(self.conn.clone(), timeout).multi(steps).and_then(|_| Ok(()))
+            }
+            _ => self.conn.delete(&self.path, Version::Any),
+        }
+    }
+
+    /// Reads the stat after all earlier requests of the session, even those of an earlier connection.
+    async fn read(&self) -> Result<Option<Stat>, Error> {
+        let synced = self.conn.sync(&self.path);
+        let read = self.conn.exists(&self.path);
+        synced.await?;
+        read.await
+    }
+
+    fn is_same_node(&self, found: &Stat) -> bool {
+        match self.stat.czxid {
+            // The request was not bound to a session, so the owner is not known either.
+            0 if self.stat.ephemeral_owner == 0 => found.is_ephemeral(),
+            0 => found.ephemeral_owner == self.stat.ephemeral_owner,
+            czxid => found.czxid == czxid,
+        }
+    }
+
+    async fn delete(mut self, mut pending_delete: Option<Pending<()>>) -> Removed {
+        let (mut delays, mut may_have_deleted, mut was_denied) = (DELETE_BACKOFF, false, false);
+        loop {
+            let is_attempt = pending_delete.is_some();
+            let answer = match pending_delete.take() {
+                Some(pending_delete) => pending_delete.await,
+                None => match self.read().await {
+                    Ok(Some(stat)) if self.is_same_node(&stat) => {
+                        pending_delete = Some(self.send_delete());
+                        continue;
+                    }
+                    // The reply to an earlier attempt was lost.
+                    Ok(_) if may_have_deleted => return Removed::ByOwner,
+                    Ok(_) => return Removed::Absent,
+                    Err(err) => Err(err),
+                },
+            };
+            let Err(err) = answer else { return Removed::ByOwner };
+            match err.kind() {
+                // The release write was refused, so the node is deleted without it.
+                _ if err.index().is_some_and(|index| index > 0) => {
+                    warn!(target: "zkcells::recipes", reason = %err, "released without its record");
+                    self.release_write = None;
+                    pending_delete = Some(self.send_delete());
+                    continue;
+                }
+                ErrorKind::NoNode => return Removed::Absent,
+                ErrorKind::SessionExpired | ErrorKind::Closed | ErrorKind::UnknownCell => {
+                    return Removed::WithSession;
+                }
+                ErrorKind::NoAuth => {
+                    if !std::mem::replace(&mut was_denied, true) {
+                        self.denied.notify_one();
+                        warn!(target: "zkcells::recipes", reason = %err,
+                            "an own node may not be deleted; it stays until its session ends");
+                    }
+                }
+                _ => may_have_deleted |= is_attempt,
+            }
+            tokio::select! {
+                () = sleep(delays.next_delay()) => {}
+                _ = or_pending(self.session.as_ref().map(Session::lost)) => return Removed::WithSession,
+            }
+        }
+    }
+}
+
+/// A callback that sends a request, for a connection's own requests such as cleanup.
+pub(crate) type Call = Arc<dyn Fn(Request) -> Pending<Reply> + Send + Sync>;
+
+/// Wraps `answer` so that dropping it unclaimed deletes the nodes that `request` created.
+///
+/// `call` is `None` unless the request [deletes abandoned nodes](Request::delete_if_abandoned).
+pub(crate) fn unclaimed(
+    answer: Result<Reply, Error>,
+    request: &Request,
+    call: Option<&Call>,
+) -> Result<Reply, Error> {
+    let (Ok(reply), Some(call)) = (&answer, call) else { return answer };
+    let stat_of =
+        |stat: Option<Stat>| stat.unwrap_or_else(|| owner_only_stat(request.session.unwrap_or(0)));
+    let created: Vec<(ZkPath, Stat)> = match (reply, &request.op) {
+        (Reply::Created(path, stat), _) => vec![(path.clone(), *stat)],
+        (Reply::Multi(replies), Op::Multi(ops)) => {
+            let created = replies.iter().zip(ops).filter_map(|(reply, op)| match (reply, op) {
+                (MultiReply::Created { path, stat }, MultiOp::Create { options, .. })
+                    if options.mode.is_ephemeral() =>
+                {
+                    Some((path.clone(), stat_of(*stat)))
+                }
+                _ => None,
+            });
+            created.collect()
+        }
+        _ => return answer,
+    };
+    let conn: Arc<dyn Conn> = Arc::new(CallbackConn(call.clone()));
+    let abandon = move || {
+        for (path, stat) in created {
+            drop(OwnedNode::from_parts(conn.clone(), None, &path, &stat));
+        }
+    };
+    answer.map(|reply| Reply::Unclaimed(Unclaimed::new(reply, abandon)))
+}
+
+/// An adapter that implements `Conn` with a `Call`.
+pub(crate) struct CallbackConn(pub(crate) Call);
+
+impl Conn for CallbackConn {
+    fn call(&self, request: Request) -> Pending<Reply> {
+        (self.0)(request)
+    }
+
+    fn close(&self) -> Pending<()> {
+        Pending::ready(Err(Error::new("close", "", ErrorKind::Unsupported)))
+    }
+}
+
+impl fmt::Display for CallbackConn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("caller")
+    }
+}
+
+impl fmt::Debug for CallbackConn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Caller")
+    }
+}

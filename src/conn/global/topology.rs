@@ -1,0 +1,342 @@
+//! Finds the primary and the valid replicas of a replicated cell.
+//!
+//! A `Survey` reads the metadata of each quorum into a `Member`. Routing, `init`, `status` and `promote` base
+//! their decisions on a survey.
+
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt as _};
+
+use super::nodes::{Applied, Beat, Blocked, Heartbeat, Identity, json, parse};
+use super::{Shared, reason};
+use crate::conn::ConnExt as _;
+use crate::conn::bound::BoundConn;
+use crate::model::{Deadline, Error, ErrorKind, Multi, Session, Stat, Version, if_exists};
+use crate::runtime::background::sleep;
+
+/// How long a survey waits for the remaining quorums after enough have answered.
+pub(super) const GRACE: Duration = Duration::from_millis(500);
+
+/// The metadata of one quorum, and the session in which it was read.
+#[derive(Clone, Debug)]
+pub(super) struct Member {
+    pub(super) index: usize,
+    pub(super) session: Session,
+    pub(super) identity: Identity,
+    /// The version of the identity.
+    pub(super) version: Version,
+    /// The replication progress. On a primary, this is the state in which it was promoted.
+    pub(super) applied: Applied,
+    pub(super) applied_stat: Stat,
+    /// The stat of the node `writes`.
+    pub(super) writes: Stat,
+}
+
+impl Member {
+    pub(super) fn is_primary(&self) -> bool {
+        self.identity.member == self.identity.primary
+    }
+
+    /// Returns the progress of the quorum. The position of a primary is its last write.
+    pub(super) fn state(&self) -> Applied {
+        let term = self.identity.term;
+        match self.is_primary() {
+            true => {
+                Applied { position: Some((term, self.writes.mzxid)), term, ..Applied::default() }
+            }
+            false => self.applied.clone(),
+        }
+    }
+}
+
+/// The answers of all quorums. `None` is a quorum without an identity.
+pub(super) struct Survey<'a> {
+    shared: &'a Shared,
+    /// The id of the cell that this connection has used so far.
+    known_cell: Option<String>,
+    pub(super) answers: Vec<Result<Option<Member>, Error>>,
+}
+
+impl Shared {
+    /// Syncs and then reads the metadata of the quorum `index`, so that the result is not stale.
+    pub(super) async fn read_fresh(&self, index: usize) -> Result<Option<Member>, Error> {
+        let synced = self.quorum(index).sync("/");
+        match tokio::try_join!(synced, self.read(index)) {
+            Err(err) if err.kind() == ErrorKind::SessionExpired => self.read(index).await,
+            read => read.map(|((), member)| member),
+        }
+    }
+
+    pub(super) async fn read(&self, index: usize) -> Result<Option<Member>, Error> {
+        let (options, home) = (&self.options, &self.options.home);
+        let session = self.quorum(index).session(home).await?;
+        if session.is_keeper() {
+            // Replication relies on sequence counters, and on deletions that raise `pzxid`.
+            let why = "ClickHouse Keeper cannot be part of a replicated cell; use ZooKeeper";
+            return Err(self.error(ErrorKind::Unsupported, why));
+        }
+        let conn = BoundConn::new(self.quorum(index).clone(), &session);
+        let (identity, applied, writes) =
+            tokio::join!(conn.get(home), conn.get(options.applied()), conn.get(options.writes()));
+        let Some(identity) = if_exists(identity)? else { return Ok(None) };
+        // Missing nodes are reported as damage.
+        let (applied, writes) = if_exists(applied)?.zip(if_exists(writes)?).unwrap_or_default();
+        Ok(Some(Member {
+            index,
+            session,
+            identity: parse(home, &identity.data)?,
+            version: Version::Exact(identity.stat.version),
+            applied: parse(home, &applied.data)?,
+            applied_stat: applied.stat,
+            writes: writes.stat,
+        }))
+    }
+
+    /// Reads the heartbeat of the replica `member` on `primary`.
+    pub(super) async fn heartbeat(
+        &self,
+        primary: &Member,
+        member: &str,
+    ) -> Result<Option<(Heartbeat, Stat)>, Error> {
+        let path = self.options.heartbeat(member);
+        let node = if_exists(self.quorum(primary.index).get(&path).await)?;
+        node.map(|node| Ok((parse(&path, &node.data)?, node.stat))).transpose()
+    }
+
+    /// Applies `change` to the identity of `member`, in one multi with `other_ops`.
+    ///
+    /// Fails if the identity has changed since `member` was read.
+    pub(super) async fn update_identity(
+        &self,
+        member: &Member,
+        other_ops: Multi,
+        change: impl FnOnce(&mut Identity),
+    ) -> Result<(), Error> {
+        let mut identity = member.identity.clone();
+        change(&mut identity);
+        let conn = BoundConn::new(self.quorum(member.index).clone(), &member.session);
+        conn.multi(other_ops.set(&self.options.home, json(&identity), member.version))
+            .await
+            .map(drop)
+    }
+
+    /// Makes `member` a replica in the term of `primary`. It keeps its position until it has caught up.
+    pub(super) async fn adopt(&self, primary: &Member, member: &Member) -> Result<(), Error> {
+        let before = member.state();
+        // Equal trees need no comparison: only changes since the promotion are copied.
+        let is_equal = before.exact_position().is_some()
+            && before.exact_position() == primary.applied.exact_position();
+        let zxid = if is_equal { primary.applied_stat.mzxid } else { 0 };
+        let beat = Beat { zxid, ..Beat::default() };
+        let applied = Applied { term: primary.identity.term, beat, newest: 0, ..before };
+        let version = Version::Exact(member.applied_stat.version);
+        let other_ops = Multi::new().set(self.options.applied(), json(&applied), version);
+        self.update_identity(member, other_ops, |own| {
+            *own =
+                Identity { member: own.member.clone(), sealed: None, ..primary.identity.clone() };
+        })
+        .await
+    }
+
+    /// Fails with the reason if `member` may not follow `primary`.
+    pub(super) fn check_replica(&self, primary: &Identity, member: &Member) -> Result<(), Error> {
+        let own = &member.identity;
+        let problem = match own.blocked {
+            _ if own.cell != primary.cell => {
+                "belongs to another replicated cell; check its address, or"
+            }
+            Some(Blocked::Restored) => "was restored from an old backup;",
+            _ if own.blocked.is_some() || (member.is_primary() && own.sealed.is_none()) => {
+                "is an old primary; save what only it has, then"
+            }
+            _ if !primary.members.contains(&own.member) => "is not a member;",
+            _ if own.sealed.unwrap_or(own.term) > primary.term => {
+                return Err(self.sealed_error(member.index));
+            }
+            _ => return Ok(()),
+        };
+        Err(self.wrong_quorum(
+            member.index,
+            &format!("{problem} overwrite it with `zk global init CELL --take-over`"),
+        ))
+    }
+
+    pub(super) fn sealed_error(&self, index: usize) -> Error {
+        let why = "is sealed for a promotion; if that was interrupted, run `zk global promote CELL` again";
+        self.error(ErrorKind::NotSent, format!("quorum {} {why}", index + 1))
+    }
+
+    pub(super) fn wrong_quorum(&self, index: usize, why: &str) -> Error {
+        self.error(ErrorKind::WrongQuorum, format!("quorum {} {why}", index + 1))
+    }
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(shared: &'a Shared) -> Self {
+        let no_answer =
+            |conn| Err(shared.error(ErrorKind::NotSent, format!("{conn} does not answer")));
+        let known_cell = super::lock(&shared.gate).last.as_ref().map(|it| it.identity.cell.clone());
+        Survey { shared, known_cell, answers: shared.quorums.iter().map(no_answer).collect() }
+    }
+
+    /// Reads all quorums. Once `enough` accepts the answers, waits at most [`GRACE`] for the rest.
+    pub(super) async fn take(shared: &'a Shared, enough: impl Fn(&Survey) -> bool) -> Self {
+        let (mut survey, mut end) = (Survey::new(shared), Deadline::after(shared.options.wait));
+        let read = |index| async move { (index, shared.read_fresh(index).await) };
+        let mut reads: FuturesUnordered<_> = (0..shared.quorums.len()).map(read).collect();
+        while !reads.is_empty() {
+            tokio::select! {
+                biased;
+                Some((index, answer)) = reads.next() => survey.answers[index] = answer,
+                () = sleep(end.remaining()) => break,
+            }
+            if enough(&survey) {
+                end = end.min(Deadline::after(GRACE));
+            }
+        }
+        // If this fails, the error comes up again when the primary is used.
+        let _ = survey.block_outdated().await;
+        survey
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Member> {
+        self.answers.iter().flatten().flatten()
+    }
+
+    /// Whether all quorums have answered that they have no identity.
+    pub(super) fn is_new(&self) -> bool {
+        !self.answers.is_empty() && self.answers.iter().all(|it| matches!(it, Ok(None)))
+    }
+
+    /// Returns the quorums that belong to this cell, each once.
+    ///
+    /// A connection that has not used a cell yet takes the cell id that most of the answers have.
+    pub(super) fn members(&self) -> Vec<&Member> {
+        let votes = |cell: &str| self.all().filter(|it| it.identity.cell == cell).count();
+        let is_first = |it: &Member| {
+            !self
+                .all()
+                .any(|other| other.index < it.index && other.identity.member == it.identity.member)
+        };
+        let is_own = |cell: &str| match &self.known_cell {
+            Some(known) if votes(known) > 0 || self.first_error().is_some() => known == cell,
+            _ => 2 * votes(cell) > self.all().count(),
+        };
+        self.all().filter(|it| is_own(&it.identity.cell) && is_first(it)).collect()
+    }
+
+    /// Returns the identity of the newest term.
+    pub(super) fn newest(&self) -> Result<&Identity, Error> {
+        let newest =
+            self.members().into_iter().max_by_key(|it| (it.identity.term, it.is_primary()));
+        newest.map(|it| &it.identity).ok_or_else(|| {
+            let why = match self.first_error() {
+                _ if self.answers.is_empty() => "a replicated cell needs at least one quorum",
+                _ if self.is_new() => "no quorum has an identity; run `zk global init CELL`",
+                Some(err) => return err,
+                None => "the quorums belong to different cells; check the addresses, or delete /zkcells/CELL on the wrong one",
+            };
+            self.shared.error(ErrorKind::WrongQuorum, why)
+        })
+    }
+
+    /// Returns the error of the first quorum that has not answered.
+    pub(super) fn first_error(&self) -> Option<Error> {
+        (0..self.answers.len()).find_map(|index| self.answer(index).err())
+    }
+
+    fn answer(&self, index: usize) -> Result<&Option<Member>, Error> {
+        // Invariant: there is an answer for each quorum.
+        self.answers[index].as_ref().map_err(|err| {
+            let is_final = !err.is_unavailable() || err.kind() == ErrorKind::AuthFailed;
+            let kind = if is_final { err.kind() } else { ErrorKind::NotSent };
+            self.shared.error(kind, format!("quorum {}: {}", index + 1, reason(err)))
+        })
+    }
+
+    /// Returns the primary, which may be sealed.
+    pub(super) fn primary(&self) -> Result<&Member, Error> {
+        let newest = self.newest()?;
+        let advice = "make a replica the primary with `zk global promote CELL`";
+        match self.members().into_iter().find(|it| it.identity.member == newest.primary) {
+            Some(it) if it.identity.term == newest.term && it.identity.blocked.is_none() => Ok(it),
+            Some(it) if it.identity.blocked == Some(Blocked::Replaced) => {
+                Err(self.first_error().unwrap_or_else(|| {
+                    self.shared.wrong_quorum(it.index, "is an old primary; list all quorums")
+                }))
+            }
+            Some(it) => Err(self
+                .shared
+                .wrong_quorum(it.index, &format!("was restored from an old backup; {advice}"))),
+            None => Err(self.first_error().unwrap_or_else(|| {
+                let why =
+                    format!("the primary has lost its data, or its address is wrong; {advice}");
+                self.shared.error(ErrorKind::WrongQuorum, why)
+            })),
+        }
+    }
+
+    /// Returns the quorum `index` if it is a valid replica.
+    pub(super) fn replica(&self, index: usize) -> Result<&Member, Error> {
+        let Some(member) = self.answer(index)? else {
+            return Err(self.shared.wrong_quorum(
+                index,
+                "is new or has lost its data; add it with `zk global init CELL`",
+            ));
+        };
+        let newest = self.newest()?;
+        if member.identity.cell == newest.cell && !self.members().iter().any(|it| it.index == index)
+        {
+            let why = format!("quorum {} is listed twice; check the addresses", index + 1);
+            return Err(self.shared.error(ErrorKind::Config, why));
+        }
+        self.shared.check_replica(newest, member).map(|()| member)
+    }
+
+    /// Blocks primaries that were replaced or restored, so that no client writes to them.
+    pub(super) async fn block_outdated(&mut self) -> Result<(), Error> {
+        let Ok(newest) = self.newest() else { return Ok(()) };
+        let is_open = |it: &&Member| it.is_primary() && it.identity.blocked.is_none();
+        let mut outdated = Vec::new();
+        for primary in self.members().into_iter().filter(is_open) {
+            if primary.identity.term < newest.term && primary.identity.sealed.is_none() {
+                outdated.push((primary.clone(), Blocked::Replaced));
+            // The server may just be lagging, so the check is repeated after a sync.
+            } else if self.lacks_heartbeat(primary).await? {
+                self.shared.quorum(primary.index).sync("/").await?;
+                outdated.extend(
+                    self.lacks_heartbeat(primary)
+                        .await?
+                        .then(|| (primary.clone(), Blocked::Restored)),
+                );
+            }
+        }
+        for (mut primary, why) in outdated {
+            // If that fails, another client was faster, or the next survey tries again.
+            let _ = self
+                .shared
+                .update_identity(&primary, Multi::new(), |it| it.blocked = Some(why))
+                .await;
+            primary.identity.blocked = Some(why);
+            let index = primary.index;
+            self.answers[index] = self.shared.read(index).await.map(|now| match now {
+                Some(now) if now.version != primary.version => Some(now),
+                _ => Some(primary),
+            });
+        }
+        Ok(())
+    }
+
+    /// Whether a replica has applied a heartbeat that `primary` lacks.
+    async fn lacks_heartbeat(&self, primary: &Member) -> Result<bool, Error> {
+        let mut replicas = self.members();
+        replicas
+            .retain(|it| it.applied.term == primary.identity.term && it.applied.beat.id.is_some());
+        let beats = replicas.iter().map(|it| self.shared.heartbeat(primary, &it.identity.member));
+        let beats = futures::future::try_join_all(beats.collect::<Vec<_>>()).await?;
+        Ok(replicas
+            .iter()
+            .zip(beats)
+            .any(|(it, beat)| beat.is_none_or(|(_, stat)| stat.mzxid < it.applied.beat.zxid)))
+    }
+}

@@ -1,0 +1,277 @@
+//! `Dialer`: the factory with which `ConnCache` turns the configuration of a cell into a connection.
+//!
+//! `CellDialer` is the default. It supports ZooKeeper servers, in-memory quorums and replicated cells.
+
+use std::fmt::{self, Debug};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::cells::{Address, CellConfig, Replicas};
+use crate::conn::Conn;
+use crate::conn::global::{GlobalConn, GlobalOptions};
+use crate::conn::memory::MemoryQuorum;
+use crate::conn::options::SessionOptions;
+use crate::conn::zk::ZkConn;
+use crate::conn::zk::shared::Sessions;
+use crate::model::{Error, ErrorKind, ZkPath};
+
+/// Creates connections to cells with one kind of address.
+pub trait Dialer: Debug + Send + Sync + 'static {
+    /// Returns a connection to `cell`, or `None` if the dialer does not support its address.
+    ///
+    /// Does no network I/O: the connection dials when it is first used.
+    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>>;
+}
+
+/// Moves a connection to the new address of its cell. Returns `false` if that is not possible.
+type MoveFn = Box<dyn Fn(&CellConfig) -> bool + Send + Sync>;
+
+/// A connection to a cell, which may be able to move to another address.
+pub struct CellConnection {
+    conn: Arc<dyn Conn>,
+    moves: Option<MoveFn>,
+}
+
+impl CellConnection {
+    /// A connection that cannot move. If the address of the cell changes, a new connection is
+    /// created.
+    pub fn new(conn: impl Conn) -> Self {
+        CellConnection { conn: Arc::new(conn), moves: None }
+    }
+
+    /// Sets the function that moves the connection when only the address of the cell has changed.
+    ///
+    /// `moves` returns `false` if that is not possible.
+    #[must_use]
+    pub fn on_address_change(
+        mut self,
+        moves: impl Fn(&CellConfig) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.moves = Some(Box::new(moves));
+        self
+    }
+
+    pub(crate) fn conn(&self) -> &Arc<dyn Conn> {
+        &self.conn
+    }
+
+    pub(crate) fn change_address(&self, cell: &CellConfig) -> bool {
+        self.moves.as_ref().is_some_and(|moves| moves(cell))
+    }
+}
+
+impl fmt::Debug for CellConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CellConnection").field("conn", &self.conn).finish_non_exhaustive()
+    }
+}
+
+/// The default list of dialers. For `give_up_after`, see [`SessionOptions`].
+pub(crate) fn defaults(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
+    vec![Arc::new(CellDialer { sessions: Sessions::default(), give_up_after })]
+}
+
+/// Connects to cells with any address. Cells on the same servers share a session.
+#[derive(Debug)]
+struct CellDialer {
+    sessions: Sessions,
+    give_up_after: Option<Duration>,
+}
+
+impl Dialer for CellDialer {
+    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
+        Some(match &cell.address {
+            Address::Zk(hosts) => self
+                .sessions
+                .conn(hosts, cell.mount().to(), options(cell, self.give_up_after))
+                .map(movable),
+            Address::Memory(file) => in_memory(cell, file.as_deref()),
+            Address::Replicated(set) => replicated(cell, self.give_up_after, |_| {})
+                .map(|(conn, quorums)| movable_replicated(conn, quorums, set.clone())),
+        })
+    }
+}
+
+/// Connects to one quorum of a replicated cell.
+fn quorum(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConnection, Error> {
+    match &cell.address {
+        Address::Zk(hosts) => {
+            ZkConn::with_hosts(hosts.clone(), options(cell, give_up_after)).map(movable)
+        }
+        Address::Memory(file) => in_memory(cell, file.as_deref()),
+        address => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)
+            .with_detail(format!("{address} cannot be a quorum of a replicated cell"))),
+    }
+}
+
+/// Connects to the servers of `cell` without a chroot. Also returns the root of the cell on those servers.
+#[cfg(feature = "cli")]
+pub(crate) fn whole_quorum(
+    cell: &CellConfig,
+    give_up_after: Option<Duration>,
+) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
+    let top = cell.mount().to().clone();
+    let (address, top) = match &cell.address {
+        Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
+        Address::Memory(_) => (cell.address.clone(), top),
+        Address::Replicated(_) => {
+            let err = Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported);
+            return Err(err.with_detail("the cell has several quorums; choose one with --server"));
+        }
+    };
+    Ok((quorum(&CellConfig { address, ..cell.clone() }, give_up_after)?.conn, top))
+}
+
+/// Connects to the one ensemble in the address of `cell`. Paths are relative to its chroot.
+#[cfg(feature = "serve")]
+pub(crate) fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>, Error> {
+    Ok(quorum(cell, Some(Duration::ZERO))?.conn)
+}
+
+/// Returns the quorum of a cell with the address `memory:` or `memory:<file>`.
+pub(crate) fn memory_quorum(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryQuorum, Error> {
+    let key = (cell.name.clone(), cell.replica, cell.address.clone());
+    cell.embedded.quorum(key, || match file {
+        None => Ok(MemoryQuorum::new()),
+        Some(file) => MemoryQuorum::load(file),
+    })
+}
+
+fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection, Error> {
+    Ok(CellConnection::new(memory_quorum(cell, file)?.connect_with(options(cell, None))))
+}
+
+fn movable(conn: ZkConn) -> CellConnection {
+    let moved = conn.clone();
+    CellConnection::new(conn).on_address_change(move |cell| match &cell.address {
+        Address::Zk(hosts) => moved.move_to(hosts.clone()),
+        _ => false,
+    })
+}
+
+fn movable_replicated(
+    conn: GlobalConn,
+    quorums: Vec<CellConnection>,
+    set: Replicas,
+) -> CellConnection {
+    let before = Mutex::new(set);
+    CellConnection::new(conn).on_address_change(move |cell| {
+        let mut before = before.lock().unwrap_or_else(PoisonError::into_inner);
+        let Address::Replicated(after) = &cell.address else { return false };
+        let addresses = before.quorums.iter().zip(&after.quorums);
+        let has_moved = differs_only_in_addresses(&before, after)
+            && quorums.iter().zip(addresses).all(|(quorum, (old, new))| {
+                let moved = CellConfig { address: new.clone(), ..cell.clone() };
+                old == new || quorum.change_address(&moved)
+            });
+        *before = after.clone();
+        has_moved
+    })
+}
+
+/// The node that marks each quorum of `cell`, relative to the chroot of its address.
+fn home(cell: &CellConfig) -> ZkPath {
+    ZkPath::root().child("zkcells").child(cell.name.as_str())
+}
+
+/// Whether only the addresses of quorums have changed, not their order.
+///
+/// If two quorums had swapped places, their sessions would be resumed on the wrong servers.
+fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
+    let same = Replicas { quorums: before.quorums.clone(), ..after.clone() } == *before;
+    same && before.quorums.len() == after.quorums.len()
+        && before.quorums.iter().zip(&after.quorums).all(|(old, new)| {
+            old == new || !(before.quorums.contains(new) || after.quorums.contains(old))
+        })
+}
+
+/// Connects to the quorums of a replicated cell.
+///
+/// Each quorum keeps its identity in [`home`], below the chroot of its address. Quorums in memory
+/// are initialized at once.
+///
+/// # Errors
+///
+/// `BadArguments` if the cell has only one quorum, and errors of the dialers.
+pub(crate) fn replicated(
+    cell: &CellConfig,
+    give_up_after: Option<Duration>,
+    adjust: impl FnOnce(&mut GlobalOptions),
+) -> Result<(GlobalConn, Vec<CellConnection>), Error> {
+    let Address::Replicated(set) = &cell.address else {
+        let err = Error::new("cell", cell.name.as_str(), ErrorKind::BadArguments);
+        return Err(err.with_detail(format!(
+            "it has one quorum, {}; a replicated cell has \"replicas\" in the configuration",
+            cell.address
+        )));
+    };
+    let quorums = set.quorums.iter().enumerate().map(|(replica, address)| {
+        quorum(
+            &CellConfig { address: address.clone(), replica, null_data: true, ..cell.clone() },
+            give_up_after,
+        )
+    });
+    let quorums: Vec<CellConnection> = quorums.collect::<Result<_, Error>>()?;
+    let mut options = GlobalOptions {
+        require: set.require,
+        reads: set.reads,
+        home: home(cell),
+        top: cell.mount().to().clone(),
+        max_request: cell.max_request,
+        acl: cell.acl.clone().unwrap_or_default(),
+        auto_init: set.is_memory(),
+        ..GlobalOptions::default()
+    };
+    adjust(&mut options);
+    let conn = GlobalConn::new(quorums.iter().map(|quorum| quorum.conn.clone()), options);
+    Ok((conn, quorums))
+}
+
+/// Whether connections to both cells may share a session.
+pub(crate) fn share_session(one: &CellConfig, other: &CellConfig) -> bool {
+    match (&one.address, &other.address) {
+        (Address::Zk(hosts), Address::Zk(others)) => {
+            hosts.has_servers_of(others)
+                && options(one, None).opens_same_session(&options(other, None))
+        }
+        _ => false,
+    }
+}
+
+fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions {
+    let options = SessionOptions::default().with_label(cell.name.as_str());
+    let options = cell.auth.iter().cloned().fold(options, SessionOptions::with_auth);
+    SessionOptions {
+        session_timeout: cell.session_timeout.unwrap_or(options.session_timeout),
+        max_request: cell.max_request,
+        give_up_after,
+        tls: cell.tls.clone(),
+        null_data: cell.null_data,
+        acl: cell.acl.clone().unwrap_or(options.acl),
+        ..options
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cells::{Reads, Require};
+
+    fn set(quorums: &[&str]) -> Replicas {
+        let quorums = quorums.iter().map(|hosts| Address::Zk(hosts.parse().unwrap())).collect();
+        Replicas { quorums, require: Require::All, reads: Reads::Primary }
+    }
+
+    #[test]
+    fn quorums_may_change_addresses_but_not_places() {
+        let before = set(&["a:1", "b:1", "c:1"]);
+        assert!(differs_only_in_addresses(&before, &before));
+        assert!(differs_only_in_addresses(&before, &set(&["a:1", "b:2", "c:1"])));
+        for after in [&["b:1", "a:1", "c:1"][..], &["a:1", "b:1"], &["b:1", "d:1", "c:1"]] {
+            assert!(!differs_only_in_addresses(&before, &set(after)), "{after:?}");
+        }
+        let others = Replicas { require: Require::AtLeast(1), ..before.clone() };
+        assert!(!differs_only_in_addresses(&before, &others));
+    }
+}

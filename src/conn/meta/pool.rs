@@ -1,0 +1,263 @@
+//! `ConnCache`: the connection pool of `MetaConn`, with one connection per cell, created on first use.
+//!
+//! For a cache of node data, see `CachedConn`.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::dialer::{self, CellConnection, Dialer};
+use super::read_server;
+use crate::cells::{CellConfig, Cells};
+use crate::conn::{Conn, Pending};
+use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request};
+
+/// The connections of a process: one per cell, shared by aliases such as `local`.
+///
+/// Cells on the same servers share a session if they have the same credentials and their subtrees do not
+/// overlap. Closing the connection of one cell ends only that cell's watches, leases and ephemeral nodes.
+///
+/// A connection is created when its cell is first requested, and dials when it is first used. The
+/// lock of the cache is not held meanwhile, so a dial never blocks `close`. Failed connections are
+/// not kept.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::{CellName, Cells, ConnCache, ConnExt};
+/// let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
+/// let cache = ConnCache::new(cells);
+/// let (local, nyc) = (cache.conn(&CellName::local())?, cache.conn(&CellName::new("nyc")?)?);
+/// assert_eq!(local.session("/").await?.id(), nyc.session("/").await?.id());
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct ConnCache(Arc<Inner>);
+
+struct Inner {
+    dialers: Vec<Arc<dyn Dialer>>,
+    state: Mutex<State>,
+}
+
+/// The configuration and the existing connections of a `ConnCache`.
+struct State {
+    cells: Cells,
+    /// `None` after `close`.
+    slots: Option<BTreeMap<CellName, Slot>>,
+    /// Keyed by the name that callers use. Cleared when a connection is outdated.
+    routes: HashMap<Box<str>, Arc<Route>>,
+}
+
+/// The connection to a cell under one of its names, with the path mapping for that name.
+pub(crate) struct Route {
+    /// The name in the configuration.
+    pub(crate) cell: CellName,
+    pub(crate) conn: Arc<dyn Conn>,
+    /// Maps the caller's paths to those of the connection.
+    pub(crate) rebase: Rebase,
+}
+
+/// A connection, and the configuration for which it was created.
+struct Slot {
+    cell: CellConfig,
+    dialled: CellConnection,
+}
+
+impl ConnCache {
+    /// A cache for `cells` with the default dialers. Does no I/O.
+    #[doc(alias = "NewConnCache")]
+    pub fn new(cells: Cells) -> Self {
+        Self::with_dialers(cells, dialer::defaults(None))
+    }
+
+    /// A cache that uses the first of `dialers` that supports the address of a cell.
+    pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
+        let state = State { cells, slots: Some(BTreeMap::new()), routes: HashMap::new() };
+        ConnCache(Arc::new(Inner { dialers, state: Mutex::new(state) }))
+    }
+
+    /// The current cells.
+    pub fn cells(&self) -> Cells {
+        self.0.state().cells.clone()
+    }
+
+    /// Returns the route for `name`, the cell name or alias in a path.
+    pub(crate) fn route(&self, name: &str) -> Result<Arc<Route>, Error> {
+        let state = &mut *self.0.state();
+        if let Some(route) = state.routes.get(name) {
+            return Ok(route.clone());
+        }
+        let cell_name = CellName::new(name)?;
+        let config = state.cells.cell(&cell_name)?;
+        let rebase = Rebase::new(Cells::path_of(&cell_name), config.mount().to().clone());
+        let cell = config.name.clone();
+        let cells = state.cells.clone();
+        let conn = self.0.conn(state, config.clone())?;
+        let conn = read_server::wrap(conn, &config, cells.read_server_of(&cell_name)?)?;
+        let route = Arc::new(Route { cell, conn, rebase });
+        state.routes.insert(name.into(), route.clone());
+        Ok(route)
+    }
+
+    /// Returns the connection to `cell`. It takes paths as on the cell's servers.
+    ///
+    /// Closing the connection closes it for all users; the next call creates a new one.
+    ///
+    /// # Errors
+    ///
+    /// `UnknownCell`, `Closed` after [`close`](Self::close), `Unsupported` if no dialer supports
+    /// the address, and errors of the dialer.
+    #[doc(alias = "ConnForPath")]
+    pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>, Error> {
+        let state = &mut *self.0.state();
+        let config = state.cells.cell(cell)?;
+        self.0.conn(state, config)
+    }
+
+    /// Replaces the configuration.
+    ///
+    /// Connections to unchanged cells continue. If only the address of a cell has changed, its
+    /// connection moves there and keeps its session, if possible. Other connections are closed
+    /// after the pending requests have been answered; their sessions end.
+    pub fn replace(&self, cells: Cells) {
+        let mut state = self.0.state();
+        state.cells = cells.clone();
+        state.routes.clear();
+        let Some(slots) = state.slots.as_mut() else { return };
+        let before: Vec<CellConfig> = slots.values().map(|slot| slot.cell.clone()).collect();
+        // Cells that share a session can only move together.
+        let may_move_together = |from: &CellConfig, to: &CellConfig| {
+            let mut others = before.iter().filter(|other| dialer::share_session(other, from));
+            others.all(|other| {
+                // A removed cell is closed, so it does not matter.
+                cells.cell(&other.name).map_or(true, |other| dialer::share_session(&other, to))
+            })
+        };
+        slots.retain(|name, slot| {
+            let stays =
+                cells.cell(name).is_ok_and(|cell| slot.change_address(cell, may_move_together));
+            if !stays {
+                // Closing continues in the background.
+                drop(slot.dialled.conn().close());
+            }
+            stays
+        });
+    }
+
+    /// Closes all connections. Later calls of [`conn`](Self::conn) fail with `Closed`.
+    pub fn close(&self) -> Pending<()> {
+        let slots = {
+            let mut state = self.0.state();
+            state.routes.clear();
+            state.slots.take().unwrap_or_default()
+        };
+        let closing: Vec<_> = slots.values().map(|slot| slot.dialled.conn().close()).collect();
+        Pending::new(async move {
+            let closed = futures::future::join_all(closing).await;
+            closed.into_iter().collect()
+        })
+    }
+}
+
+impl Slot {
+    /// Changes the configuration. Returns whether the connection can still be used.
+    ///
+    /// `may_move` says whether the session may move from one address to another.
+    fn change_address(
+        &mut self,
+        cell: CellConfig,
+        may_move: impl Fn(&CellConfig, &CellConfig) -> bool,
+    ) -> bool {
+        if self.cell == cell {
+            return true;
+        }
+        let is_only_address =
+            CellConfig { address: cell.address.clone(), ..self.cell.clone() } == cell;
+        let has_moved =
+            is_only_address && may_move(&self.cell, &cell) && self.dialled.change_address(&cell);
+        self.cell = cell;
+        has_moved
+    }
+}
+
+impl Inner {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the connection to a cell. Creates it if there is none.
+    fn conn(self: &Arc<Self>, state: &mut State, cell: CellConfig) -> Result<Arc<dyn Conn>, Error> {
+        let name = cell.name.clone();
+        let Some(slots) = state.slots.as_mut() else {
+            return Err(Error::new("cell", name.as_str(), ErrorKind::Closed));
+        };
+        let slot = match slots.entry(name.clone()) {
+            Entry::Occupied(slot) => slot.into_mut(),
+            Entry::Vacant(place) => {
+                let dialled = self.dial(&cell)?;
+                place.insert(Slot { cell, dialled })
+            }
+        };
+        let conn = slot.dialled.conn().clone();
+        Ok(Arc::new(PooledConn { cache: Arc::downgrade(self), cell: name, conn }))
+    }
+
+    fn dial(&self, config: &CellConfig) -> Result<CellConnection, Error> {
+        let dialled = self.dialers.iter().find_map(|dialer| dialer.dial(config));
+        dialled.unwrap_or_else(|| {
+            Err(Error::new("cell", config.name.as_str(), ErrorKind::Unsupported)
+                .with_detail(format!("this build cannot connect to {}", config.address)))
+        })
+    }
+}
+
+/// Prints the existing connections: `nyc=zk(127.0.0.1:2181)`.
+impl fmt::Display for ConnCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = self.0.state();
+        let slots = state.slots.iter().flatten();
+        let shown = slots.map(|(cell, slot)| format!("{cell}={}", slot.dialled.conn()));
+        f.write_str(&shown.collect::<Vec<_>>().join(", "))
+    }
+}
+
+impl fmt::Debug for ConnCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ConnCache({self})")
+    }
+}
+
+/// A connection of a cache. Closing it also removes it from the cache.
+#[derive(Debug)]
+struct PooledConn {
+    cache: Weak<Inner>,
+    cell: CellName,
+    conn: Arc<dyn Conn>,
+}
+
+impl Conn for PooledConn {
+    fn call(&self, request: Request) -> Pending<Reply> {
+        self.conn.call(request)
+    }
+
+    fn close(&self) -> Pending<()> {
+        if let Some(cache) = self.cache.upgrade() {
+            let state = &mut *cache.state();
+            if let Some(slots) = state.slots.as_mut()
+                && slots
+                    .get(&self.cell)
+                    .is_some_and(|slot| Arc::ptr_eq(slot.dialled.conn(), &self.conn))
+            {
+                slots.remove(&self.cell);
+                state.routes.clear();
+            }
+        }
+        self.conn.close()
+    }
+}
+
+impl fmt::Display for PooledConn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.conn.fmt(f)
+    }
+}

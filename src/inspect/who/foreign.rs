@@ -1,0 +1,102 @@
+//! The fallback of `zk who`: what can be said about a path that has no known recipe.
+
+use super::{Holder, systems};
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{Error, Read, ReadReply, Stat, ZkPath};
+use crate::recipes::{GrantRecord, Json as _, Owner};
+
+/// The node in which HDFS and YARN keep their last leader.
+const LAST_LEADER: &str = "ActiveBreadCrumb";
+
+/// The findings at a path that has no known recipe.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command prints the texts"))]
+pub(crate) enum Foreign {
+    /// The ephemeral nodes of the leaders of a known system, or the path itself if it is ephemeral.
+    Held(Vec<Holder>),
+    /// Ephemeral children whose purpose is unknown, such as Kafka's brokers.
+    Members(Vec<Holder>),
+    /// There is no holder. The text says so.
+    Free(String),
+    /// The layout is unknown. The text says what was seen.
+    Unknown(&'static str),
+}
+
+impl Foreign {
+    pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Self, Error> {
+        let names = conn.children(path).await?.names;
+        if names.is_empty() {
+            let node = conn.get(path).await?;
+            // A free lock with a delay stores its last holder.
+            let is_blank = node.data.is_empty() || GrantRecord::from_json(&node.data).is_some();
+            return Ok(if node.stat.is_ephemeral() {
+                Foreign::Held(vec![Holder::new(path.clone(), node)])
+            } else if is_blank {
+                Foreign::Free("no holders and no queue".into())
+            } else {
+                Foreign::Unknown(
+                    "no known lock, election or barrier; the node has data, see zk cat",
+                )
+            });
+        }
+        let leaders = systems::leaders(conn, path, &names).await?;
+        if !leaders.is_empty() {
+            return Ok(Foreign::Held(leaders));
+        }
+        if names.iter().any(|name| name == LAST_LEADER) {
+            let path = path.child(LAST_LEADER);
+            let last = systems::describe(&path, &conn.get(&path).await?.data);
+            return Ok(Foreign::Free(format!("no leader; the last one was {last}")));
+        }
+        let paths: Vec<ZkPath> = names.iter().map(|name| path.child(name)).collect();
+        let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
+        let is_ephemeral =
+            |reply| matches!(reply, Ok(ReadReply::Exists(Some(stat))) if Stat::is_ephemeral(&stat));
+        let paths = paths
+            .into_iter()
+            .zip(stats)
+            .filter_map(|(path, stat)| is_ephemeral(stat).then_some(path));
+        let paths: Vec<ZkPath> = paths.collect();
+        let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+        // The search of the subtree reports unreadable children.
+        let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
+            Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() => Some(Holder::new(path, node)),
+            _ => None,
+        });
+        let members: Vec<Holder> = members.collect();
+        if members.is_empty() {
+            return Ok(Foreign::Unknown(
+                "no known lock, election or barrier found; some tools hold locks with persistent \
+                 nodes, see zk ls",
+            ));
+        }
+        Ok(Foreign::Members(members))
+    }
+
+    /// The ephemeral nodes that were found.
+    pub(crate) fn nodes(&self) -> &[Holder] {
+        match self {
+            Foreign::Held(nodes) | Foreign::Members(nodes) => nodes,
+            Foreign::Free(_) | Foreign::Unknown(_) => &[],
+        }
+    }
+
+    /// Returns an item for each ephemeral node, or one that marks the layout at `path` as unknown.
+    pub(crate) fn items(&self, path: &ZkPath) -> Vec<Item> {
+        let kind = match self {
+            Foreign::Unknown(_) => return vec![Item::new(path).with("kind", "unknown")],
+            Foreign::Members(_) => "member",
+            Foreign::Held(_) | Foreign::Free(_) => "node",
+        };
+        let item = |Holder { path, node, who }: &Holder| {
+            let owner = Owner::parse(&node.data);
+            Item::new(path)
+                .with("kind", kind)
+                .with_owner_or_data(owner.as_ref(), &node.data)
+                .with("who", who.as_ref().filter(|_| owner.is_none()))
+                .with_origin(&node.stat)
+        };
+        self.nodes().iter().map(item).collect()
+    }
+}

@@ -1,0 +1,174 @@
+//! Detects which recipe uses a path (lock, election, barrier or shard lock) and lists its participants.
+//!
+//! `zk who` and the gateway's `/v1/who` both format a `Report`, which has a `Found` for each path in use.
+
+mod barriers;
+mod foreign;
+mod subtree;
+mod systems;
+
+use std::collections::HashMap;
+
+use futures::future::try_join_all;
+
+use super::item::Item;
+use crate::conn::Conn;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::recipes::common::contenders;
+use crate::recipes::{
+    Contender, LockMode, LockNames, ShardContender, mixed_names_warning, shard_contenders,
+};
+
+pub(crate) use self::barriers::BarrierState;
+#[cfg(feature = "cli")]
+pub(crate) use self::barriers::state_of;
+pub(crate) use self::foreign::Foreign;
+pub(crate) use self::subtree::Report;
+pub(crate) use self::systems::Holder;
+
+/// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
+const CANDIDATE_DIRS: [&str; 5] =
+    ["candidates", "latch", "leader/latch", "leader_election", "leader"];
+
+/// The recipe found at a path, with its participants.
+#[derive(Debug)]
+pub(crate) enum Found {
+    Queue(Queue),
+    /// The workers of a shard lock.
+    Shards(Vec<ShardContender>),
+    Barrier(BarrierState),
+    /// None of these, but perhaps something of another library.
+    Other(Foreign),
+}
+
+/// The contenders of a lock or an election.
+#[derive(Debug)]
+pub(crate) struct Queue {
+    pub(crate) is_election: bool,
+    pub(crate) contenders: Vec<Contender>,
+    /// Set if one contender cannot see another one, so that `holds` may be wrong.
+    pub(crate) warning: Option<String>,
+    /// Descriptions of processes by session id, for contenders whose nodes have no data (Flink, Zuul).
+    processes: HashMap<i64, String>,
+}
+
+impl Queue {
+    async fn new(conn: &dyn Conn, contenders: Vec<Contender>) -> Self {
+        let is_election = contenders.iter().any(|one| {
+            let is_candidate = one.path.parent().is_some_and(|dir| dir.name() == "candidates");
+            is_candidate || one.names == LockNames::CuratorLatch
+        });
+        let warning = mixed_names_warning(contenders.iter().map(|one| one.path.name()));
+        let warning = warning.or_else(|| kazoo_reader_warning(&contenders));
+        let processes = match contenders.iter().find(|one| one.data.is_empty()) {
+            Some(unnamed) => systems::processes(conn, &unnamed.path).await,
+            None => HashMap::new(),
+        };
+        Queue { is_election, contenders, warning, processes }
+    }
+
+    /// Whether the contenders are the children of `dir`.
+    fn is_in(&self, dir: &ZkPath) -> bool {
+        self.contenders.first().is_some_and(|one| one.path.parent().as_ref() == Some(dir))
+    }
+
+    /// Describes the process of `contender` by another node of its session.
+    pub(crate) fn process(&self, contender: &Contender) -> Option<&String> {
+        self.processes.get(&contender.stat.ephemeral_owner)
+    }
+
+    pub(crate) fn item(&self, path: &ZkPath, contender: &Contender) -> Item {
+        Item::new(path)
+            .with("node", contender.path.name())
+            .with("kind", if self.is_election { "election" } else { "lock" })
+            .with("holds", contender.holds)
+            .with("mode", contender.mode.to_string())
+            .with("names", contender.names.name())
+            .with_owner_or_data(contender.owner.as_ref(), &contender.data)
+            .with("who", self.process(contender))
+            .with("token", contender.holds.then(|| contender.token.to_string()))
+            .with_origin(&contender.stat)
+            .with("warning", &self.warning)
+    }
+}
+
+/// Returns a warning if an exclusive contender of Kazoo is behind readers only. Its name does not show whether
+/// it waits for them.
+fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
+    let next = contenders.iter().position(|one| one.mode == LockMode::Exclusive)?;
+    (next > 0 && contenders.get(next)?.names == LockNames::Kazoo).then(|| {
+        "Kazoo's Lock ignores readers, so the first waiter holds, too, unless it uses WriteLock"
+            .into()
+    })
+}
+
+/// The ranges of the shard lock at `path`, and its workers.
+pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
+    let item = |one: &ShardContender| {
+        Item::default()
+            .with("group", one.group.name())
+            .with("node", one.path.name())
+            .with("holds", one.holds())
+            .with("index", one.index)
+            .with("of", one.of)
+            .with("from", one.from())
+            .with("to", one.to())
+            .with_owner(one.owner.as_ref())
+            .with("token", one.token.as_ref().map(ToString::to_string))
+            .with_origin(&one.stat)
+    };
+    // The number of ranges, in the oldest generation that is held.
+    let of = workers.iter().find_map(|one| one.of).unwrap_or(0);
+    Item::new(path).with("of", of).with_list("workers", workers.iter().map(item))
+}
+
+/// Detects the recipe at `path` and reads its participants, who may be in one of the `CANDIDATE_DIRS`.
+///
+/// # Errors
+///
+/// As [`contenders`].
+pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Found, Error> {
+    find_with(conn, path, &CANDIDATE_DIRS).await
+}
+
+/// As [`find`], but leaves candidates in subdirectories to the caller.
+async fn find_exactly(conn: &dyn Conn, path: &ZkPath) -> Result<Found, Error> {
+    find_with(conn, path, &[]).await
+}
+
+async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Found, Error> {
+    let found = contenders(conn, path).await?;
+    if !found.is_empty() {
+        return Ok(Found::Queue(Queue::new(conn, found).await));
+    }
+    let elections: Vec<_> = dirs.iter().map(|name| candidates(conn, path, name)).collect();
+    // At the same time, to save round trips. Each of them reads little.
+    let (barrier, workers, elections) = tokio::join!(
+        BarrierState::find(conn, path),
+        shard_contenders(conn, path),
+        try_join_all(elections),
+    );
+    if let Some(barrier) = barrier? {
+        return Ok(Found::Barrier(barrier));
+    }
+    // Errors such as missing permissions are ignored here; `zk shards` reports them.
+    let workers = workers.unwrap_or_default();
+    if !workers.is_empty() {
+        return Ok(Found::Shards(workers));
+    }
+    match elections?.into_iter().find(|found| !found.is_empty()) {
+        Some(contenders) => {
+            Ok(Found::Queue(Queue { is_election: true, ..Queue::new(conn, contenders).await }))
+        }
+        None => Foreign::find(conn, path).await.map(Found::Other),
+    }
+}
+
+/// Lists the candidates of an election in the directory `name` below `path`.
+async fn candidates(conn: &dyn Conn, path: &ZkPath, name: &str) -> Result<Vec<Contender>, Error> {
+    match contenders(conn, path.join(name)?).await {
+        // `path` is directly below /zk, where only cells are.
+        Err(err) if err.kind() == ErrorKind::UnknownCell => Ok(Vec::new()),
+        found => found,
+    }
+}

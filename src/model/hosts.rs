@@ -1,0 +1,219 @@
+//! The servers of one quorum, as a connect string: `h1:2181,h2:2181/chroot`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::Ipv6Addr;
+use std::str::FromStr;
+
+use super::error::{Error, ErrorKind};
+use super::path::ZkPath;
+
+/// The cell name of an ensemble that is known only by its address.
+pub(crate) const UNNAMED_CELL: &str = "server";
+
+/// A connect string of ZooKeeper: the servers of one quorum, and a chroot.
+///
+/// Hosts are separated by commas. The default port is 2181. IPv6 addresses are written in brackets.
+/// The chroot comes once, after the last host; `/` means none. The text may begin with `zk://`.
+///
+/// ```
+/// use zkcells::Hosts;
+/// let hosts: Hosts = "zk1,zk2:2182,[::1]:2183/app".parse()?;
+/// assert_eq!(hosts.to_string(), "zk1:2181,zk2:2182,[::1]:2183/app");
+/// assert_eq!(hosts.chroot().as_str(), "/app");
+/// # Ok::<(), zkcells::Error>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Hosts {
+    hosts: Vec<String>,
+    chroot: ZkPath,
+}
+
+impl Hosts {
+    /// ZooKeeper's default port.
+    pub const PORT: u16 = 2181;
+
+    /// The optional start of a connect string.
+    pub(crate) const SCHEME: &str = "zk://";
+
+    /// Parses a connect string. The error is the reason, and contains no password.
+    pub(crate) fn parse(text: &str) -> Result<Hosts, String> {
+        let text = text.strip_prefix(Self::SCHEME).unwrap_or(text);
+        Hosts::parse_without_scheme(text).map_err(|why| safe_reason(text, why))
+    }
+
+    fn parse_without_scheme(text: &str) -> Result<Hosts, String> {
+        let (list, chroot) = text.split_at(text.find('/').unwrap_or(text.len()));
+        let hosts = hosts_and_ports(list, Some(Self::PORT))?;
+        let chroot = if chroot.is_empty() { ZkPath::root() } else { chroot_path(chroot)? };
+        Ok(Hosts { hosts, chroot })
+    }
+
+    /// Each server as `host:port`; never empty.
+    pub fn hosts(&self) -> &[String] {
+        &self.hosts
+    }
+
+    pub(crate) fn without_chroot(&self) -> Hosts {
+        Hosts { hosts: self.hosts.clone(), chroot: ZkPath::root() }
+    }
+
+    pub(crate) fn with_chroot(&self, chroot: &ZkPath) -> Hosts {
+        Hosts { hosts: self.hosts.clone(), chroot: chroot.clone() }
+    }
+
+    /// Whether both have the same servers, in any order.
+    pub(crate) fn has_servers_of(&self, other: &Hosts) -> bool {
+        let servers = |hosts: &Hosts| hosts.hosts.iter().cloned().collect::<BTreeSet<_>>();
+        servers(self) == servers(other)
+    }
+
+    /// The path on the servers of `path`, which is relative to the chroot.
+    pub(crate) fn on_servers(&self, path: &ZkPath) -> ZkPath {
+        path.components().fold(self.chroot.clone(), |below, name| below.child(name))
+    }
+
+    /// The node that is the root for clients; `/` if the text had no chroot.
+    pub fn chroot(&self) -> &ZkPath {
+        &self.chroot
+    }
+}
+
+impl FromStr for Hosts {
+    type Err = Error;
+
+    /// # Errors
+    ///
+    /// `Config` with the text and the part that is not valid.
+    fn from_str(text: &str) -> Result<Self, Error> {
+        Hosts::parse(text).map_err(|why| {
+            let shown: String = without_credentials(text).escape_debug().take(200).collect();
+            Error::new("address", format!("\"{shown}\""), ErrorKind::Config)
+                .with_detail(format!("{why}; expected host:port,host:port/chroot"))
+        })
+    }
+}
+
+/// Returns the address `text` for a message, with `***` in place of `user:password`.
+pub(crate) fn without_credentials(text: &str) -> String {
+    text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("***@{rest}"))
+}
+
+/// Returns `why` the address `text` is bad, or another reason if `why` may quote a password.
+pub(crate) fn safe_reason(text: &str, why: String) -> String {
+    if text.contains('@') {
+        "credentials (see --auth and \"auth\") are not allowed".into()
+    } else {
+        why
+    }
+}
+
+fn chroot_path(chroot: &str) -> Result<ZkPath, String> {
+    // ZooKeeper's own client takes everything after the first slash as one path, commas included:
+    // there, `a/x,b/x` means the node `/x,b/x` of `a` alone.
+    if chroot.contains(',') {
+        return Err(format!(
+            "the chroot {chroot:?} has a comma: write it once, after the last host"
+        ));
+    }
+    match ZkPath::new(chroot) {
+        Ok(path) => Ok(path),
+        Err(err) => Err(format!(
+            "the chroot {chroot:?} is not a path: {}",
+            err.detail().unwrap_or("expected /name/name")
+        )),
+    }
+}
+
+/// Adds missing ports. Ignores spaces around the parts, as ZooKeeper does.
+pub(crate) fn hosts_and_ports(text: &str, default: Option<u16>) -> Result<Vec<String>, String> {
+    text.split(',').map(|part| host_and_port(part.trim(), default)).collect()
+}
+
+fn host_and_port(part: &str, default: Option<u16>) -> Result<String, String> {
+    if part.is_empty() {
+        return Err("a host is missing".into());
+    }
+    let (host, port) = match part.strip_prefix('[') {
+        Some(rest) => {
+            let Some((v6, port)) = rest.split_once(']') else {
+                return Err(format!("{part:?} has no closing bracket"));
+            };
+            if v6.parse::<Ipv6Addr>().is_err() {
+                return Err(format!("{v6:?} is not an IPv6 address"));
+            }
+            (format!("[{v6}]"), port)
+        }
+        None if part.matches(':').count() > 1 => {
+            return Err(format!("{part:?} has more than one colon (write IPv6 as [::1]:2181)"));
+        }
+        None => {
+            let (host, port) = part.split_at(part.find(':').unwrap_or(part.len()));
+            let plain = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+            if host.is_empty() || !host.chars().all(plain) {
+                return Err(format!("{host:?} is not a host name"));
+            }
+            (host.to_string(), port)
+        }
+    };
+    let port = match (port.strip_prefix(':'), default) {
+        (Some(digits), _) => parse_port(digits)?,
+        (None, _) if !port.is_empty() => return Err(format!("{port:?} is not a port")),
+        (None, Some(default)) => default,
+        (None, None) => return Err(format!("{part:?} has no port")),
+    };
+    Ok(format!("{host}:{port}"))
+}
+
+fn parse_port(digits: &str) -> Result<u16, String> {
+    let plain = !digits.is_empty() && digits.bytes().all(|c| c.is_ascii_digit());
+    match digits.parse() {
+        Ok(port) if plain && port != 0 => Ok(port),
+        _ => Err(format!("{digits:?} is not a port from 1 to 65535")),
+    }
+}
+
+impl fmt::Display for Hosts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.hosts.join(","))?;
+        if self.chroot.is_root() { Ok(()) } else { write!(f, "{}", self.chroot) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bad_connect_string_says_why() {
+        let err = "a:1,b:0".parse::<Hosts>().unwrap_err();
+        assert_eq!(
+            err.to_string(),
+            "address \"a:1,b:0\": bad configuration: \"0\" is not a port from 1 to 65535; \
+             expected host:port,host:port/chroot"
+        );
+    }
+
+    #[test]
+    fn a_slash_alone_means_no_chroot() {
+        let hosts: Hosts = "a:1,b:1/".parse().unwrap();
+        assert_eq!(hosts, "a:1,b:1".parse().unwrap());
+    }
+
+    #[test]
+    fn a_chroot_after_each_host_is_refused() {
+        let err = "a:1/x,b:1/x".parse::<Hosts>().unwrap_err();
+        assert_eq!(
+            err.to_string(),
+            "address \"a:1/x,b:1/x\": bad configuration: the chroot \"/x,b:1/x\" has a comma: \
+             write it once, after the last host; expected host:port,host:port/chroot"
+        );
+    }
+
+    #[test]
+    fn a_chroot_follows_the_last_host() {
+        let hosts: Hosts = "a,b:1/app/x".parse().unwrap();
+        assert_eq!((hosts.hosts().len(), hosts.chroot().as_str()), (2, "/app/x"));
+        assert_eq!(hosts.to_string(), "a:2181,b:1/app/x");
+    }
+}

@@ -1,0 +1,319 @@
+//! A lease: proof that a session and a node are alive, valid until a deadline.
+//!
+//! Callers hold a `Lease`. The connection renews it through a `LeaseSender`, or ends it with a `Loss`.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::deadline::Deadline;
+use super::path::ZkPath;
+use super::session::Session;
+
+/// Why a lease was lost. It never becomes valid again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Loss {
+    /// The node was deleted by another client.
+    Deleted,
+    /// The session ended.
+    SessionEnded,
+    /// No renewal was committed in time: servers may have ended the session.
+    Unproven,
+    /// This process released it.
+    Released,
+}
+
+/// Proof that a node and the session are alive, renewed while this value lives.
+///
+/// The connection commits one write in every twelfth of the session timeout: a `multi` that checks
+/// the leased nodes of the cell, in turn if there are more than 1,000. It also watches each node, so a deletion is known at once. The
+/// lease is valid until [`valid_until`](Self::valid_until) whatever the network does, because
+/// servers keep the session for longer than that ([`Session::valid_until`]).
+///
+/// Clones are one lease. Dropping the last one ends the renewals; the node stays.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::{ConnExt, Loss, MemoryConn, Mode, Version};
+/// let conn = MemoryConn::new();
+/// conn.create("/lock", "", Mode::Ephemeral).await?;
+/// let lease = conn.lease("/lock").await?;
+/// assert!(lease.is_valid());
+/// conn.delete("/lock", Version::Any).await?;
+/// assert_eq!(lease.lost().await, Loss::Deleted);
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use = "dropping it ends the renewals"]
+pub struct Lease {
+    path: ZkPath,
+    session: Session,
+    state: Arc<State>,
+    /// Keeps the renewals running while any clone exists.
+    _handle: Arc<()>,
+}
+
+#[derive(Debug)]
+struct State {
+    validity: Mutex<Validity>,
+    loss: watch::Sender<Option<Loss>>,
+}
+
+/// The evidence that a lease is valid.
+#[derive(Clone, Copy, Debug)]
+enum Validity {
+    /// Committed renewals, until this deadline.
+    Until(Deadline),
+    /// The quorum, which is in this process and connected.
+    Local,
+    /// Nothing: the lease is never renewed.
+    Unrenewed,
+}
+
+impl State {
+    fn validity(&self) -> std::sync::MutexGuard<'_, Validity> {
+        self.validity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the reason, unless the lease was lost before.
+    fn lose(&self, why: Loss) {
+        self.loss.send_if_modified(|loss| {
+            let first = loss.is_none();
+            loss.get_or_insert(why);
+            first
+        });
+    }
+}
+
+impl Lease {
+    /// A lease and the sender that renews it, for implementations of [`Conn`](crate::Conn).
+    ///
+    /// `until` is the first deadline; `None` if the quorum is in this process.
+    pub fn channel(
+        path: ZkPath,
+        session: Session,
+        until: Option<Deadline>,
+    ) -> (LeaseSender, Lease) {
+        Self::with_validity(path, session, until.map_or(Validity::Local, Validity::Until))
+    }
+
+    /// A lease that is never renewed: it only reports the end of the node or the session.
+    pub fn unrenewed(path: ZkPath, session: Session) -> (LeaseSender, Lease) {
+        Self::with_validity(path, session, Validity::Unrenewed)
+    }
+
+    fn with_validity(path: ZkPath, session: Session, validity: Validity) -> (LeaseSender, Lease) {
+        let state =
+            Arc::new(State { validity: Mutex::new(validity), loss: watch::Sender::new(None) });
+        let handle = Arc::new(());
+        let sender = LeaseSender { state: state.clone(), handle: Arc::downgrade(&handle) };
+        (sender, Lease { path, session, state, _handle: handle })
+    }
+
+    /// The node, as the caller spelled it.
+    pub fn path(&self) -> &ZkPath {
+        &self.path
+    }
+
+    /// The session that the lease belongs to.
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// The time until which servers keep the session, based on the renewals committed so far.
+    ///
+    /// It moves back if a server shortens the [session timeout](Session::timeout). For a lost lease, this time is never in the future.
+    pub fn valid_until(&self) -> Deadline {
+        let until = self.renewed_until();
+        if self.is_valid() { until } else { until.min(Deadline::now()) }
+    }
+
+    fn renewed_until(&self) -> Deadline {
+        match *self.state.validity() {
+            Validity::Until(until) => until,
+            Validity::Local => Deadline::after(self.session.timeout() / 2),
+            Validity::Unrenewed => self.session.valid_until(),
+        }
+    }
+
+    /// Whether the lease is valid now. No I/O.
+    pub fn is_valid(&self) -> bool {
+        self.loss().is_none()
+    }
+
+    /// Why the lease is lost; `None` while it is valid. No I/O.
+    pub fn loss(&self) -> Option<Loss> {
+        let lost = *self.state.loss.borrow();
+        lost.or_else(|| self.is_overdue().then_some(Loss::Unproven))
+    }
+
+    fn is_overdue(&self) -> bool {
+        matches!(*self.state.validity(), Validity::Until(until) if until.is_past())
+    }
+
+    /// Waits until the lease is lost and returns the reason. A missing renewal counts as a loss.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing; a later call waits again.
+    pub async fn lost(&self) -> Loss {
+        let mut loss = self.state.loss.subscribe();
+        match loss.wait_for(Option::is_some).await {
+            Ok(loss) => loss.unwrap_or(Loss::SessionEnded),
+            // Unreachable: `self` has the sender.
+            Err(_) => Loss::SessionEnded,
+        }
+    }
+
+    /// Ends the lease for all clones. Call it before deleting the node.
+    pub(crate) fn release(&self) {
+        self.state.lose(Loss::Released);
+    }
+
+    /// Returns the lease for `cell`, one of several cells that share the session. See [`Session::for_cell`].
+    pub(crate) fn for_cell(mut self, cell: Arc<str>, cell_ended: watch::Receiver<bool>) -> Self {
+        self.session = self.session.for_cell(cell, cell_ended);
+        self
+    }
+
+    pub(crate) fn at(mut self, path: ZkPath) -> Self {
+        self.path = path;
+        self
+    }
+}
+
+impl fmt::Debug for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lease")
+            .field("path", &self.path)
+            .field("session", &self.session)
+            .field("loss", &*self.state.loss.borrow())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Renews a [`Lease`] or ends it. Dropping the sender reports the end of the session.
+pub struct LeaseSender {
+    state: Arc<State>,
+    handle: Weak<()>,
+}
+
+impl LeaseSender {
+    /// Extends the lease to `until`. Does nothing if the lease is lost or past its deadline.
+    pub fn renew(&self, until: Deadline) {
+        let mut validity = self.state.validity();
+        if let Validity::Until(old) = *validity
+            && !old.is_past()
+            && self.state.loss.borrow().is_none()
+        {
+            *validity = Validity::Until(old.max(until));
+        }
+    }
+
+    /// Moves the deadline back to `until`, if it is later.
+    pub(crate) fn shorten(&self, until: Deadline) {
+        if let Validity::Until(old) = &mut *self.state.validity() {
+            *old = until.min(*old);
+        }
+    }
+
+    /// Ends the lease. Only the first reason counts.
+    pub fn lose(&self, why: Loss) {
+        self.state.lose(why);
+    }
+
+    /// Gives the lease the deadline `until`. Called when the connection to an in-memory quorum breaks.
+    pub(crate) fn disconnected(&self, until: Deadline) {
+        let mut validity = self.state.validity();
+        if let Validity::Local = *validity {
+            *validity = Validity::Until(until);
+        }
+    }
+
+    /// Removes the deadline, if it has not passed. Called when the connection to an in-memory quorum is back.
+    pub(crate) fn connected(&self) {
+        let mut validity = self.state.validity();
+        if let Validity::Until(until) = *validity
+            && !until.is_past()
+        {
+            *validity = Validity::Local;
+        }
+    }
+
+    /// Moves the deadline `by` earlier, when a test advances the clock.
+    pub(crate) fn advance(&self, by: Duration) {
+        let mut validity = self.state.validity();
+        if let Validity::Until(until) = *validity {
+            *validity = Validity::Until(until.minus(by));
+        }
+    }
+
+    /// When the lease will be lost without a renewal; `None` if it needs none.
+    pub fn valid_until(&self) -> Option<Deadline> {
+        match *self.state.validity() {
+            Validity::Until(until) => Some(until),
+            Validity::Local | Validity::Unrenewed => None,
+        }
+    }
+
+    /// Whether the lease was released, or its last clone dropped.
+    pub fn is_released(&self) -> bool {
+        self.handle.strong_count() == 0 || *self.state.loss.borrow() == Some(Loss::Released)
+    }
+}
+
+impl Drop for LeaseSender {
+    fn drop(&mut self) {
+        self.lose(Loss::SessionEnded);
+    }
+}
+
+impl fmt::Debug for LeaseSender {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeaseSender").field("valid_until", &self.valid_until()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lease(timeout: Duration, until: Deadline) -> (LeaseSender, Lease) {
+        let (_, session) = Session::channel("nyc", 7, timeout, 1, Deadline::now());
+        Lease::channel(ZkPath::root(), session, Some(until))
+    }
+
+    #[tokio::test]
+    async fn a_late_renewal_does_not_revive_a_lease() {
+        let (sender, lease) = lease(Duration::ZERO, Deadline::now());
+        assert!(!lease.is_valid());
+        sender.renew(Deadline::after(Duration::from_secs(10)));
+        assert!(!lease.is_valid());
+        sender.lose(Loss::Unproven);
+        sender.lose(Loss::Deleted);
+        assert_eq!(lease.lost().await, Loss::Unproven);
+    }
+
+    #[tokio::test]
+    async fn a_lease_ends_with_its_sender() {
+        let (sender, lease) =
+            lease(Duration::from_secs(40), Deadline::after(Duration::from_secs(20)));
+        drop(sender);
+        assert_eq!(lease.lost().await, Loss::SessionEnded);
+        assert!(!lease.is_valid());
+    }
+
+    #[tokio::test]
+    async fn a_release_ends_the_lease_for_all_clones() {
+        let (sender, lease) =
+            lease(Duration::from_secs(40), Deadline::after(Duration::from_secs(20)));
+        let other = lease.clone();
+        assert!(!sender.is_released());
+        lease.release();
+        assert!(sender.is_released());
+        assert_eq!(other.lost().await, Loss::Released);
+    }
+}

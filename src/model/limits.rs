@@ -1,0 +1,158 @@
+//! Client-side validation of a `Request`: size, path, ACL, version and TTL.
+//!
+//! A server would answer these mistakes with an unclear error, or close the connection.
+
+use bytes::Bytes;
+
+use super::error::{Error, ErrorKind};
+use super::node::{Acl, CreateOptions, Mode, Version};
+use super::path::ZkPath;
+use super::request::{MultiOp, Op, Read, Request};
+
+/// The largest request in bytes that servers accept with their default `jute.maxbuffer`. They close
+/// the connection on a larger one.
+pub const MAX_REQUEST: usize = largest_request(None);
+
+/// The largest request in bytes for this `jute.maxbuffer`; `None` means the servers' default.
+pub(crate) const fn largest_request(maxbuffer: Option<usize>) -> usize {
+    // Servers add some bytes when they forward a write, and since 3.6 they allow for those.
+    match maxbuffer {
+        Some(maxbuffer) => maxbuffer,
+        None => 1_048_575,
+    }
+}
+
+const REQUEST_HEADER: usize = 4 + 8;
+const MULTI_HEADER: usize = 9;
+
+fn text_size(path: &ZkPath) -> usize {
+    4 + path.as_str().len()
+}
+
+fn acl_size(acl: &[Acl]) -> usize {
+    4 + acl.iter().map(|entry| 12 + entry.scheme.len() + entry.id.len()).sum::<usize>()
+}
+
+fn create_size(path: &ZkPath, data: &Bytes, options: &CreateOptions) -> usize {
+    let ttl = if matches!(options.mode, Mode::Ttl(_) | Mode::TtlSequential(_)) { 8 } else { 0 };
+    text_size(path) + 4 + data.len() + acl_size(&options.acl) + 4 + ttl
+}
+
+impl Request {
+    /// Checks that servers will accept the request. `largest` is their limit in bytes:
+    /// [`MAX_REQUEST`] with default settings.
+    ///
+    /// # Errors
+    ///
+    /// - `TooLarge` if the request is larger than `largest`.
+    /// - `BadPath` if a path ends in `/` and the operation is no sequential create.
+    /// - `InvalidAcl` if an ACL is empty.
+    /// - `BadArguments` if a time to live is not between 1 ms and 2^40 − 1 ms, or a version is negative.
+    /// - `NodeExists` for a create of `/` that is not sequential.
+    pub fn check(&self, largest: usize) -> Result<(), Error> {
+        match &self.op {
+            Op::Create { options, .. } => self.check_create(&self.path, options)?,
+            Op::SetAcl { acl, .. } if acl.is_empty() => {
+                return Err(self.error(ErrorKind::InvalidAcl).with_detail("the list is empty"));
+            }
+            Op::Set { version, .. } | Op::Delete { version } | Op::SetAcl { version, .. } => {
+                check_version(self.op.name(), &self.path, *version)?;
+            }
+            Op::ReadMany(reads) => {
+                if let Some(read) = reads.iter().find(|read| read.path().is_bare_prefix()) {
+                    return Err(bare_prefix(read.name(), read.path()));
+                }
+            }
+            Op::Multi(ops) => {
+                for (index, op) in ops.iter().enumerate() {
+                    if let MultiOp::Set { version, .. }
+                    | MultiOp::Delete { version, .. }
+                    | MultiOp::Check { version, .. } = op
+                    {
+                        check_version("multi", op.path(), *version)
+                            .map_err(|err| err.with_index(index))?;
+                    }
+                    if let MultiOp::Create { path, options, .. } = op {
+                        self.check_create(path, options).map_err(|err| err.with_index(index))?;
+                    } else if op.path().is_bare_prefix() {
+                        return Err(bare_prefix("multi", op.path()).with_index(index));
+                    }
+                }
+            }
+            _ => {}
+        }
+        if self.path.is_bare_prefix() && !matches!(self.op, Op::Create { .. } | Op::Multi(_)) {
+            return Err(bare_prefix(self.op.name(), &self.path));
+        }
+        let size = self.wire_size();
+        // A `read_many` is split as needed.
+        if size > largest && !matches!(self.op, Op::ReadMany(_)) {
+            return Err(self.error(ErrorKind::TooLarge).with_detail(format!(
+                "the request has {size} bytes and servers take {largest}; store less in one node, or \
+                 raise their jute.maxbuffer and \"max_request\" of the cell"
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_create(&self, path: &ZkPath, options: &CreateOptions) -> Result<(), Error> {
+        let op = self.op.name();
+        if path.is_bare_prefix() && !options.mode.is_sequential() {
+            return Err(bare_prefix(op, path));
+        }
+        if path.is_root() && !options.mode.is_sequential() {
+            return Err(Error::new(op, path, ErrorKind::NodeExists));
+        }
+        let longest = (1 << 40) - 1;
+        match options.mode.ttl().map(|ttl| ttl.as_millis()) {
+            Some(ttl) if ttl == 0 || ttl > longest => {
+                let detail = format!("a time to live is 1 to {longest} ms");
+                Err(Error::new(op, path, ErrorKind::BadArguments).with_detail(detail))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The size of the request in bytes, never underestimated.
+    pub fn wire_size(&self) -> usize {
+        let body = match &self.op {
+            Op::Create { data, options } => create_size(&self.path, data, options),
+            Op::Set { data, .. } => text_size(&self.path) + 4 + data.len() + 4,
+            Op::SetAcl { acl, .. } => text_size(&self.path) + acl_size(acl) + 4,
+            Op::Multi(ops) => MULTI_HEADER + ops.iter().map(MultiOp::wire_size).sum::<usize>(),
+            Op::ReadMany(reads) => {
+                let each = |read: &Read| MULTI_HEADER + text_size(read.path()) + 1;
+                MULTI_HEADER + reads.iter().map(each).sum::<usize>()
+            }
+            _ => text_size(&self.path) + 8,
+        };
+        REQUEST_HEADER + body
+    }
+}
+
+impl MultiOp {
+    /// The size of the operation in a request, in bytes.
+    pub fn wire_size(&self) -> usize {
+        MULTI_HEADER
+            + match self {
+                MultiOp::Create { path, data, options } => create_size(path, data, options),
+                MultiOp::Set { path, data, .. } => text_size(path) + 4 + data.len() + 4,
+                MultiOp::Delete { path, .. } | MultiOp::Check { path, .. } => text_size(path) + 4,
+            }
+    }
+}
+
+/// Refuses negative versions: -1 would mean any version on the wire.
+fn check_version(op: &'static str, path: &ZkPath, version: Version) -> Result<(), Error> {
+    match version {
+        Version::Exact(number) if number < 0 => {
+            let detail = format!("no node has version {number}; use Version::Any for any");
+            Err(Error::new(op, path, ErrorKind::BadArguments).with_detail(detail))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn bare_prefix(op: &'static str, path: &ZkPath) -> Error {
+    Error::new(op, path, ErrorKind::BadPath).with_detail("only a sequential create may end in /")
+}

@@ -1,0 +1,33 @@
+//! Values without I/O: paths, nodes, errors, requests, watches, sessions and leases.
+//!
+//! Other modules import them from here, as in `use crate::model::{Error, ZkPath}`.
+
+mod auth;
+mod commits;
+mod deadline;
+mod error;
+pub mod fault;
+mod hosts;
+mod lease;
+mod limits;
+mod multi;
+mod node;
+pub mod null;
+mod path;
+mod path_conversions;
+mod request;
+mod session;
+mod tls;
+mod watch;
+
+pub use auth::*;
+pub use deadline::*;
+pub use error::*;
+pub use hosts::*;
+pub use lease::*;
+pub use node::*;
+pub use path::*;
+pub use request::*;
+pub use session::*;
+pub use tls::*;
+pub use watch::*;

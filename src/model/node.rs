@@ -1,0 +1,532 @@
+//! Nodes: data, [`Stat`], ACLs, and options for creating them.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Serialize, Serializer};
+use sha1::{Digest as _, Sha1};
+
+use super::error::{Error, ErrorKind};
+
+/// The metadata of a node: ZooKeeper's `Stat`.
+///
+/// Transaction ids (`…zxid`) and times compare within one cell only.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
+#[doc(alias = "ZkStat")]
+pub struct Stat {
+    /// The transaction that created the node.
+    pub czxid: i64,
+    /// The transaction that last set its data.
+    pub mzxid: i64,
+    /// When it was created, in milliseconds since 1970 by the server's clock.
+    pub ctime: i64,
+    /// When its data was last set, in milliseconds since 1970 by the server's clock.
+    pub mtime: i64,
+    /// How often its data was set.
+    pub version: i32,
+    /// How often its set of children changed.
+    pub cversion: i32,
+    /// How often its ACL was set.
+    pub aversion: i32,
+    /// The session that an ephemeral node belongs to; 0 for every other node. (Servers mark
+    /// containers and TTL nodes here, but do not show it.)
+    ///
+    /// JSON has it in hexadecimal, because many readers round such large numbers.
+    #[serde(serialize_with = "hexadecimal")]
+    #[doc(alias = "EphemeralOwner")]
+    pub ephemeral_owner: i64,
+    /// The length of its data in bytes.
+    #[doc(alias = "DataLength")]
+    pub data_length: i32,
+    /// How many children it has.
+    #[doc(alias = "NumChildren")]
+    pub num_children: i32,
+    /// The transaction that last created or deleted a child.
+    pub pzxid: i64,
+}
+
+impl Stat {
+    /// The number that the next sequential child gets: how many children were ever created.
+    ///
+    /// On ClickHouse Keeper it is only an upper bound, because setting a child raises `cversion`, too.
+    pub fn next_sequence(&self) -> u32 {
+        // `cversion` counts creations and deletions, and may have wrapped around.
+        self.cversion.wrapping_add(self.num_children).cast_unsigned() / 2
+    }
+
+    /// Whether the node ends with the session that made it.
+    pub fn is_ephemeral(&self) -> bool {
+        self.ephemeral_owner != 0 && !self.is_container()
+    }
+
+    /// Whether the server shows the node as a container. ClickHouse Keeper does, ZooKeeper never.
+    pub fn is_container(&self) -> bool {
+        self.ephemeral_owner == i64::MIN
+    }
+
+    /// [`ctime`](Self::ctime) as a time.
+    #[doc(alias = "CTime")]
+    pub fn created(&self) -> SystemTime {
+        time(self.ctime)
+    }
+
+    /// [`mtime`](Self::mtime) as a time.
+    #[doc(alias = "MTime")]
+    pub fn modified(&self) -> SystemTime {
+        time(self.mtime)
+    }
+}
+
+fn hexadecimal<S: Serializer>(session: &i64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{session:#x}"))
+}
+
+fn time(millis: i64) -> SystemTime {
+    let distance = Duration::from_millis(millis.unsigned_abs());
+    let time = if millis < 0 {
+        SystemTime::UNIX_EPOCH.checked_sub(distance)
+    } else {
+        SystemTime::UNIX_EPOCH.checked_add(distance)
+    };
+    time.unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+/// A node's data together with its [`Stat`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Node {
+    /// The data, at most about 1 MiB.
+    pub data: Bytes,
+    /// Its stat.
+    pub stat: Stat,
+}
+
+/// The names of a node's children, sorted by their bytes, with the node's [`Stat`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Children {
+    /// The names, not paths, in ascending order.
+    pub names: Vec<String>,
+    /// The stat of the parent.
+    pub stat: Stat,
+}
+
+impl IntoIterator for Children {
+    type Item = String;
+    type IntoIter = std::vec::IntoIter<String>;
+    fn into_iter(self) -> Self::IntoIter {
+        self.names.into_iter()
+    }
+}
+
+/// A set of permissions on a node.
+///
+/// ```
+/// use zkcells::Perms;
+/// assert!(Perms::DIRECTORY.has(Perms::CREATE | Perms::DELETE));
+/// assert_eq!(Perms::FILE.to_string(), "rw--a");
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Perms(u32);
+
+impl Perms {
+    /// No permission.
+    pub const NONE: Perms = Perms(0);
+    /// Read the data and list the children.
+    pub const READ: Perms = Perms(1);
+    /// Set the data.
+    pub const WRITE: Perms = Perms(2);
+    /// Create children.
+    pub const CREATE: Perms = Perms(4);
+    /// Delete children.
+    pub const DELETE: Perms = Perms(8);
+    /// Set the ACL.
+    pub const ADMIN: Perms = Perms(16);
+    /// All permissions.
+    pub const ALL: Perms = Perms(31);
+    /// Vitess's permissions for nodes with children: all.
+    #[doc(alias = "PERM_DIRECTORY")]
+    pub const DIRECTORY: Perms = Perms::ALL;
+    /// Vitess's permissions for nodes without children: everything except creating and deleting
+    /// children.
+    #[doc(alias = "PERM_FILE")]
+    pub const FILE: Perms = Perms(1 | 2 | 16);
+
+    /// Permissions from ZooKeeper's bits. Unknown bits are ignored.
+    pub const fn from_bits(bits: u32) -> Self {
+        Perms(bits & 31)
+    }
+
+    /// ZooKeeper's bits.
+    pub const fn bits(self) -> u32 {
+        self.0
+    }
+
+    /// Whether this set includes all of `other`.
+    pub const fn has(self, other: Perms) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
+
+impl std::ops::BitOr for Perms {
+    type Output = Perms;
+    fn bitor(self, other: Perms) -> Perms {
+        Perms(self.0 | other.0)
+    }
+}
+
+impl std::ops::BitAnd for Perms {
+    type Output = Perms;
+    fn bitand(self, other: Perms) -> Perms {
+        Perms(self.0 & other.0)
+    }
+}
+
+/// Prints as `rwdca`, with `-` for missing permissions, in the order of Vitess's `zk stat`.
+impl fmt::Display for Perms {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (perm, letter) in [
+            (Perms::READ, 'r'),
+            (Perms::WRITE, 'w'),
+            (Perms::DELETE, 'd'),
+            (Perms::CREATE, 'c'),
+            (Perms::ADMIN, 'a'),
+        ] {
+            write!(f, "{}", if self.has(perm) { letter } else { '-' })?;
+        }
+        Ok(())
+    }
+}
+
+/// Serializes the names of the permissions, such as `["read", "write"]`.
+impl Serialize for Perms {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let names = [
+            (Perms::READ, "read"),
+            (Perms::WRITE, "write"),
+            (Perms::CREATE, "create"),
+            (Perms::DELETE, "delete"),
+            (Perms::ADMIN, "admin"),
+        ];
+        let names = names.into_iter().filter(|(perm, _)| self.has(*perm));
+        serializer.collect_seq(names.map(|(_, name)| name))
+    }
+}
+
+/// One entry of a node's ACL: an identity and its permissions.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
+pub struct Acl {
+    /// How the identity was proved: `world`, `auth`, `digest`, `ip`, `sasl`, `x509`.
+    pub scheme: String,
+    /// The identity, in the format of the scheme.
+    pub id: String,
+    /// The rights.
+    pub perms: Perms,
+}
+
+impl Acl {
+    /// An entry for any scheme.
+    pub fn new(perms: Perms, scheme: impl Into<String>, id: impl Into<String>) -> Self {
+        Acl { perms, scheme: scheme.into(), id: id.into() }
+    }
+
+    /// An entry for all clients.
+    pub fn world(perms: Perms) -> Self {
+        Acl::new(perms, "world", "anyone")
+    }
+
+    /// An entry for the creator of the node, with all credentials of the session.
+    pub fn creator(perms: Perms) -> Self {
+        Acl::new(perms, "auth", "")
+    }
+
+    /// An entry for a user with a password.
+    ///
+    /// ZooKeeper stores `base64(sha1(user:password))` without salt, so a client that can read the hash can
+    /// try to guess the password.
+    ///
+    /// ```
+    /// use zkcells::{Acl, Perms};
+    /// let acl = Acl::digest(Perms::ALL, "super", "test");
+    /// assert_eq!(acl.id, "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
+    /// ```
+    pub fn digest(perms: Perms, user: &str, password: &str) -> Self {
+        let hash = STANDARD.encode(Sha1::digest(format!("{user}:{password}")));
+        Acl::new(perms, "digest", format!("{user}:{hash}"))
+    }
+
+    /// Whether the server has hidden the password hash, as it does from clients without `ADMIN`.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.scheme == "digest" && self.id.ends_with(":x")
+    }
+
+    /// Whether both entries are for the same clients. If a hash is hidden, only users are compared.
+    pub(crate) fn is_same_identity(&self, other: &Acl) -> bool {
+        if self.is_hidden() || other.is_hidden() {
+            return self.scheme == other.scheme
+                && self.id.split(':').next() == other.id.split(':').next();
+        }
+        (&self.scheme, &self.id) == (&other.scheme, &other.id)
+    }
+
+    /// The entry in the notation that [`FromStr`] parses: `world:anyone:rwcda`.
+    ///
+    /// A digest hash that is not SHA-1 gets the prefix `hash=`.
+    pub fn notation(&self) -> String {
+        let perms = self.perms.to_string().replace('-', "");
+        let id = match self.unusual_hash() {
+            Some((user, hash)) => format!("{user}:{HASH_PREFIX}{hash}"),
+            None => self.id.clone(),
+        };
+        format!("{}:{id}:{}", self.scheme, if perms.is_empty() { "-" } else { &perms })
+    }
+
+    /// Returns the user and the hash of a digest entry, unless the hash is hidden or has SHA-1's format.
+    fn unusual_hash(&self) -> Option<(&str, &str)> {
+        let (user, hash) = self.id.split_once(':')?;
+        let is_sha1 = STANDARD.decode(hash).is_ok_and(|hash| hash.len() == Sha1::output_size());
+        (self.scheme == "digest" && !is_sha1 && !self.is_hidden()).then_some((user, hash))
+    }
+
+    /// The ACL that gives all permissions to all clients.
+    pub fn open() -> Vec<Acl> {
+        vec![Acl::world(Perms::ALL)]
+    }
+}
+
+/// Parses the notation of `zkCli.sh`: `world:anyone:cdrwa`, `auth::rw`, `digest:alice:<hash>:r`.
+///
+/// The hash is SHA-1 in Base64. For servers with another `digestAlg`, write `digest:alice:hash=<hash>:r`,
+/// because such hashes look like generated passwords.
+///
+/// ```
+/// use zkcells::{Acl, Perms};
+/// let acl: Acl = "ip:10.0.0.0/8:r".parse()?;
+/// assert_eq!(acl, Acl::new(Perms::READ, "ip", "10.0.0.0/8"));
+/// # Ok::<(), zkcells::Error>(())
+/// ```
+impl FromStr for Acl {
+    type Err = Error;
+
+    /// # Errors
+    ///
+    /// `InvalidAcl`, also for a password in place of a hash, which would lock everyone out. The error
+    /// contains no password.
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let parse = || {
+            let (who, letters) = text.rsplit_once(':')?;
+            let (scheme, id) = who.split_once(':')?;
+            let mut perms = Perms::NONE;
+            for letter in letters.chars().filter(|letter| *letter != '-') {
+                // In the order of ZooKeeper's bits.
+                perms = perms | Perms::from_bits(1 << "rwcda".find(letter)?);
+            }
+            // Servers ignore the id of `auth`, where many guides put a password.
+            let id = if scheme == "auth" { "" } else { id };
+            (!scheme.is_empty() && !letters.is_empty()).then(|| Acl::new(perms, scheme, id))
+        };
+        let why = match parse() {
+            None => "expected SCHEME:ID:PERMISSIONS with letters of cdrwa, such as world:anyone:r",
+            Some(entry) if entry.is_hidden() => {
+                "x is no hash; servers show it to clients without `a`"
+            }
+            Some(entry) => {
+                let Some((user, hash)) = entry.unusual_hash() else { return Ok(entry) };
+                if let Some(hash) = hash.strip_prefix(HASH_PREFIX) {
+                    return Ok(Acl::new(entry.perms, "digest", format!("{user}:{hash}")));
+                }
+                "expected the SHA-1 of user:password in Base64 (or hash=BASE64 for another algorithm), \
+                 not the password; `zk acl set -n digest:USER:PERMISSIONS PATH` asks for it and prints \
+                 the hash"
+            }
+        };
+        Err(Error::new("acl", without_password(text), ErrorKind::InvalidAcl).with_detail(why))
+    }
+}
+
+/// Marks a digest hash that is not SHA-1 in the notation of an [`Acl`].
+const HASH_PREFIX: &str = "hash=";
+
+/// Returns the ACL entry `text` for a message, without the part that may be a password.
+pub(crate) fn without_password(text: &str) -> String {
+    let text = match text.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [scheme, user, _] if !matches!(scheme, "world" | "ip") => format!("{scheme}:{user}:***"),
+        _ => text.into(),
+    };
+    text.escape_debug().take(200).collect()
+}
+
+/// Prints as `world:anyone rwdca`.
+impl fmt::Display for Acl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{} {}", self.scheme, self.id, self.perms)
+    }
+}
+
+/// Whether `acl` is that of a directory in Vitess's sense: every entry has [`Perms::DIRECTORY`].
+///
+/// True for an empty ACL.
+#[doc(alias = "IsDirectory")]
+pub fn is_directory(acl: &[Acl]) -> bool {
+    acl.iter().all(|entry| entry.perms == Perms::DIRECTORY)
+}
+
+/// The lifetime of a node, and whether its name is numbered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Mode {
+    /// Exists until it is deleted.
+    #[default]
+    Persistent,
+    /// Like [`Persistent`](Mode::Persistent); the server appends a number of ten digits to the
+    /// name.
+    PersistentSequential,
+    /// Exists until it is deleted or its session ends.
+    Ephemeral,
+    /// Like [`Ephemeral`](Mode::Ephemeral); the server appends a number to the name.
+    EphemeralSequential,
+    /// Exists until its last child is deleted. Servers check that about once a minute.
+    Container,
+    /// Exists until it has been unchanged and without children for this long, in whole
+    /// milliseconds.
+    ///
+    /// Fails with `Unsupported` unless the servers allow it (`zookeeper.extendedTypesEnabled`).
+    Ttl(Duration),
+    /// Like [`Ttl`](Mode::Ttl); the server appends a number to the name.
+    TtlSequential(Duration),
+}
+
+impl Mode {
+    /// Whether the server appends a number to the name.
+    pub fn is_sequential(self) -> bool {
+        matches!(
+            self,
+            Mode::PersistentSequential | Mode::EphemeralSequential | Mode::TtlSequential(_)
+        )
+    }
+
+    /// Whether the node ends with its session.
+    pub fn is_ephemeral(self) -> bool {
+        matches!(self, Mode::Ephemeral | Mode::EphemeralSequential)
+    }
+
+    /// The time to live, if any.
+    pub fn ttl(self) -> Option<Duration> {
+        match self {
+            Mode::Ttl(ttl) | Mode::TtlSequential(ttl) => Some(ttl),
+            _ => None,
+        }
+    }
+}
+
+/// Options for creating a node: [`Mode`] and ACL.
+///
+/// A [`Mode`] converts to options with the default ACL of the connection
+/// ([`SessionOptions::acl`](crate::SessionOptions::acl)).
+///
+/// ```
+/// use zkcells::{Acl, CreateOptions, Mode, Perms};
+/// let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
+/// assert_eq!(options.acl[0].perms, Perms::FILE);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CreateOptions {
+    /// The lifetime and naming.
+    pub mode: Mode,
+    /// The ACL. An empty list stands for the default of the connection.
+    pub acl: Vec<Acl>,
+    /// A unique text in the node's name or data. See [`with_id`](Self::with_id).
+    pub id: Option<Arc<str>>,
+}
+
+impl CreateOptions {
+    /// Declares that the node's name or data contains `id`, and no other node does.
+    ///
+    /// If the reply to the create is lost, the node is recognized by it. So the outcome is always
+    /// resolved, and a sequential create never makes a second node. Without an id, the error is
+    /// mostly `OutcomeUnknown`.
+    #[must_use]
+    pub fn with_id(mut self, id: impl Into<Arc<str>>) -> Self {
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Sets the ACL.
+    #[must_use]
+    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
+        self.acl = acl;
+        self
+    }
+}
+
+impl Default for CreateOptions {
+    fn default() -> Self {
+        Mode::Persistent.into()
+    }
+}
+
+impl From<Mode> for CreateOptions {
+    fn from(mode: Mode) -> Self {
+        CreateOptions { mode, acl: Vec::new(), id: None }
+    }
+}
+
+impl From<&CreateOptions> for CreateOptions {
+    fn from(options: &CreateOptions) -> Self {
+        options.clone()
+    }
+}
+
+/// The version that a write expects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Version {
+    /// Any version.
+    Any,
+    /// Exactly this version; otherwise the write fails with `BadVersion`.
+    Exact(i32),
+}
+
+impl Version {
+    /// ZooKeeper's number; -1 for any.
+    pub fn number(self) -> i32 {
+        match self {
+            Version::Any => -1,
+            Version::Exact(version) => version,
+        }
+    }
+
+    /// Whether a node with `version` is accepted.
+    pub fn allows(self, version: i32) -> bool {
+        match self {
+            Version::Any => true,
+            Version::Exact(expected) => expected == version,
+        }
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Version::Any => f.write_str("any"),
+            Version::Exact(version) => write!(f, "{version}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vitess_permission_sets() {
+        assert_eq!(Perms::DIRECTORY.bits(), 31);
+        assert_eq!(Perms::FILE.bits(), 19);
+        assert!(is_directory(&[]));
+        assert!(is_directory(&Acl::open()));
+        assert!(!is_directory(&[Acl::world(Perms::ALL), Acl::world(Perms::FILE)]));
+    }
+}

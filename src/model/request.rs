@@ -1,0 +1,482 @@
+//! The messages of `Conn::call`: a `Request` holds an `Op`, a path and a deadline, and gets a `Reply`.
+//!
+//! Implementations of `Conn` handle these types. Applications use the methods of `ConnExt` instead.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub use super::limits::MAX_REQUEST;
+pub(crate) use super::limits::largest_request;
+pub use super::multi::{Multi, MultiOp, MultiReply};
+
+use super::deadline::Deadline;
+use super::error::{Error, ErrorKind};
+use super::lease::Lease;
+use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
+use super::path::{IntoPath, Rebase, ZkPath};
+use super::session::Session;
+use super::watch::{TreeWatch, Watch, WatchKind};
+
+/// One operation on one path, to be answered by a deadline.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Request {
+    /// The operation.
+    pub op: Op,
+    /// The path. For [`Op::Multi`] and [`Op::ReadMany`], the path of the first operation, or `/`.
+    pub path: ZkPath,
+    /// The time by which a reply is needed.
+    pub deadline: Deadline,
+    /// The id of the session to use; `None` for the current one.
+    ///
+    /// In any other session the request fails with `SessionExpired` and is not sent.
+    pub session: Option<i64>,
+    /// Whether its ephemeral nodes are deleted if the caller does not claim the reply. Then the reply is
+    /// [`Reply::Unclaimed`].
+    pub delete_if_abandoned: bool,
+    /// How many operations at the start of a multi may be applied twice.
+    ///
+    /// If their replies are lost, they are reported as `Checked`.
+    pub(crate) retryable_prefix: usize,
+    /// Which quorums of a replicated cell must have the write; `None` for the setting of the cell.
+    pub(crate) ack: Option<Ack>,
+}
+
+/// Which quorums of a replicated cell must have a write before it is answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ack {
+    /// The primary only; replicas get it later.
+    Primary,
+    /// The primary, and as many replicas as the cell requires.
+    Replicas,
+}
+
+/// Whether a read leaves a [`Watch`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum LeaveWatch {
+    /// Read only.
+    #[default]
+    No,
+    /// Leave a watch in the same session as the read.
+    Yes,
+}
+
+/// The initial proof for a new lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum LeaseFrom {
+    /// A check of the node, committed now.
+    #[default]
+    Check,
+    /// The last committed write of the session, if it was sent less than a twelfth of the session
+    /// timeout ago; otherwise a check. Saves a round trip for callers that have just seen the node.
+    LastWrite,
+    /// Nothing. The lease is never renewed and proves nothing. It only reports the end of the node
+    /// or the session, for contenders that wait.
+    Nothing,
+}
+
+/// An operation of a connection.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Op {
+    /// Reads data and stat of a node.
+    Get(LeaveWatch),
+    /// Reads the names of the children of a node.
+    Children(LeaveWatch),
+    /// Reads the stat of a node, if it exists.
+    Exists(LeaveWatch),
+    /// Reads the ACL of a node.
+    Acl,
+    /// Watches the path and everything below it.
+    WatchTree,
+    /// Creates a node.
+    Create {
+        /// Data of the new node.
+        data: Bytes,
+        /// Mode and ACL.
+        options: CreateOptions,
+    },
+    /// Sets the data of a node.
+    Set {
+        /// The new data.
+        data: Bytes,
+        /// The data version that the node must have.
+        version: Version,
+    },
+    /// Deletes a node.
+    Delete {
+        /// The data version that the node must have.
+        version: Version,
+    },
+    /// Sets the ACL of a node.
+    SetAcl {
+        /// The new ACL.
+        acl: Vec<Acl>,
+        /// The ACL version that the node must have.
+        version: Version,
+    },
+    /// Lists the ephemeral nodes of this session at or below the path.
+    Ephemerals,
+    /// Several reads, each with its own result.
+    ReadMany(Vec<Read>),
+    /// Several writes, applied together or not at all.
+    Multi(Vec<MultiOp>),
+    /// Makes the server catch up: later reads see all writes that were confirmed to any client
+    /// before.
+    Sync,
+    /// Returns the session that serves the path.
+    Session,
+    /// Ends the session [`Request::session`] as if it had expired, without waiting for a server.
+    ///
+    /// The reply is [`Reply::Done`]. A replicated cell sends it to a primary that was replaced.
+    EndSession,
+    /// Takes a lease on the node.
+    Lease {
+        /// The initial proof for the lease.
+        from: LeaseFrom,
+        /// The transaction that created the node, if known. It excludes a later node of the same
+        /// name.
+        czxid: Option<i64>,
+    },
+}
+
+impl Op {
+    /// The name of the operation in errors and logs.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Op::Get(_) => "get",
+            Op::Children(_) => "children",
+            Op::Exists(_) => "exists",
+            Op::Acl => "acl",
+            Op::WatchTree => "watch_tree",
+            Op::Create { .. } => "create",
+            Op::Set { .. } => "set",
+            Op::Delete { .. } => "delete",
+            Op::SetAcl { .. } => "set_acl",
+            Op::Ephemerals => "ephemerals",
+            Op::ReadMany(_) => "read_many",
+            Op::Multi(_) => "multi",
+            Op::Sync => "sync",
+            Op::Session => "session",
+            Op::EndSession => "end_session",
+            Op::Lease { .. } => "lease",
+        }
+    }
+
+    /// Returns the kind of one-shot watch that the operation sets, if any.
+    pub(crate) fn watch_kind(&self) -> Option<WatchKind> {
+        match self {
+            Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(WatchKind::Data),
+            Op::Children(LeaveWatch::Yes) => Some(WatchKind::Children),
+            _ => None,
+        }
+    }
+
+    /// Whether the operation may change a node.
+    pub fn is_write(&self) -> bool {
+        matches!(
+            self,
+            Op::Create { .. }
+                | Op::Set { .. }
+                | Op::Delete { .. }
+                | Op::SetAcl { .. }
+                | Op::Multi(_)
+        )
+    }
+}
+
+/// One read of an [`Op::ReadMany`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Read {
+    /// Reads data and stat of a node.
+    Get(ZkPath),
+    /// Reads the sorted names of the children. ZooKeeper returns no stat with them here.
+    Children(ZkPath),
+    /// Reads the stat of a node, if it exists.
+    Exists(ZkPath),
+}
+
+impl Read {
+    /// The path to read.
+    pub fn path(&self) -> &ZkPath {
+        match self {
+            Read::Get(path) | Read::Children(path) | Read::Exists(path) => path,
+        }
+    }
+
+    /// The same kind of read of another path.
+    #[must_use]
+    pub fn with_path(&self, path: ZkPath) -> Read {
+        match self {
+            Read::Get(_) => Read::Get(path),
+            Read::Children(_) => Read::Children(path),
+            Read::Exists(_) => Read::Exists(path),
+        }
+    }
+
+    /// The name of the read in errors.
+    pub fn name(&self) -> &'static str {
+        self.op().name()
+    }
+
+    /// The operation that performs this read by itself, without a watch.
+    pub(crate) fn op(&self) -> Op {
+        match self {
+            Read::Get(_) => Op::Get(LeaveWatch::No),
+            Read::Children(_) => Op::Children(LeaveWatch::No),
+            Read::Exists(_) => Op::Exists(LeaveWatch::No),
+        }
+    }
+
+    /// The result of this read, from the reply to its [`op`](Self::op).
+    pub(crate) fn reply(&self, reply: Reply) -> Result<ReadReply, Error> {
+        match reply {
+            Reply::Node(node, _) => Ok(ReadReply::Node(node)),
+            Reply::Children(children, _) => Ok(ReadReply::Children(children.names)),
+            Reply::Exists(stat, _) => Ok(ReadReply::Exists(stat)),
+            _ => Err(Error::unexpected_reply(self.name(), self.path())),
+        }
+    }
+}
+
+/// The result of one [`Read`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReadReply {
+    /// Reply to [`Read::Get`].
+    Node(Node),
+    /// Reply to [`Read::Children`]: names in ascending order.
+    Children(Vec<String>),
+    /// Reply to [`Read::Exists`].
+    Exists(Option<Stat>),
+}
+
+/// The reply to a request. Each variant says to which [`Op`] it belongs.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Reply {
+    /// Reply to [`Op::Get`], with the watch if the request left one.
+    Node(Node, Option<Watch>),
+    /// Reply to [`Op::Children`], with the watch if the request left one.
+    Children(Children, Option<Watch>),
+    /// Reply to [`Op::Exists`], with the watch if the request left one.
+    Exists(Option<Stat>, Option<Watch>),
+    /// Reply to [`Op::Acl`].
+    Acl(Vec<Acl>, Stat),
+    /// Reply to [`Op::WatchTree`].
+    Tree(TreeWatch),
+    /// Reply to [`Op::Create`]: the path, with the number of a sequential node.
+    Created(ZkPath, Stat),
+    /// Reply to [`Op::Set`] and [`Op::SetAcl`].
+    Stat(Stat),
+    /// Reply to [`Op::Delete`], [`Op::Sync`] and [`Op::EndSession`].
+    Done,
+    /// Reply to [`Op::Ephemerals`], sorted.
+    Paths(Vec<ZkPath>),
+    /// Reply to [`Op::ReadMany`], in the order of the reads.
+    Many(Vec<Result<ReadReply, Error>>),
+    /// Reply to [`Op::Multi`], in the order of the operations.
+    Multi(Vec<MultiReply>),
+    /// Reply to [`Op::Session`].
+    Session(Session),
+    /// Reply to [`Op::Lease`].
+    Lease(Lease),
+    /// Wraps the reply to a request that [deletes abandoned nodes](Request::delete_if_abandoned).
+    Unclaimed(Unclaimed),
+}
+
+/// The reply to a create whose nodes are deleted if this is dropped.
+pub struct Unclaimed {
+    reply: Box<Reply>,
+    abandon: Option<Box<dyn FnOnce() + Send + Sync>>,
+}
+
+impl Unclaimed {
+    /// Calls `abandon` if no caller claims `reply`.
+    pub fn new(reply: Reply, abandon: impl FnOnce() + Send + Sync + 'static) -> Self {
+        Unclaimed { reply: Box::new(reply), abandon: Some(Box::new(abandon)) }
+    }
+
+    /// Changes the reply.
+    #[must_use]
+    pub fn map(mut self, change: impl FnOnce(Reply) -> Reply) -> Self {
+        *self.reply = change(std::mem::replace(&mut *self.reply, Reply::Done));
+        self
+    }
+}
+
+impl Drop for Unclaimed {
+    fn drop(&mut self) {
+        if let Some(abandon) = self.abandon.take() {
+            abandon();
+        }
+    }
+}
+
+impl fmt::Debug for Unclaimed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Unclaimed").field(&self.reply).finish()
+    }
+}
+
+impl Reply {
+    /// Unwraps an `Unclaimed` reply, so that its nodes are no longer deleted on drop.
+    #[must_use]
+    pub fn claimed(self) -> Reply {
+        match self {
+            Reply::Unclaimed(mut unclaimed) => {
+                unclaimed.abandon = None;
+                std::mem::replace(&mut *unclaimed.reply, Reply::Done)
+            }
+            reply => reply,
+        }
+    }
+}
+
+impl Request {
+    /// A request for `op` on `path`, with the default deadline of 10 s from now.
+    pub fn new(op: Op, path: ZkPath) -> Self {
+        let deadline = Deadline::after(Deadline::DEFAULT);
+        Request {
+            op,
+            path,
+            deadline,
+            session: None,
+            delete_if_abandoned: false,
+            retryable_prefix: 0,
+            ack: None,
+        }
+    }
+
+    /// A request that is part of this one: same deadline, session and required confirmations.
+    pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
+        let Request { deadline, session, ack, .. } = *self;
+        Request { deadline, session, ack, ..Request::new(op, path) }
+    }
+
+    /// Sets `acl` for created nodes without an ACL of their own.
+    pub(crate) fn fill_acl(&mut self, acl: &[Acl]) {
+        let fill = |options: &mut CreateOptions| {
+            if options.acl.is_empty() {
+                options.acl = acl.to_vec();
+            }
+        };
+        match &mut self.op {
+            Op::Create { options, .. } => fill(options),
+            Op::Multi(ops) => {
+                for op in ops {
+                    if let MultiOp::Create { options, .. } = op {
+                        fill(options);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the primary of a replicated cell may confirm the write without waiting for replicas.
+    pub(crate) fn is_acked_by_primary(&self) -> bool {
+        self.ack == Some(Ack::Primary)
+    }
+
+    /// Fails with `SessionExpired` if the request is for another session than `id`.
+    pub(crate) fn check_session(&self, id: i64) -> Result<(), Error> {
+        match self.session {
+            Some(own) if own != id => Err(self
+                .error(ErrorKind::SessionExpired)
+                .with_detail(format!("it belongs to session {own:#x}, which has ended"))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the deadline to `wait` from now.
+    #[must_use]
+    pub fn with_timeout(mut self, wait: Duration) -> Self {
+        self.deadline = Deadline::after(wait);
+        self
+    }
+
+    /// An error of kind `kind` for this request.
+    pub fn error(&self, kind: ErrorKind) -> Error {
+        Error::new(self.op.name(), &self.path, kind)
+    }
+
+    pub(crate) fn is_sequential_create(&self) -> bool {
+        matches!(&self.op, Op::Create { options, .. } if options.mode.is_sequential())
+    }
+
+    /// Moves every path by `rebase`. The error is the first path that cannot be moved.
+    pub(crate) fn rebased(mut self, rebase: &Rebase) -> Result<Request, ZkPath> {
+        self.path = if self.is_sequential_create() {
+            rebase_prefix(&self.path, rebase)?
+        } else {
+            rebase.apply(&self.path).ok_or(self.path)?
+        };
+        match &mut self.op {
+            Op::ReadMany(reads) => {
+                for read in reads {
+                    let path = rebase.apply(read.path()).ok_or_else(|| read.path().clone())?;
+                    *read = read.with_path(path);
+                }
+            }
+            Op::Multi(ops) => {
+                for op in ops {
+                    *op = op.clone().rebased(rebase)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(self)
+    }
+}
+
+impl MultiOp {
+    pub(crate) fn rebased(mut self, rebase: &Rebase) -> Result<MultiOp, ZkPath> {
+        let path = match &self {
+            MultiOp::Create { path, options, .. } if options.mode.is_sequential() => {
+                rebase_prefix(path, rebase)?
+            }
+            op => rebase.apply(op.path()).ok_or_else(|| op.path().clone())?,
+        };
+        *self.path_mut() = path;
+        Ok(self)
+    }
+}
+
+/// Moves the path of a sequential create. The prefix `/` stands for a name that is only a number.
+fn rebase_prefix(path: &ZkPath, rebase: &Rebase) -> Result<ZkPath, ZkPath> {
+    let moved = rebase.apply(path).ok_or_else(|| path.clone())?;
+    if path.is_root() && !moved.is_root() {
+        return ZkPath::sequence_prefix(format!("{moved}/")).map_err(|_| path.clone());
+    }
+    Ok(moved)
+}
+
+/// Checks the path of a create. A sequential one may end in a slash.
+pub(crate) fn create_path(path: impl IntoPath, options: &CreateOptions) -> Result<ZkPath, Error> {
+    if options.mode.is_sequential() { path.into_sequence_prefix() } else { path.into_path() }
+}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.op.name(), self.path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::node::Mode;
+
+    #[test]
+    fn a_name_that_is_only_a_number_can_be_rebased() {
+        let rebase = Rebase::new(ZkPath::root(), ZkPath::new("/app").unwrap());
+        let op = Op::Create { data: Bytes::new(), options: Mode::PersistentSequential.into() };
+        let request = Request::new(op, ZkPath::root()).rebased(&rebase).unwrap();
+        assert_eq!(request.path.as_str(), "/app/");
+    }
+}

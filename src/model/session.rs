@@ -1,0 +1,333 @@
+//! A ZooKeeper session and its state.
+//!
+//! `Session` is the handle for callers. The connection updates it through a `SessionSender`.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt as _};
+use tokio::sync::watch;
+
+use super::commits::Commits;
+use super::deadline::Deadline;
+use super::node::Stat;
+
+/// The state of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum SessionState {
+    /// Connected to a server.
+    Connected,
+    /// Not connected at present. The session may survive.
+    #[doc(alias = "CONNECTING")]
+    Disconnected,
+    /// Ended by the servers, with its ephemeral nodes and watches, or given up by `Op::EndSession`.
+    Expired,
+    /// Ended because this process closed the connection.
+    Closed,
+}
+
+impl SessionState {
+    /// Whether the session has ended for good.
+    pub fn is_over(self) -> bool {
+        matches!(self, SessionState::Expired | SessionState::Closed)
+    }
+}
+
+/// A session with one quorum.
+///
+/// Clones refer to the same session. They do not keep it alive.
+#[derive(Clone)]
+pub struct Session(Arc<Shared>);
+
+/// Asks the servers for their version.
+type AskVersion = Arc<dyn Fn() -> BoxFuture<'static, Option<String>> + Send + Sync>;
+
+#[derive(Clone)]
+struct Shared {
+    id: i64,
+    generation: u64,
+    epoch: u64,
+    cell: Arc<str>,
+    state: watch::Receiver<SessionState>,
+    commits: Arc<Mutex<Commits>>,
+    ask_version: Arc<Mutex<Option<AskVersion>>>,
+    is_keeper: Arc<AtomicBool>,
+    /// Becomes `true` when the connection of one cell is closed, while others still use the
+    /// session.
+    cell_ended: Option<watch::Receiver<bool>>,
+}
+
+impl Session {
+    /// A session and its sender, for implementations of [`Conn`](crate::Conn).
+    ///
+    /// `cell` is the name of the quorum, `since` the time at which the request that opened
+    /// the session was sent.
+    pub fn channel(
+        cell: impl Into<Arc<str>>,
+        id: i64,
+        timeout: Duration,
+        generation: u64,
+        since: Deadline,
+    ) -> (SessionSender, Session) {
+        let (sender, state) = watch::channel(SessionState::Connected);
+        let session = Session(Arc::new(Shared {
+            id,
+            generation,
+            epoch: 0,
+            cell: cell.into(),
+            state,
+            commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
+            ask_version: Arc::default(),
+            is_keeper: Arc::default(),
+            cell_ended: None,
+        }));
+        (SessionSender { state: sender, session: session.clone() }, session)
+    }
+
+    /// The session id of ZooKeeper, unique within the quorum.
+    pub fn id(&self) -> i64 {
+        self.0.id
+    }
+
+    /// The name of the quorum.
+    ///
+    /// It is the name of the cell in the configuration. For a connection without one it is the
+    /// [label](crate::SessionOptions::with_label), or else the list of servers. Fencing
+    /// [tokens](crate::recipes::Token) use names and labels to tell quorums apart.
+    pub fn cell(&self) -> &str {
+        &self.0.cell
+    }
+
+    /// The shortest session timeout that a server has granted.
+    ///
+    /// Servers negotiate it again at each reconnect, so it can fall while the session lives.
+    pub fn timeout(&self) -> Duration {
+        self.commits().timeout
+    }
+
+    /// The number of this session on its connection, from 1.
+    pub fn generation(&self) -> u64 {
+        self.0.generation
+    }
+
+    /// The epoch of the replicated cell, as far as this connection knows. Each promotion increases it.
+    ///
+    /// A token of a later epoch is newer, whatever its number. 0 for a quorum that is not the
+    /// primary of a replicated cell ([`GlobalConn`](crate::GlobalConn)).
+    pub fn epoch(&self) -> u64 {
+        self.0.epoch
+    }
+
+    /// The same session, with the name and the epoch of a replicated cell.
+    pub(crate) fn in_epoch(&self, cell: &str, epoch: u64) -> Session {
+        Session(Arc::new(Shared { cell: cell.into(), epoch, ..Shared::clone(&self.0) }))
+    }
+
+    /// The session for `cell`, one of several cells that share it. It counts as closed when `cell_ended`
+    /// becomes `true`.
+    pub(crate) fn for_cell(&self, cell: Arc<str>, cell_ended: watch::Receiver<bool>) -> Session {
+        Session(Arc::new(Shared { cell, cell_ended: Some(cell_ended), ..Shared::clone(&self.0) }))
+    }
+
+    /// Asks the servers for their version, for example `3.8.0`; several with commas if they differ.
+    ///
+    /// `None` if they do not report one.
+    pub async fn server_version(&self) -> Option<String> {
+        let ask = self.ask_version().clone()?;
+        ask().await
+    }
+
+    /// Whether the servers are ClickHouse Keeper.
+    pub(crate) fn is_keeper(&self) -> bool {
+        self.0.is_keeper.load(Ordering::Relaxed)
+    }
+
+    fn ask_version(&self) -> MutexGuard<'_, Option<AskVersion>> {
+        self.0.ask_version.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The current state, as far as this process knows.
+    pub fn state(&self) -> SessionState {
+        let state = *self.0.state.borrow();
+        let is_over = self.0.cell_ended.as_ref().is_some_and(|cell_ended| *cell_ended.borrow());
+        if is_over && !state.is_over() { SessionState::Closed } else { state }
+    }
+
+    /// Whether `stat` belongs to an ephemeral node of this session.
+    pub fn owns(&self, stat: &Stat) -> bool {
+        stat.ephemeral_owner == self.0.id && stat.is_ephemeral()
+    }
+
+    /// The time until which servers keep the session, derived from its committed writes.
+    ///
+    /// It is at least half a timeout after the last write was sent. Regular writes over one
+    /// connection prove more: almost the whole timeout, if the servers' `tickTime` is short and known
+    /// ([`SessionOptions::with_tick`](crate::SessionOptions::with_tick)).
+    ///
+    /// Reads and pings prove nothing. A follower that has lost its leader still answers them, while
+    /// the leader may end the session.
+    pub fn valid_until(&self) -> Deadline {
+        self.commits().until
+    }
+
+    /// When the last committed write was sent, or else the request that opened the session.
+    pub(crate) fn last_commit(&self) -> Deadline {
+        self.commits().last_sent
+    }
+
+    fn commits(&self) -> MutexGuard<'_, Commits> {
+        self.0.commits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the session is not connected.
+    pub(crate) async fn disconnected(&self) {
+        let mut state = self.0.state.clone();
+        state.mark_unchanged();
+        if self.state() == SessionState::Connected {
+            tokio::select! {
+                // If the sender is gone, so is the session.
+                _ = state.changed() => {}
+                () = self.cell_closed() => {}
+            }
+        }
+    }
+
+    /// Waits until the connection of this cell is closed. Never returns for a session that is not
+    /// shared.
+    async fn cell_closed(&self) {
+        match self.0.cell_ended.clone() {
+            // The sender is dropped with the connection to the cell.
+            Some(mut cell_ended) => drop(cell_ended.wait_for(|cell_ended| *cell_ended).await),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Waits until the session ends and returns its last state.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing; a later call waits again.
+    pub async fn lost(&self) -> SessionState {
+        let mut state = self.0.state.clone();
+        tokio::select! {
+            biased;
+            // If the sender is gone, so is the session.
+            state = state.wait_for(|state| state.is_over()) => {
+                state.map_or(SessionState::Closed, |state| *state)
+            }
+            () = self.cell_closed() => SessionState::Closed,
+        }
+    }
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session")
+            .field("id", &format_args!("{:#x}", self.0.id))
+            .field("timeout", &self.timeout())
+            .field("generation", &self.0.generation)
+            .field("state", &self.state())
+            .finish()
+    }
+}
+
+/// Changes the state of a [`Session`]. Dropping it closes the session.
+#[derive(Debug)]
+pub struct SessionSender {
+    state: watch::Sender<SessionState>,
+    session: Session,
+}
+
+impl SessionSender {
+    /// Sets the state. `Expired` and `Closed` are final.
+    pub fn set(&self, next: SessionState) {
+        if next != SessionState::Connected {
+            self.session.commits().disconnected();
+        }
+        self.state.send_if_modified(|state| {
+            let changes = *state != next && !state.is_over();
+            if changes {
+                *state = next;
+            }
+            changes
+        });
+    }
+
+    /// Sets how to ask the servers for their version.
+    pub fn on_version_request<F>(&self, ask: impl Fn() -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Option<String>> + Send + 'static,
+    {
+        *self.session.ask_version() = Some(Arc::new(move || ask().boxed()));
+    }
+
+    /// Notes that the servers are ClickHouse Keeper.
+    pub(crate) fn mark_keeper(&self) {
+        self.session.0.is_keeper.store(true, Ordering::Relaxed);
+    }
+
+    /// Adds a committed write that was sent at `sent`. Call it when the reply arrives.
+    pub fn committed(&self, sent: Deadline) {
+        self.session.commits().add(sent, Deadline::now());
+    }
+
+    /// Lowers the timeout to `timeout`, which a server has granted to a request that was sent at `sent`.
+    pub(crate) fn shorten_timeout(&self, timeout: Duration, sent: Deadline) {
+        self.session.commits().shorten_timeout(timeout, sent);
+    }
+
+    /// Sets the `tickTime` of the servers. The default is half of the session timeout, the longest
+    /// that servers allow.
+    pub fn set_tick(&self, tick: Duration) {
+        self.session.commits().set_tick(tick);
+    }
+
+    /// Moves all commits `by` into the past, when a test advances the clock.
+    pub(crate) fn advance(&self, by: Duration) {
+        self.session.commits().advance(by);
+    }
+}
+
+impl Drop for SessionSender {
+    fn drop(&mut self) {
+        self.set(SessionState::Closed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_end_of_a_session_is_final() {
+        let (sender, session) =
+            Session::channel("nyc", 7, Duration::from_secs(4), 1, Deadline::now());
+        sender.set(SessionState::Disconnected);
+        assert_eq!(session.state(), SessionState::Disconnected);
+        sender.set(SessionState::Expired);
+        sender.set(SessionState::Connected);
+        assert_eq!(session.lost().await, SessionState::Expired);
+        drop(sender);
+        assert_eq!(session.state(), SessionState::Expired);
+    }
+
+    #[test]
+    fn a_commit_counts_from_the_time_it_was_sent() {
+        let start = Deadline::now();
+        let (sender, session) = Session::channel("nyc", 7, Duration::from_secs(4), 1, start);
+        assert_eq!(session.valid_until(), start.plus(Duration::from_secs(2)));
+        sender.committed(start.plus(Duration::from_secs(1)));
+        sender.committed(start);
+        assert_eq!(session.valid_until(), start.plus(Duration::from_secs(3)));
+    }
+
+    #[test]
+    fn only_ephemeral_nodes_are_owned() {
+        let (_sender, session) =
+            Session::channel("nyc", 0, Duration::from_secs(4), 1, Deadline::now());
+        assert!(!session.owns(&Stat::default()));
+    }
+}

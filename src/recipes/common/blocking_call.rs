@@ -1,0 +1,211 @@
+//! `Wait`: the awaitable that blocking recipe calls such as `Lock::acquire` return.
+//!
+//! Callers add a timeout with `within`, or cancellation with `until`. The recipe gets a `WaitLimit`.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use crate::model::{Deadline, Error, ErrorKind, ZkPath};
+use crate::runtime::background::{or_pending, sleep};
+
+/// Extra time at the deadline, so that the error can say what the wait was for.
+const DEADLINE_GRACE: Duration = Duration::from_millis(100);
+
+/// A wait that starts when it is awaited. It has no limit unless one is set.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use std::sync::Arc;
+/// use std::time::Duration;
+/// use zkcells::recipes::Lock;
+/// use zkcells::{ErrorKind, MemoryConn};
+/// let lock = Lock::new(Arc::new(MemoryConn::new()), "/app/lock");
+/// let guard = lock.acquire().await?;
+/// let err = lock.acquire().within(Duration::from_millis(50)).await.unwrap_err();
+/// assert_eq!(err.kind(), ErrorKind::Timeout);
+/// let shutdown = async { /* a signal arrives */ };
+/// let err = lock.acquire().until(shutdown).await.unwrap_err();
+/// assert_eq!(err.kind(), ErrorKind::Cancelled);
+/// # Ok(()) }
+/// ```
+#[must_use = "it does nothing until it is awaited"]
+pub struct Wait<'a, T> {
+    /// `Err` if the path is bad; the first poll returns that error.
+    limit: Result<WaitLimit, Error>,
+    stop: Option<BoxFuture<'a, ()>>,
+    start: Option<Start<'a, T>>,
+    running: BoxFuture<'a, Result<T, Error>>,
+}
+
+type Start<'a, T> =
+    Box<dyn FnOnce(WaitLimit, BoxFuture<'a, Error>) -> BoxFuture<'a, Result<T, Error>> + Send + 'a>;
+
+impl<'a, T: Send + 'a> Wait<'a, T> {
+    /// Limits the wait to `wait` from now. At the limit it fails with `Timeout`, and the error says what
+    /// it waited for.
+    ///
+    /// With [`Duration::ZERO`] it fails as soon as it would have to wait for another client; its requests
+    /// have their usual deadline.
+    pub fn within(mut self, wait: Duration) -> Self {
+        if let Ok(limit) = &mut self.limit {
+            limit.may_wait = !wait.is_zero();
+            limit.deadline = limit.may_wait.then(|| Deadline::after(wait));
+        }
+        self
+    }
+
+    /// Ends the wait with `Cancelled` when `stop` completes.
+    pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'a) -> Self {
+        self.stop = Some(Box::pin(stop));
+        self
+    }
+
+    /// Returns the result, or `None` if the recipe would have to wait for another client.
+    pub(crate) async fn without_waiting(self) -> Result<Option<T>, Error> {
+        let limit = self.limit.clone();
+        match self.within(Duration::ZERO).await {
+            Err(err)
+                if err.kind() == ErrorKind::Timeout && limit.is_ok_and(|it| it.has_waited()) =>
+            {
+                Ok(None)
+            }
+            done => done.map(Some),
+        }
+    }
+
+    /// Creates a wait that runs `work` and drops it at the limit. Errors name `verb` and `path`.
+    pub(crate) fn new<F>(
+        verb: &'static str,
+        path: &Result<ZkPath, Error>,
+        work: impl FnOnce(WaitLimit) -> F + Send + 'a,
+    ) -> Self
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'a,
+    {
+        Wait::with_end(verb, path, async move |limit, end| {
+            tokio::select! {
+                biased;
+                done = work(limit) => done,
+                err = end => Err(err),
+            }
+        })
+    }
+
+    /// As [`new`](Self::new), for a recipe that must clean up at the limit. `work` gets a second argument: a
+    /// future that resolves to the `Timeout` or `Cancelled` error.
+    pub(crate) fn with_end<F>(
+        verb: &'static str,
+        path: &Result<ZkPath, Error>,
+        work: impl FnOnce(WaitLimit, BoxFuture<'a, Error>) -> F + Send + 'a,
+    ) -> Self
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'a,
+    {
+        let limit = path.clone().map(|path| WaitLimit::none(verb, path));
+        Wait {
+            limit: limit.map_err(|err| err.with_op(verb)),
+            stop: None,
+            start: Some(Box::new(move |limit, end| {
+                let work = work(limit, end);
+                Box::pin(async move { work.await.map_err(|err| err.with_op(verb)) })
+            })),
+            running: Box::pin(std::future::pending()),
+        }
+    }
+}
+
+impl<T> Future for Wait<'_, T> {
+    type Output = Result<T, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some(start) = self.start.take() {
+            let limit = self.limit.clone()?;
+            let end = limit.clone().end(self.stop.take());
+            self.running = start(limit, Box::pin(end));
+        }
+        self.running.as_mut().poll(cx)
+    }
+}
+
+impl<T> fmt::Debug for Wait<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Wait").field("limit", &self.limit).finish_non_exhaustive()
+    }
+}
+
+/// The recipe's side of a `Wait`: the deadline, and the error to report when the deadline passes.
+#[derive(Clone, Debug)]
+pub(crate) struct WaitLimit {
+    pub(crate) verb: &'static str,
+    pub(crate) path: ZkPath,
+    /// Whether the recipe may wait for other clients.
+    pub(crate) may_wait: bool,
+    pub(crate) deadline: Option<Deadline>,
+    /// The error if the limit is reached now. Unset until the recipe waits for something.
+    error: Arc<watch::Sender<Option<Error>>>,
+}
+
+impl WaitLimit {
+    /// Returns a limit without a deadline.
+    pub(crate) fn none(verb: &'static str, path: ZkPath) -> Self {
+        let error = Arc::new(watch::Sender::new(None));
+        WaitLimit { verb, path, may_wait: true, deadline: None, error }
+    }
+
+    /// Returns an error with the operation name and the path of the wait.
+    pub(crate) fn error(&self, kind: ErrorKind) -> Error {
+        Error::new(self.verb, &self.path, kind)
+    }
+
+    /// Records what the recipe waits for. Returns the `Timeout` error that says so.
+    pub(crate) fn set_wait_reason(&self, what: impl Into<String>) -> Error {
+        self.set_timeout_error(self.error(ErrorKind::Timeout).with_detail(what))
+    }
+
+    /// Records the error that the wait fails with if the deadline passes now.
+    pub(crate) fn set_timeout_error(&self, err: Error) -> Error {
+        self.error.send_replace(Some(err.clone()));
+        err
+    }
+
+    fn has_waited(&self) -> bool {
+        self.error.borrow().is_some()
+    }
+
+    /// Returns the error that ends the wait, at the deadline or when `stop` completes.
+    async fn end(self, stop: Option<BoxFuture<'_, ()>>) -> Error {
+        tokio::select! {
+            biased;
+            err = self.timed_out() => err,
+            () = or_pending(stop) => self.error(ErrorKind::Cancelled),
+        }
+    }
+
+    /// Returns the recorded error at the deadline. Without `may_wait`, returns as soon as one is recorded.
+    async fn timed_out(&self) -> Error {
+        let mut error = self.error.subscribe();
+        let has_reason = async { drop(error.wait_for(Option::is_some).await) };
+        match self.deadline {
+            None if self.may_wait => std::future::pending().await,
+            None => has_reason.await,
+            Some(deadline) => {
+                sleep(deadline.remaining()).await;
+                tokio::select! {
+                    biased;
+                    () = has_reason => {}
+                    () = sleep(DEADLINE_GRACE) => {}
+                }
+            }
+        }
+        let error = self.error.borrow().clone();
+        error.unwrap_or_else(|| {
+            self.error(ErrorKind::Timeout).with_detail("no server answered in time")
+        })
+    }
+}

@@ -1,0 +1,32 @@
+//! Creates the parent node (directory) under which a recipe puts its nodes.
+
+use crate::conn::Conn;
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Perms, ZkPath};
+use crate::tree;
+
+/// Creates `dir` with `data`, and its missing ancestors. The identities in `acl` get `Perms::DIRECTORY`.
+///
+/// Without support for containers the directory is persistent. `NodeExists`, `OutcomeUnknown` and
+/// `NotReplicated` are ignored: the caller tries again if the directory is missing.
+pub(crate) async fn make(
+    conn: &dyn Conn,
+    dir: &ZkPath,
+    data: impl AsRef<[u8]>,
+    acl: &[Acl],
+    mode: Mode,
+) -> Result<(), Error> {
+    let for_directory = |entry: &Acl| Acl { perms: Perms::DIRECTORY, ..entry.clone() };
+    let acl: Vec<Acl> = acl.iter().map(for_directory).collect();
+    let options = |mode: Mode| CreateOptions::from(mode).with_acl(acl.clone());
+    let mut created = tree::create_all(conn, dir, data.as_ref(), options(mode)).await;
+    if created.as_ref().is_err_and(|err| err.kind() == ErrorKind::Unsupported) {
+        created = tree::create_all(conn, dir, data.as_ref(), options(Mode::Persistent)).await;
+    }
+    match created {
+        Ok(_) => Ok(()),
+        Err(err) => match err.kind() {
+            ErrorKind::NodeExists | ErrorKind::OutcomeUnknown | ErrorKind::NotReplicated => Ok(()),
+            _ => Err(err),
+        },
+    }
+}

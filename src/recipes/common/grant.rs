@@ -1,0 +1,128 @@
+//! The common part of every guard: a lease on its node, and a fencing token.
+
+use std::ops::Deref;
+
+use super::primary_ack::PrimaryAckConn;
+use super::token::Token;
+use crate::conn::bound::BoundConn;
+use crate::conn::{ConnExt, Pending};
+use crate::model::{
+    Ack, Error, ErrorKind, Lease, Loss, Multi, MultiOp, MultiReply, SessionState, Version, ZkPath,
+};
+
+/// The state of a [`Grant`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum GuardState {
+    /// Renewed recently.
+    Held,
+    /// Still held, but no server answers, or the last renewal was long ago. Without a renewal before
+    /// [`valid_until`](Lease::valid_until), it is lost.
+    Jeopardy,
+    /// No longer held. Final.
+    Lost,
+}
+
+/// The proof of holding a lock or other recipe: a [`Lease`] on this client's node, and a fencing token.
+///
+/// All guards dereference to a `Grant`, and a `Grant` to its lease:
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::recipes::{Grant, Lock};
+/// use zkcells::{Lease, MemoryConn};
+/// let guard = Lock::new(MemoryConn::new(), "/app/lock").acquire().await?;
+/// let grant: &Grant = &guard;
+/// let lease: &Lease = grant;
+/// println!("{} is held with token {}", lease.path(), grant.token());
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct Grant {
+    pub(crate) conn: BoundConn<PrimaryAckConn>,
+    pub(crate) lease: Lease,
+    pub(crate) token: Token,
+}
+
+impl Grant {
+    /// The fencing token, for resources that refuse older ones.
+    pub fn token(&self) -> &Token {
+        &self.token
+    }
+
+    /// The state at this moment. No I/O.
+    pub fn state(&self) -> GuardState {
+        if !self.is_valid() {
+            return GuardState::Lost;
+        }
+        let session = self.session();
+        let expires_soon = self.valid_until().remaining() < session.timeout() / 6;
+        if expires_soon || session.state() != SessionState::Connected {
+            return GuardState::Jeopardy;
+        }
+        GuardState::Held
+    }
+
+    /// Writes `ops` only if this client's node exists when the servers apply them: a `multi` in this client's
+    /// session that begins with a check of the node.
+    ///
+    /// Servers know the node by its name. Names without an id, such as Vitess's and those of shard locks,
+    /// repeat if another client deletes the directory of a lock in use. Then the check can pass for the node
+    /// of another holder, until this client's lease reports the deletion.
+    ///
+    /// # Errors
+    ///
+    /// `Revoked` or `SessionExpired` if the grant is lost. Otherwise as [`ConnExt::multi`], with the indexes
+    /// of `ops`. `NotReplicated` on a replicated cell says that the writes were applied to the primary and
+    /// not yet to enough replicas.
+    pub fn multi(&self, ops: impl Into<Multi>) -> Pending<Vec<MultiReply>> {
+        self.multi_if_held(self.conn.clone().with_ack(Ack::Replicas), ops.into())
+    }
+
+    /// As [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
+    pub(crate) fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
+        self.multi_if_held(self.conn.clone(), ops)
+    }
+
+    fn multi_if_held(
+        &self,
+        conn: BoundConn<PrimaryAckConn>,
+        ops: Multi,
+    ) -> Pending<Vec<MultiReply>> {
+        if let Some(loss) = self.loss() {
+            return Pending::ready(Err(loss_error("multi", self.path(), loss)));
+        }
+        let ops = match ops.into_ops() {
+            Ok(ops) => ops,
+            Err(err) => return Pending::ready(Err(err.with_op("multi"))),
+        };
+        let path = self.path().clone();
+        let check = MultiOp::Check { path: path.clone(), version: Version::Any };
+        let ops: Multi = std::iter::once(check).chain(ops).collect();
+        let written = conn.multi(ops).map_err(move |err| match err.index() {
+            Some(0) if err.kind() == ErrorKind::NoNode => loss_error("multi", &path, Loss::Deleted),
+            Some(0) => Error::new("multi", &path, err.kind()),
+            Some(index) => err.with_index(index - 1),
+            None => err,
+        });
+        written.and_then(|replies| Ok(replies.into_iter().skip(1).collect()))
+    }
+}
+
+impl Deref for Grant {
+    type Target = Lease;
+
+    fn deref(&self) -> &Lease {
+        &self.lease
+    }
+}
+
+/// The error for a `loss` of the node at `path`.
+pub(crate) fn loss_error(op: &'static str, path: &ZkPath, loss: Loss) -> Error {
+    match loss {
+        Loss::Deleted | Loss::Released => Error::new(op, path, ErrorKind::Revoked),
+        Loss::SessionEnded => Error::new(op, path, ErrorKind::SessionExpired),
+        Loss::Unproven => Error::new(op, path, ErrorKind::SessionExpired)
+            .with_detail("no server confirmed it in time, so it may be over"),
+    }
+}

@@ -1,0 +1,204 @@
+//! `Guard`: holds a lock or a leadership while its lease is valid, and releases it on drop.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::grant::{Grant, loss_error};
+use crate::conn::engine::owned_node::{OwnedNode, Removed};
+use crate::model::{Error, Loss};
+use crate::runtime::background::sleep;
+
+/// A held lock or leadership. It lasts until the guard is released, dropped or lost.
+///
+/// ```text
+///            no proof for a while           no proof in time, session over, node deleted
+///   held ◀──────────────────────▶ in jeopardy ─────────────────▶ lost
+///     └──────────────────────────────────────────────────────────┘
+/// ```
+///
+/// It holds while its [`Lease`](crate::Lease) is valid: the connection watches this client's node and renews
+/// the lease by committed writes. Until [`valid_until`](crate::Lease::valid_until) no other client is granted
+/// the same thing, whatever the network does. Once lost it stays lost.
+///
+/// A guard cannot detect a pause between a check of the guard and the next step, such as a stopped process or
+/// a paused machine. If something must not happen twice, pass the [`token`](Grant::token) to the resource, or
+/// write by [`multi`](Grant::multi), which the servers refuse once this client's node is deleted.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use std::sync::Arc;
+/// use zkcells::recipes::{Lock, Released};
+/// use zkcells::{ConnExt, MemoryConn, Mode, Multi};
+/// let conn = Arc::new(MemoryConn::new());
+/// let guard = Lock::new(conn.clone(), "/app/leader").acquire().await?;
+/// assert!(guard.is_valid());
+/// // Done only if the lock is still held when the servers do it.
+/// guard.multi(Multi::new().create("/app/job", "7", Mode::Persistent)).await?;
+/// assert_eq!(guard.release().await, Released::Released);
+/// # Ok(()) }
+/// ```
+///
+/// Dropping it releases in the background, without a wait.
+#[must_use = "dropping it releases what is held"]
+pub struct Guard {
+    held: Arc<Grant>,
+    own_node: OwnedNode,
+    /// Whether `into_parts` has moved the node out, so that `drop` must not release it.
+    is_moved_out: bool,
+}
+
+/// The result of a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Released {
+    /// It was held until now, and is free.
+    Released,
+    /// It was lost before the release. This client's node is deleted in the background, as long as the
+    /// session lives.
+    WasLost,
+    /// It was valid when the release began, but no server confirmed the release in time. This client's node
+    /// is deleted in the background, or ends with the session. Other clients wait until then.
+    Unconfirmed,
+}
+
+impl Guard {
+    pub(crate) fn new(held: Grant, mut own_node: OwnedNode) -> Self {
+        own_node.set_lease(&held.lease);
+        Guard { held: Arc::new(held), own_node, is_moved_out: false }
+    }
+
+    /// The grant and this client's node, which now belong to the caller.
+    pub(crate) fn into_parts(mut self) -> (Arc<Grant>, OwnedNode) {
+        self.is_moved_out = true;
+        (self.held.clone(), self.own_node.take())
+    }
+
+    /// The grant, for handles such as `Leadership` and `Shard` that share it.
+    pub(crate) fn held(&self) -> &Arc<Grant> {
+        &self.held
+    }
+
+    /// This client's node.
+    pub(crate) fn own_node_mut(&mut self) -> &mut OwnedNode {
+        &mut self.own_node
+    }
+
+    /// Releases, and returns whether it was held until then.
+    ///
+    /// It takes no longer than the guard is valid. After that, the result is [`Released::Unconfirmed`].
+    ///
+    /// # Cancel safety
+    ///
+    /// The release goes on in the background when the future is dropped.
+    #[doc(alias = "Unlock")]
+    #[doc(alias = "resign")]
+    pub async fn release(mut self) -> Released {
+        if !self.is_valid() {
+            return Released::WasLost;
+        }
+        let until = self.valid_until();
+        // All users of the lease see its end before the node is deleted.
+        self.held.release();
+        tokio::select! {
+            biased;
+            removed = self.own_node.delete() => match removed {
+                Removed::Absent => Released::WasLost,
+                _ if until.is_past() => Released::Unconfirmed,
+                Removed::ByOwner => Released::Released,
+                Removed::WithSession => Released::WasLost,
+            },
+            () = sleep(until.remaining()) => Released::Unconfirmed,
+        }
+    }
+}
+
+/// Runs `work` while `guard` is held, releases it, and returns the result of the work. The work is
+/// dropped at its next await when the guard is lost.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use std::sync::Arc;
+/// use zkcells::recipes::{Lock, with};
+/// use zkcells::{MemoryConn, Mode, Multi};
+/// let conn = Arc::new(MemoryConn::new());
+/// let guard = Lock::new(conn, "/app/lock").acquire().await?;
+/// let written = with(guard, async |guard| {
+///     // Applied only if the lock is still held when the servers do it.
+///     guard.multi(Multi::new().create("/app/job", "7", Mode::Persistent)).await
+/// })
+/// .await??;
+/// assert_eq!(written.len(), 1);
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// `Revoked` or `SessionExpired` when the guard was lost before the work was done.
+///
+/// # Cancel safety
+///
+/// Dropping the future drops the work and releases.
+pub async fn with<T>(guard: Guard, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T, Error> {
+    let done = tokio::select! {
+        biased;
+        loss = guard.lost() => Err(loss_error("with", guard.path(), loss)),
+        done = work(&guard) => Ok(done),
+    };
+    // The work was done while the guard was held, however the release goes.
+    let _ = guard.release().await;
+    done
+}
+
+impl Deref for Guard {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
+        &self.held
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        if self.is_moved_out {
+            return;
+        }
+        match self.held.loss() {
+            Some(Loss::Deleted) => self.own_node.confirm_gone(),
+            // The holder's work may still be running, so no clean release may be recorded.
+            Some(Loss::SessionEnded | Loss::Unproven) => self.own_node.forget_release_write(),
+            Some(Loss::Released) | None => {}
+        }
+        self.held.release();
+    }
+}
+
+impl fmt::Debug for Guard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Guard")
+            .field("path", self.path())
+            .field("token", &format_args!("{}", self.token()))
+            .field("state", &self.state())
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::recipes::{Election, Lock};
+
+    #[tokio::test]
+    async fn a_guard_can_be_watched_from_another_task() {
+        let conn = Arc::new(MemoryConn::new());
+        let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
+        let leader = Election::new(conn.clone(), "/election").campaign().await.unwrap();
+        let session = guard.session().id();
+        let waits = tokio::spawn(async move { (guard.lost().await, leader.lost().await) });
+        conn.quorum().expire(session);
+        assert_eq!(waits.await.unwrap(), (Loss::SessionEnded, Loss::SessionEnded));
+        let guard = Lock::new(conn, "/other").acquire().await.unwrap();
+        assert_eq!(tokio::spawn(with(guard, async |_| 7)).await.unwrap().unwrap(), 7);
+    }
+}

@@ -1,0 +1,249 @@
+//! Chooses node names that the other contenders of a lock can see.
+//!
+//! This crate waits for the names of all libraries. Kazoo and Curator wait only for their own, and take the
+//! lock beside any other holder. So a contender checks each listing of its queue. If a contender there cannot
+//! see its node, it queues again with that contender's names. An empty queue does not show who uses it.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tracing::warn;
+
+use super::node_names::{self as names, ContenderName, LockNames, Role, distance};
+use crate::model::ZkPath;
+
+/// The names of one kind of lock in one library.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Style {
+    Of(LockNames),
+    /// Curator's read-write lock, which ignores the nodes of its mutex.
+    CuratorReadWrite,
+}
+
+impl Style {
+    fn of(name: &ContenderName<'_>) -> Style {
+        match (name.names, name.role) {
+            (LockNames::Curator, Role::Reader | Role::Writer) => Style::CuratorReadWrite,
+            (names, _) => Style::Of(names),
+        }
+    }
+
+    /// The distinct styles of `contenders`, sorted by library.
+    fn all_of<'a>(contenders: impl Iterator<Item = ContenderName<'a>>) -> Vec<Style> {
+        let mut styles = Vec::new();
+        for style in contenders.map(|name| Style::of(&name)) {
+            if !styles.contains(&style) {
+                styles.push(style);
+            }
+        }
+        styles.sort_by_key(Style::to_string);
+        styles
+    }
+
+    fn names(self) -> LockNames {
+        match self {
+            Style::Of(names) => names,
+            Style::CuratorReadWrite => LockNames::Curator,
+        }
+    }
+
+    /// Whether a contender with this style waits for nodes with the style `other`.
+    ///
+    /// The names of Vitess and zksync are the defaults of this crate, so they count as seeing all others.
+    fn sees(self, other: Style) -> bool {
+        match self {
+            Style::Of(LockNames::Vitess | LockNames::Zksync) => true,
+            Style::Of(LockNames::Curator) => other == self || other == Style::Of(LockNames::Vitess),
+            _ => other == self,
+        }
+    }
+
+    /// The name of a node without its number. `None` if this kind of lock has no such `role`.
+    fn stem(self, role: Role, id: &str) -> Option<String> {
+        let role = match (self, role) {
+            (Style::Of(LockNames::Curator), Role::Reader | Role::Writer) => return None,
+            (Style::CuratorReadWrite, Role::Lock) => Role::Writer,
+            _ => role,
+        };
+        names::stem(self.names(), role, id)
+    }
+}
+
+impl fmt::Display for Style {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Style::Of(names) => f.write_str(names.name()),
+            Style::CuratorReadWrite => f.write_str("curator (read-write)"),
+        }
+    }
+}
+
+fn listed(styles: &[Style]) -> String {
+    let names: Vec<String> = styles.iter().map(Style::to_string).collect();
+    match names.split_last() {
+        Some((last, rest)) if !rest.is_empty() => format!("{} and {last}", rest.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+/// Returns a warning if one of the contenders among the nodes `children` cannot see another one.
+pub(crate) fn mixed_names_warning<'a>(children: impl Iterator<Item = &'a str>) -> Option<String> {
+    let styles = Style::all_of(children.filter_map(ContenderName::parse));
+    let blind = styles.iter().find(|one| !styles.iter().all(|other| one.sees(*other)))?;
+    Some(format!(
+        "the contenders mix the names of {}; by default {blind} ignores the others, so there can be two \
+         holders; use the same names in all clients",
+        listed(&styles)
+    ))
+}
+
+/// What a contender does after it has checked the names in its queue.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Stay,
+    /// Delete the node, and create one with the adopted names.
+    QueueAgain,
+    /// Leave the queue, for this reason.
+    Refuse(String),
+}
+
+/// The names that a lock uses for its nodes. Clones share adopted names.
+#[derive(Clone, Debug)]
+pub(crate) struct NameChoice {
+    configured: LockNames,
+    may_adopt: bool,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Kept for later acquires, which may find the queue empty.
+    adopted: Option<Style>,
+    /// The warnings so far. Each is logged once.
+    warnings: Vec<String>,
+}
+
+impl NameChoice {
+    /// Uses `names` until the queue shows contenders that cannot see them.
+    pub(crate) fn by_default(names: LockNames) -> Self {
+        NameChoice { configured: names, may_adopt: true, state: Arc::default() }
+    }
+
+    /// Always uses `names`.
+    pub(crate) fn fixed(names: LockNames) -> Self {
+        NameChoice { may_adopt: false, ..NameChoice::by_default(names) }
+    }
+
+    /// The names that were given to the constructor.
+    pub(crate) fn configured(&self) -> LockNames {
+        self.configured
+    }
+
+    /// The names of the next node.
+    pub(crate) fn current(&self) -> LockNames {
+        self.state().adopted.map_or(self.configured, Style::names)
+    }
+
+    /// The name of the next node without its number. `None` if these names have no read-write lock.
+    pub(crate) fn stem(&self, role: Role, id: &str) -> Option<String> {
+        match self.state().adopted {
+            Some(style) => style.stem(role, id),
+            None => names::stem(self.configured, role, id),
+        }
+    }
+
+    /// Checks that the contenders among `children` of `dir` can see this client's node `own`.
+    pub(crate) fn check(
+        &self,
+        dir: &ZkPath,
+        children: &[String],
+        own: &str,
+        role: Role,
+    ) -> Verdict {
+        let Some(mine) = ContenderName::parse(own) else { return Verdict::Stay };
+        let others = children.iter().filter(|name| *name != own);
+        let others: Vec<_> = others.filter_map(|name| ContenderName::parse(name)).collect();
+        let (own_style, styles) = (Style::of(&mine), Style::all_of(others.iter().copied()));
+        let is_seen_by_all = |style: Style| styles.iter().all(|other| other.sees(style));
+        if self.may_adopt && !is_seen_by_all(own_style) {
+            let fits = |style: &&Style| is_seen_by_all(**style) && style.stem(role, "").is_some();
+            let Some(style) = styles.iter().find(fits) else {
+                return Verdict::Refuse(refusal(&styles, role));
+            };
+            let name = style.names().name();
+            let mut warning = format!(
+                "using the names of {name}, as other contenders do; an empty queue does not show them, so \
+                 choose them with `--names {name}` or `with_names`"
+            );
+            if role == Role::Reader && style.names() == LockNames::Kazoo {
+                warning
+                    .push_str("; Kazoo's `WriteLock` waits for readers, but its `Lock` does not");
+            }
+            self.warn_once(dir, warning);
+            self.state().adopted = Some(*style);
+            return Verdict::QueueAgain;
+        }
+        // Clients of zksync need their own names, too. But a later contender with these names is usually an
+        // `RwLock` of this crate, to which a waiter must not lose its turn.
+        let zksync = Style::Of(LockNames::Zksync);
+        let is_zksync_ahead = others.iter().any(|other| {
+            other.names == LockNames::Zksync && distance(other.sequence, mine.sequence) > 0
+        });
+        if self.may_adopt && own_style != zksync && is_zksync_ahead && is_seen_by_all(zksync) {
+            self.state().adopted = Some(zksync);
+            return Verdict::QueueAgain;
+        }
+        if let Some(warning) = mixed_names_warning(children.iter().map(String::as_str)) {
+            self.warn_once(dir, warning);
+        }
+        Verdict::Stay
+    }
+
+    fn warn_once(&self, dir: &ZkPath, warning: String) {
+        let mut state = self.state();
+        if state.warnings.contains(&warning) {
+            return;
+        }
+        state.warnings.push(warning.clone());
+        drop(state);
+        warn!(target: "zkcells::recipes", path = dir.as_str(), warning, "lock names differ");
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Explains why no name is visible to all contenders with `styles`.
+fn refusal(styles: &[Style], role: Role) -> String {
+    let (kind, advice) = match role {
+        Role::Lock => ("lock", "choose the names"),
+        Role::Reader | Role::Writer => {
+            ("read-write lock", "take a plain lock, or choose the names")
+        }
+    };
+    format!(
+        "the contenders use the names of {}, and no name of a {kind} is visible to all of them; {advice} \
+         with `--names` or `with_names`",
+        listed(styles)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_that_a_contender_ignores_count_as_mixed() {
+        let is_mixed = |stems: [&str; 2]| {
+            let names = stems.map(|stem| format!("{stem}0000000001"));
+            mixed_names_warning(names.iter().map(String::as_str)).is_some()
+        };
+        assert!(is_mixed(["lock-", "a__lock__"]));
+        assert!(is_mixed(["_c_a-lock-", "_c_a-__WRIT__"]));
+        assert!(is_mixed(["_c_a-lock-", "_c_a-latch-"]));
+        assert!(!is_mixed(["lock-", "_c_a-lock-"]));
+        assert!(!is_mixed(["lock-", "_c_a-read-"]));
+        assert!(!is_mixed(["a__lock__", "a__rlock__"]));
+    }
+}

@@ -1,0 +1,136 @@
+//! `Owner`: the JSON that recipes write into their nodes to identify the host, the process and the attempt.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use super::json::Json;
+use crate::model::{Deadline, wall_clock};
+
+/// The owner of a node, as in its data.
+///
+/// It is JSON, with the keys of Vitess (`hostname`, `pid`) and some more:
+///
+/// ```
+/// use zkcells::recipes::Owner;
+/// let owner = Owner::parse(br#"{"hostname": "web-7", "pid": 4711}"#).unwrap();
+/// assert_eq!((owner.hostname.as_str(), owner.pid), ("web-7", 4711));
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Owner {
+    /// The name of the host.
+    pub hostname: String,
+    /// The process id.
+    pub pid: u32,
+    /// The random id of this attempt, if the system uses one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub id: String,
+    /// When the attempt began by the owner's clock, in milliseconds since 1970; 0 if unknown.
+    #[serde(default, skip_serializing_if = "is_default", rename = "time_ms")]
+    pub time: u64,
+    /// The transaction of the grant, if the node is younger than that, as after a
+    /// [downgrade](crate::recipes::WriteGuard::downgrade); otherwise 0.
+    #[serde(default, skip_serializing_if = "is_default", rename = "granted_zxid")]
+    pub granted: i64,
+}
+
+impl fmt::Display for Owner {
+    /// For example `process 4711 on web-7`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "process {} on {}", self.pid, self.hostname)
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Owner {
+    /// This process, in the attempt with this `id`.
+    pub(crate) fn here(id: &str) -> Self {
+        let hostname = hostname::get().map(|name| name.to_string_lossy().into_owned());
+        Owner {
+            hostname: hostname.unwrap_or_else(|_| "unknown".into()),
+            pid: std::process::id(),
+            id: id.to_owned(),
+            time: wall_clock().as_millis().try_into().unwrap_or(u64::MAX),
+            granted: 0,
+        }
+    }
+
+    /// Parses the data of a node; `None` if it describes no owner.
+    pub fn parse(data: &[u8]) -> Option<Self> {
+        Json::from_json(data)
+    }
+
+    /// Whether the process still runs; `None` on another host.
+    ///
+    /// A process that reuses the id does not count: it is recognized by its later start time.
+    pub fn is_running(&self) -> Option<bool> {
+        let here = hostname::get().ok()?;
+        if here.to_string_lossy() != self.hostname {
+            return None;
+        }
+        let Some(age) = process_age(self.pid) else { return Some(false) };
+        let started = wall_clock().saturating_sub(age);
+        // The clock may have been corrected by a little since then.
+        let written = Duration::from_millis(self.time).saturating_add(Duration::from_secs(1));
+        Some(self.time == 0 || started <= written)
+    }
+
+    /// When the attempt began, by the owner's clock.
+    pub fn since(&self) -> Option<SystemTime> {
+        (self.time > 0)
+            .then(|| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.time)))
+            .flatten()
+    }
+}
+
+/// How long process `pid` of this host has been running; `None` if there is none.
+fn process_age(pid: u32) -> Option<Duration> {
+    /// Clock ticks per second in `/proc`, on all architectures that Rust supports.
+    const USER_HZ: u64 = 100;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The name in parentheses may hold anything; the start is the 20th field after it.
+    let start: u64 = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
+    Some(Deadline::since_boot().saturating_sub(Duration::from_millis(start * 1000 / USER_HZ)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_runs_until_it_has_ended() {
+        let owner = Owner::here("0123");
+        assert_eq!(owner.is_running(), Some(true));
+        let elsewhere = Owner { hostname: "elsewhere".into(), ..owner.clone() };
+        assert_eq!(elsewhere.is_running(), None);
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let gone = Owner { pid: child.id(), ..owner.clone() };
+        child.wait().unwrap();
+        assert_eq!(gone.is_running(), Some(false));
+    }
+
+    #[test]
+    fn a_later_process_with_the_same_number_is_another_one() {
+        let before = Owner { time: 1_000_000, ..Owner::here("0123") };
+        assert_eq!(before.is_running(), Some(false));
+    }
+
+    #[test]
+    fn written_owners_are_parsed() {
+        let owner = Owner::here("0123");
+        assert_eq!(Owner::parse(&owner.to_json()).as_ref(), Some(&owner));
+        assert!(owner.since().is_some());
+    }
+
+    #[test]
+    fn other_data_has_no_owner() {
+        assert_eq!(Owner::parse(b""), None);
+        assert_eq!(Owner::parse(b"10.0.0.7"), None);
+        assert_eq!(Owner::parse(b"{}"), None);
+    }
+}

@@ -1,0 +1,77 @@
+//! Reads many nodes in one round trip, for listings of contenders. `PartyInfo` is a row of such a listing.
+
+use bytes::Bytes;
+
+use crate::conn::{Conn, ConnExt};
+use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
+
+/// A party at a double or cyclic barrier, as shown in a snapshot of the barrier.
+#[cfg(any(feature = "cli", feature = "serve"))]
+#[derive(Clone, Debug)]
+pub(crate) struct PartyInfo {
+    /// The name of its node.
+    pub(crate) id: String,
+    /// The process, if the node gives one.
+    pub(crate) owner: Option<super::owner::Owner>,
+    /// The number of parties that it expects, if the node gives one.
+    pub(crate) parties: Option<usize>,
+    /// The stat of its node; `None` if that is deleted.
+    pub(crate) stat: Option<Stat>,
+    /// Whether it is a member of the current round.
+    pub(crate) inside: bool,
+}
+
+/// The result of reading one listed node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Found {
+    /// Its data and stat. The data is empty if the server shows only the stat.
+    Node(Bytes, Stat),
+    /// The node exists, but neither its data nor its stat may be read.
+    Hidden,
+    /// It was deleted since the listing.
+    Gone,
+}
+
+impl Found {
+    /// The data and the stat.
+    pub(crate) fn into_parts(self) -> Option<(Bytes, Stat)> {
+        match self {
+            Found::Node(data, stat) => Some((data, stat)),
+            Found::Hidden | Found::Gone => None,
+        }
+    }
+}
+
+/// Reads the nodes at `paths`, in that order.
+///
+/// # Errors
+///
+/// As `read_many`, and those of each read except `NoNode` and `NoAuth`.
+pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<Found>, Error> {
+    let read = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+    let mut nodes = Vec::with_capacity(paths.len());
+    for read in read {
+        nodes.push(match read {
+            Ok(ReadReply::Node(node)) => Found::Node(node.data, node.stat),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Found::Hidden,
+            Err(err) if err.kind() != ErrorKind::NoNode => return Err(err),
+            _ => Found::Gone,
+        });
+    }
+    let hidden = || paths.iter().zip(&nodes).filter(|(_, node)| **node == Found::Hidden);
+    if hidden().next().is_none() {
+        return Ok(nodes);
+    }
+    // Older servers return the stat without the `READ` permission.
+    let stats = conn.read_many(hidden().map(|(path, _)| Read::Exists(path.clone()))).await?;
+    let hidden = nodes.iter_mut().filter(|node| **node == Found::Hidden);
+    for (node, reply) in hidden.zip(stats) {
+        match reply {
+            Ok(ReadReply::Exists(Some(stat))) => *node = Found::Node(Bytes::new(), stat),
+            Ok(_) => *node = Found::Gone,
+            Err(err) if err.kind() == ErrorKind::NoAuth => {}
+            Err(err) => return Err(err),
+        }
+    }
+    Ok(nodes)
+}

@@ -1,0 +1,104 @@
+//! The retry policy of recipes: which errors are transient, and how long to pause before a retry.
+
+use std::time::Duration;
+
+use crate::conn::{Conn, ConnExt};
+use crate::model::{Error, ErrorKind};
+use crate::runtime::background::sleep;
+use crate::runtime::backoff::Backoff;
+
+/// The pause before a retry after a transient error.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after an error that needs a change elsewhere, such as another access list.
+pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
+
+/// The pauses after failed attempts to acquire.
+const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+
+/// Whether the session cannot be used any more: it expired, or its connection or cell is gone.
+pub(crate) fn is_session_over(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::SessionExpired | ErrorKind::Closed | ErrorKind::UnknownCell)
+}
+
+/// Whether the write may have been applied in spite of the error.
+pub(crate) fn may_be_applied(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::OutcomeUnknown | ErrorKind::NotReplicated | ErrorKind::Contended)
+}
+
+/// Whether the error says that no server answered.
+pub(crate) fn is_unreachable(kind: ErrorKind) -> bool {
+    matches!(
+        kind,
+        ErrorKind::NotSent
+            | ErrorKind::Timeout
+            | ErrorKind::ConnectionLoss
+            | ErrorKind::OutcomeUnknown
+    )
+}
+
+/// Whether a new attempt to acquire makes sense after the error.
+pub(crate) fn may_retry(kind: ErrorKind) -> bool {
+    is_unreachable(kind)
+        || matches!(kind, ErrorKind::SessionExpired | ErrorKind::Revoked | ErrorKind::Contended)
+}
+
+/// The pause before a retry, if the error is transient.
+pub(crate) fn retry_pause(kind: ErrorKind) -> Option<Duration> {
+    match kind {
+        ErrorKind::TooManyWatches => Some(LONG_PAUSE),
+        kind => is_unreachable(kind).then_some(RETRY_PAUSE),
+    }
+}
+
+/// Calls `acquire` until it succeeds, with pauses after transient errors.
+///
+/// # Errors
+///
+/// Those that are not transient. `SessionExpired` if the connection is bound to a session that is over.
+pub(crate) async fn acquire_with_retries<T, F>(
+    conn: &dyn Conn,
+    acquire: impl Fn() -> F,
+) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let mut pauses = ACQUIRE_BACKOFF;
+    loop {
+        match acquire().await {
+            Err(err) if err.kind() == ErrorKind::SessionExpired => {
+                pause_or_reopen(conn, err).await?;
+            }
+            Err(err) if may_retry(err.kind()) => sleep(pauses.next_delay()).await,
+            acquired => return acquired,
+        }
+    }
+}
+
+/// Pauses after a transient error, for waiters without a node of their own.
+///
+/// # Errors
+///
+/// `err`, if it is not transient.
+pub(crate) async fn pause_after(err: Error) -> Result<(), Error> {
+    let Some(pause) = retry_pause(err.kind()) else { return Err(err) };
+    sleep(pause).await;
+    Ok(())
+}
+
+/// As [`pause_after`], and also after the end of the session, if the connection opens another one.
+///
+/// # Errors
+///
+/// `err`, if it is not transient.
+pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<(), Error> {
+    if err.kind() != ErrorKind::SessionExpired {
+        return pause_after(err).await;
+    }
+    match conn.session(err.path()).await {
+        Ok(_) => sleep(RETRY_PAUSE).await,
+        // The connection is bound to the session that is over.
+        Err(again) if again.kind() == ErrorKind::SessionExpired => return Err(err),
+        Err(again) => pause_after(again).await?,
+    }
+    Ok(())
+}

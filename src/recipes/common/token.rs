@@ -1,0 +1,162 @@
+//! Fencing tokens: they tell which of two grants is the later one.
+
+use std::cmp::Ordering;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use super::node_names::LockMode;
+use crate::model::{Error, ErrorKind, Hosts, Session, UNNAMED_CELL};
+
+/// The fencing token of a grant: a later grant of the same lock has a greater one.
+///
+/// A resource that gets the token with each request can refuse tokens older than the newest it has seen. So
+/// it is safe from holders that do not know yet that they lost the lock. No clock and no timeout is involved.
+/// [`FencedRegister`](crate::recipes::FencedRegister) is such a resource.
+///
+/// Tokens are transaction numbers of one quorum. Tokens of two cells do not compare. After a quorum is
+/// restored from a backup, its numbers may start again from lower ones. In a replicated cell
+/// ([`GlobalConn`](crate::GlobalConn)), each new primary has its own numbers: so the epoch
+/// ([`Session::epoch`](crate::Session::epoch)) is compared first.
+///
+/// A [`ZkConn`](crate::ZkConn) without a [label](crate::SessionOptions::with_label) has no cell name, and
+/// addresses cannot stand in for one: an ensemble has many spellings. Its tokens have the cell `server`, as with
+/// `zk --server`, so they also compare with tokens of another ensemble without a name. Use labels to tell
+/// ensembles apart. All clients of a lock need the same cell name or label, or none.
+///
+/// Its text form is `cell/epoch/mode/zxid`:
+///
+/// ```
+/// use zkcells::recipes::Token;
+/// let older: Token = "nyc/0/w/0x100000002".parse()?;
+/// let newer: Token = "nyc/0/w/0x100000003".parse()?;
+/// assert!(older < newer);
+/// assert_eq!(newer.to_string(), "nyc/0/w/0x100000003");
+/// let other: Token = "sjc/0/w/0x1".parse()?;
+/// assert_eq!(older.partial_cmp(&other), None);
+/// # Ok::<(), zkcells::Error>(())
+/// ```
+///
+/// Fencing tokens are the sequencers of Chubby (Burrows, 2006).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Token {
+    cell: Arc<str>,
+    epoch: u64,
+    mode: LockMode,
+    zxid: i64,
+}
+
+impl Token {
+    /// The token of a grant in `cell` by transaction `zxid`. A `cell` of the form `host:port,…` becomes `server`.
+    pub fn new(cell: impl Into<Arc<str>>, epoch: u64, mode: LockMode, zxid: i64) -> Self {
+        let cell = cell.into();
+        let is_address = cell.contains(':') && Hosts::parse(&cell).is_ok();
+        Token { cell: if is_address { UNNAMED_CELL.into() } else { cell }, epoch, mode, zxid }
+    }
+
+    /// The token of a grant in the cell and the epoch of `session` by transaction `zxid`.
+    pub(crate) fn of(session: &Session, mode: LockMode, zxid: i64) -> Self {
+        Token::new(session.cell(), session.epoch(), mode, zxid)
+    }
+
+    /// The cell of the grant ([`Session::cell`](crate::Session::cell)), or `server` if it has no name.
+    pub fn cell(&self) -> &str {
+        &self.cell
+    }
+
+    /// How often a replicated cell has got a new primary.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Whether the grant is exclusive or shared.
+    pub fn mode(&self) -> LockMode {
+        self.mode
+    }
+
+    /// The transaction of the grant.
+    pub fn zxid(&self) -> i64 {
+        self.zxid
+    }
+}
+
+impl PartialOrd for Token {
+    /// `None` for tokens of different cells.
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        if self.cell != other.cell {
+            return None;
+        }
+        match (self.epoch, self.zxid).cmp(&(other.epoch, other.zxid)) {
+            Ordering::Equal if self.mode != other.mode => None,
+            ordering => Some(ordering),
+        }
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mode = match self.mode {
+            LockMode::Exclusive => 'w',
+            LockMode::Shared => 'r',
+        };
+        write!(f, "{}/{}/{mode}/{:#x}", self.cell, self.epoch, self.zxid)
+    }
+}
+
+impl FromStr for Token {
+    type Err = Error;
+
+    /// # Errors
+    ///
+    /// `BadArguments`, with the text and the expected form.
+    fn from_str(text: &str) -> Result<Self, Error> {
+        parse(text).ok_or_else(|| {
+            Error::new("token", text, ErrorKind::BadArguments)
+                .with_detail("expected cell/epoch/mode/zxid, as in nyc/0/w/0x100000002")
+        })
+    }
+}
+
+fn parse(text: &str) -> Option<Token> {
+    let mut parts = text.rsplitn(4, '/');
+    let zxid = i64::from_str_radix(parts.next()?.strip_prefix("0x")?, 16).ok()?;
+    let mode = match parts.next()? {
+        "w" => LockMode::Exclusive,
+        "r" => LockMode::Shared,
+        _ => return None,
+    };
+    let epoch = parts.next()?.parse().ok()?;
+    let cell = parts.next().filter(|cell| !cell.is_empty())?;
+    Some(Token::new(cell, epoch, mode, zxid))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_primary_counts_more_than_any_transaction() {
+        let old = Token::new("global", 1, LockMode::Exclusive, 900);
+        let new = Token::new("global", 2, LockMode::Exclusive, 5);
+        assert!(old < new);
+    }
+
+    #[test]
+    fn tokens_do_not_depend_on_the_spelling_of_an_address() {
+        let older = Token::new("a:2181,b:2181", 0, LockMode::Exclusive, 7);
+        assert_eq!(older.to_string(), "server/0/w/0x7");
+        for address in ["b:2181,a:2181", "127.0.0.1:2181/app", "[::1]:2181", "server"] {
+            let newer: Token = format!("{address}/0/w/0x8").parse().unwrap();
+            assert!(older < newer, "{address}");
+        }
+        assert_eq!(older.partial_cmp(&"nyc/0/w/0x8".parse().unwrap()), None);
+    }
+
+    #[test]
+    fn bad_tokens_are_refused() {
+        for text in ["", "nyc/0/w/7", "nyc/0/x/0x7", "/0/w/0x7", "0/w/0x7", "nyc/a/w/0x7"] {
+            let err = text.parse::<Token>().unwrap_err();
+            assert_eq!(err.kind(), ErrorKind::BadArguments, "{text}");
+        }
+    }
+}

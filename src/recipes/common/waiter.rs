@@ -1,0 +1,293 @@
+//! `Waiter`: a contender between the creation of its node and its grant, shared by several recipes.
+//!
+//! A waiter waits for other nodes, and fails when its own node or session ends. `retry_after_expiry` restarts
+//! an attempt after session expiry.
+
+use std::time::Duration;
+
+use tracing::warn;
+
+use super::blocking_call::WaitLimit;
+use super::grant::{Grant, loss_error};
+use super::guard::Guard;
+use super::primary_ack::PrimaryAckConn;
+use super::retry::{LONG_PAUSE, is_session_over, is_unreachable, retry_pause};
+use super::token::Token;
+use crate::conn::bound::BoundConn;
+use crate::conn::engine::owned_node::{Created, OwnedNode};
+use crate::conn::timeout::WithTimeout;
+use crate::conn::{Conn, ConnExt};
+use crate::model::{Deadline, Error, ErrorKind, Lease, Op, Reply, Request, Session, Stat, ZkPath};
+use crate::runtime::background::{or_pending, sleep};
+
+/// The pause before a retry when no server answered.
+const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// No session expires sooner than this after its start.
+const MIN_SESSION_LIFETIME: Duration = Duration::from_millis(100);
+
+/// Runs `attempt`, and repeats it after session expiry.
+///
+/// Unreachable servers cause a retry only after an expiry, or if `limit` has a deadline.
+///
+/// # Errors
+///
+/// The first error that a retry cannot fix. If this client's node was deleted with an expired session, the
+/// error is that `SessionExpired`.
+pub(crate) async fn retry_after_expiry<T, F>(
+    limit: &WaitLimit,
+    attempt: impl Fn() -> F,
+) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    // The time and the error of the last session expiry.
+    let mut ended: Option<(Deadline, Error)> = None;
+    loop {
+        let err = match attempt().await {
+            Ok(done) => return Ok(done),
+            Err(err) => err.with_op(limit.verb),
+        };
+        match (err.kind(), &ended) {
+            _ if !limit.may_wait => return Err(err),
+            // No session is that short: the connection is bound to the one that has ended.
+            (ErrorKind::SessionExpired, Some((last, _)))
+                if !last.plus(MIN_SESSION_LIFETIME).is_past() =>
+            {
+                return Err(err);
+            }
+            (ErrorKind::SessionExpired, _) => {
+                warn!(target: "zkcells::recipes", verb = limit.verb, path = err.path(),
+                    "the session ended while waiting; waiting again, at the end of the queue");
+                ended = Some((Deadline::now(), err));
+            }
+            (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, end))) => {
+                return Err(end.clone());
+            }
+            (kind, ended)
+                if is_unreachable(kind) && (ended.is_some() || limit.deadline.is_some()) =>
+            {
+                limit.set_wait_reason(err.detail().unwrap_or("no server answers"));
+                sleep(UNREACHABLE_PAUSE).await;
+            }
+            _ => return Err(err),
+        }
+    }
+}
+
+/// Why a waiter lists the directory again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Woken {
+    /// The awaited event happened, such as the deletion of the node ahead.
+    ByEvent,
+    /// The recheck interval passed, or the watch could not be set.
+    ForRecheck,
+}
+
+/// A contender that has created its node, before its grant. Dropping it deletes the node.
+pub(crate) struct Waiter {
+    pub(crate) conn: BoundConn<PrimaryAckConn>,
+    pub(crate) session: Session,
+    pub(crate) limit: WaitLimit,
+    pub(crate) path: ZkPath,
+    pub(crate) stat: Stat,
+    pub(crate) own_node: OwnedNode,
+    /// Reports the end of this client's node, once it is watched.
+    lease: Option<Lease>,
+}
+
+impl Waiter {
+    /// Awaits `created`, and returns the waiter for that node.
+    ///
+    /// # Errors
+    ///
+    /// Those of the creation. `SessionExpired` if the node belongs to a later session.
+    pub(crate) async fn new(
+        conn: &BoundConn<PrimaryAckConn>,
+        session: &Session,
+        limit: &WaitLimit,
+        created: impl Future<Output = Result<Created, Error>>,
+    ) -> Result<Self, Error> {
+        let (own_node, path, stat) = created.await?;
+        if !session.owns(&stat) {
+            return Err(limit.error(ErrorKind::SessionExpired));
+        }
+        let (conn, session, limit) = (conn.clone(), session.clone(), limit.clone());
+        Ok(Waiter { conn, session, limit, path, stat, own_node, lease: None })
+    }
+
+    /// Returns the waiter for the existing node at `limit.path`, which was read with `stat`.
+    pub(crate) fn existing(
+        conn: &BoundConn<PrimaryAckConn>,
+        session: &Session,
+        limit: &WaitLimit,
+        stat: Stat,
+    ) -> Self {
+        let own_node = OwnedNode::new(conn.clone(), session, &limit.path, &stat);
+        let (conn, session, limit) = (conn.clone(), session.clone(), limit.clone());
+        let path = limit.path.clone();
+        Waiter { conn, session, limit, path, stat, own_node, lease: None }
+    }
+
+    /// Turns the waiter into the guard of its grant.
+    pub(crate) fn into_guard(self, lease: Lease, token: Token) -> Guard {
+        Guard::new(Grant { conn: self.conn, lease, token }, self.own_node)
+    }
+
+    /// Watches this client's node from now on.
+    pub(crate) async fn watch(&mut self) {
+        self.lease = self.own_node.watch().await;
+    }
+
+    /// Like [`watch`](Self::watch), with a lease that the caller has got.
+    pub(crate) fn watched_by(mut self, lease: Option<Lease>) -> Self {
+        if let Some(lease) = &lease {
+            self.own_node.set_lease(lease);
+        }
+        Waiter { lease, ..self }
+    }
+
+    /// Waits until `next` is deleted or changed. `ahead` describes the wait in a `Timeout` error.
+    ///
+    /// A lost watch costs about a session timeout at most: then the waiter reads again.
+    ///
+    /// # Errors
+    ///
+    /// This client's node is deleted, or the session is over.
+    pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken, Error> {
+        let watched = self.conn.exists_watch(next);
+        let deleted = async {
+            if let (Some(stat), watch) = watched.await? {
+                // A persistent node blocks the queue forever, as it does for clients of other systems.
+                let advice = match stat.is_ephemeral() {
+                    true => "",
+                    false => ", which no session ends: delete it if it is not in use",
+                };
+                self.limit.set_wait_reason(format!("{ahead}{advice}"));
+                watch.await;
+            }
+            Ok(())
+        };
+        self.until(deleted).await
+    }
+
+    /// Waits for `event`, or for about a session timeout: then the caller must read again.
+    ///
+    /// # Errors
+    ///
+    /// This client's node is deleted, or the session is over.
+    pub(crate) async fn until(
+        &self,
+        event: impl Future<Output = Result<(), Error>>,
+    ) -> Result<Woken, Error> {
+        let err = tokio::select! {
+            biased;
+            err = self.lost() => return Err(err),
+            event = event => match event {
+                Ok(()) => return Ok(Woken::ByEvent),
+                Err(err) => err,
+            },
+            () = sleep(recheck_interval(&self.session)) => return Ok(Woken::ForRecheck),
+        };
+        // If the node cannot be watched, the caller polls the directory instead.
+        self.pause_after(err).await?;
+        Ok(Woken::ForRecheck)
+    }
+
+    /// Waits until this client's node is deleted or the session ends, and returns the error for that.
+    pub(crate) async fn lost(&self) -> Error {
+        tokio::select! {
+            biased;
+            loss = or_pending(self.lease.as_ref().map(Lease::lost)) => {
+                loss_error(self.limit.verb, &self.path, loss)
+            }
+            _ = self.session.lost() => self.error(ErrorKind::SessionExpired),
+        }
+    }
+
+    /// Sleeps for `wait`.
+    ///
+    /// # Errors
+    ///
+    /// This client's node is deleted, or the session is over.
+    pub(crate) async fn pause(&self, wait: Duration) -> Result<(), Error> {
+        tokio::select! {
+            biased;
+            err = self.lost() => Err(err),
+            () = sleep(wait) => Ok(()),
+        }
+    }
+
+    /// Pauses after a transient error.
+    ///
+    /// # Errors
+    ///
+    /// `err`, if a retry is pointless.
+    pub(crate) async fn pause_after(&self, err: Error) -> Result<(), Error> {
+        let pause = match err.kind() {
+            // The list must be readable; the node ahead need not be.
+            ErrorKind::NoAuth if err.op() == "exists" => LONG_PAUSE,
+            // The directory is gone, and this client's node with it.
+            ErrorKind::NoNode => return Err(self.why_missing().await),
+            kind => retry_pause(kind).ok_or(err)?,
+        };
+        self.pause(pause).await
+    }
+
+    /// Acquires a lease on this client's node, which the caller has just seen.
+    ///
+    /// # Errors
+    ///
+    /// This client's node is deleted, or the session is over.
+    pub(crate) async fn lease(&mut self) -> Result<Lease, Error> {
+        loop {
+            match self.conn.lease_seen(&self.path, &self.stat).await {
+                Ok(lease) if lease.is_valid() => return Ok(lease),
+                // The check was committed too late to prove anything.
+                Ok(_) => self.pause(Duration::ZERO).await?,
+                Err(err) if err.kind() == ErrorKind::NoNode => {
+                    // Another client may have a node of the same name now.
+                    self.own_node.disown();
+                    return Err(self.error(ErrorKind::Revoked));
+                }
+                Err(err) => self.pause_after(err).await?,
+            }
+        }
+    }
+
+    /// Why this client's node is not listed: the session is over, or another client deleted the node.
+    pub(crate) async fn why_missing(&self) -> Error {
+        let synced = self.conn.sync(&self.path).await;
+        let over =
+            self.session.state().is_over() || synced.is_err_and(|err| is_session_over(err.kind()));
+        self.error(if over { ErrorKind::SessionExpired } else { ErrorKind::Revoked })
+    }
+
+    /// Returns an error with the path of this client's node.
+    pub(crate) fn error(&self, kind: ErrorKind) -> Error {
+        Error::new(self.limit.verb, &self.path, kind)
+    }
+}
+
+/// Wraps `conn` with a timeout of two session timeouts, so that it has time to resolve a lost write reply.
+pub(crate) fn with_long_timeout(
+    conn: &BoundConn<PrimaryAckConn>,
+    session: &Session,
+) -> WithTimeout<BoundConn<PrimaryAckConn>> {
+    WithTimeout::new(conn.clone(), session.timeout() * 2)
+}
+
+/// Returns the session that serves `limit.path`, by the deadline of `limit`.
+pub(crate) async fn session(conn: &PrimaryAckConn, limit: &WaitLimit) -> Result<Session, Error> {
+    let mut request = Request::new(Op::Session, limit.path.clone());
+    request.deadline = limit.deadline.map_or(request.deadline, |by| by.min(request.deadline));
+    match conn.call(request).await? {
+        Reply::Session(session) => Ok(session),
+        _ => Err(Error::new("session", &limit.path, ErrorKind::Unexpected)),
+    }
+}
+
+/// How long to wait at most for an event before reading again: about a session timeout.
+pub(crate) fn recheck_interval(session: &Session) -> Duration {
+    session.timeout().mul_f64(0.75 + fastrand::f64() / 2.0)
+}

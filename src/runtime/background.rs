@@ -1,0 +1,109 @@
+//! Background threads of this process: sessions and timers, cleanup, log reports.
+//!
+//! Each thread has its own current-thread runtime. So its timers use real time even if the caller's
+//! runtime has a paused clock, and its tasks continue after the caller's runtime has ended. The
+//! threads are never joined.
+
+use std::future::Future;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::time::Sleep;
+use tracing::dispatcher::{Dispatch, get_default, has_been_set, set_default};
+use tracing::subscriber::NoSubscriber;
+
+/// Runs all sessions and timers. A blocked call here stops every ping of the process.
+///
+/// Therefore log subscribers do not run on this thread: `tracing` events from it are discarded,
+/// those of the client crate included. Use [`reports`](crate::runtime::reports) instead. Metrics recorders
+/// do run here.
+///
+/// A current-thread runtime takes half the processor time per request of a multi-threaded one.
+pub(crate) static SESSION_IO: Background = Background::new("zkcells-io", mute);
+
+/// Runs cleanup of recipes and replication. It calls connections, which may be user code.
+pub(crate) static BACKGROUND: Background = Background::new("zkcells-keeper", || {});
+
+/// Sleeps in real time, on any runtime, even if that runtime's clock is paused.
+pub(crate) async fn sleep(wait: Duration) {
+    // Tokio's timers are bounded; deadlines are not.
+    let wait = wait.min(Duration::from_secs(1 << 25));
+    match SESSION_IO.timer(wait) {
+        Ok(timer) => timer.await,
+        Err(_) => tokio::time::sleep(wait).await,
+    }
+}
+
+/// Waits for `future`, or forever if there is none.
+pub(crate) async fn or_pending<F: Future>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}
+
+/// A thread with a runtime, started by its first task.
+pub(crate) struct Background {
+    name: &'static str,
+    /// Called on the thread when it starts, and each time it wakes up.
+    on_wake: fn(),
+    handle: OnceLock<Result<Handle, String>>,
+}
+
+impl Background {
+    pub(crate) const fn new(name: &'static str, on_wake: fn()) -> Self {
+        Background { name, on_wake, handle: OnceLock::new() }
+    }
+
+    /// Runs `task` on the thread.
+    ///
+    /// # Errors
+    ///
+    /// The reason if the thread could not be started: the process may not start threads or open
+    /// files.
+    pub(crate) fn spawn(
+        &self,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), String> {
+        self.handle()?.spawn(task);
+        Ok(())
+    }
+
+    fn timer(&self, wait: Duration) -> Result<Sleep, String> {
+        let _guard = self.handle()?.enter();
+        Ok(tokio::time::sleep(wait))
+    }
+
+    fn handle(&self) -> Result<&Handle, String> {
+        self.handle.get_or_init(|| self.start()).as_ref().map_err(Clone::clone)
+    }
+
+    fn start(&self) -> Result<Handle, String> {
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .on_thread_unpark(self.on_wake)
+            .build()
+            .map_err(|err| err.to_string())?;
+        let (handle, on_wake) = (runtime.handle().clone(), self.on_wake);
+        std::thread::Builder::new()
+            .name(self.name.into())
+            .spawn(move || {
+                on_wake();
+                runtime.block_on(std::future::pending::<()>())
+            })
+            .map_err(|err| err.to_string())?;
+        Ok(handle)
+    }
+}
+
+/// Discards events of this thread if the process has a log subscriber.
+///
+/// Without any subscriber, `tracing` may forward events to the crate `log`. A subscriber for this
+/// thread would stop that for the whole process.
+fn mute() {
+    if has_been_set() && !get_default(Dispatch::is::<NoSubscriber>) {
+        // Never dropped: the thread stays mute.
+        std::mem::forget(set_default(&Dispatch::none()));
+    }
+}

@@ -1,0 +1,75 @@
+//! Random delays between retries: after conflicts with other clients, and after failures.
+
+use std::time::Duration;
+
+use super::background::sleep;
+
+/// From this many conflicts in a row, retries are delayed.
+const CONFLICT_THRESHOLD: u32 = 3;
+
+/// The longest first delay after a conflict; it doubles up to 64 times this.
+const BASE_CONFLICT_DELAY: Duration = Duration::from_millis(2);
+
+/// Sleeps after the `conflicts`th conflict in a row, at most for `at_most`.
+///
+/// The delay is random, so that contending clients do not collide again.
+pub(crate) async fn after_conflicts(conflicts: u32, at_most: Duration) {
+    if conflicts >= CONFLICT_THRESHOLD {
+        let max = BASE_CONFLICT_DELAY * (1 << (conflicts - CONFLICT_THRESHOLD).min(6));
+        sleep(max.mul_f64(fastrand::f64()).min(at_most)).await;
+    }
+}
+
+/// Like [`after_conflicts`], for many contending clients that each need one success.
+///
+/// The delay keeps growing, up to 2 s. With a lower limit, the number of requests would grow quadratically
+/// with the number of clients.
+pub(crate) async fn under_contention(conflicts: u32) {
+    for _ in 0..conflicts.saturating_sub(CONFLICT_THRESHOLD + 6).clamp(1, 16) {
+        after_conflicts(conflicts, Duration::MAX).await;
+    }
+}
+
+/// Exponential backoff with jitter, for failures in a row.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Backoff {
+    first: Duration,
+    max: Duration,
+    next: Duration,
+}
+
+impl Backoff {
+    /// A backoff whose limit starts at `first` and doubles up to `max`.
+    pub(crate) const fn new(first: Duration, max: Duration) -> Self {
+        Backoff { first, max, next: first }
+    }
+
+    /// The delay after one more failure: at least half of the current limit.
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        let pause = self.next;
+        self.next = (pause * 2).min(self.max);
+        pause.mul_f64(0.5 + fastrand::f64() / 2.0)
+    }
+
+    /// Starts again with short delays, after a success.
+    pub(crate) fn reset(&mut self) {
+        self.next = self.first;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_grow_up_to_a_limit_and_can_be_reset() {
+        let (first, longest) = (Duration::from_millis(100), Duration::from_millis(350));
+        let mut backoff = Backoff::new(first, longest);
+        for most in [100, 200, 350, 350].map(Duration::from_millis) {
+            let pause = backoff.next_delay();
+            assert!(pause >= most / 2 && pause <= most, "{pause:?} of {most:?}");
+        }
+        backoff.reset();
+        assert!(backoff.next_delay() <= first);
+    }
+}

@@ -1,0 +1,5 @@
+//! What runs beside the caller: background threads, backoff between retries, and log reports.
+
+pub(crate) mod background;
+pub(crate) mod backoff;
+pub(crate) mod reports;

@@ -1,0 +1,4 @@
+//! What the test server and the gateway share.
+
+pub(crate) mod outbox;
+pub(crate) mod watch_table;

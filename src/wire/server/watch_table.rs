@@ -1,0 +1,278 @@
+//! The server-side table of client watches, used by the in-memory server and the gateway.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use crate::model::{EventKind, Stat};
+use crate::wire::code::ErrorCode;
+use crate::wire::request::Request;
+
+/// The watches of one client on one path, as bits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Kinds(u8);
+
+impl Kinds {
+    pub(crate) const NONE: Kinds = Kinds(0);
+    /// A one-shot data watch.
+    pub(crate) const DATA: Kinds = Kinds(1);
+    /// A one-shot child watch.
+    pub(crate) const CHILDREN: Kinds = Kinds(2);
+    /// A persistent watch: 4 stands for events of the node, and 8 for its list of children.
+    pub(crate) const PERSISTENT: Kinds = Kinds(4 | 8);
+    /// A persistent recursive watch: events of the node and of all nodes below it.
+    pub(crate) const RECURSIVE: Kinds = Kinds(16);
+    pub(crate) const ANY: Kinds = Kinds(31);
+
+    /// Decodes the watcher type of `checkWatches` and `removeWatches`. Versions before 3.9 know fewer types.
+    pub(crate) fn of(number: i32, is_3_9: bool) -> Result<Kinds, ErrorCode> {
+        Ok(match number {
+            1 => Kinds::CHILDREN,
+            2 => Kinds::DATA,
+            3 => Kinds::ANY,
+            4 if is_3_9 => Kinds::PERSISTENT,
+            5 if is_3_9 => Kinds::RECURSIVE,
+            _ => return Err(ErrorCode::MARSHALLING),
+        })
+    }
+
+    /// Whether `self` has any of the kinds in `other`.
+    pub(crate) fn has(self, other: Kinds) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    pub(crate) fn with(self, other: Kinds) -> Kinds {
+        Kinds(self.0 | other.0)
+    }
+
+    pub(crate) fn without(self, other: Kinds) -> Kinds {
+        Kinds(self.0 & !other.0)
+    }
+}
+
+/// One of the lists in a `setWatches`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum List {
+    Data,
+    Exist,
+    Child,
+    Persistent,
+    Recursive,
+}
+
+impl List {
+    const ALL: [List; 5] =
+        [List::Data, List::Exist, List::Child, List::Persistent, List::Recursive];
+
+    pub(crate) fn kinds(self) -> Kinds {
+        match self {
+            List::Data | List::Exist => Kinds::DATA,
+            List::Child => Kinds::CHILDREN,
+            List::Persistent => Kinds::PERSISTENT,
+            List::Recursive => Kinds::RECURSIVE,
+        }
+    }
+
+    /// Returns the event that a watch has missed, given its node's `stat` and the last zxid that it has seen.
+    pub(crate) fn missed(self, stat: Option<Stat>, since: i64) -> Option<EventKind> {
+        match (self, stat) {
+            (List::Data | List::Child, None) => Some(EventKind::Deleted),
+            (List::Data, Some(stat)) => (stat.mzxid > since).then_some(EventKind::DataChanged),
+            (List::Child, Some(stat)) => (stat.pzxid > since).then_some(EventKind::ChildrenChanged),
+            (List::Exist, stat) => stat.map(|_| EventKind::Created),
+            (List::Persistent | List::Recursive, _) => None,
+        }
+    }
+}
+
+/// The watches of a `setWatches`.
+#[derive(Debug, Default)]
+pub(crate) struct WatchLists(Vec<(List, String)>);
+
+impl FromIterator<(List, String)> for WatchLists {
+    fn from_iter<I: IntoIterator<Item = (List, String)>>(watches: I) -> Self {
+        WatchLists(watches.into_iter().collect())
+    }
+}
+
+impl WatchLists {
+    /// Returns the watches and the zxid of a `setWatches` or `setWatches2`.
+    pub(crate) fn of(request: Request) -> Option<(WatchLists, i64)> {
+        let (lists, since) = match request {
+            Request::SetWatches { relative_zxid, data, exist, child } => {
+                ([data, exist, child, Vec::new(), Vec::new()], relative_zxid)
+            }
+            Request::SetWatches2 { relative_zxid, data, exist, child, persistent, recursive } => {
+                ([data, exist, child, persistent, recursive], relative_zxid)
+            }
+            _ => return None,
+        };
+        let lists = List::ALL.into_iter().zip(lists);
+        let watches =
+            lists.flat_map(|(list, paths)| paths.into_iter().map(move |path| (list, path)));
+        Some((watches.collect(), since))
+    }
+
+    pub(crate) fn into_paths(self) -> impl DoubleEndedIterator<Item = (List, String)> {
+        self.0.into_iter()
+    }
+
+    #[cfg(feature = "serve")]
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (List, &String)> {
+        self.0.iter().map(|(list, path)| (*list, path))
+    }
+
+    /// Returns requests that set these watches. Each is short enough for a server, even with longer paths.
+    #[cfg(feature = "serve")]
+    pub(crate) fn into_requests(self, relative_zxid: i64) -> Vec<Request> {
+        const MAX_PATHS: usize = 1000;
+        const MAX_BYTES: usize = 128 << 10;
+        let (mut requests, mut watches) = (Vec::new(), self.0.into_iter().peekable());
+        while watches.peek().is_some() {
+            let (mut lists, mut bytes) = (<[Vec<String>; 5]>::default(), 0);
+            for (list, path) in watches.by_ref().take(MAX_PATHS) {
+                bytes += path.len();
+                // Invariant: there is one vector for each `List`.
+                lists[list as usize].push(path);
+                if bytes > MAX_BYTES {
+                    break;
+                }
+            }
+            let [data, exist, child, persistent, recursive] = lists;
+            requests.push(if persistent.is_empty() && recursive.is_empty() {
+                Request::SetWatches { relative_zxid, data, exist, child }
+            } else {
+                Request::SetWatches2 { relative_zxid, data, exist, child, persistent, recursive }
+            });
+        }
+        requests
+    }
+}
+
+/// All watches, by path and by session.
+#[derive(Debug, Default)]
+pub(crate) struct Watches {
+    by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
+    by_session: HashMap<i64, HashSet<Arc<str>>>,
+    /// The number of recursive watches.
+    recursive: usize,
+}
+
+impl Watches {
+    /// The number of watched paths, counted for each session.
+    pub(crate) fn count(&self) -> usize {
+        self.by_session.values().map(HashSet::len).sum()
+    }
+
+    pub(crate) fn count_of(&self, session: i64) -> usize {
+        self.by_session.get(&session).map_or(0, HashSet::len)
+    }
+
+    pub(crate) fn add(&mut self, session: i64, path: &str, kinds: Kinds) {
+        let old = self.kinds_of(session, path);
+        self.set(session, path, old.with(kinds));
+    }
+
+    /// Removes some kinds of watches. Returns whether there was one.
+    pub(crate) fn remove(&mut self, session: i64, path: &str, kinds: Kinds) -> bool {
+        let old = self.kinds_of(session, path);
+        self.set(session, path, old.without(kinds));
+        old.has(kinds)
+    }
+
+    pub(crate) fn has(&self, session: i64, path: &str, kinds: Kinds) -> bool {
+        self.kinds_of(session, path).has(kinds)
+    }
+
+    /// Removes all watches of a session, and returns them.
+    pub(crate) fn end(&mut self, session: i64) -> Vec<(Arc<str>, Kinds)> {
+        let mut ended = Vec::new();
+        for path in self.by_session.remove(&session).unwrap_or_default() {
+            if let Some(sessions) = self.by_path.get_mut(&path) {
+                let kinds = sessions.remove(&session).unwrap_or(Kinds::NONE);
+                self.recursive -= usize::from(kinds.has(Kinds::RECURSIVE));
+                if sessions.is_empty() {
+                    self.by_path.remove(&path);
+                }
+                ended.push((path, kinds));
+            }
+        }
+        ended
+    }
+
+    /// Whether a session watches exactly this path.
+    #[cfg(feature = "serve")]
+    pub(crate) fn is_watched(&self, path: &str) -> bool {
+        self.by_path.contains_key(path)
+    }
+
+    /// Returns the watched paths.
+    #[cfg(feature = "serve")]
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.by_path.keys()
+    }
+
+    /// Returns the sessions to notify of an event, each once, and removes the one-shot watches that fired.
+    pub(crate) fn fire(&mut self, path: &str, kind: EventKind) -> Vec<i64> {
+        let mut fired = Vec::new();
+        if self.by_path.is_empty() {
+            return fired;
+        }
+        let (kinds_fired, once) = match kind {
+            EventKind::Deleted => (Kinds::ANY, Kinds(3)),
+            EventKind::ChildrenChanged => (Kinds(2 | 8), Kinds::CHILDREN),
+            _ => (Kinds(1 | 4 | 16), Kinds::DATA),
+        };
+        if let Some(sessions) = self.by_path.get(path) {
+            let sessions = sessions.iter().filter(|(_, kinds)| kinds.has(kinds_fired));
+            fired.extend(sessions.map(|(session, _)| *session));
+            for session in &fired {
+                self.remove(*session, path, once);
+            }
+        }
+        if kind != EventKind::ChildrenChanged && self.recursive > 0 {
+            let ancestors = path.match_indices('/').filter_map(|(at, _)| path.get(..at.max(1)));
+            for ancestor in ancestors {
+                let sessions = self.by_path.get(ancestor).into_iter().flatten();
+                fired.extend(
+                    sessions.filter(|(_, kinds)| kinds.has(Kinds::RECURSIVE)).map(|it| *it.0),
+                );
+            }
+            fired.sort_unstable();
+            fired.dedup();
+        }
+        fired
+    }
+
+    fn kinds_of(&self, session: i64, path: &str) -> Kinds {
+        let sessions = self.by_path.get(path);
+        sessions.and_then(|sessions| sessions.get(&session)).copied().unwrap_or(Kinds::NONE)
+    }
+
+    fn set(&mut self, session: i64, path: &str, kinds: Kinds) {
+        let old = self.kinds_of(session, path);
+        if old == kinds {
+            return;
+        }
+        self.recursive += usize::from(kinds.has(Kinds::RECURSIVE));
+        self.recursive -= usize::from(old.has(Kinds::RECURSIVE));
+        if kinds != Kinds::NONE {
+            let known = self.by_path.get_key_value(path).map(|(path, _)| path.clone());
+            let path = known.unwrap_or_else(|| path.into());
+            self.by_session.entry(session).or_default().insert(path.clone());
+            self.by_path.entry(path).or_default().insert(session, kinds);
+            return;
+        }
+        if let Some(paths) = self.by_session.get_mut(&session) {
+            paths.remove(path);
+            if paths.is_empty() {
+                self.by_session.remove(&session);
+            }
+        }
+        if let Some(sessions) = self.by_path.get_mut(path) {
+            sessions.remove(&session);
+            if sessions.is_empty() {
+                self.by_path.remove(path);
+            }
+        }
+    }
+}
