@@ -309,16 +309,16 @@ mod tests {
             }
             None
         });
-        let seen = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let seen = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let log = seen.clone();
         let change = retry_change(&spy, "/n", file(), move |old| {
-            log.lock().unwrap().push(old.unwrap().data.clone());
+            log.lock().push(old.unwrap().data.clone());
             Ok::<_, Error>(Some("ours"))
         })
         .await
         .unwrap();
         assert_eq!(change.into_node().unwrap().stat.version, 2);
-        assert_eq!(*seen.lock().unwrap(), ["old", "theirs"]);
+        assert_eq!(*seen.lock(), ["old", "theirs"]);
     }
 
     #[tokio::test]

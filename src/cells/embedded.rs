@@ -5,7 +5,9 @@
 use std::any::Any;
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::address::Address;
 use crate::model::{CellName, Error};
@@ -30,7 +32,7 @@ impl Embedded {
         key: Key,
         make: impl FnOnce() -> Result<Q, Error>,
     ) -> Result<Q, Error> {
-        let mut quorums = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut quorums = self.0.lock();
         if let Some(quorum) = quorums.get(&key).and_then(|quorum| quorum.downcast_ref::<Q>()) {
             return Ok(quorum.clone());
         }

@@ -1,10 +1,11 @@
 //! The context of a verb (subcommand): connection, cells, output, and counters for the exit code.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
 
 use crate::cells::Cells;
 use crate::conn::timeout::WithTimeout;
@@ -137,7 +138,7 @@ impl Context {
     ///
     /// If `name` is already registered, returns that earlier connection instead.
     pub(super) fn close_at_end(&self, name: &str, conn: Arc<dyn Conn>) -> Arc<dyn Conn> {
-        let mut extra_conns = self.extra_conns.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut extra_conns = self.extra_conns.lock();
         extra_conns.entry(name.into()).or_insert(conn).clone()
     }
 

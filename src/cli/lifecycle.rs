@@ -4,7 +4,7 @@
 //! sessions.
 
 use std::io::IsTerminal as _;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -171,8 +171,7 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
     // Forgets signals that the verb has handled.
     let fresh = if owner.claim(Owner::Process) { None } else { Signals::new().ok() };
     let mut signals = fresh.unwrap_or(signals);
-    let extra_conns =
-        std::mem::take(&mut *extra_conns.lock().unwrap_or_else(PoisonError::into_inner));
+    let extra_conns = std::mem::take(&mut *extra_conns.lock());
     let closed = futures::future::join_all(extra_conns.values().chain([&conn]).map(Conn::close));
     tokio::select! {
         // If a session cannot be closed, the servers end it. The exit code does not change.

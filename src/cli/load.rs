@@ -1,13 +1,14 @@
 //! `zk load`: a load generator that reports the request rate and latency of servers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::future::{join_all, try_join_all};
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
@@ -88,10 +89,6 @@ impl Stats {
     }
 }
 
-fn locked(stats: &Mutex<Stats>) -> std::sync::MutexGuard<'_, Stats> {
-    stats.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Generates the load of one session: keeps `window` requests in flight until `is_over`.
 ///
 /// Reads go to `paths`, and writes to `write_path`. Returns the statistics of both, in this order.
@@ -113,17 +110,17 @@ async fn run_client(
             match &write_path {
                 Some(write_path) if number % 100 < args.sets.into() => {
                     let reply = conn.set(write_path, data.clone(), Version::Any).await;
-                    locked(&sets).record(start, reply.map(drop));
+                    sets.lock().record(start, reply.map(drop));
                 }
                 _ => {
                     let reply = conn.get(&paths[number % paths.len()]).await;
-                    locked(&gets).record(start, reply.map(drop));
+                    gets.lock().record(start, reply.map(drop));
                 }
             }
         }
     });
     join_all(requests).await;
-    [gets, sets].map(|stats| stats.into_inner().unwrap_or_else(PoisonError::into_inner))
+    [gets, sets].map(|stats| stats.into_inner())
 }
 
 pub(super) async fn run(context: &mut Context, args: Load) -> Result<(), Stop> {
@@ -150,8 +147,7 @@ pub(super) async fn run(context: &mut Context, args: Load) -> Result<(), Stop> {
     let clients: Vec<_> = clients.collect();
     tokio::time::sleep(args.duration).await;
     is_over.store(true, Ordering::Relaxed);
-    let mut all = [Stats::new(), Stats::new()]
-        .map(|stats| stats.into_inner().unwrap_or_else(PoisonError::into_inner));
+    let mut all = [Stats::new(), Stats::new()].map(|stats| stats.into_inner());
     for client in clients {
         // Clients do not panic.
         let Ok(stats) = client.await else { continue };

@@ -2,11 +2,12 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, HumanDuration, ProgressBar, ProgressStyle};
+use parking_lot::{Mutex, MutexGuard};
 
 /// How long work runs before its progress is shown.
 const SHOW_AFTER: Duration = Duration::from_secs(1);
@@ -74,7 +75,7 @@ pub(super) struct Screen {
 static SCREEN: Mutex<Screen> = Mutex::new(Screen { has_progress: false, is_taken: false });
 
 fn screen() -> MutexGuard<'static, Screen> {
-    SCREEN.lock().unwrap_or_else(PoisonError::into_inner)
+    SCREEN.lock()
 }
 
 /// Erases the progress until the guard is dropped.

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::model::Error;
@@ -62,7 +62,7 @@ impl<T: Send + 'static> Pending<T> {
         match self.0 {
             State::Ready(answer) => Pending(State::Ready(answer.map(change))),
             State::Running(future) => Pending::new(async move {
-                let future = future.into_inner().unwrap_or_else(PoisonError::into_inner);
+                let future = future.into_inner();
                 change(future.await)
             }),
         }
@@ -82,9 +82,7 @@ impl<T> Future for Pending<T> {
         match &mut self.0 {
             // Invariant: the reply is taken once, by the poll that returns Ready.
             State::Ready(answer) => Poll::Ready(answer.take().expect("polled after its answer")),
-            State::Running(future) => {
-                future.get_mut().unwrap_or_else(PoisonError::into_inner).as_mut().poll(cx)
-            }
+            State::Running(future) => future.get_mut().as_mut().poll(cx),
         }
     }
 }

@@ -3,9 +3,10 @@
 //! Callers hold a `Lease`. The connection renews it through a `LeaseSender`, or ends it with a `Loss`.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::deadline::Deadline;
@@ -74,10 +75,6 @@ enum Validity {
 }
 
 impl State {
-    fn validity(&self) -> std::sync::MutexGuard<'_, Validity> {
-        self.validity.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the reason, unless the lease was lost before.
     fn lose(&self, why: Loss) {
         self.loss.send_if_modified(|loss| {
@@ -132,7 +129,7 @@ impl Lease {
     }
 
     fn renewed_until(&self) -> Deadline {
-        match *self.state.validity() {
+        match *self.state.validity.lock() {
             Validity::Until(until) => until,
             Validity::Local => Deadline::after(self.session.timeout() / 2),
             Validity::Unrenewed => self.session.valid_until(),
@@ -151,7 +148,7 @@ impl Lease {
     }
 
     fn is_overdue(&self) -> bool {
-        matches!(*self.state.validity(), Validity::Until(until) if until.is_past())
+        matches!(*self.state.validity.lock(), Validity::Until(until) if until.is_past())
     }
 
     /// Waits until the lease is lost and returns the reason. A missing renewal counts as a loss.
@@ -204,7 +201,7 @@ pub struct LeaseSender {
 impl LeaseSender {
     /// Extends the lease to `until`. Does nothing if the lease is lost or past its deadline.
     pub fn renew(&self, until: Deadline) {
-        let mut validity = self.state.validity();
+        let mut validity = self.state.validity.lock();
         if let Validity::Until(old) = *validity
             && !old.is_past()
             && self.state.loss.borrow().is_none()
@@ -215,7 +212,7 @@ impl LeaseSender {
 
     /// Moves the deadline back to `until`, if it is later.
     pub(crate) fn shorten(&self, until: Deadline) {
-        if let Validity::Until(old) = &mut *self.state.validity() {
+        if let Validity::Until(old) = &mut *self.state.validity.lock() {
             *old = until.min(*old);
         }
     }
@@ -227,7 +224,7 @@ impl LeaseSender {
 
     /// Gives the lease the deadline `until`. Called when the connection to an in-memory quorum breaks.
     pub(crate) fn disconnected(&self, until: Deadline) {
-        let mut validity = self.state.validity();
+        let mut validity = self.state.validity.lock();
         if let Validity::Local = *validity {
             *validity = Validity::Until(until);
         }
@@ -235,7 +232,7 @@ impl LeaseSender {
 
     /// Removes the deadline, if it has not passed. Called when the connection to an in-memory quorum is back.
     pub(crate) fn connected(&self) {
-        let mut validity = self.state.validity();
+        let mut validity = self.state.validity.lock();
         if let Validity::Until(until) = *validity
             && !until.is_past()
         {
@@ -245,7 +242,7 @@ impl LeaseSender {
 
     /// Moves the deadline `by` earlier, when a test advances the clock.
     pub(crate) fn advance(&self, by: Duration) {
-        let mut validity = self.state.validity();
+        let mut validity = self.state.validity.lock();
         if let Validity::Until(until) = *validity {
             *validity = Validity::Until(until.minus(by));
         }
@@ -253,7 +250,7 @@ impl LeaseSender {
 
     /// When the lease will be lost without a renewal; `None` if it needs none.
     pub fn valid_until(&self) -> Option<Deadline> {
-        match *self.state.validity() {
+        match *self.state.validity.lock() {
             Validity::Until(until) => Some(until),
             Validity::Local | Validity::Unrenewed => None,
         }

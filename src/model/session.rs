@@ -3,11 +3,12 @@
 //! `Session` is the handle for callers. The connection updates it through a `SessionSender`.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::commits::Commits;
@@ -105,7 +106,7 @@ impl Session {
     ///
     /// Servers negotiate it again at each reconnect, so it can fall while the session lives.
     pub fn timeout(&self) -> Duration {
-        self.commits().timeout
+        self.0.commits.lock().timeout
     }
 
     /// The number of this session on its connection, from 1.
@@ -136,17 +137,13 @@ impl Session {
     ///
     /// `None` if they do not report one.
     pub async fn server_version(&self) -> Option<String> {
-        let ask = self.ask_version().clone()?;
+        let ask = self.0.ask_version.lock().clone()?;
         ask().await
     }
 
     /// Whether the servers are ClickHouse Keeper.
     pub(crate) fn is_keeper(&self) -> bool {
         self.0.is_keeper.load(Ordering::Relaxed)
-    }
-
-    fn ask_version(&self) -> MutexGuard<'_, Option<AskVersion>> {
-        self.0.ask_version.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The current state, as far as this process knows.
@@ -170,16 +167,12 @@ impl Session {
     /// Reads and pings prove nothing. A follower that has lost its leader still answers them, while
     /// the leader may end the session.
     pub fn valid_until(&self) -> Deadline {
-        self.commits().until
+        self.0.commits.lock().until
     }
 
     /// When the last committed write was sent, or else the request that opened the session.
     pub(crate) fn last_commit(&self) -> Deadline {
-        self.commits().last_sent
-    }
-
-    fn commits(&self) -> MutexGuard<'_, Commits> {
-        self.0.commits.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.commits.lock().last_sent
     }
 
     /// Waits until the session is not connected.
@@ -245,7 +238,7 @@ impl SessionSender {
     /// Sets the state. `Expired` and `Closed` are final.
     pub fn set(&self, next: SessionState) {
         if next != SessionState::Connected {
-            self.session.commits().disconnected();
+            self.session.0.commits.lock().disconnected();
         }
         self.state.send_if_modified(|state| {
             let changes = *state != next && !state.is_over();
@@ -261,7 +254,7 @@ impl SessionSender {
     where
         F: Future<Output = Option<String>> + Send + 'static,
     {
-        *self.session.ask_version() = Some(Arc::new(move || ask().boxed()));
+        *self.session.0.ask_version.lock() = Some(Arc::new(move || ask().boxed()));
     }
 
     /// Notes that the servers are ClickHouse Keeper.
@@ -271,23 +264,23 @@ impl SessionSender {
 
     /// Adds a committed write that was sent at `sent`. Call it when the reply arrives.
     pub fn committed(&self, sent: Deadline) {
-        self.session.commits().add(sent, Deadline::now());
+        self.session.0.commits.lock().add(sent, Deadline::now());
     }
 
     /// Lowers the timeout to `timeout`, which a server has granted to a request that was sent at `sent`.
     pub(crate) fn shorten_timeout(&self, timeout: Duration, sent: Deadline) {
-        self.session.commits().shorten_timeout(timeout, sent);
+        self.session.0.commits.lock().shorten_timeout(timeout, sent);
     }
 
     /// Sets the `tickTime` of the servers. The default is half of the session timeout, the longest
     /// that servers allow.
     pub fn set_tick(&self, tick: Duration) {
-        self.session.commits().set_tick(tick);
+        self.session.0.commits.lock().set_tick(tick);
     }
 
     /// Moves all commits `by` into the past, when a test advances the clock.
     pub(crate) fn advance(&self, by: Duration) {
-        self.session.commits().advance(by);
+        self.session.0.commits.lock().advance(by);
     }
 }
 

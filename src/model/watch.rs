@@ -5,12 +5,13 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 use futures_core::Stream;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch as state};
 
 use super::node::Stat;
@@ -255,7 +256,7 @@ impl TreeWatch {
     pub(crate) fn deliver_to(&mut self, mut receiver: impl FnMut(TreeEvent) + Send + 'static) {
         let rebases = std::mem::take(&mut self.rebases);
         let mut receiver = move |event| receiver(rebase_event(&rebases, event));
-        let mut direct = self.overflow.receiver();
+        let mut direct = self.overflow.receiver.lock();
         while let Ok(event) = self.events.try_recv() {
             receiver(event);
         }
@@ -355,7 +356,7 @@ impl TreeSender {
 
     fn send(&self, event: TreeEvent) {
         // The lock is held until the event is in the channel, so that `deliver_to` cannot miss it.
-        let mut direct = self.overflow.receiver();
+        let mut direct = self.overflow.receiver.lock();
         if let Some(receiver) = &mut *direct {
             return receiver(event);
         }
@@ -386,10 +387,6 @@ struct Overflow {
 }
 
 impl Overflow {
-    fn receiver(&self) -> MutexGuard<'_, Option<Receiver>> {
-        self.receiver.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_over(&self) -> bool {
         self.is_over.load(Ordering::SeqCst)
     }

@@ -4,9 +4,10 @@
 
 use std::collections::HashSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::task::AbortHandle;
 
 use super::entry::{Entry, is_label};
@@ -243,7 +244,9 @@ impl Zone {
     pub async fn ready(&self) {
         for (cell, view) in self.0.views.iter().enumerate() {
             // The index lags behind its view, so wait for it, too. A view that has failed is not waited for.
-            while view.ready().await.is_ok() && self.0.shared.names().cells[cell].seen.is_none() {
+            while view.ready().await.is_ok()
+                && self.0.shared.names.read().cells[cell].seen.is_none()
+            {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
@@ -267,12 +270,8 @@ impl Drop for ZoneTasks {
 }
 
 impl Shared {
-    fn names(&self) -> RwLockReadGuard<'_, Names> {
-        self.names.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn apply(&self, cell: usize, root: &ZkPath, change: Change) {
-        let names = &mut *self.names.write().unwrap_or_else(PoisonError::into_inner);
+        let names = &mut *self.names.write();
         names.serial = u32::try_from(wall_clock().as_secs()).unwrap_or_default();
         match change {
             Change::Reset(_) => names.cells[cell].generation += 1,
@@ -300,7 +299,7 @@ impl Shared {
     fn soa(&self) -> Record {
         let (server, contact) =
             (self.options.server.clone(), format!("hostmaster.{}", self.domain));
-        let (serial, ttl) = (self.names().serial, self.ttl());
+        let (serial, ttl) = (self.names.read().serial, self.ttl());
         Record { ttl, data: RecordData::Soa { server, contact, serial, negative_ttl: ttl } }
     }
 
@@ -325,7 +324,7 @@ impl Shared {
         let base =
             name[service_labels.iter().map(|label| label.len() + 1).sum::<usize>()..].to_string();
         let (is_apex, key) = (labels.is_empty(), labels.join("."));
-        let names = self.names();
+        let names = self.names.read();
         let max_stale = self.options.max_stale;
         let is_usable = |cell: &Cell| match cell.seen {
             Some(seen) => cell.is_live || seen.elapsed() <= max_stale,

@@ -16,13 +16,14 @@
 //! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this
 //! barrier, because only the node counts. Their waiters can miss an opening that is closed again at once.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::blocking_call::{Wait, WaitLimit};
 use super::common::json::Json;
-use super::common::node_names as names;
+use super::common::node_names;
 use super::common::owner::Owner;
 use super::common::primary_ack::PrimaryAckConn;
 use super::common::retry::{may_be_applied, pause_or_reopen, retry_pause};
@@ -318,17 +319,13 @@ impl Barrier {
     fn path(&self, verb: &'static str) -> Result<ZkPath, Error> {
         self.path.clone().map_err(|err| err.with_op(verb))
     }
-
-    fn unresolved_id(&self) -> MutexGuard<'_, Option<String>> {
-        self.unresolved_id.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl<'a> Attempt<'a> {
     fn of(barrier: &'a Barrier) -> Self {
-        let earlier_id = barrier.unresolved_id().take();
+        let earlier_id = barrier.unresolved_id.lock().take();
         let is_retry = earlier_id.is_some();
-        let id = earlier_id.unwrap_or_else(names::random_id);
+        let id = earlier_id.unwrap_or_else(node_names::random_id);
         Attempt { barrier, id, is_retry, settled: false }
     }
 }
@@ -336,7 +333,7 @@ impl<'a> Attempt<'a> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if !self.settled {
-            self.barrier.unresolved_id().get_or_insert_with(|| std::mem::take(&mut self.id));
+            self.barrier.unresolved_id.lock().get_or_insert_with(|| std::mem::take(&mut self.id));
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use super::Shared;
-use super::four_letter_words::{self as words, Health};
+use super::four_letter_words::{self, Health};
 use super::socket::{self, Socket};
 use crate::conn::memory::served::Attached;
 use crate::wire::server::outbox::{End, Outbox};
@@ -41,7 +41,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     shared: &Shared,
 ) {
     let mut socket = Socket::new(stream);
-    let answer = |word: &str| words::answer(word, Health::Serving, || shared.quorum.status());
+    let answer =
+        |word: &str| four_letter_words::answer(word, Health::Serving, || shared.quorum.status());
     let Some(request) = socket.handshake(answer).await else { return };
     let out = Arc::new(Outbox::default());
     let Some(attached) = shared.quorum.attach(&request, address, &out) else {

@@ -1,7 +1,9 @@
 //! A connection whose requests a test observes, answers or delays.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::conn::{Conn, Pending};
 use crate::model::{Reply, Request};
@@ -43,29 +45,25 @@ impl<C: Conn + ?Sized> Intercept<C> {
         self: &Arc<Self>,
         handler: impl FnMut(&Request) -> Option<Pending<Reply>> + Send + 'static,
     ) -> Arc<Self> {
-        *locked(&self.handler) = Box::new(handler);
+        *self.handler.lock() = Box::new(handler);
         self.clone()
     }
 
     /// Returns the connection that requests are forwarded to.
     pub fn inner(&self) -> Arc<C> {
-        locked(&self.inner).clone()
+        self.inner.lock().clone()
     }
 
     /// Forwards requests to `inner` from now on. Returns the connection that it replaces.
     pub fn replace(&self, inner: Arc<C>) -> Arc<C> {
-        std::mem::replace(&mut *locked(&self.inner), inner)
+        std::mem::replace(&mut *self.inner.lock(), inner)
     }
-}
-
-fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<C: Conn + ?Sized> Conn for Intercept<C> {
     fn call(&self, request: Request) -> Pending<Reply> {
         // Locked until the request is forwarded, which keeps the order of the calls.
-        let mut handler = locked(&self.handler);
+        let mut handler = self.handler.lock();
         let reply = handler(&request);
         reply.unwrap_or_else(|| self.inner().call(request))
     }

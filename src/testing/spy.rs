@@ -1,8 +1,10 @@
 //! An [`Intercept`] of a quorum in memory that records requests, for unit tests.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use super::Intercept;
 use crate::conn::{Conn, MemoryConn, Pending};
@@ -64,7 +66,7 @@ impl Spy {
         let (inner, log, in_flight) = (Arc::new(inner), Arc::default(), Arc::default());
         let (recorded, counted) = (Arc::<Mutex<Vec<_>>>::clone(&log), Arc::clone(&in_flight));
         let conn = Intercept::new(inner.clone()).on(move |request| {
-            recorded.lock().unwrap().push(request.clone());
+            recorded.lock().push(request.clone());
             handler(request, &inner, &counted)
         });
         Spy { conn, log, in_flight }
@@ -77,12 +79,12 @@ impl Spy {
 
     /// Returns and clears the recorded requests, for example `get /a`, `read_many(3) /a`.
     pub(crate) fn take(&self) -> Vec<String> {
-        std::mem::take(&mut *self.log.lock().unwrap()).iter().map(line).collect()
+        std::mem::take(&mut *self.log.lock()).iter().map(line).collect()
     }
 
     /// Counts the requests of one operation, including those in a `read_many` or `multi`.
     pub(crate) fn count(&self, op: &str) -> usize {
-        let log = self.log.lock().unwrap();
+        let log = self.log.lock();
         log.iter()
             .map(|request| match &request.op {
                 Op::ReadMany(reads) => reads.iter().filter(|read| read.name() == op).count(),

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
 use super::jute::Record;
-use crate::model::{Perms, Stat, node};
+use crate::model::{self, Perms, Stat};
 
 impl Record for Stat {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
@@ -49,15 +49,15 @@ pub struct Acl {
     pub id: String,
 }
 
-impl From<node::Acl> for Acl {
-    fn from(acl: node::Acl) -> Self {
+impl From<model::Acl> for Acl {
+    fn from(acl: model::Acl) -> Self {
         Acl { perms: acl.perms.bits().cast_signed(), scheme: acl.scheme, id: acl.id }
     }
 }
 
-impl From<Acl> for node::Acl {
+impl From<Acl> for model::Acl {
     fn from(acl: Acl) -> Self {
-        node::Acl::new(Perms::from_bits(acl.perms.cast_unsigned()), acl.scheme, acl.id)
+        model::Acl::new(Perms::from_bits(acl.perms.cast_unsigned()), acl.scheme, acl.id)
     }
 }
 

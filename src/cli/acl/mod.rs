@@ -5,9 +5,9 @@ pub(super) mod chmod;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use futures::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
@@ -283,8 +283,7 @@ fn prompt_password(user: &str) -> io::Result<Secret> {
     silent.special_codes[SpecialCodeIndex::VQUIT] = 0;
     silent.special_codes[SpecialCodeIndex::VSUSP] = 0;
     tcsetattr(&terminal, OptionalActions::Flush, &silent)?;
-    *SAVED_TERMINAL.lock().unwrap_or_else(PoisonError::into_inner) =
-        Some((terminal.try_clone()?, before));
+    *SAVED_TERMINAL.lock() = Some((terminal.try_clone()?, before));
     let mut lines = BufReader::new(terminal.try_clone()?).lines();
     let mut read = |prompt: String| {
         write!(terminal, "{prompt}: ")?;
@@ -307,7 +306,7 @@ static SAVED_TERMINAL: Mutex<Option<(File, Termios)>> = Mutex::new(None);
 
 /// Turns terminal echo back on, in case a signal interrupted a password prompt.
 pub(super) fn restore_terminal() {
-    let silent = SAVED_TERMINAL.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let silent = SAVED_TERMINAL.lock().take();
     if let Some((terminal, before)) = silent {
         // Without the terminal, there is nothing to restore.
         let _ = tcsetattr(&terminal, OptionalActions::Flush, &before);

@@ -18,11 +18,12 @@ mod sync_queue;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, WeakShared};
+use parking_lot::Mutex;
 
 pub use self::options::CacheOptions;
 pub(crate) use self::subtree::{Listener, Notification};
@@ -378,7 +379,7 @@ impl Cache {
             return self.conn.call(request);
         };
         let key = Key { path: request.path.clone(), kind };
-        let mut fills = self.fills();
+        let mut fills = self.fills.lock();
         let joined = fills.get(&key).and_then(|fill| {
             // The read in flight must have missed no change, and must end by the deadline of this one.
             let can_join = reuse == Reuse::All
@@ -506,10 +507,6 @@ impl Cache {
             self.entries.insert(key, Arc::new(Entry { value, ticket, sent }));
         }
     }
-
-    fn fills(&self) -> MutexGuard<'_, HashMap<Key, Fill>> {
-        self.fills.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Removes a read from [`Cache::fills`] when it has ended or is no longer needed.
@@ -534,7 +531,7 @@ impl FillGuard {
 
 impl Drop for FillGuard {
     fn drop(&mut self) {
-        let mut fills = self.cache.fills();
+        let mut fills = self.cache.fills.lock();
         if fills.get(&self.key).is_some_and(|fill| fill.id == self.id) {
             fills.remove(&self.key);
         }

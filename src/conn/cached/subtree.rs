@@ -5,9 +5,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
 use super::order::InFlight;
@@ -156,7 +157,7 @@ impl Subtrees {
     /// Returns the subtree of `path`, and those that may be the same cell under another name.
     pub(super) fn with_aliases(&self, path: &ZkPath) -> Vec<Arc<Subtree>> {
         let Some(own) = self.of(path.as_str()) else { return Vec::new() };
-        let known = self.shared.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.shared.known.read();
         known.values().filter(|other| own.may_be(other)).cloned().collect()
     }
 
@@ -193,7 +194,7 @@ impl Subtrees {
             let Some(relative) = self.of(path).map(|own| own.relative(path).to_string()) else {
                 return;
             };
-            let known = self.shared.known.read().unwrap_or_else(PoisonError::into_inner);
+            let known = self.shared.known.read();
             for subtree in known.values() {
                 self.shared.changed(&subtree.prefix, &relative, is_created_or_deleted);
             }
@@ -223,12 +224,12 @@ impl Subtrees {
     }
 
     fn subtree(&self, root: &str) -> Arc<Subtree> {
-        let known = self.shared.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.shared.known.read();
         if let Some(subtree) = known.get(root) {
             return subtree.clone();
         }
         drop(known);
-        let mut known = self.shared.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.shared.known.write();
         let start = || {
             let prefix = root.trim_end_matches('/').into();
             let cell = ZkPath::new(root).and_then(|root| Cells::cell_of(&root));
@@ -284,7 +285,7 @@ impl Shared {
 
     /// Removes the subtree `root` if there are too many. Returns whether it did.
     fn forget_if_full(&self, root: &ZkPath) -> bool {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         known.len() > MAX_SUBTREES && known.remove(root.as_str()).is_some()
     }
 
@@ -401,7 +402,7 @@ mod tests {
             subtrees.of(&format!("/zk/unknown{number}")).unwrap();
         }
         let deadline = Deadline::after(Duration::from_secs(30));
-        while subtrees.shared.known.read().unwrap().len() > MAX_SUBTREES {
+        while subtrees.shared.known.read().len() > MAX_SUBTREES {
             assert!(!deadline.is_past(), "unknown cells are kept");
             sleep(Duration::from_millis(5)).await;
         }

@@ -1,10 +1,11 @@
 //! Merges the syncs of concurrent `fresh` reads, or of the clients of a gateway, into one request.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 
 use crate::conn::{Conn, Pending};
 use crate::model::{Error, Reply, Request};
@@ -33,7 +34,7 @@ impl SyncQueues {
         subtree: &str,
         request: Request,
     ) -> Pending<Reply> {
-        let mut sync_queues = self.lock();
+        let mut sync_queues = self.0.lock();
         let queue = sync_queues.entry(subtree.into()).or_default();
         let is_over = |sync: &SharedSync| sync.peek().is_some();
         let shared = match (&queue.next, queue.running.clone().filter(|sync| !is_over(sync))) {
@@ -51,7 +52,7 @@ impl SyncQueues {
                     // The result is ignored: that sync was sent before these calls.
                     let _ = running.await;
                     let sync = {
-                        let mut sync_queues = sync_queues.lock();
+                        let mut sync_queues = sync_queues.0.lock();
                         let queue = sync_queues.entry(subtree).or_default();
                         queue.running = queue.next.take();
                         conn.call(request)
@@ -73,9 +74,5 @@ impl SyncQueues {
                 Err(err) => Err(err.at(&request.path)),
             }
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, SyncQueue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,10 +3,10 @@
 //! The only labels are `cell` and `op`, so their number is bounded. The crate page lists the names.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Unit};
+use parking_lot::Mutex;
 
 use crate::model::{Error, ErrorKind};
 
@@ -75,7 +75,7 @@ impl Meters {
 
     fn update_op(&self, op: &'static str, update: impl FnOnce(&OpMeters)) {
         // Mostly called on one thread, so the lock is rarely contended.
-        let mut by_op = self.by_op.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_op = self.by_op.lock();
         update(by_op.entry(op).or_insert_with(|| OpMeters::new(&self.cell, op)));
     }
 }

@@ -26,9 +26,10 @@ mod topology;
 mod write;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Once};
 
 use futures::future::{join, join_all, join3};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 pub use self::admin::{Existing, Lag, QuorumStatus, Role};
@@ -148,10 +149,6 @@ async fn until<T, U>(channel: &watch::Sender<T>, mut find: impl FnMut(&T) -> Opt
         // Cannot fail while the sender is borrowed.
         let _ = values.changed().await;
     }
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the reason in `err`, without its operation and path.

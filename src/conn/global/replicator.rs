@@ -12,10 +12,11 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::StreamExt as _;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -23,7 +24,7 @@ use super::apply::{CHUNK_SIZE, Copier};
 use super::nodes::{Applied, Beat, Blocked, Heartbeat, json, random};
 use super::route::Route;
 use super::topology::Member;
-use super::{Replicate, Shared, lock, until};
+use super::{Replicate, Shared, until};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -62,7 +63,7 @@ struct Inbox {
 
 impl Inbox {
     fn add(&self, change: impl FnOnce(&mut Work)) {
-        let mut work = lock(&self.work);
+        let mut work = self.work.lock();
         change(&mut work);
         if work.paths.len() > MAX_CHANGED_PATHS {
             (work.paths, work.has_gap) = (BTreeSet::new(), true);
@@ -273,7 +274,7 @@ impl Shared {
         // This round covers all earlier wake-ups.
         futures::FutureExt::now_or_never(inbox.wake.notified());
         let early: Vec<_> =
-            std::iter::from_fn(|| lock(&inbox.work).paths.pop_first()).take(CHUNK_SIZE).collect();
+            std::iter::from_fn(|| inbox.work.lock().paths.pop_first()).take(CHUNK_SIZE).collect();
         let data = json(&Heartbeat { finished, started: id });
         // `early` has paths that changed before this round; `late` gets the rest after the heartbeat's reply.
         // The server answers in this order, so `early` is read after the heartbeat is written.
@@ -287,7 +288,7 @@ impl Shared {
             copier.read(&early),
         )?;
         *heartbeat = stat.version;
-        let work = std::mem::take(&mut *lock(&inbox.work));
+        let work = std::mem::take(&mut *inbox.work.lock());
         let late = Vec::from_iter(work.paths);
         let since = if copier.replica.applied.counters_lag { 0 } else { finished.zxid };
         let mut scans = Vec::from_iter(work.has_gap.then(|| (options.top.clone(), since)));
@@ -300,8 +301,8 @@ impl Shared {
             pairs.clear();
             copier.copy_many(scans, [early, late].concat()).await?;
             // A scan can miss a node that is deleted or created while it runs.
-            let meanwhile = std::mem::take(&mut lock(&inbox.work).paths);
-            if lock(&inbox.work).has_gap {
+            let meanwhile = std::mem::take(&mut inbox.work.lock().paths);
+            if inbox.work.lock().has_gap {
                 return Err(
                     self.error(ErrorKind::Contended, "too many nodes changed during a scan")
                 );
@@ -334,7 +335,7 @@ impl Shared {
             while let Some(found) = differences.next().await {
                 let path = found.map(|pair| pair.path).or_else(|err| ZkPath::new(err.path()));
                 inbox.add(|work| work.paths.extend(path));
-                while lock(&inbox.work).paths.len() > MAX_CHANGED_PATHS / 2 {
+                while inbox.work.lock().paths.len() > MAX_CHANGED_PATHS / 2 {
                     sleep(KEEPALIVE_INTERVAL).await;
                 }
             }

@@ -11,7 +11,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 
 use super::topology::{GRACE, Member, Survey};
-use super::{Existing, Shared, lock, until, write};
+use super::{Existing, Shared, until, write};
 use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
 use crate::model::{Deadline, Error, ErrorKind, Op, Reply, Request, SessionState};
@@ -56,7 +56,7 @@ impl Shared {
         origin: Option<Arc<Route>>,
     ) -> Pending<Reply> {
         self.start();
-        let mut gate = lock(&self.gate);
+        let mut gate = self.gate.lock();
         if gate.is_closed {
             return Pending::ready(Err(request.error(ErrorKind::Closed)));
         }
@@ -86,7 +86,7 @@ impl Shared {
                 Ok(reply) = &mut reply => reply,
                 () = sleep(deadline.remaining()) => {
                     // Under the lock, the call is either sent already or never.
-                    let gate = lock(&shared.gate);
+                    let gate = shared.gate.lock();
                     reply.close();
                     let why = gate.problem.as_ref().and_then(Error::detail);
                     reply.try_recv().map_err(|_| not_sent.with_detail(why.unwrap_or("the primary does not answer")))?
@@ -117,7 +117,7 @@ impl Shared {
             if is_outdated {
                 shared.invalidate_route(&route);
                 // A write must not be repeated after later calls.
-                return match request.op.is_write() && lock(&shared.gate).calls != number {
+                return match request.op.is_write() && shared.gate.lock().calls != number {
                     true => Err(request
                         .error(ErrorKind::NotSent)
                         .with_detail("the session or the primary has changed; try again")),
@@ -170,7 +170,7 @@ impl Shared {
 
     /// Refuses waiting and new calls. Returns `false` if the gate was closed already.
     pub(super) fn close_gate(&self) -> bool {
-        let mut gate = lock(&self.gate);
+        let mut gate = self.gate.lock();
         gate.release(u64::MAX, |call| Err(call.request.error(ErrorKind::Closed)));
         !std::mem::replace(&mut gate.is_closed, true)
     }
@@ -197,7 +197,7 @@ impl Shared {
 
     /// Reads all quorums, and acts on their answers until one of them may be out of date.
     async fn survey_until_change(self: &Arc<Self>) {
-        let (mut survey, calls) = (Survey::new(self), lock(&self.gate).calls);
+        let (mut survey, calls) = (Survey::new(self), self.gate.lock().calls);
         let read = |index| async move {
             let conn = self.quorum(index);
             let read = tokio::try_join!(
@@ -228,16 +228,16 @@ impl Shared {
                 () = or_pending(grace.map(|end| sleep(end.remaining()))), if !has_decided => {}
                 () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
                 // A call is refused only because of answers that are newer than the call.
-                () = self.queued.notified(), if has_decided => match lock(&self.gate).waiting.is_empty() {
+                () = self.queued.notified(), if has_decided => match self.gate.lock().waiting.is_empty() {
                     true => continue,
                     false => return,
                 },
             }
             match survey.primary() {
                 Err(err) if err.kind() == ErrorKind::NotSent => {
-                    lock(&self.gate).problem = Some(err);
+                    self.gate.lock().problem = Some(err);
                     grace = None;
-                    let last = lock(&self.gate).last.clone();
+                    let last = self.gate.lock().last.clone();
                     if let Some(old) = last
                         .filter(|old| survey.newest().is_ok_and(|it| it.term > old.identity.term))
                     {
@@ -272,7 +272,7 @@ impl Shared {
         let replicas = (0..self.quorums.len())
             .map(|index| survey.replica(index).map(|it| it.identity.member.clone()));
         self.replicas.send_replace(replicas.collect());
-        let mut gate = lock(&self.gate);
+        let mut gate = self.gate.lock();
         let route = survey.primary().and_then(|primary| self.route_to(primary, &mut gate.last));
         self.route.send_replace(route.clone().ok());
         gate.problem = route.clone().err();

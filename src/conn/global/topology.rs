@@ -175,7 +175,7 @@ impl<'a> Survey<'a> {
     pub(super) fn new(shared: &'a Shared) -> Self {
         let no_answer =
             |conn| Err(shared.error(ErrorKind::NotSent, format!("{conn} does not answer")));
-        let known_cell = super::lock(&shared.gate).last.as_ref().map(|it| it.identity.cell.clone());
+        let known_cell = shared.gate.lock().last.as_ref().map(|it| it.identity.cell.clone());
         Survey { shared, known_cell, answers: shared.quorums.iter().map(no_answer).collect() }
     }
 

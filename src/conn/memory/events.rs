@@ -1,9 +1,9 @@
 //! Delivers the watch events of a `MemoryConn`, with the delays and duplicates that a test has injected.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::watches::Watcher;
@@ -34,23 +34,23 @@ struct Delivery {
 
 impl Events {
     pub(super) fn delay_next(&self, delay: Duration) {
-        self.delivery().delays.push_back(delay);
+        self.delivery.lock().delays.push_back(delay);
     }
 
     pub(super) fn duplicate_next(&self) {
-        self.delivery().duplicates += 1;
+        self.delivery.lock().duplicates += 1;
     }
 
     /// Adds the numbers of delayed and duplicated events to `counts`.
     pub(super) fn add_counts(&self, counts: &mut FaultCounts) {
-        let delivery = self.delivery();
+        let delivery = self.delivery.lock();
         counts.late += delivery.counts.late;
         counts.doubled += delivery.counts.doubled;
     }
 
     /// Sends `event` to `watcher`, unless a fault delays it.
     pub(super) fn send(&self, event: &Event, watcher: Watcher) {
-        let mut delivery = self.delivery();
+        let mut delivery = self.delivery.lock();
         if let Some(delay) = delivery.delays.pop_front() {
             delivery.counts.late += 1;
             delivery.held.push((Deadline::after(delay), event.clone(), watcher));
@@ -68,7 +68,7 @@ impl Events {
 
     /// Delivers the events that are due. Returns when to check again.
     pub(super) fn check_due(&self) -> Option<Deadline> {
-        let mut delivery = self.delivery();
+        let mut delivery = self.delivery.lock();
         for (_, event, watcher) in delivery.held.extract_if(.., |(due, ..)| due.is_past()) {
             deliver(&event, watcher);
         }
@@ -77,25 +77,21 @@ impl Events {
 
     /// Delivers all delayed events.
     pub(super) fn flush(&self) {
-        for (_, event, watcher) in std::mem::take(&mut self.delivery().held) {
+        for (_, event, watcher) in std::mem::take(&mut self.delivery.lock().held) {
             deliver(&event, watcher);
         }
     }
 
     /// Whether an event is delayed or will be.
     pub(super) fn has_delay(&self) -> bool {
-        let delivery = self.delivery();
+        let delivery = self.delivery.lock();
         !delivery.delays.is_empty() || !delivery.held.is_empty()
     }
 
     pub(super) fn clock_advanced(&self, by: Duration) {
-        for (due, ..) in &mut self.delivery().held {
+        for (due, ..) in &mut self.delivery.lock().held {
             *due = due.minus(by);
         }
-    }
-
-    fn delivery(&self) -> MutexGuard<'_, Delivery> {
-        self.delivery.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

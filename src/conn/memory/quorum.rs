@@ -6,8 +6,10 @@
 use std::fmt;
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::conn::MemoryConn;
 use super::events::Events;
@@ -152,7 +154,7 @@ impl MemoryQuorum {
     /// time only.
     pub fn advance(&self, by: Duration) {
         self.state().advance(by);
-        let links: Vec<_> = self.links().iter().filter_map(Weak::upgrade).collect();
+        let links: Vec<_> = self.0.links.lock().iter().filter_map(Weak::upgrade).collect();
         for link in links {
             link.clock_advanced(by);
         }
@@ -212,20 +214,16 @@ impl MemoryQuorum {
 
     /// Adds a connection, to be notified when the clock is advanced.
     pub(super) fn register_link(&self, link: &Arc<Link>) {
-        let mut links = self.links();
+        let mut links = self.0.links.lock();
         if links.len() == links.capacity() {
             links.retain(|link| link.strong_count() > 0);
         }
         links.push(Arc::downgrade(link));
     }
 
-    fn links(&self) -> MutexGuard<'_, Vec<Weak<Link>>> {
-        self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Locks the state of the quorum.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// The number of watches, dropped ones included.

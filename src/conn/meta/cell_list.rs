@@ -1,6 +1,6 @@
 //! Answers the requests of a `MetaConn` for the virtual node `/zk`, whose children are the cells.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 
 use crate::cells::Cells;
 use crate::model::{
@@ -28,7 +28,7 @@ struct Watches {
 
 impl CellList {
     pub(super) fn answer(&self, cells: &Cells, request: &Request) -> Result<Reply, Error> {
-        if self.watches().closed {
+        if self.watches.lock().closed {
             return Err(request.error(ErrorKind::Closed));
         }
         let names: Vec<String> = cells.known().iter().map(ToString::to_string).collect();
@@ -59,27 +59,23 @@ impl CellList {
     }
 
     fn watch(&self, path: &ZkPath, leave: LeaveWatch) -> Option<Watch> {
-        add_watch(&mut self.watches().data, path, leave)
+        add_watch(&mut self.watches.lock().data, path, leave)
     }
 
     fn watch_children(&self, path: &ZkPath, leave: LeaveWatch) -> Option<Watch> {
-        add_watch(&mut self.watches().children, path, leave)
+        add_watch(&mut self.watches.lock().children, path, leave)
     }
 
     /// Fires the watches on the children: cells were added or removed.
     pub(super) fn changed(&self) {
-        for sender in std::mem::take(&mut self.watches().children) {
+        for sender in std::mem::take(&mut self.watches.lock().children) {
             sender.fire(EventKind::ChildrenChanged);
         }
     }
 
     /// Drops the watches, so that they report the end of the session.
     pub(super) fn close(&self) {
-        *self.watches() = Watches { closed: true, ..Watches::default() };
-    }
-
-    fn watches(&self) -> MutexGuard<'_, Watches> {
-        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.watches.lock() = Watches { closed: true, ..Watches::default() };
     }
 }
 

@@ -4,8 +4,10 @@
 
 use std::fmt::{self, Debug};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::cells::{Address, CellConfig, Replicas};
 use crate::conn::Conn;
@@ -157,7 +159,7 @@ fn movable_replicated(
 ) -> CellConnection {
     let before = Mutex::new(set);
     CellConnection::new(conn).on_address_change(move |cell| {
-        let mut before = before.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = before.lock();
         let Address::Replicated(after) = &cell.address else { return false };
         let addresses = before.quorums.iter().zip(&after.quorums);
         let has_moved = differs_only_in_addresses(&before, after)

@@ -5,7 +5,9 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::dialer::{self, CellConnection, Dialer};
 use super::read_server;
@@ -78,12 +80,12 @@ impl ConnCache {
 
     /// The current cells.
     pub fn cells(&self) -> Cells {
-        self.0.state().cells.clone()
+        self.0.state.lock().cells.clone()
     }
 
     /// Returns the route for `name`, the cell name or alias in a path.
     pub(crate) fn route(&self, name: &str) -> Result<Arc<Route>, Error> {
-        let state = &mut *self.0.state();
+        let state = &mut *self.0.state.lock();
         if let Some(route) = state.routes.get(name) {
             return Ok(route.clone());
         }
@@ -109,7 +111,7 @@ impl ConnCache {
     /// the address, and errors of the dialer.
     #[doc(alias = "ConnForPath")]
     pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>, Error> {
-        let state = &mut *self.0.state();
+        let state = &mut *self.0.state.lock();
         let config = state.cells.cell(cell)?;
         self.0.conn(state, config)
     }
@@ -120,7 +122,7 @@ impl ConnCache {
     /// connection moves there and keeps its session, if possible. Other connections are closed
     /// after the pending requests have been answered; their sessions end.
     pub fn replace(&self, cells: Cells) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.cells = cells.clone();
         state.routes.clear();
         let Some(slots) = state.slots.as_mut() else { return };
@@ -147,7 +149,7 @@ impl ConnCache {
     /// Closes all connections. Later calls of [`conn`](Self::conn) fail with `Closed`.
     pub fn close(&self) -> Pending<()> {
         let slots = {
-            let mut state = self.0.state();
+            let mut state = self.0.state.lock();
             state.routes.clear();
             state.slots.take().unwrap_or_default()
         };
@@ -181,10 +183,6 @@ impl Slot {
 }
 
 impl Inner {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the connection to a cell. Creates it if there is none.
     fn conn(self: &Arc<Self>, state: &mut State, cell: CellConfig) -> Result<Arc<dyn Conn>, Error> {
         let name = cell.name.clone();
@@ -214,7 +212,7 @@ impl Inner {
 /// Prints the existing connections: `nyc=zk(127.0.0.1:2181)`.
 impl fmt::Display for ConnCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.0.state();
+        let state = self.0.state.lock();
         let slots = state.slots.iter().flatten();
         let shown = slots.map(|(cell, slot)| format!("{cell}={}", slot.dialled.conn()));
         f.write_str(&shown.collect::<Vec<_>>().join(", "))
@@ -242,7 +240,7 @@ impl Conn for PooledConn {
 
     fn close(&self) -> Pending<()> {
         if let Some(cache) = self.cache.upgrade() {
-            let state = &mut *cache.state();
+            let state = &mut *cache.state.lock();
             if let Some(slots) = state.slots.as_mut()
                 && slots
                     .get(&self.cell)

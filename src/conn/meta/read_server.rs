@@ -4,8 +4,10 @@
 //! to the quorum while the read server is unavailable.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::cells::{CellConfig, Cells};
 use crate::conn::options::SessionOptions;
@@ -68,7 +70,7 @@ impl Inner {
 
     /// Sends reads to the quorum for [`FALLBACK_DURATION`], unless they already go there permanently.
     fn fall_back(&self) {
-        let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut target = self.target.lock();
         if !matches!(*target, ReadTarget::Cell(None)) {
             *target = ReadTarget::Cell(Some(Deadline::after(FALLBACK_DURATION)));
         }
@@ -76,7 +78,7 @@ impl Inner {
 
     /// Returns whether a request goes to the read server, and whether a sync has to come first.
     fn choose_target(&self, is_read: bool) -> (bool, bool) {
-        let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut target = self.target.lock();
         match *target {
             ReadTarget::Server if is_read => (true, false),
             ReadTarget::Cell(Some(until)) if is_read && until.is_past() => {
@@ -193,7 +195,7 @@ mod tests {
         let read = conn.get("/");
         let _watched = conn.get_watch("/").await.unwrap();
         read.await.unwrap();
-        assert!(matches!(*conn.0.target.lock().unwrap(), ReadTarget::Cell(None)));
+        assert!(matches!(*conn.0.target.lock(), ReadTarget::Cell(None)));
     }
 
     #[tokio::test]

@@ -1,9 +1,10 @@
 //! Reloads the cell configuration of a running `MetaConn`, on request or when its file changes.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use tracing::{info, warn};
 
 use super::MetaConn;
@@ -27,21 +28,17 @@ struct State {
 }
 
 impl Reload {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores `err`, and logs it unless the last reload failed in the same way.
     fn record_failure(&self, err: &Error) {
         let text = err.to_string();
-        let before = self.state().last_error.replace(err.clone());
+        let before = self.state.lock().last_error.replace(err.clone());
         if before.is_none_or(|before| before.to_string() != text) {
             warn!(target: TARGET, error = text, "reload failed; the old configuration stays");
         }
     }
 
     pub(super) fn stop(&self) {
-        self.state().stopped = true;
+        self.state.lock().stopped = true;
     }
 }
 
@@ -77,7 +74,7 @@ impl MetaConn {
         let after = cells.known();
         let has_list_changed = before != after;
         self.cache.replace(cells);
-        self.reload.state().last_error = None;
+        self.reload.state.lock().last_error = None;
         info!(target: TARGET, cells = after.len(), "configuration reloaded");
         if has_list_changed {
             self.cell_list.changed();
@@ -86,7 +83,7 @@ impl MetaConn {
 
     /// The error of the last reload; `None` if it succeeded.
     pub fn reload_error(&self) -> Option<Error> {
-        self.reload.state().last_error.clone()
+        self.reload.state.lock().last_error.clone()
     }
 
     /// Reloads the configuration whenever its file changes, until this tree is dropped or closed.
@@ -119,7 +116,7 @@ async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: Stamp, period: 
         // Blocking here would stop all sessions of the process, and file systems can hang.
         let polled = tokio::task::spawn_blocking(move || {
             let now = stamp(&path);
-            let tree = tree.upgrade().filter(|tree| !tree.reload.state().stopped)?;
+            let tree = tree.upgrade().filter(|tree| !tree.reload.state.lock().stopped)?;
             if now != seen {
                 // The error is kept for `reload_error`.
                 let _ = tree.reload();

@@ -44,7 +44,9 @@ mod tunnel;
 mod watches;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::engine::meters::Meters;
 use crate::cells::check_timeout;
@@ -188,7 +190,7 @@ impl ZkConn {
     }
 
     fn servers(&self) -> MutexGuard<'_, Arc<Hosts>> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hosts.lock()
     }
 }
 

@@ -152,14 +152,15 @@ pub(super) fn error_text(err: &io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
     /// A resolver that returns these results in order, and then hangs.
     fn answers(answers: Vec<io::Result<Vec<SocketAddr>>>) -> Lookup {
         let answers = Mutex::new(answers.into_iter());
-        Arc::new(move |_| match answers.lock().unwrap().next() {
+        Arc::new(move |_| match answers.lock().next() {
             Some(answer) => std::future::ready(answer).boxed(),
             None => std::future::pending().boxed(),
         })

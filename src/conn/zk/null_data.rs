@@ -4,9 +4,10 @@
 //! the placeholder never leaves this process.
 
 use std::io;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
 use super::traffic::Traffic;
@@ -53,7 +54,7 @@ pub(super) async fn relay(
 ) -> io::Result<()> {
     let ((from_client, to_client), (from_server, to_server)) = (split(client), split(server));
     let dialogue = Mutex::new(Dialogue::new());
-    let dialogue = || dialogue.lock().unwrap_or_else(PoisonError::into_inner);
+    let dialogue = || dialogue.lock();
     let requests = forward(from_client, to_server, None, |payload| {
         let mut frame = dialogue().client(payload.clone())?;
         let ClientFrame::Request { request, .. } = &mut frame else { return Ok(payload) };

@@ -6,10 +6,11 @@
 //! At level info an outage is two lines: one when the cell is lost, one when it is back.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::Gauge;
+use parking_lot::Mutex;
 use tracing::field::{DisplayValue, display};
 use tracing::{Level, event, warn};
 
@@ -158,7 +159,7 @@ impl Report {
 
     /// Reports a lost lease. Leases that are lost together share one event per reason.
     pub(super) fn lease_lost(&self, session: Option<&Session>, path: &ZkPath, reason: Loss) {
-        let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lost = self.lost.lock();
         let is_first = lost.is_empty();
         match lost.iter_mut().find(|lost| lost.reason == reason) {
             Some(lost) => lost.add(path),
@@ -166,7 +167,7 @@ impl Report {
         }
         let (all, session) = (self.lost.clone(), session.map(id));
         let report = move |cell: &str| {
-            let all = std::mem::take(&mut *all.lock().unwrap_or_else(PoisonError::into_inner));
+            let all = std::mem::take(&mut *all.lock());
             for lost in all {
                 let (leases, reason) = (lost.count, lost.reason);
                 warn!(target: TARGET, cell, session, leases, paths = %lost, ?reason, "leases lost");

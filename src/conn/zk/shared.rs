@@ -6,10 +6,11 @@
 //! watches, leases and ephemeral nodes. The session itself ends with the last cell.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::{Level, warn};
 
@@ -72,7 +73,7 @@ impl Sessions {
         options: SessionOptions,
     ) -> Result<ZkConn, Error> {
         let region = hosts.on_servers(top);
-        let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.0.lock();
         sessions.retain(|shared| shared.strong_count() > 0);
         let mut found = sessions.iter().filter_map(Weak::upgrade);
         let found =
@@ -100,10 +101,6 @@ impl Sessions {
 }
 
 impl Shared {
-    fn regions(&self) -> MutexGuard<'_, Regions> {
-        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn can_serve(&self, hosts: &Hosts, options: &SessionOptions) -> bool {
         self.conn.servers().has_servers_of(hosts) && self.options.opens_same_session(options)
     }
@@ -111,7 +108,7 @@ impl Shared {
     /// Adds the region of another cell. Returns `false` if it overlaps a taken region, or the session is
     /// ending.
     fn add_region(&self, region: &ZkPath) -> bool {
-        let mut regions = self.regions();
+        let mut regions = self.regions.lock();
         let overlaps = |taken: &ZkPath| taken.is_in(region) || region.is_in(taken);
         if regions.open == 0 || regions.taken.iter().any(overlaps) {
             return false;
@@ -174,7 +171,7 @@ impl Member {
     pub(super) fn close(&self) -> Pending<()> {
         let was_closed = self.closed.swap(true, Ordering::AcqRel);
         let others = {
-            let mut regions = self.shared.regions();
+            let mut regions = self.shared.regions.lock();
             regions.open -= usize::from(!was_closed);
             regions.open
         };
@@ -203,7 +200,7 @@ impl Member {
             (self.shared.clone(), self.region.clone(), self.ended.clone());
         let clearing = async move {
             shared.clear(&region, listing, &ended).await;
-            shared.regions().taken.retain(|taken| *taken != region);
+            shared.regions.lock().taken.retain(|taken| *taken != region);
             responder.send(Ok(()));
         };
         // Cannot fail: the session runs on the same thread.

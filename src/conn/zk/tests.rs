@@ -1,10 +1,11 @@
 //! Hosts with several addresses, on real servers with a fake resolver.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{FutureExt as _, join_all};
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
@@ -35,7 +36,7 @@ type Addresses = Arc<Mutex<Vec<SocketAddr>>>;
 fn connection(addresses: Vec<SocketAddr>) -> (ZkConn, Addresses) {
     let addresses = Arc::new(Mutex::new(addresses));
     let current = addresses.clone();
-    let lookup: Lookup = Arc::new(move |_| match current.lock().unwrap().clone() {
+    let lookup: Lookup = Arc::new(move |_| match current.lock().clone() {
         found if found.is_empty() => std::future::pending().boxed(),
         found => std::future::ready(Ok(found)).boxed(),
     });
@@ -118,7 +119,7 @@ async fn a_session_follows_its_name_to_another_address() {
     let after = FaultProxy::to(&nyc()).await.unwrap();
     let (conn, addresses) = connection(vec![address(&before)]);
     let session = conn.session("/").await.unwrap();
-    *addresses.lock().unwrap() = vec![address(&after)];
+    *addresses.lock() = vec![address(&after)];
     before.refuse();
     cut(&[&before], &session).await;
     soon("service", conn.sync("/")).await.unwrap();
@@ -130,7 +131,7 @@ async fn a_session_survives_a_hanging_resolver() {
     let server = FaultProxy::to(&nyc()).await.unwrap();
     let (conn, addresses) = connection(vec![address(&server)]);
     let session = conn.session("/").await.unwrap();
-    addresses.lock().unwrap().clear();
+    addresses.lock().clear();
     cut(&[&server], &session).await;
     soon("service", conn.sync("/")).await.unwrap();
     assert_eq!(conn.session("/").await.unwrap().id(), session.id());

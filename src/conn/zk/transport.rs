@@ -8,9 +8,10 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
@@ -47,7 +48,7 @@ struct Catcher(Mutex<Option<spawns_core::Task>>);
 
 impl spawns_core::Spawn for Catcher {
     fn spawn(&self, task: spawns_core::Task) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(task);
+        *self.0.lock() = Some(task);
     }
 }
 
@@ -84,7 +85,7 @@ impl Transport {
         })
         .await?;
         socket.set_nodelay(address);
-        let Some(task) = catcher.0.into_inner().unwrap_or_else(PoisonError::into_inner) else {
+        let Some(task) = catcher.0.into_inner() else {
             return Err(zk::Error::UnexpectedError("the client crate spawned no task".into()));
         };
         let (allow_reconnect, allowed) = oneshot::channel();

@@ -14,7 +14,7 @@ use futures::future::try_join_all;
 use super::item::Item;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
-use crate::recipes::common::contenders;
+use crate::recipes::contenders;
 use crate::recipes::{
     Contender, LockMode, LockNames, ShardContender, mixed_names_warning, shard_contenders,
 };

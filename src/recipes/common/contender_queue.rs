@@ -13,8 +13,10 @@
 //! lead to a second node. The node ends with its session, and is deleted however the wait ends
 //! ([`OwnedNode`]).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::blocking_call::{Wait, WaitLimit};
 use super::delay;
@@ -22,9 +24,7 @@ use super::directory;
 use super::guard::Guard;
 use super::json::Json;
 use super::name_choice::{NameChoice, Verdict};
-use super::node_names::{
-    self as names, ContenderName, LockNames, QueuePosition, Role, queue_position,
-};
+use super::node_names::{self, ContenderName, LockNames, QueuePosition, Role, queue_position};
 use super::owner::Owner;
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
@@ -220,7 +220,7 @@ impl WaitQueue {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             let session = self.session(limit, attempt == 0).await?;
             // Each attempt has a new id, so the cleanup of an earlier one cannot delete this node.
-            let id = names::random_id_for(self.names.current());
+            let id = node_names::random_id_for(self.names.current());
             let options = CreateOptions::from(Mode::EphemeralSequential)
                 .with_acl(self.acl.clone())
                 .with_id(id.as_str());
@@ -261,17 +261,13 @@ impl WaitQueue {
     /// Returns the cached session if `use_cached` is set and that session lives. Otherwise asks the
     /// connection.
     async fn session(&self, limit: &WaitLimit, use_cached: bool) -> Result<Session, Error> {
-        let cached = self.cached_session().clone();
+        let cached = self.session.lock().clone();
         if let Some(session) = cached.filter(|session| use_cached && !session.state().is_over()) {
             return Ok(session);
         }
         let session = session_of(&self.conn, limit).await?;
-        *self.cached_session() = Some(session.clone());
+        *self.session.lock() = Some(session.clone());
         Ok(session)
-    }
-
-    fn cached_session(&self) -> MutexGuard<'_, Option<Session>> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates the directory. It is persistent where clients of another system rely on that.

@@ -5,11 +5,12 @@
 //! see its node, it queues again with that contender's names. An empty queue does not show who uses it.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tracing::warn;
 
-use super::node_names::{self as names, ContenderName, LockNames, Role, distance};
+use super::node_names::{self, ContenderName, LockNames, Role, distance};
 use crate::model::ZkPath;
 
 /// The names of one kind of lock in one library.
@@ -65,7 +66,7 @@ impl Style {
             (Style::CuratorReadWrite, Role::Lock) => Role::Writer,
             _ => role,
         };
-        names::stem(self.names(), role, id)
+        node_names::stem(self.names(), role, id)
     }
 }
 
@@ -141,14 +142,14 @@ impl NameChoice {
 
     /// The names of the next node.
     pub(crate) fn current(&self) -> LockNames {
-        self.state().adopted.map_or(self.configured, Style::names)
+        self.state.lock().adopted.map_or(self.configured, Style::names)
     }
 
     /// The name of the next node without its number. `None` if these names have no read-write lock.
     pub(crate) fn stem(&self, role: Role, id: &str) -> Option<String> {
-        match self.state().adopted {
+        match self.state.lock().adopted {
             Some(style) => style.stem(role, id),
-            None => names::stem(self.configured, role, id),
+            None => node_names::stem(self.configured, role, id),
         }
     }
 
@@ -180,7 +181,7 @@ impl NameChoice {
                     .push_str("; Kazoo's `WriteLock` waits for readers, but its `Lock` does not");
             }
             self.warn_once(dir, warning);
-            self.state().adopted = Some(*style);
+            self.state.lock().adopted = Some(*style);
             return Verdict::QueueAgain;
         }
         // Clients of zksync need their own names, too. But a later contender with these names is usually an
@@ -190,7 +191,7 @@ impl NameChoice {
             other.names == LockNames::Zksync && distance(other.sequence, mine.sequence) > 0
         });
         if self.may_adopt && own_style != zksync && is_zksync_ahead && is_seen_by_all(zksync) {
-            self.state().adopted = Some(zksync);
+            self.state.lock().adopted = Some(zksync);
             return Verdict::QueueAgain;
         }
         if let Some(warning) = mixed_names_warning(children.iter().map(String::as_str)) {
@@ -200,17 +201,13 @@ impl NameChoice {
     }
 
     fn warn_once(&self, dir: &ZkPath, warning: String) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.warnings.contains(&warning) {
             return;
         }
         state.warnings.push(warning.clone());
         drop(state);
         warn!(target: "zkcells::recipes", path = dir.as_str(), warning, "lock names differ");
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

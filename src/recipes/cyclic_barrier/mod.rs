@@ -320,21 +320,21 @@ mod tests {
         while ours.waiting().await.unwrap() == 0 {
             tokio::task::yield_now().await;
         }
-        let newcomer = Arc::new(std::sync::Mutex::new(Some(ours.clone())));
-        let arrived = Arc::new(std::sync::Mutex::new(None));
+        let newcomer = Arc::new(parking_lot::Mutex::new(Some(ours.clone())));
+        let arrived = Arc::new(parking_lot::Mutex::new(None));
         let (other, arriving) = (quorum.connect(), arrived.clone());
         let spy = Spy::meddling(quorum.connect(), move |request, _| {
             if !matches!(request.op, Op::Multi(_)) {
                 return None;
             }
-            let newcomer = newcomer.lock().unwrap().take()?;
+            let newcomer = newcomer.lock().take()?;
             drop(other.call(request.clone()));
             let mut waiting = Box::pin(async move { newcomer.wait().await });
             for _ in 0..100 {
                 let polled = waiting.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                 assert_eq!(polled.map_err(|err| err.kind()), Poll::Pending);
             }
-            *arriving.lock().unwrap() = Some(waiting);
+            *arriving.lock() = Some(waiting);
             refuse(request, ErrorKind::OutcomeUnknown)
         });
         CyclicBarrier::new(spy, "/phase", 2).reset().await.unwrap();
@@ -344,7 +344,7 @@ mod tests {
             1,
             "the party that arrived after the reset waits"
         );
-        let arrived = arrived.lock().unwrap().take().unwrap();
+        let arrived = arrived.lock().take().unwrap();
         let (first, last) = futures::join!(arrived, ours.wait());
         assert_eq!((first.unwrap(), last.unwrap()), (1, 0));
     }

@@ -16,7 +16,7 @@ use crate::model::{
 };
 use crate::recipes::common::blocking_call::WaitLimit;
 use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names as names;
+use crate::recipes::common::node_names;
 use crate::recipes::common::owner::Owner;
 use crate::recipes::common::primary_ack::PrimaryAckConn;
 use crate::recipes::common::retry::{pause_after, pause_or_reopen};
@@ -66,7 +66,7 @@ impl Party {
             true => barrier.conn.clone(),
             false => PrimaryAckConn::new(BoundConn::new(barrier.conn.clone(), &session)),
         };
-        let own = Arrival { id: names::random_id(), who: Owner::here("").to_string() };
+        let own = Arrival { id: node_names::random_id(), who: Owner::here("").to_string() };
         let barrier = CyclicBarrier { conn, ..barrier.clone() };
         Ok(Party { barrier, session, limit, own, arrived: None })
     }

@@ -21,7 +21,7 @@ use crate::model::{
 use crate::recipes::common::blocking_call::WaitLimit;
 use crate::recipes::common::directory;
 use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names::{self as names, LockMode};
+use crate::recipes::common::node_names::{self, LockMode};
 use crate::recipes::common::owner::Owner;
 use crate::recipes::common::token::Token;
 use crate::recipes::common::waiter::{Waiter, recheck_interval, with_long_timeout};
@@ -78,7 +78,7 @@ impl<'a> Entrant<'a> {
         own: &ZkPath,
         limit: &'a WaitLimit,
     ) -> Result<Self, Error> {
-        let (id, dir) = (names::random_id(), &limit.path);
+        let (id, dir) = (node_names::random_id(), &limit.path);
         let data = MemberData { owner: Owner::here(&id), parties: barrier.parties };
         let options =
             CreateOptions::from(Mode::Ephemeral).with_acl(barrier.acl.clone()).with_id(id.as_str());

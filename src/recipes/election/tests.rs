@@ -191,9 +191,9 @@ async fn a_stopped_run_ends_after_its_task() {
 async fn clones_of_a_leadership_end_before_the_candidate_is_deleted() {
     let quorum = MemoryQuorum::new();
     let (conn, first) = election(&quorum);
-    let kept = std::sync::Mutex::new(None);
+    let kept = parking_lot::Mutex::new(None);
     let run = first.run(std::future::pending::<()>(), |leadership| {
-        kept.lock().unwrap().replace(leadership);
+        kept.lock().replace(leadership);
         // The candidate is deleted, and the reply of the deletion is lost.
         conn.refuse();
         conn.swallow_reply(crate::model::fault::OpKind::Delete);
@@ -202,7 +202,7 @@ async fn clones_of_a_leadership_end_before_the_candidate_is_deleted() {
     let (_, second) = election(&quorum);
     let other = async {
         let next = second.campaign().await.unwrap();
-        let old = kept.lock().unwrap().take().unwrap();
+        let old = kept.lock().take().unwrap();
         assert!(next.is_valid());
         assert!(!old.is_valid() && old.valid_until().is_past(), "two leaders");
         old.lost().await;

@@ -7,7 +7,7 @@ use super::shard::{Assignment, Shard};
 use crate::model::{Acl, CreateOptions, Mode, Multi, ZkPath};
 use crate::recipes::common::guard::{Guard, Released};
 use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names as names;
+use crate::recipes::common::node_names;
 use crate::recipes::common::owner::Owner;
 
 /// The guard of a range. It holds until it is released, acknowledged, dropped or lost.
@@ -84,7 +84,7 @@ impl ShardGuard {
     /// The operation continues in the background when the future is dropped.
     pub async fn ack(mut self) -> Released {
         if self.guard.is_valid() {
-            let id = names::random_id();
+            let id = node_names::random_id();
             let options = CreateOptions::from(Mode::PersistentSequential)
                 .with_acl(self.acl.clone())
                 .with_id(id.as_str());

@@ -27,7 +27,7 @@ use crate::model::{
 };
 use crate::recipes::common::blocking_call::WaitLimit;
 use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names as names;
+use crate::recipes::common::node_names;
 use crate::recipes::common::owner::Owner;
 use crate::recipes::common::primary_ack::PrimaryAckConn;
 use crate::recipes::common::retry::may_be_applied;
@@ -179,7 +179,7 @@ impl ShardLock {
         session: &Session,
         plan: &JoinPlan,
     ) -> PendingJoin {
-        let id = names::random_id();
+        let id = node_names::random_id();
         let options = CreateOptions::from(Mode::EphemeralSequential)
             .with_acl(self.acl.clone())
             .with_id(id.as_str());

@@ -68,7 +68,6 @@ mod contenders;
 mod groups;
 mod guard;
 mod join;
-pub(crate) mod lead;
 mod list;
 mod member;
 mod run;
@@ -84,7 +83,7 @@ pub use shard::Shard;
 /// Whether `name` is the name of a group below the path of a shard lock.
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) fn is_shard_group(name: &str) -> bool {
-    names::number_of_group(name).is_some()
+    sequence_numbers::number_of_group(name).is_some()
 }
 
 use super::common::blocking_call::Wait;

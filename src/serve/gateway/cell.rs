@@ -1,21 +1,22 @@
 //! The cells behind a gateway. Each has an `Upstream`, and a task that keeps its shared link connected.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use super::Warnings;
 use super::link::{Dialer, Link, Refusal, handshake};
 use super::options::Rule;
 use super::paths::Mount;
 use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
 use super::shared::{Phase, SharedLink};
-use super::{Warnings, lock};
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::CacheOptions;
 use crate::conn::global::Primary;
@@ -68,7 +69,7 @@ impl Settings {
     pub(super) fn trim_caches(&self) {
         let fits = || self.cached_bytes.load(Ordering::Relaxed) <= self.cache.max_bytes;
         while !fits() {
-            let all: Vec<_> = lock(&self.upstreams).iter().filter_map(Weak::upgrade).collect();
+            let all: Vec<_> = self.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
             let largest = all.iter().max_by_key(|it| it.shared.with_cache(|cache| cache.bytes()));
             if !largest.is_some_and(|largest| largest.shared.evict_until(fits)) {
                 return;
@@ -113,7 +114,7 @@ impl Cell {
     }
 
     pub(super) fn upstream(&self) -> Arc<Upstream> {
-        lock(&self.current).clone()
+        self.current.lock().clone()
     }
 }
 
@@ -129,7 +130,7 @@ async fn follow_primary(
     global: Arc<crate::conn::global::GlobalConn>,
     current: Arc<Mutex<Arc<Upstream>>>,
 ) {
-    let first = lock(&current).clone();
+    let first = current.lock().clone();
     let Address::Replicated(replicas) = &first.config.address else { return };
     loop {
         let primary = Primary::of(&global).await;
@@ -138,7 +139,7 @@ async fn follow_primary(
         let Ok(upstream) = Upstream::new(config, Some(primary.clone()), &first.settings) else {
             return;
         };
-        std::mem::replace(&mut *lock(&current), upstream.clone()).shared.retire();
+        std::mem::replace(&mut *current.lock(), upstream.clone()).shared.retire();
         tokio::select! {
             () = upstream.run() => {}
             () = primary.replaced() => {}
@@ -235,7 +236,7 @@ impl Upstream {
             primary,
             config,
         });
-        let mut all = lock(&settings.upstreams);
+        let mut all = settings.upstreams.lock();
         all.retain(|known| known.strong_count() > 0);
         all.push(Arc::downgrade(&upstream));
         Ok(upstream)
@@ -260,7 +261,7 @@ impl Upstream {
 
     /// Returns for how long the cell has been of no use to clients that need their own link.
     pub(super) fn down_for(&self) -> Duration {
-        let since = [self.shared.status().down_since(), *lock(&self.refusing_since)];
+        let since = [self.shared.status().down_since(), *self.refusing_since.lock()];
         since.into_iter().flatten().min().map(Deadline::elapsed).unwrap_or_default()
     }
 
@@ -280,7 +281,7 @@ impl Upstream {
 
     /// Whether the `x509` identity `id` may be the gateway's. Servers before 3.7 cannot tell.
     pub(super) fn may_be_own_subject(&self, id: &str) -> bool {
-        lock(&self.subjects).as_ref().is_none_or(|own| own.iter().any(|subject| subject == id))
+        self.subjects.lock().as_ref().is_none_or(|own| own.iter().any(|subject| subject == id))
     }
 
     /// Opens a link for one client.
@@ -299,7 +300,7 @@ impl Upstream {
                 Err(Refusal { why: "too many open files".into(), is_full: true })
             }
         };
-        let mut since = lock(&self.refusing_since);
+        let mut since = self.refusing_since.lock();
         *since = opened.is_err().then(|| since.unwrap_or_else(Deadline::now));
         let (link, _file) = opened?;
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
@@ -330,7 +331,7 @@ impl Upstream {
             match connected {
                 Ok(Some((link, zxid))) => {
                     backoff.reset();
-                    *lock(&self.refusing_since) = None;
+                    *self.refusing_since.lock() = None;
                     let frozen = self.until_frozen(link.server);
                     let err = self.shared.serve(link, zxid, frozen).await;
                     self.warn(format_args!("the shared link broke ({err}); reconnecting"));
@@ -365,7 +366,7 @@ impl Upstream {
     async fn connect_shared_link(&self) -> Result<Option<(Link, i64)>, Refusal> {
         let deadline = Deadline::after(Deadline::DEFAULT);
         if self.has_certificate() {
-            *lock(&self.subjects) = self.ask_subjects(deadline).await;
+            *self.subjects.lock() = self.ask_subjects(deadline).await;
         }
         // Rule 5: asking for much shows what the cell grants.
         let mut link = self.dial(&handshake(self.settings.max_timeout, None), deadline).await?;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tokio::net::TcpStream;
 
+use super::Core;
 use super::cell::Upstream;
 use super::paths::Translation;
 use super::peer::Peer;
 use super::port::has_left;
 use super::relay::{Incoming, Relay};
-use super::{Core, lock};
 use crate::model::Deadline;
 use crate::serve::socket::Socket;
 use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
@@ -68,7 +68,7 @@ pub(super) async fn serve(
     let Some(session) = link.session().filter(|session| session.timeout > 0) else {
         return socket.close().await;
     };
-    *lock(&peer.session) = (session.session_id, session.timeout.into());
+    *peer.session.lock() = (session.session_id, session.timeout.into());
     // The servers close an idle link long before, unless they are frozen.
     let idle_limit = link.timeout() * 2;
     let mut connection = Connection {

@@ -31,7 +31,7 @@ mod shared;
 mod state;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::ToSocketAddrs;
@@ -89,10 +89,6 @@ pub struct Gateway {
     ports: Vec<AbortHandle>,
     /// The tasks that serve HTTP and tidy up.
     tasks: Vec<AbortHandle>,
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Gateway {
@@ -231,7 +227,7 @@ impl Gateway {
         let deadline = Deadline::after(DRAIN_TIMEOUT);
         loop {
             sleep(POLL_INTERVAL).await;
-            if deadline.is_past() || lock(&self.core.clients).peers.is_empty() {
+            if deadline.is_past() || self.core.clients.lock().peers.is_empty() {
                 return;
             }
         }

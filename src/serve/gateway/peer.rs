@@ -1,14 +1,14 @@
 //! `Peer`: the handle through which other tasks reach the task of a client connection.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 
 use super::cache::Found;
-use super::lock;
 use super::shared::SharedReply;
 use crate::model::EventKind;
 
@@ -62,7 +62,7 @@ impl Peer {
     }
 
     pub(super) fn post(&self, mail: Mail) {
-        let mut waiting = lock(&self.mail);
+        let mut waiting = self.mail.lock();
         waiting.push(mail);
         self.has_mail.store(true, Ordering::SeqCst);
         drop(waiting);
@@ -77,7 +77,7 @@ impl Peer {
         if !self.has_mail() {
             return Vec::new();
         }
-        let mut waiting = lock(&self.mail);
+        let mut waiting = self.mail.lock();
         self.has_mail.store(false, Ordering::SeqCst);
         std::mem::take(&mut *waiting)
     }

@@ -10,10 +10,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer::Peer;
-use super::{Core, cell_port, client, lock};
+use super::{Core, cell_port, client};
 use crate::conn::memory::served::Status;
 use crate::model::CellName;
-use crate::serve::four_letter_words::{self as words, Health};
+use crate::serve::four_letter_words::{self, Health};
 use crate::serve::socket::{self, Socket};
 
 /// The kind of a port.
@@ -44,7 +44,7 @@ impl Admission {
     fn new(core: &Arc<Core>, address: IpAddr) -> Result<Admission, String> {
         let file = core.settings.files.clone().try_acquire_owned();
         let _file = file.map_err(|_| "too many open files; raise the limit (ulimit -n)")?;
-        let (options, mut clients) = (&core.options, lock(&core.clients));
+        let (options, mut clients) = (&core.options, core.clients.lock());
         if clients.open >= options.limits.connections {
             return Err(format!("{} connections are open; raise --max-connections", clients.open));
         }
@@ -61,7 +61,7 @@ impl Admission {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        let mut clients = lock(&self.core.clients);
+        let mut clients = self.core.clients.lock();
         clients.open -= 1;
         clients.peers.remove(&self.key);
         if let Entry::Occupied(mut count) = clients.by_address.entry(self.address) {
@@ -87,10 +87,11 @@ pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: Port) {
 
 async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: Port) {
     let (core, mut socket) = (admission.core.clone(), Socket::new(stream));
-    let answer = |word: &str| words::answer(word, core.port_health(&port), || status(&core));
+    let answer =
+        |word: &str| four_letter_words::answer(word, core.port_health(&port), || status(&core));
     let Some(request) = Box::pin(socket.handshake(answer)).await else { return };
     let peer = Arc::new(Peer::new(admission.key, address));
-    lock(&core.clients).peers.insert(peer.key, peer.clone());
+    core.clients.lock().peers.insert(peer.key, peer.clone());
     if core.is_draining() {
         return;
     }
@@ -112,7 +113,7 @@ pub(super) fn status(core: &Core) -> Status {
     let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count(None)));
     let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
     let connections = peers.iter().map(|peer| {
-        let (session, timeout) = *lock(&peer.session);
+        let (session, timeout) = *peer.session.lock();
         (session, peer.address, timeout, peer.received.load(Ordering::Relaxed))
     });
     Status {

@@ -6,19 +6,19 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::cache::{Cache, Found, Freshness, Part, Reader, Wanted};
 use super::cell::Settings;
 use super::link::{Link, MAX_REPLY, next_xid};
-use super::lock;
 use super::options::Rule;
 use super::peer::{Mail, Peer};
 use crate::model::{Deadline, EventKind};
@@ -169,12 +169,8 @@ impl SharedLink {
         SharedLink { state: Mutex::new(state), status, waker: AtomicWaker::new(), settings }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     pub(super) fn with_cache<T>(&self, action: impl FnOnce(&mut Cache) -> T) -> T {
-        action(&mut self.state().cache)
+        action(&mut self.state.lock().cache)
     }
 
     pub(super) fn status(&self) -> Status {
@@ -196,16 +192,16 @@ impl SharedLink {
 
     /// Returns for how long the server has sent nothing although a reply is due.
     pub(super) fn silence(&self) -> Duration {
-        self.state().asked.map(Deadline::elapsed).unwrap_or_default()
+        self.state.lock().asked.map(Deadline::elapsed).unwrap_or_default()
     }
 
     /// Returns the cell's newest zxid that the link has seen.
     pub(super) fn zxid(&self) -> Option<i64> {
-        Some(self.state().newest).filter(|_| self.status().phase != Phase::Enforcing)
+        Some(self.state.lock().newest).filter(|_| self.status().phase != Phase::Enforcing)
     }
 
     pub(super) fn subscribe(&self, peer: &Arc<Peer>, route: usize) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.cache.subscribe(peer, route);
         if state.is_retired {
             peer.cut();
@@ -214,7 +210,7 @@ impl SharedLink {
 
     /// Disconnects all clients of the cell, now and later.
     pub(super) fn retire(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_retired = true;
         state.in_flight.clear();
         state.cache.cut_all();
@@ -223,7 +219,7 @@ impl SharedLink {
 
     /// Takes the watches of a client that moves to its own link, and the zxid up to which it has their events.
     pub(super) fn detach(&self, key: i64) -> (Vec<(usize, List, Arc<str>)>, i64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.cache.detach(key), state.zxid)
     }
 
@@ -235,7 +231,7 @@ impl SharedLink {
         (path, part): (&str, Part),
         (now, after_reply): (Deadline, u64),
     ) -> Outcome<Found> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if peer.has_mail() {
             return Outcome::MailFirst;
         }
@@ -264,7 +260,7 @@ impl SharedLink {
         part: Part,
         (now, after_reply): (Deadline, u64),
     ) -> bool {
-        let (mut state, bound) = (self.state(), self.settings.cache.acl_bound);
+        let (mut state, bound) = (self.state.lock(), self.settings.cache.acl_bound);
         if self.status().phase != Phase::Up || state.in_flight.len() >= MAX_AHEAD || bound.is_zero()
         {
             return false;
@@ -304,7 +300,7 @@ impl SharedLink {
         peer: &Peer,
         request: &Request,
     ) -> Outcome<std::convert::Infallible> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if peer.has_mail() {
             return Outcome::MailFirst;
         }
@@ -330,7 +326,7 @@ impl SharedLink {
             self.until(deadline, is_settled).await.filter(|phase| *phase == Phase::Up)?;
             let (sender, reply) = oneshot::channel();
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if self.status().phase == Phase::Up {
                     earlier.iter().for_each(|request| state.send(request, Purpose::Nobody));
                     state.send(last, Purpose::Caller(sender));
@@ -347,7 +343,7 @@ impl SharedLink {
 
     /// Evicts the oldest entries until `is_enough`. Returns whether there was any.
     pub(super) fn evict_until(&self, is_enough: impl Fn() -> bool) -> bool {
-        let (mut state, mut has_evicted) = (self.state(), false);
+        let (mut state, mut has_evicted) = (self.state.lock(), false);
         while let Some(path) = state.cache.oldest().filter(|_| !is_enough()) {
             state.evict(&path);
             has_evicted = true;
@@ -364,14 +360,14 @@ impl SharedLink {
 
     /// Notes that no link could be opened.
     pub(super) fn set_down(&self) {
-        let (state, status) = (self.state(), self.status());
+        let (state, status) = (self.state.lock(), self.status());
         let phase = if status.phase == Phase::Stale { Phase::Stale } else { Phase::Down };
         self.set_status(&state, phase, status.down_since().unwrap_or_else(Deadline::now));
     }
 
     /// Notes that the cell refuses anonymous sessions. Clients with watches here must reconnect.
     pub(super) fn set_enforcing(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.cache.clear().iter().next().is_some() {
             state.cache.cut_all();
         }
@@ -387,7 +383,7 @@ impl SharedLink {
         leave: impl Future<Output = ()>,
     ) -> io::Error {
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if zxid < state.zxid {
                 // The cell's data was wiped or restored.
                 state.cache.cut_all();
@@ -408,7 +404,7 @@ impl SharedLink {
             Err(err) = self.exchange(&mut link, &mut heard) => err,
             () = leave => io::Error::other("its server is silent, and another one is not"),
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.asked = None;
         state.in_flight.clear();
         state.staged.clear();
@@ -434,7 +430,7 @@ impl SharedLink {
                 self.waker.register(cx.waker());
                 let has_read = socket.poll_fill(cx)?.is_ready();
                 let is_tick = ticks.poll_tick(cx).is_ready();
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if has_read {
                     (*heard, state.asked) = (Deadline::now(), None);
                 }

@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, broadcast};
 use tracing::{Level, warn};
 
 use super::cell::{Cell, Settings, Upstream};
 use super::http::source::LazySource;
-use super::lock;
 use super::options::{GatewayOptions, Rule};
 use super::peer::{Mail, Peer};
 use super::port::Port;
@@ -67,7 +67,7 @@ pub(super) struct Claim(Arc<Core>, i64, i64);
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let (Claim(core, session, key), mut clients) = (&*self, lock(&self.0.clients));
+        let (Claim(core, session, key), mut clients) = (&*self, self.0.clients.lock());
         if clients.sessions.get(session).is_some_and(|peer| peer.key == *key) {
             clients.sessions.remove(session);
             drop(clients);
@@ -116,12 +116,12 @@ impl Core {
     }
 
     pub(super) fn cells(&self) -> Cells {
-        lock(&self.cells).0.clone()
+        self.cells.lock().0.clone()
     }
 
     /// Switches to another configuration. Clients of cells that have changed are disconnected.
     pub(super) fn replace_cells(&self, cells: Cells) -> Result<(), Error> {
-        let mut current = lock(&self.cells);
+        let mut current = self.cells.lock();
         let (mut started, known) = (Vec::new(), cells.known());
         for name in &known {
             let config = cells.cell(name)?;
@@ -144,15 +144,15 @@ impl Core {
     /// Returns the upstream of `cell`, which may be `local`.
     pub(super) fn upstream(&self, cell: &str) -> Option<Arc<Upstream>> {
         let local = self.settings.local.as_ref().filter(|_| cell == CellName::local().as_str());
-        lock(&self.cells).1.get(local.map_or(cell, CellName::as_str)).map(Cell::upstream)
+        self.cells.lock().1.get(local.map_or(cell, CellName::as_str)).map(Cell::upstream)
     }
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
-        lock(&self.cells).1.values().map(Cell::upstream).collect()
+        self.cells.lock().1.values().map(Cell::upstream).collect()
     }
 
     pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
-        lock(&self.clients).peers.values().cloned().collect()
+        self.clients.lock().peers.values().cloned().collect()
     }
 
     /// Returns the session timeout for a client that asks for `millis`. Rule 5: no cell may grant less.
@@ -172,7 +172,7 @@ impl Core {
             Phase::Stale => Health::ReadOnly,
             Phase::Starting | Phase::Down => Health::Down,
         };
-        let cells = lock(&self.cells);
+        let cells = self.cells.lock();
         let shown =
             cells.1.values().filter(|cell| root.is_none_or(|root| *root == cell.config.name));
         shown.map(of).max().unwrap_or(Health::Down)
@@ -203,7 +203,7 @@ impl Core {
     pub(super) fn stop(&self) {
         self.is_draining.store(true, Ordering::SeqCst);
         self.peers().iter().for_each(|peer| peer.cut());
-        lock(&self.cells).1.clear();
+        self.cells.lock().1.clear();
     }
 
     pub(super) fn count_requests(&self, peer: &Peer, count: u64) {
@@ -215,7 +215,7 @@ impl Core {
 
     /// Closes the older connection of `session`, if this gateway has one.
     pub(super) fn claim_session(self: &Arc<Self>, session: i64, peer: &Arc<Peer>) -> Claim {
-        if let Some(older) = lock(&self.clients).sessions.insert(session, peer.clone()) {
+        if let Some(older) = self.clients.lock().sessions.insert(session, peer.clone()) {
             older.cut();
         }
         Claim(self.clone(), session, peer.key)
@@ -223,7 +223,7 @@ impl Core {
 
     /// Keeps a record that its cell has refused. The client can then resume only at this gateway.
     pub(super) fn keep_record(&self, session: i64, record: Record) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         kept.entry(session).or_insert_with(|| (Vec::new(), self.record_expiry())).0.push(record);
     }
 
@@ -232,42 +232,43 @@ impl Core {
     }
 
     fn renew_records(&self, session: i64) {
-        if let Some((_, until)) = lock(&self.kept).get_mut(&session) {
+        if let Some((_, until)) = self.kept.lock().get_mut(&session) {
             *until = self.record_expiry();
         }
     }
 
     pub(super) fn kept_records(&self, session: i64) -> Vec<Record> {
-        lock(&self.kept).get(&session).map(|(records, _)| records.clone()).unwrap_or_default()
+        self.kept.lock().get(&session).map(|(records, _)| records.clone()).unwrap_or_default()
     }
 
     pub(super) fn forget_records(&self, session: i64) {
-        lock(&self.kept).remove(&session);
+        self.kept.lock().remove(&session);
     }
 
     /// Notes that `session` cannot resume because one of its cells is down. Returns for how long it has tried.
     pub(super) fn note_refusal(&self, session: i64) -> Duration {
-        let (mut refused, now) = (lock(&self.refused), Deadline::now());
+        let (mut refused, now) = (self.refused.lock(), Deadline::now());
         let (first, last) = refused.entry(session).or_insert((now, now));
         *last = now;
         first.elapsed()
     }
 
     pub(super) fn forget_refusals(&self, session: i64) {
-        lock(&self.refused).remove(&session);
+        self.refused.lock().remove(&session);
     }
 
     /// Returns the number of sessions that cannot move to another gateway.
     pub(super) fn unmovable_sessions(&self) -> usize {
-        lock(&self.kept).len()
+        self.kept.lock().len()
     }
 
     /// Drops what has not been used for a while.
     pub(super) fn tidy(&self) {
         self.http.close_if_idle();
-        lock(&self.refused).retain(|_, (_, last)| last.elapsed() < self.settings.max_timeout * 2);
-        let clients = lock(&self.clients);
-        lock(&self.kept)
+        self.refused.lock().retain(|_, (_, last)| last.elapsed() < self.settings.max_timeout * 2);
+        let clients = self.clients.lock();
+        self.kept
+            .lock()
             .retain(|id, (_, until)| !until.is_past() || clients.sessions.contains_key(id));
     }
 }
@@ -282,7 +283,7 @@ impl Warnings {
     const MAX_COUNT: usize = 256;
 
     pub(super) fn emit(&self, text: String) {
-        let (mut recent, now) = (lock(&self.0), Deadline::now());
+        let (mut recent, now) = (self.0.lock(), Deadline::now());
         recent.retain(|_, until| *until > now);
         if recent.len() < Self::MAX_COUNT && !recent.contains_key(&text) {
             recent.insert(text.clone(), now.plus(Self::INTERVAL));

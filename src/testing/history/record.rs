@@ -3,10 +3,11 @@
 //! Each `Call` has a request, an outcome, and start and end times on a logical clock.
 
 use std::fmt::{self, Write as _};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::HistoryConn;
 use super::check;
@@ -140,27 +141,23 @@ impl History {
     ///
     /// Computes on other threads, for at most a minute per node.
     pub fn check(&self) -> Report {
-        let calls = self.calls().clone();
+        let calls = self.0.calls.lock().clone();
         check::check(&calls)
     }
 
     /// Formats the calls on one node, one per line, to investigate a violation.
     pub fn show(&self, key: &ZkPath) -> String {
         let mut text = String::new();
-        for call in self.calls().iter().filter(|call| call.key == *key) {
+        for call in self.0.calls.lock().iter().filter(|call| call.key == *key) {
             // Writing to a string does not fail.
             let _ = writeln!(text, "{call}");
         }
         text
     }
 
-    fn calls(&self) -> MutexGuard<'_, Vec<Call>> {
-        self.0.calls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a request before it is sent. Returns its index.
     pub(super) fn begin(&self, connection: usize, key: ZkPath, requested: Requested) -> usize {
-        let mut calls = self.calls();
+        let mut calls = self.0.calls.lock();
         let start = self.0.clock.fetch_add(1, Ordering::SeqCst);
         calls.push(Call {
             connection,
@@ -175,7 +172,7 @@ impl History {
 
     /// Records a reply.
     pub(super) fn finish(&self, place: usize, outcome: Outcome) {
-        let mut calls = self.calls();
+        let mut calls = self.0.calls.lock();
         let end = self.0.clock.fetch_add(1, Ordering::SeqCst);
         if let Some(call) = calls.get_mut(place) {
             (call.end, call.outcome) = (Some(end), outcome);
@@ -215,6 +212,6 @@ impl fmt::Display for Call {
 
 impl fmt::Debug for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("History").field("calls", &self.calls().len()).finish_non_exhaustive()
+        f.debug_struct("History").field("calls", &self.0.calls.lock().len()).finish_non_exhaustive()
     }
 }

@@ -1,11 +1,12 @@
 //! `Workload`: concurrent clients that read and write at random, to produce a `History` for checking.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::{join, join_all, try_join_all};
+use parking_lot::Mutex;
 
 use super::check::leaves_open;
 use super::{History, HistoryConn};
@@ -151,7 +152,7 @@ struct Place {
 impl Nodes {
     /// Returns the node at `place` for one more call.
     fn take(&self, place: usize) -> ZkPath {
-        let mut places = self.places();
+        let mut places = self.places.lock();
         // Invariant: clients choose among the existing slots.
         let now = &mut places[place];
         if now.calls >= self.calls_per_key || now.unknown >= MAX_UNKNOWN {
@@ -163,15 +164,11 @@ impl Nodes {
 
     /// Counts a write of unknown outcome at `place`.
     fn doubt(&self, place: usize) {
-        self.places()[place].unknown += 1;
+        self.places.lock()[place].unknown += 1;
     }
 
     fn count(&self) -> usize {
-        self.places().len()
-    }
-
-    fn places(&self) -> MutexGuard<'_, Vec<Place>> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+        self.places.lock().len()
     }
 }
 

@@ -4,9 +4,10 @@
 //! writes the frames.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
@@ -55,11 +56,11 @@ impl Live {
 
     /// The session and its password, once the server has granted one.
     pub(super) fn session(&self) -> Option<(i64, Hidden)> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.session.lock().clone()
     }
 
     pub(super) fn has_session(&self, id: i64, passwd: Hidden) {
-        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = Some((id, passwd));
+        *self.session.lock() = Some((id, passwd));
     }
 }
 

@@ -1,9 +1,9 @@
 //! The injected faults, and the state that all connections of a proxy share.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::connection::{End, Live};
@@ -80,16 +80,12 @@ impl Shared {
     }
 
     pub(super) fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn live(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, Live>)> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.lock()
     }
 
     /// Adds a new connection and returns its number.
     pub(super) fn open(&self, live: Live) -> u64 {
-        let mut all = self.live();
+        let mut all = self.live.lock();
         all.0 += 1;
         let number = all.0;
         all.1.insert(number, live);
@@ -97,20 +93,20 @@ impl Shared {
     }
 
     pub(super) fn closed(&self, number: u64) {
-        self.live().1.remove(&number);
+        self.live.lock().1.remove(&number);
     }
 
     pub(super) fn opened(&self) -> u64 {
-        self.live().0
+        self.live.lock().0
     }
 
     pub(super) fn connections(&self) -> usize {
-        self.live().1.len()
+        self.live.lock().1.len()
     }
 
     /// Breaks all connections. Only those with a session are counted.
     pub(super) fn cut(&self, end: End) {
-        let all = std::mem::take(&mut self.live().1);
+        let all = std::mem::take(&mut self.live.lock().1);
         let with_session = all.values().filter(|live| live.session().is_some()).count() as u64;
         // Counted first, so that a client that notices the break finds it counted.
         self.count(|counts| counts.cut += with_session);
@@ -121,7 +117,7 @@ impl Shared {
 
     /// The sessions of all connections, with their passwords.
     pub(super) fn credentials(&self) -> Vec<(i64, crate::wire::Hidden)> {
-        self.live().1.values().filter_map(Live::session).collect()
+        self.live.lock().1.values().filter_map(Live::session).collect()
     }
 
     pub(super) fn sessions(&self) -> Vec<i64> {

@@ -1,10 +1,11 @@
 //! Decodes the frames of one `FaultProxy` connection, and chooses an `Action` for each from the faults.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 
 use super::connection::Live;
 use super::faults::{Direction, Shared, kind_of};
@@ -69,18 +70,14 @@ impl Interceptor {
         Interceptor { state: Mutex::default(), shared, live, number }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stops parsing frames on this connection.
     pub(super) fn is_raw(&self) {
-        self.state().raw = true;
+        self.state.lock().raw = true;
     }
 
     /// Removes the next complete piece from `bytes`.
     pub(super) fn next(&self, bytes: &mut BytesMut) -> Option<Payload> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.raw {
             match frame::next(bytes, frame::FROM_SERVER) {
                 Ok(payload) => return payload.map(Payload::Frame),
@@ -93,7 +90,7 @@ impl Interceptor {
 
     /// Decides what to do with a frame of the client.
     pub(super) fn client(&self, payload: &Bytes) -> Action {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut entry = self.entry(Direction::ToServer);
         let action = match state.dialogue.client(payload.clone()) {
             Ok(ClientFrame::Connect(connect)) => {
@@ -150,7 +147,7 @@ impl Interceptor {
 
     /// Decides what to do with a frame of the server.
     pub(super) fn server(&self, payload: &Bytes) -> Action {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut entry = self.entry(Direction::ToClient);
         let action = match state.dialogue.server(payload.clone()) {
             Ok(ServerFrame::Connected(connected)) => {

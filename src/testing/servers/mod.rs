@@ -342,7 +342,7 @@ impl Ensemble {
     ///
     /// If there is no such server.
     pub async fn info(&self, n: usize) -> Option<ServerInfo> {
-        words::info(&self.ask(n, "srvr").await?)
+        four_letter_words::info(&self.ask(n, "srvr").await?)
     }
 
     /// Whether server `n` serves.
@@ -374,7 +374,7 @@ impl Ensemble {
         let leader = self.leader().await?;
         let mut sessions = BTreeSet::new();
         for _ in 0..2 {
-            sessions.extend(words::sessions(&self.ask(leader, "dump").await?));
+            sessions.extend(four_letter_words::sessions(&self.ask(leader, "dump").await?));
         }
         Some(sessions)
     }
@@ -385,7 +385,10 @@ impl Ensemble {
     ///
     /// If there is no such server.
     pub async fn connected(&self, n: usize) -> Vec<i64> {
-        self.ask(n, "cons").await.map(|cons| words::connected(&cons)).unwrap_or_default()
+        self.ask(n, "cons")
+            .await
+            .map(|cons| four_letter_words::connected(&cons))
+            .unwrap_or_default()
     }
 
     /// The number of watches on server `n`.
@@ -394,7 +397,7 @@ impl Ensemble {
     ///
     /// If there is no such server.
     pub async fn watches(&self, n: usize) -> Option<usize> {
-        words::watches(&self.ask(n, "wchs").await?)
+        four_letter_words::watches(&self.ask(n, "wchs").await?)
     }
 
     // --- waits

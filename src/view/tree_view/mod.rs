@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Bound;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::AbortHandle;
 
@@ -151,18 +152,18 @@ impl TreeView {
 
     /// Returns the node at `path`, if the view has it.
     pub fn get(&self, path: impl AsRef<str>) -> Option<Node> {
-        self.0.shared.nodes().snapshot.get(path).cloned()
+        self.0.shared.nodes.read().snapshot.get(path).cloned()
     }
 
     /// All nodes at this time.
     pub fn snapshot(&self) -> Snapshot {
-        self.0.shared.nodes().snapshot.clone()
+        self.0.shared.nodes.read().snapshot.clone()
     }
 
     /// The nodes that exist and that the session may not read. They and the nodes below them are missing
     /// in the view.
     pub fn unreadable(&self) -> Vec<ZkPath> {
-        self.0.shared.nodes().unreadable.iter().cloned().collect()
+        self.0.shared.nodes.read().unreadable.iter().cloned().collect()
     }
 
     /// All current nodes as changes, and then each difference.
@@ -200,7 +201,7 @@ struct Events {
 
 impl PendingEvents {
     fn add(&self, event: TreeEvent, filter: &Filter, max_changed: usize) {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.events.lock();
         match event {
             TreeEvent::Changed(event) if !filter.has(&event.path) => return,
             TreeEvent::Changed(event) if !events.is_gap => {
@@ -217,11 +218,11 @@ impl PendingEvents {
     }
 
     fn has_gap(&self) -> bool {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).is_gap
+        self.events.lock().is_gap
     }
 
     fn take(&self) -> Events {
-        std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.events.lock())
     }
 }
 
@@ -293,7 +294,7 @@ impl Shared {
     /// Reads and stores the whole subtree. Returns when that is due again.
     async fn reread(&self, conn: &dyn Conn) -> Result<Option<Deadline>, Error> {
         let mut found = read_all(conn, &self.filter, &self.options).await?;
-        self.nodes().mark_missing_as_deleted(&mut found.nodes);
+        self.nodes.read().mark_missing_as_deleted(&mut found.nodes);
         self.update(found, true)?;
         Ok(self.options.reread_every.map(Deadline::after))
     }
@@ -311,7 +312,7 @@ impl Shared {
 
     /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
     fn update(&self, found: Found, is_full_read: bool) -> Result<(), Error> {
-        let mut nodes = self.nodes_mut();
+        let mut nodes = self.nodes.write();
         if is_full_read {
             nodes.unreadable.clear();
         }
@@ -329,14 +330,14 @@ impl Shared {
 
     fn set_state(&self, state: State) {
         // A new reader gets the old state and this change, or the new state.
-        let _nodes = self.nodes_mut();
+        let _nodes = self.nodes.write();
         let key = |state: &State| (std::mem::discriminant(state), state.failure().is_some());
         let is_same = |before: &State| key(before) == key(&state);
         if is_same(&self.state.borrow()) {
             return;
         }
         if let State::Live = self.state.send_replace(state.clone()) {
-            *self.last_live.lock().unwrap_or_else(PoisonError::into_inner) = Deadline::now();
+            *self.last_live.lock() = Deadline::now();
         }
         self.send([Change::State(self.filter.root.clone(), state)].into());
     }
@@ -347,15 +348,7 @@ impl Shared {
     }
 
     fn last_live(&self) -> Deadline {
-        *self.last_live.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn nodes(&self) -> RwLockReadGuard<'_, Nodes> {
-        self.nodes.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn nodes_mut(&self) -> RwLockWriteGuard<'_, Nodes> {
-        self.nodes.write().unwrap_or_else(PoisonError::into_inner)
+        *self.last_live.lock()
     }
 }
 
@@ -389,7 +382,7 @@ struct Reader {
 impl Reader {
     fn new(view: TreeView) -> Reader {
         // A view sends its changes under this lock, so this reader misses none.
-        let nodes = view.0.shared.nodes();
+        let nodes = view.0.shared.nodes.read();
         let (snapshot, state) = (nodes.snapshot.clone(), Some(view.state()));
         let receiver = view.0.shared.changes.subscribe();
         drop(nodes);

@@ -3,9 +3,8 @@
 //! The in-memory server adds replies and watch events to an `Outbox`. The connection's task in
 //! `serve::connection` writes them to the socket.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bytes::{BufMut as _, BytesMut};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::wire::code::ErrorCode;
@@ -60,7 +59,7 @@ impl Outbox {
     /// Adds a watch event.
     pub(crate) fn event(&self, zxid: i64, event: &WatchEvent) {
         self.push(|to| raw::put_event(to, zxid, event));
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         if waiting.frames.len() > Self::MAX_UNSENT_BYTES {
             waiting.end = End::Now;
         }
@@ -70,7 +69,7 @@ impl Outbox {
 
     /// Ends the connection.
     pub(crate) fn end(&self, end: End) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.end = waiting.end.max(end);
         drop(waiting);
         self.arrived.notify_one();
@@ -78,14 +77,14 @@ impl Outbox {
 
     /// Moves all frames into `to`, which must be empty. Returns whether and when the connection ends.
     pub(crate) fn take(&self, to: &mut BytesMut) -> End {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         std::mem::swap(&mut waiting.frames, to);
         waiting.end
     }
 
     /// Returns the number of unsent bytes.
     pub(crate) fn len(&self) -> usize {
-        self.waiting().frames.len()
+        self.waiting.lock().frames.len()
     }
 
     /// Waits until there may be new frames or an end.
@@ -95,7 +94,7 @@ impl Outbox {
 
     /// Whether the connection must end now.
     pub(crate) fn is_aborted(&self) -> bool {
-        self.waiting().end == End::Now
+        self.waiting.lock().end == End::Now
     }
 
     /// Waits until the connection must end now.
@@ -106,13 +105,9 @@ impl Outbox {
     }
 
     fn push(&self, write: impl FnOnce(&mut BytesMut)) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         if waiting.end == End::Open {
             write(&mut waiting.frames);
         }
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,7 +14,7 @@ use super::super::state::State;
 use super::super::transaction::Transaction;
 use super::super::tree::Record;
 use super::{Attached, sasl};
-use crate::model::{Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath, node};
+use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
 use crate::wire::server::outbox::{End, Outbox};
 use crate::wire::server::watch_table::{Kinds, WatchLists};
 use crate::wire::{
@@ -436,8 +436,8 @@ fn create(
     Ok((path.as_str().to_string(), stat))
 }
 
-fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<node::Acl> {
-    acl.unwrap_or_default().into_iter().map(node::Acl::from).collect()
+fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<model::Acl> {
+    acl.unwrap_or_default().into_iter().map(model::Acl::from).collect()
 }
 
 /// The mode that `flags` and a time to live in milliseconds mean. -1 is no time to live.

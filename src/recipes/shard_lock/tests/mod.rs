@@ -9,11 +9,12 @@ mod run;
 mod unknown_outcomes;
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use futures::FutureExt as _;
 use futures::future::{join_all, try_join_all};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::conn::bound::BoundConn;

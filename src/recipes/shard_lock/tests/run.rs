@@ -11,16 +11,16 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
     let (mut newcomer, holds) = (None, &Mutex::new(None));
     let turns = lock.run(std::future::pending(), |shard| {
         let turn = {
-            let mut seen = seen.lock().unwrap();
+            let mut seen = seen.lock();
             seen.push((shard.count(), shard.token().clone()));
             seen.len()
         };
         if turn == 1 {
             let other = other.clone();
             newcomer = Some(tokio::spawn(async move { other.acquire().await.unwrap() }));
-            *holds.lock().unwrap() = Some(shard);
+            *holds.lock() = Some(shard);
         } else {
-            assert!(!holds.lock().unwrap().as_ref().unwrap().is_valid(), "one range at a time");
+            assert!(!holds.lock().as_ref().unwrap().is_valid(), "one range at a time");
         }
         async move {
             match turn {
@@ -31,7 +31,7 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
         }
     });
     assert_eq!(turns.await.unwrap(), 2);
-    let seen = std::mem::take(&mut *seen.lock().unwrap());
+    let seen = std::mem::take(&mut *seen.lock());
     let of: Vec<usize> = seen.iter().map(|(of, _)| *of).collect();
     assert_eq!(of, [1, 2], "once on each range");
     assert!(seen[0].1 < seen[1].1);
@@ -56,7 +56,7 @@ async fn a_run_ends_when_no_part_is_left() {
                 assert_eq!(shard.count(), 2);
                 drop(has_crashed.await);
             }
-            let mut done = done.lock().unwrap();
+            let mut done = done.lock();
             for (row, done) in rows.iter().zip(&mut *done) {
                 *done += usize::from(shard.contains(*row));
             }
@@ -74,7 +74,7 @@ async fn a_run_ends_when_no_part_is_left() {
     });
     let (stayed, crashed) = tokio::join!(stays, crashes);
     assert_eq!(crashed.unwrap_err().kind(), ErrorKind::Closed);
-    let done = done.lock().unwrap();
+    let done = done.lock();
     assert!(done.iter().all(|times| *times > 0), "{done:?}");
     assert_eq!(stayed.unwrap(), 1, "the answer is that of the last range");
 }
@@ -89,8 +89,8 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
     let run = lock.run(std::future::pending(), |shard| {
         let (conn, second) = (conn.clone(), second.clone());
         async move {
-            let turn = turns.lock().unwrap().len();
-            turns.lock().unwrap().push(shard.token().clone());
+            let turn = turns.lock().len();
+            turns.lock().push(shard.token().clone());
             if turn == 0 {
                 // A worker joins, and leaves before this work ends.
                 let mut comes = Box::pin(second.acquire());
@@ -103,7 +103,7 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
         }
     });
     run.await.unwrap();
-    let turns = turns.lock().unwrap();
+    let turns = turns.lock();
     assert_eq!(turns.len(), 2, "its part was taken for done");
     assert_eq!(turns[0], turns[1], "no range has changed");
 }

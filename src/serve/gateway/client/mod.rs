@@ -25,11 +25,11 @@ use tokio::time::{Instant, Sleep, sleep};
 use self::dispatch::{Action, Step};
 use self::route::{Purpose, Route};
 use self::sessions::Home;
+use super::Core;
 use super::options::Rule;
 use super::peer::{Mail, Peer};
 use super::record::{Password, Position};
 use super::relay::{Incoming, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
-use super::{Core, lock};
 use crate::model::{CellName, Deadline};
 use crate::serve::four_letter_words::Health;
 use crate::serve::socket::Socket;
@@ -199,7 +199,7 @@ impl Client {
         }
         self.is_greeted = true;
         self.core.forget_refusals(self.id);
-        *lock(&self.peer.session) = (session_id, timeout.into());
+        *self.peer.session.lock() = (session_id, timeout.into());
         loop {
             self.pump().await?;
             while self.start_next().await? {}

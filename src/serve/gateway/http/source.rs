@@ -1,9 +1,10 @@
 //! The anonymous connection behind the HTTP interface. It exists only while HTTP is in use.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::cells::{Address, CellConfig, Cells};
@@ -12,7 +13,7 @@ use crate::conn::global::Replicate;
 use crate::conn::meta::MetaConn;
 use crate::conn::meta::dialer::{self, CellConnection, Dialer};
 use crate::model::{Deadline, Error, ZkPath};
-use crate::serve::gateway::{Core, lock};
+use crate::serve::gateway::Core;
 
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,14 +58,14 @@ pub(in crate::serve::gateway) struct LazySource(Mutex<Option<(Arc<Source>, Deadl
 
 impl LazySource {
     pub(super) fn get(&self, core: &Core) -> Arc<Source> {
-        let mut current = lock(&self.0);
+        let mut current = self.0.lock();
         let source =
             current.take().map_or_else(|| Arc::new(Source::new(core)), |(source, _)| source);
         current.insert((source, Deadline::now())).0.clone()
     }
 
     pub(in crate::serve::gateway) fn replace_cells(&self, cells: &Cells) {
-        if let Some((source, _)) = &*lock(&self.0) {
+        if let Some((source, _)) = &*self.0.lock() {
             source.uncached.replace(cells.clone());
         }
     }
@@ -74,7 +75,7 @@ impl LazySource {
         let is_idle = |(source, used): &mut (Arc<Source>, Deadline)| {
             Arc::strong_count(source) == 1 && used.elapsed() > IDLE_TIMEOUT
         };
-        lock(&self.0).take_if(is_idle);
+        self.0.lock().take_if(is_idle);
     }
 }
 

@@ -10,12 +10,14 @@
 //!      └── first, others wait in a group before: join them            not listed ──▶ too late
 //! ```
 
+mod lead;
+
 use std::time::Duration;
 
 use super::groups::{Nodes, View};
 use super::guard::ShardGuard;
 use super::list::decode;
-use super::sequence_numbers as names;
+use super::sequence_numbers;
 use super::shard::{Assignment, Range};
 use super::{ShardLock, VERB};
 use crate::conn::ConnExt;
@@ -58,7 +60,9 @@ impl<'a> Member<'a> {
         older_range_held: bool,
     ) -> Result<Self, Error> {
         let path = &waiter.path;
-        let (Some(group), Some(number)) = (path.parent(), names::member_number(path.name())) else {
+        let (Some(group), Some(number)) =
+            (path.parent(), sequence_numbers::member_number(path.name()))
+        else {
             let err = waiter.error(ErrorKind::Unexpected);
             return Err(err.with_detail("it has no number that can be listed"));
         };

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::member::{Member, Next, no_session_error};
+use super::{Member, Next, no_session_error};
 use crate::conn::ConnExt;
 use crate::model::{
     Children, Error, ErrorKind, Multi, MultiReply, Read, ReadReply, Stat, Version, ZkPath,
@@ -37,7 +37,7 @@ struct MemberList {
 
 impl Member<'_> {
     /// Waits until no older range is held, then for other members, and publishes the list.
-    pub(crate) async fn lead(&mut self) -> Result<Next, Error> {
+    pub(super) async fn lead(&mut self) -> Result<Next, Error> {
         loop {
             if self.older_ranges_ended && !self.has_waited {
                 let wait = self.lock.wait_time;
