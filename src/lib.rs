@@ -183,3 +183,11 @@ use testing::spy;
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 mod readme {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../etc/docs/library.md")]
+mod library_guide {}
+
+#[cfg(all(doctest, feature = "serve"))]
+#[doc = include_str!("../etc/docs/test-server.md")]
+mod test_server_guide {}

@@ -296,8 +296,8 @@ async fn kazoo_uses_its_recipes_on_the_server() {
 
 #[test]
 fn the_example_for_pytest_works() {
-    let readme = std::fs::read_to_string(file("README.md")).unwrap();
-    let example = readme.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
+    let guide = std::fs::read_to_string(file("etc/docs/test-server.md")).unwrap();
+    let example = guide.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
     let test = Path::new(env!("CARGO_TARGET_TMPDIR")).join("test_config.py");
     std::fs::write(&test, example).unwrap();
     let packages = std::env::join_paths([file("etc/python"), package().into()]).unwrap();
