@@ -29,6 +29,7 @@ mod gateway_operations;
 mod gateway_rules;
 mod gateway_twin;
 mod global;
+mod guides;
 mod history;
 mod http;
 mod isolation;

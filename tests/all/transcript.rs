@@ -24,11 +24,16 @@ pub(crate) fn check(file: &Path, dir: &Path, prepare: impl Fn(&mut Command)) {
             writeln!(actual, "{comment}").unwrap();
         }
         if let Some(command) = block.command {
+            writeln!(actual, "$ {command}").unwrap();
             actual.push_str(&run(command, dir, &prepare));
         }
         actual.push('\n');
     }
-    let actual = format!("{}\n", actual.trim_end());
+    compare(file, &expected, &format!("{}\n", actual.trim_end()));
+}
+
+/// Panics if `actual` differs from `expected`, the text of `file`. With `BLESS=1`, rewrites `file` instead.
+pub(crate) fn compare(file: &Path, expected: &str, actual: &str) {
     if actual == expected {
         return;
     }
@@ -74,16 +79,15 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
     blocks
 }
 
-fn run(command: &str, dir: &Path, prepare: &impl Fn(&mut Command)) -> String {
+/// Runs `command`, and returns the lines that follow it in a transcript.
+pub(crate) fn run(command: &str, dir: &Path, prepare: &impl Fn(&mut Command)) -> String {
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(command).current_dir(dir).stdin(Stdio::null());
     shell.env_clear().env("TZ", "UTC").env("LC_ALL", "C");
     prepare(&mut shell);
     let output = shell.output().unwrap();
-    let mut text = format!("$ {command}\n");
-    let stdout = masked(&String::from_utf8_lossy(&output.stdout), dir);
-    text.push_str(&stdout);
-    if !stdout.is_empty() && !stdout.ends_with('\n') {
+    let mut text = masked(&String::from_utf8_lossy(&output.stdout), dir);
+    if !text.is_empty() && !text.ends_with('\n') {
         text.push_str(" (no newline)\n");
     }
     for line in masked(&String::from_utf8_lossy(&output.stderr), dir).lines() {
