@@ -11,10 +11,10 @@ use crate::model::{Auth, Error, ErrorKind, Tls};
 use super::address::Address;
 use super::embedded::Embedded;
 use super::environment::Environment;
-use super::file::{Context, Entries, check_max_request, check_timeout};
+use super::file::{FileContext, FileEntries, check_max_request, check_timeout};
 use super::json::Json;
 use super::local::Local;
-use super::{Cells, Snapshot};
+use super::{CellTable, Cells};
 
 pub(super) const FILE_VARIABLE: &str = "ZK_CLIENT_CONFIG";
 
@@ -36,7 +36,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until it is built"]
 pub struct CellsBuilder {
-    source: Source,
+    source: ConfigSource,
     cells: Vec<(String, Json)>,
     pub(super) local_cell: Option<String>,
     pub(super) global_addrs: Option<String>,
@@ -50,7 +50,7 @@ pub struct CellsBuilder {
 
 /// Where the configuration comes from.
 #[derive(Clone, Debug)]
-enum Source {
+enum ConfigSource {
     /// The file that `ZK_CLIENT_CONFIG` names, or else the default file.
     Default,
     File(PathBuf),
@@ -60,7 +60,7 @@ enum Source {
 impl CellsBuilder {
     pub(super) fn new() -> Self {
         CellsBuilder {
-            source: Source::Default,
+            source: ConfigSource::Default,
             cells: Vec::new(),
             local_cell: None,
             global_addrs: None,
@@ -75,13 +75,13 @@ impl CellsBuilder {
 
     /// Reads this file instead of the default one.
     pub fn config_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.source = Source::File(path.into());
+        self.source = ConfigSource::File(path.into());
         self
     }
 
     /// Reads this text instead of a file. File names in it are relative to the current directory.
     pub fn config_json(mut self, text: impl Into<String>) -> Self {
-        self.source = Source::Text(text.into());
+        self.source = ConfigSource::Text(text.into());
         self
     }
 
@@ -176,7 +176,7 @@ impl CellsBuilder {
 
     pub(super) fn build_with(self, embedded: Embedded) -> Result<Cells, Error> {
         let (mut entries, file) = self.read()?;
-        let context = Context { directory: Path::new(""), environment: &self.environment };
+        let context = FileContext { directory: Path::new(""), environment: &self.environment };
         for (name, addrs) in &self.cells {
             entries.insert(name, addrs.clone(), &context).map_err(|why| config_error("", why))?;
         }
@@ -198,20 +198,23 @@ impl CellsBuilder {
             return Err(config_error("", err.detail().unwrap_or_default()));
         }
         let settings = self;
-        Ok(Cells(Arc::new(Snapshot { entries, file, global_addrs, local, settings, embedded })))
+        Ok(Cells(Arc::new(CellTable { entries, file, global_addrs, local, settings, embedded })))
     }
 
-    fn read(&self) -> Result<(Entries, Option<PathBuf>), Error> {
+    fn read(&self) -> Result<(FileEntries, Option<PathBuf>), Error> {
         let file = match &self.source {
-            Source::File(file) => file.clone(),
-            Source::Text(text) => {
-                let context = Context { directory: Path::new(""), environment: &self.environment };
-                let entries = Entries::parse(text.as_bytes(), &context)
+            ConfigSource::File(file) => file.clone(),
+            ConfigSource::Text(text) => {
+                let context =
+                    FileContext { directory: Path::new(""), environment: &self.environment };
+                let entries = FileEntries::parse(text.as_bytes(), &context)
                     .map_err(|why| config_error("(text)", why))?;
                 return Ok((entries, None));
             }
-            Source::Default if !self.cells.is_empty() => return Ok((Entries::default(), None)),
-            Source::Default => {
+            ConfigSource::Default if !self.cells.is_empty() => {
+                return Ok((FileEntries::default(), None));
+            }
+            ConfigSource::Default => {
                 match self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty()) {
                     Some(file) => file.into(),
                     None => return self.read_default(),
@@ -222,7 +225,7 @@ impl CellsBuilder {
             Ok(text) => text,
             Err(err) => {
                 let hint = match self.source {
-                    Source::Default => format!("; {FILE_VARIABLE} names this file"),
+                    ConfigSource::Default => format!("; {FILE_VARIABLE} names this file"),
                     _ => String::new(),
                 };
                 let why = format!("cannot be read: {err}{hint}");
@@ -232,13 +235,13 @@ impl CellsBuilder {
         Ok((self.parse(&text, &file)?, Some(file)))
     }
 
-    fn read_default(&self) -> Result<(Entries, Option<PathBuf>), Error> {
+    fn read_default(&self) -> Result<(FileEntries, Option<PathBuf>), Error> {
         let file = &self.environment.default_file;
         let name = file.to_string_lossy();
         match read_bounded(file) {
             Ok(text) => Ok((self.parse(&text, file)?, Some(file.clone()))),
             Err(err) if err.kind() == IoKind::NotFound && self.global_addrs.is_some() => {
-                Ok((Entries::default(), None))
+                Ok((FileEntries::default(), None))
             }
             Err(err) if err.kind() == IoKind::NotFound => Err(config_error(
                 "",
@@ -251,16 +254,16 @@ impl CellsBuilder {
         }
     }
 
-    fn parse(&self, text: &[u8], file: &Path) -> Result<Entries, Error> {
+    fn parse(&self, text: &[u8], file: &Path) -> Result<FileEntries, Error> {
         let directory = file.parent().unwrap_or(Path::new(""));
-        let context = Context { directory, environment: &self.environment };
-        Entries::parse(text, &context).map_err(|why| config_error(&file.to_string_lossy(), why))
+        let context = FileContext { directory, environment: &self.environment };
+        FileEntries::parse(text, &context).map_err(|why| config_error(&file.to_string_lossy(), why))
     }
 
     /// The absolute path of the file that was set with [`config_file`](Self::config_file).
     pub(super) fn explicit_file(&self) -> Option<PathBuf> {
         match &self.source {
-            Source::File(file) => {
+            ConfigSource::File(file) => {
                 // Fails only for an empty path, and `build` has refused that.
                 Some(std::path::absolute(file).unwrap_or_else(|_| file.clone()))
             }

@@ -17,7 +17,7 @@ use super::secret;
 
 /// The settings in a configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Entries {
+pub(super) struct FileEntries {
     /// By key, such as `nyc`, `global` and `nyc-global`.
     pub(super) cells: BTreeMap<String, CellConfig>,
     /// Addresses of Vitess' read servers, by cell: the keys `<cell>:_zkocc`.
@@ -41,15 +41,15 @@ const EXPECTED_TLS: &str =
 pub(crate) const MAX_SESSION_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
 
 /// Where to find the files and variables that a configuration names.
-pub(super) struct Context<'a> {
+pub(super) struct FileContext<'a> {
     /// The directory of relative file names.
     pub(super) directory: &'a Path,
     pub(super) environment: &'a Environment,
 }
 
-impl Entries {
+impl FileEntries {
     /// Parses a configuration file. The error is one line of text.
-    pub(super) fn parse(text: &[u8], context: &Context<'_>) -> Result<Entries, String> {
+    pub(super) fn parse(text: &[u8], context: &FileContext<'_>) -> Result<FileEntries, String> {
         let object = match Json::parse(text)? {
             Json::Object(object) => object,
             other => {
@@ -59,7 +59,7 @@ impl Entries {
                 ));
             }
         };
-        let mut entries = Entries::default();
+        let mut entries = FileEntries::default();
         for (key, value) in object {
             entries.insert(&key, value, context)?;
         }
@@ -71,7 +71,7 @@ impl Entries {
         &mut self,
         key: &str,
         value: Json,
-        context: &Context<'_>,
+        context: &FileContext<'_>,
     ) -> Result<(), String> {
         self.parse_and_insert(key, value, context)
             .map_err(|why| format!("key \"{}\": {why}", display_key(key)))
@@ -81,7 +81,7 @@ impl Entries {
         &mut self,
         key: &str,
         value: Json,
-        context: &Context<'_>,
+        context: &FileContext<'_>,
     ) -> Result<(), String> {
         if let Some(name) = key.strip_suffix(":_zkocc") {
             check_name(name)?;
@@ -136,7 +136,7 @@ fn check_name(name: &str) -> Result<CellName, String> {
 fn read_cell(
     name: CellName,
     fields: Vec<(String, Json)>,
-    context: &Context<'_>,
+    context: &FileContext<'_>,
 ) -> Result<CellConfig, String> {
     let mut address = None;
     let mut root = None;
@@ -307,7 +307,7 @@ fn bad_max_request(found: impl fmt::Display) -> String {
     )
 }
 
-fn read_auth(item: Json, context: &Context<'_>) -> Result<Auth, String> {
+fn read_auth(item: Json, context: &FileContext<'_>) -> Result<Auth, String> {
     let Json::Object(fields) = item else {
         // The value may be the secret, so the message has only its type.
         return Err(format!("found {}; {EXPECTED_AUTH}", item.kind()));

@@ -82,7 +82,7 @@ pub use subprocess::Subprocess;
 use crate::model::{Acl, Auth, CellName, Error, ErrorKind, Rebase, Tls, ZkPath};
 
 use embedded::Embedded;
-use file::Entries;
+use file::FileEntries;
 pub(crate) use file::{MAX_SESSION_TIMEOUT, check_timeout};
 use local::Local;
 
@@ -100,11 +100,11 @@ use local::Local;
 /// # Ok::<(), zkcells::Error>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct Cells(Arc<Snapshot>);
+pub struct Cells(Arc<CellTable>);
 
 #[derive(Debug)]
-struct Snapshot {
-    entries: Entries,
+struct CellTable {
+    entries: FileEntries,
     file: Option<PathBuf>,
     global_addrs: Option<Address>,
     local: Local,
@@ -306,7 +306,7 @@ impl Cells {
             false => self.0.entries.cells.get(name.as_str()).cloned(),
         };
         let Some(entry) = entry else { return Err(self.unknown_cell_error(cell, &name)) };
-        let Snapshot { settings, embedded, .. } = &*self.0;
+        let CellTable { settings, embedded, .. } = &*self.0;
         Ok(CellConfig {
             name,
             session_timeout: settings.session_timeout.or(entry.session_timeout),

@@ -22,7 +22,7 @@ pub(super) enum Type {
     Message(Fields),
 }
 
-enum Value<'a> {
+enum FieldValue<'a> {
     Varint(u64),
     Fixed(&'a [u8]),
     Bytes(&'a [u8]),
@@ -52,20 +52,22 @@ fn write(text: &mut String, mut data: &[u8], fields: Fields, depth: usize) -> Op
             None => (number.to_string(), guess(&value, depth)),
         };
         let line = match (kind, value) {
-            (Type::Number, Value::Varint(number)) => format!("{name}: {}", number.cast_signed()),
-            (Type::Enum(names), Value::Varint(number)) => {
+            (Type::Number, FieldValue::Varint(number)) => {
+                format!("{name}: {}", number.cast_signed())
+            }
+            (Type::Enum(names), FieldValue::Varint(number)) => {
                 match usize::try_from(number).ok().and_then(|index| names.get(index)) {
                     Some(value) => format!("{name}: {value}"),
                     None => format!("{name}: {number}"),
                 }
             }
-            (Type::Text, Value::Bytes(bytes)) => {
+            (Type::Text, FieldValue::Bytes(bytes)) => {
                 format!("{name}: {:?}", std::str::from_utf8(bytes).ok()?)
             }
-            (Type::Hex, Value::Bytes(bytes) | Value::Fixed(bytes)) => {
+            (Type::Hex, FieldValue::Bytes(bytes) | FieldValue::Fixed(bytes)) => {
                 format!("{name}: <{}>", hex(bytes))
             }
-            (Type::Message(fields), Value::Bytes(bytes)) => {
+            (Type::Message(fields), FieldValue::Bytes(bytes)) => {
                 text.push_str(&format!("{indent}{name} {{\n"));
                 write(text, bytes, fields, depth + 1)?;
                 "}".into()
@@ -81,13 +83,13 @@ fn write(text: &mut String, mut data: &[u8], fields: Fields, depth: usize) -> Op
 }
 
 /// Chooses a type for an unknown field.
-fn guess(value: &Value<'_>, depth: usize) -> Type {
+fn guess(value: &FieldValue<'_>, depth: usize) -> Type {
     let is_text = |bytes| std::str::from_utf8(bytes).is_ok_and(|it| !it.contains(char::is_control));
     match *value {
-        Value::Varint(_) => Type::Number,
-        Value::Bytes(bytes) if is_text(bytes) => Type::Text,
-        Value::Bytes(bytes) if depth < MAX_DEPTH && is_message(bytes) => Type::Message(&[]),
-        Value::Bytes(_) | Value::Fixed(_) => Type::Hex,
+        FieldValue::Varint(_) => Type::Number,
+        FieldValue::Bytes(bytes) if is_text(bytes) => Type::Text,
+        FieldValue::Bytes(bytes) if depth < MAX_DEPTH && is_message(bytes) => Type::Message(&[]),
+        FieldValue::Bytes(_) | FieldValue::Fixed(_) => Type::Hex,
     }
 }
 
@@ -101,13 +103,13 @@ fn is_message(mut data: &[u8]) -> bool {
 }
 
 /// Takes the next field from `data`, and returns its number and value.
-fn take_field<'a>(data: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+fn take_field<'a>(data: &mut &'a [u8]) -> Option<(u64, FieldValue<'a>)> {
     let tag = take_varint(data).filter(|tag| tag >> 3 > 0)?;
     let value = match tag & 7 {
-        0 => Value::Varint(take_varint(data)?),
-        1 => Value::Fixed(data.split_off(..8)?),
-        2 => Value::Bytes(take_delimited(data)?),
-        5 => Value::Fixed(data.split_off(..4)?),
+        0 => FieldValue::Varint(take_varint(data)?),
+        1 => FieldValue::Fixed(data.split_off(..8)?),
+        2 => FieldValue::Bytes(take_delimited(data)?),
+        5 => FieldValue::Fixed(data.split_off(..4)?),
         _ => return None,
     };
     Some((tag >> 3, value))

@@ -144,10 +144,10 @@ pub enum ErrorKind {
 /// ```
 #[derive(Clone)]
 #[doc(alias = "GlobalZookeeperError")]
-pub struct Error(Arc<Inner>);
+pub struct Error(Arc<ErrorData>);
 
 #[derive(Clone)]
-struct Inner {
+struct ErrorData {
     op: &'static str,
     path: Arc<str>,
     kind: ErrorKind,
@@ -160,7 +160,7 @@ impl Error {
     /// An error of operation `op` on `path`. Without a path, use the name of a file or an empty
     /// text.
     pub fn new(op: &'static str, path: impl Into<Arc<str>>, kind: ErrorKind) -> Self {
-        Error(Arc::new(Inner {
+        Error(Arc::new(ErrorData {
             op,
             path: path.into(),
             kind,
@@ -275,7 +275,7 @@ pub(crate) fn if_exists<T>(found: Result<T, Error>) -> Result<Option<T>, Error> 
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { op, path, kind, detail, index, .. } = &*self.0;
+        let ErrorData { op, path, kind, detail, index, .. } = &*self.0;
         write!(f, "{op}")?;
         if let Some(index) = index {
             write!(f, "[{index}]")?;

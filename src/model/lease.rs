@@ -52,13 +52,13 @@ pub enum Loss {
 pub struct Lease {
     path: ZkPath,
     session: Session,
-    state: Arc<State>,
+    state: Arc<LeaseState>,
     /// Keeps the renewals running while any clone exists.
     _handle: Arc<()>,
 }
 
 #[derive(Debug)]
-struct State {
+struct LeaseState {
     validity: Mutex<Validity>,
     loss: watch::Sender<Option<Loss>>,
 }
@@ -74,7 +74,7 @@ enum Validity {
     Unrenewed,
 }
 
-impl State {
+impl LeaseState {
     /// Sets the reason, unless the lease was lost before.
     fn lose(&self, why: Loss) {
         self.loss.send_if_modified(|loss| {
@@ -104,7 +104,7 @@ impl Lease {
 
     fn with_validity(path: ZkPath, session: Session, validity: Validity) -> (LeaseSender, Lease) {
         let state =
-            Arc::new(State { validity: Mutex::new(validity), loss: watch::Sender::new(None) });
+            Arc::new(LeaseState { validity: Mutex::new(validity), loss: watch::Sender::new(None) });
         let handle = Arc::new(());
         let sender = LeaseSender { state: state.clone(), handle: Arc::downgrade(&handle) };
         (sender, Lease { path, session, state, _handle: handle })
@@ -194,7 +194,7 @@ impl fmt::Debug for Lease {
 
 /// Renews a [`Lease`] or ends it. Dropping the sender reports the end of the session.
 pub struct LeaseSender {
-    state: Arc<State>,
+    state: Arc<LeaseState>,
     handle: Weak<()>,
 }
 

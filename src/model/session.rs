@@ -41,13 +41,13 @@ impl SessionState {
 ///
 /// Clones refer to the same session. They do not keep it alive.
 #[derive(Clone)]
-pub struct Session(Arc<Shared>);
+pub struct Session(Arc<SessionData>);
 
 /// Asks the servers for their version.
 type AskVersion = Arc<dyn Fn() -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 #[derive(Clone)]
-struct Shared {
+struct SessionData {
     id: i64,
     generation: u64,
     epoch: u64,
@@ -74,7 +74,7 @@ impl Session {
         since: Deadline,
     ) -> (SessionSender, Session) {
         let (sender, state) = watch::channel(SessionState::Connected);
-        let session = Session(Arc::new(Shared {
+        let session = Session(Arc::new(SessionData {
             id,
             generation,
             epoch: 0,
@@ -124,13 +124,17 @@ impl Session {
 
     /// The same session, with the name and the epoch of a replicated cell.
     pub(crate) fn in_epoch(&self, cell: &str, epoch: u64) -> Session {
-        Session(Arc::new(Shared { cell: cell.into(), epoch, ..Shared::clone(&self.0) }))
+        Session(Arc::new(SessionData { cell: cell.into(), epoch, ..SessionData::clone(&self.0) }))
     }
 
     /// The session for `cell`, one of several cells that share it. It counts as closed when `cell_ended`
     /// becomes `true`.
     pub(crate) fn for_cell(&self, cell: Arc<str>, cell_ended: watch::Receiver<bool>) -> Session {
-        Session(Arc::new(Shared { cell, cell_ended: Some(cell_ended), ..Shared::clone(&self.0) }))
+        Session(Arc::new(SessionData {
+            cell,
+            cell_ended: Some(cell_ended),
+            ..SessionData::clone(&self.0)
+        }))
     }
 
     /// Asks the servers for their version, for example `3.8.0`; several with commas if they differ.

@@ -14,10 +14,10 @@ const MAX_NAME: usize = 253;
 
 /// The entries of all cells by name. Names are relative to the zone and in lower case; the apex is empty.
 #[derive(Default)]
-pub(super) struct Index(HashMap<Box<str>, Vec<Source>>);
+pub(super) struct Index(HashMap<Box<str>, Vec<NameSource>>);
 
 /// What one node adds to one name. It has no entries if the name only lies between the node and its parent.
-pub(super) struct Source {
+pub(super) struct NameSource {
     pub(super) cell: usize,
     generation: u32,
     path: ZkPath,
@@ -30,7 +30,7 @@ pub(super) struct Source {
 
 impl Index {
     /// Returns the nodes that make up `name`.
-    pub(super) fn get(&self, name: &str) -> impl Iterator<Item = &Source> + Clone {
+    pub(super) fn get(&self, name: &str) -> impl Iterator<Item = &NameSource> + Clone {
         let sources = self.0.get(name).map_or(&[][..], Vec::as_slice);
         let deepest = sources.iter().map(|source| source.depth).max();
         sources.iter().filter(move |source| Some(source.depth) == deepest)
@@ -58,7 +58,7 @@ impl Index {
                 return;
             }
             let sources = self.0.entry(name.into()).or_default();
-            let is_rival = |other: &Source| other.depth > 0 && other.depth != depth;
+            let is_rival = |other: &NameSource| other.depth > 0 && other.depth != depth;
             if member.is_none() && depth > 0 && sources.iter().any(is_rival) {
                 tracing::warn!(
                     path = path.as_str(),
@@ -67,7 +67,7 @@ impl Index {
                 );
             }
             let (path, member, entries) = (path.clone(), member.map(Into::into), entries.into());
-            sources.push(Source { cell, generation, path, depth, member, entries });
+            sources.push(NameSource { cell, generation, path, depth, member, entries });
         };
         if path != root {
             warn_about_name(path, &labels, is_member);

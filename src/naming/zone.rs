@@ -47,17 +47,17 @@ pub struct Zone(Arc<ZoneTasks>);
 
 /// Owns the views and update tasks of a zone. Dropping it aborts the tasks.
 struct ZoneTasks {
-    shared: Arc<Shared>,
+    shared: Arc<ZoneData>,
     views: Vec<TreeView>,
     tasks: Vec<AbortHandle>,
 }
 
 /// The state shared by queries and update tasks.
-struct Shared {
+struct ZoneData {
     /// In lower case, without dots at its ends.
     domain: String,
     options: ZoneOptions,
-    names: RwLock<Names>,
+    names: RwLock<ZoneNames>,
 }
 
 /// Options of a [`Zone`].
@@ -165,8 +165,8 @@ pub enum RecordData {
 
 /// The index of all service names of the zone, merged over its cells.
 #[derive(Default)]
-struct Names {
-    cells: Vec<Cell>,
+struct ZoneNames {
+    cells: Vec<ZoneCell>,
     index: Index,
     /// When the last change came, in seconds since 1970.
     serial: u32,
@@ -174,7 +174,7 @@ struct Names {
 
 /// How current the entries from one cell are.
 #[derive(Default)]
-struct Cell {
+struct ZoneCell {
     /// When the cell's view last became live or stopped being live; `None` before the first full read.
     seen: Option<Deadline>,
     is_live: bool,
@@ -214,9 +214,11 @@ impl Zone {
             None => ZkPath::new(root).map(|root| vec![root]),
         }
         .map_err(|err| err.with_op("zone"))?;
-        let names =
-            Names { cells: roots.iter().map(|_| Cell::default()).collect(), ..Names::default() };
-        let shared = Arc::new(Shared { domain, options, names: RwLock::new(names) });
+        let names = ZoneNames {
+            cells: roots.iter().map(|_| ZoneCell::default()).collect(),
+            ..ZoneNames::default()
+        };
+        let shared = Arc::new(ZoneData { domain, options, names: RwLock::new(names) });
         let conn: Arc<dyn Conn> = Arc::new(conn);
         let (mut views, mut tasks) = (Vec::new(), Vec::new());
         for (cell, root) in roots.into_iter().enumerate() {
@@ -269,7 +271,7 @@ impl Drop for ZoneTasks {
     }
 }
 
-impl Shared {
+impl ZoneData {
     fn apply(&self, cell: usize, root: &ZkPath, change: Change) {
         let names = &mut *self.names.write();
         names.serial = u32::try_from(wall_clock().as_secs()).unwrap_or_default();
@@ -326,7 +328,7 @@ impl Shared {
         let (is_apex, key) = (labels.is_empty(), labels.join("."));
         let names = self.names.read();
         let max_stale = self.options.max_stale;
-        let is_usable = |cell: &Cell| match cell.seen {
+        let is_usable = |cell: &ZoneCell| match cell.seen {
             Some(seen) => cell.is_live || seen.elapsed() <= max_stale,
             None => false,
         };

@@ -21,14 +21,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::common::blocking_call::{Wait, WaitLimit};
-use super::common::json::Json;
-use super::common::node_names;
-use super::common::owner::Owner;
-use super::common::primary_ack::PrimaryAckConn;
-use super::common::retry::{may_be_applied, pause_or_reopen, retry_pause};
-use super::common::waiter::session as session_of;
-use super::common::watched_read::{self, Hint};
+use super::common::{
+    Hint, Json, Owner, PrimaryAckConn, Wait, WaitLimit, may_be_applied, node_names,
+    pause_or_reopen, retry_pause, wait_for_session, watched_read,
+};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Stat, Version, ZkPath};
 use crate::tree;
@@ -90,7 +86,7 @@ impl BarrierData {
 }
 
 /// A `set` in progress. If its outcome stays unknown, the next `set` gets its id.
-struct Attempt<'a> {
+struct SetAttempt<'a> {
     barrier: &'a Barrier,
     id: String,
     /// Whether the id is that of an earlier attempt.
@@ -152,14 +148,14 @@ impl Barrier {
     /// If the future is dropped, the barrier may be closed or not. Another `set` recognizes its node in the
     /// same way.
     pub async fn set(&self) -> Result<(), Error> {
-        const VERB: &str = "set";
-        let path = self.path(VERB)?;
+        const OP: &str = "set";
+        let path = self.path(OP)?;
         if self.mode.is_sequential() {
-            let err = Error::new(VERB, &path, ErrorKind::BadArguments);
+            let err = Error::new(OP, &path, ErrorKind::BadArguments);
             return Err(err.with_detail("a barrier cannot have a sequential mode"));
         }
-        let mut attempt = Attempt::of(self);
-        let closed = self.close(&path, &attempt).await.map_err(|err| err.with_op(VERB));
+        let mut attempt = SetAttempt::of(self);
+        let closed = self.close(&path, &attempt).await.map_err(|err| err.with_op(OP));
         attempt.settled = match closed.as_ref().map_err(Error::kind) {
             Ok(()) | Err(ErrorKind::NodeExists) => true,
             Err(kind) if may_be_applied(kind) => false,
@@ -169,7 +165,7 @@ impl Barrier {
         closed
     }
 
-    async fn close(&self, path: &ZkPath, attempt: &Attempt<'_>) -> Result<(), Error> {
+    async fn close(&self, path: &ZkPath, attempt: &SetAttempt<'_>) -> Result<(), Error> {
         let id = attempt.id.as_str();
         let options = CreateOptions::from(self.mode).with_acl(self.acl.clone()).with_id(id);
         let data = BarrierData::here(id).to_json();
@@ -216,8 +212,8 @@ impl Barrier {
     ///
     /// If the future is dropped, the barrier may be open or not.
     pub async fn unset(&self) -> Result<(), Error> {
-        const VERB: &str = "unset";
-        let path = self.path(VERB)?;
+        const OP: &str = "unset";
+        let path = self.path(OP)?;
         // The czxid of the node whose deletion has an unknown outcome.
         let mut in_doubt = None;
         loop {
@@ -226,15 +222,15 @@ impl Barrier {
                 ErrorKind::NotSent | ErrorKind::ConnectionLoss | ErrorKind::Timeout
                     if in_doubt.is_some() =>
                 {
-                    Error::new(VERB, &path, ErrorKind::OutcomeUnknown).with_cause(err)
+                    Error::new(OP, &path, ErrorKind::OutcomeUnknown).with_cause(err)
                 }
-                _ => err.with_op(VERB),
+                _ => err.with_op(OP),
             };
             // Earlier requests are applied before the read, and no server lags.
             let (synced, read) = (self.conn.sync(&path), self.conn.exists(&path));
             synced.await.map_err(describe)?;
             let closed = match (read.await.map_err(describe)?, in_doubt) {
-                (None, None) => return Err(Error::new(VERB, &path, ErrorKind::NoNode)),
+                (None, None) => return Err(Error::new(OP, &path, ErrorKind::NoNode)),
                 // The lost request opened it, or another client did.
                 (None, Some(_)) => return Ok(()),
                 (Some(stat), Some(before)) if stat.czxid != before => return Ok(()),
@@ -265,7 +261,7 @@ impl Barrier {
     /// Dropping the future removes its watch and changes nothing else.
     pub fn wait(&self) -> Wait<'_, ()> {
         Wait::new("wait", &self.path, async move |limit| {
-            match session_of(&self.conn, &limit).await {
+            match wait_for_session(&self.conn, &limit).await {
                 // The address may be wrong. Later outages do not end the wait.
                 Err(err) if retry_pause(err.kind()).is_some() => Err(err),
                 // The first read reports any other error.
@@ -297,7 +293,7 @@ impl Barrier {
                     "it was closed at the last answer; since then {}",
                     describe_error(&err)
                 )),
-                None => err.clone().with_op(limit.verb),
+                None => err.clone().with_op(limit.op),
             });
             pause_or_reopen(&self.conn, err).await?;
         }
@@ -316,21 +312,21 @@ impl Barrier {
         read.await
     }
 
-    fn path(&self, verb: &'static str) -> Result<ZkPath, Error> {
-        self.path.clone().map_err(|err| err.with_op(verb))
+    fn path(&self, op: &'static str) -> Result<ZkPath, Error> {
+        self.path.clone().map_err(|err| err.with_op(op))
     }
 }
 
-impl<'a> Attempt<'a> {
+impl<'a> SetAttempt<'a> {
     fn of(barrier: &'a Barrier) -> Self {
         let earlier_id = barrier.unresolved_id.lock().take();
         let is_retry = earlier_id.is_some();
         let id = earlier_id.unwrap_or_else(node_names::random_id);
-        Attempt { barrier, id, is_retry, settled: false }
+        SetAttempt { barrier, id, is_retry, settled: false }
     }
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for SetAttempt<'_> {
     fn drop(&mut self) {
         if !self.settled {
             self.barrier.unresolved_id.lock().get_or_insert_with(|| std::mem::take(&mut self.id));

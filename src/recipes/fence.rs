@@ -14,10 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::common::directory;
-use super::common::json::Json;
-use super::common::node_names::{LockMode, random_id};
-use super::common::token::Token;
+use super::common::{Json, LockMode, Token, directory, random_id};
 use crate::change::{Change, retry_change};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -89,7 +86,7 @@ struct Fence {
 
 /// The first line of the node.
 #[derive(Serialize, Deserialize)]
-struct Header {
+struct FenceHeader {
     fence: Fence,
 }
 
@@ -120,14 +117,14 @@ impl FencedRegister {
     ///
     /// A write that was sent is applied even if the future is dropped.
     pub async fn write(&self, token: &Token, data: impl AsRef<[u8]>) -> Result<Stat, Error> {
-        const VERB: &str = "write";
-        let path = self.path(VERB)?;
+        const OP: &str = "write";
+        let path = self.path(OP)?;
         let id = random_id();
         let (mut unknown_outcome, mut tried_version) = (None, None);
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let changed = self
                 .change(&path, &id, |old| {
-                    let (mut fence, _) = decode(VERB, &path, old)?;
+                    let (mut fence, _) = decode(OP, &path, old)?;
                     let seen = old.map(|node| (node.stat.czxid, node.stat.version));
                     match &unknown_outcome {
                         Some(_) if fence.write == id => return Ok(None),
@@ -150,12 +147,12 @@ impl FencedRegister {
                 Err(err)
                     if err.kind() == ErrorKind::OutcomeUnknown && unknown_outcome.is_none() =>
                 {
-                    unknown_outcome = Some(err.with_op(VERB));
+                    unknown_outcome = Some(err.with_op(OP));
                 }
-                Err(err) => return Err(err.with_op(VERB)),
+                Err(err) => return Err(err.with_op(OP)),
             }
         }
-        Err(unknown_outcome.unwrap_or_else(|| Error::new(VERB, &path, ErrorKind::Contended)))
+        Err(unknown_outcome.unwrap_or_else(|| Error::new(OP, &path, ErrorKind::Contended)))
     }
 
     /// The value; `None` before the first write. The result can be stale, like any read.
@@ -164,11 +161,11 @@ impl FencedRegister {
     ///
     /// `Input` if the node holds something else, and those of `get`.
     pub async fn read(&self) -> Result<Option<FencedValue>, Error> {
-        const VERB: &str = "read";
-        let path = self.path(VERB)?;
-        let found = if_exists(self.conn.get(&path).await).map_err(|err| err.with_op(VERB))?;
+        const OP: &str = "read";
+        let path = self.path(OP)?;
+        let found = if_exists(self.conn.get(&path).await).map_err(|err| err.with_op(OP))?;
         let Some(node) = found else { return Ok(None) };
-        let (fence, data) = decode(VERB, &path, Some(&node))?;
+        let (fence, data) = decode(OP, &path, Some(&node))?;
         let token = fence.newest.as_deref().map(str::parse).transpose()?;
         Ok(Some(FencedValue { data, token, stat: node.stat }))
     }
@@ -185,19 +182,18 @@ impl FencedRegister {
     ///
     /// `NoNode`, and those of [`change::retry_change`](crate::change::retry_change).
     pub async fn reset(&self) -> Result<(), Error> {
-        const VERB: &str = "reset";
-        let path = self.path(VERB)?;
+        const OP: &str = "reset";
+        let path = self.path(OP)?;
         let changed = retry_change(&self.conn, &path, Mode::Persistent, |old| {
-            let node = old.ok_or_else(|| Error::new(VERB, &path, ErrorKind::NoNode))?;
-            let data =
-                decode(VERB, &path, old).map_or_else(|_| node.data.clone(), |(_, data)| data);
+            let node = old.ok_or_else(|| Error::new(OP, &path, ErrorKind::NoNode))?;
+            let data = decode(OP, &path, old).map_or_else(|_| node.data.clone(), |(_, data)| data);
             Ok::<_, Error>(Some(encode(&Fence::default(), &data)))
         });
-        changed.await.map(drop).map_err(|err| err.with_op(VERB))
+        changed.await.map(drop).map_err(|err| err.with_op(OP))
     }
 
-    fn path(&self, verb: &'static str) -> Result<ZkPath, Error> {
-        self.path.clone().map_err(|err| err.with_op(verb))
+    fn path(&self, op: &'static str) -> Result<ZkPath, Error> {
+        self.path.clone().map_err(|err| err.with_op(op))
     }
 
     /// As [`retry_change`], and creates missing ancestors.
@@ -256,19 +252,19 @@ fn is_at_least(token: &Token, seen: &Token) -> bool {
 }
 
 /// Splits the data of `node` into the stored tokens and the value.
-fn decode(verb: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence, Bytes), Error> {
+fn decode(op: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence, Bytes), Error> {
     let Some(node) = node else { return Ok((Fence::default(), Bytes::new())) };
     let end = node.data.iter().position(|byte| *byte == b'\n');
-    let header = end.and_then(|end| Header::from_json(&node.data[..end]));
+    let header = end.and_then(|end| FenceHeader::from_json(&node.data[..end]));
     match (header, end) {
         (Some(header), Some(end)) => Ok((header.fence, node.data.slice(end + 1..))),
-        _ => Err(Error::new(verb, path, ErrorKind::Input)
+        _ => Err(Error::new(op, path, ErrorKind::Input)
             .with_detail("it is not a fenced register; reset it to keep its data as the value")),
     }
 }
 
 fn encode(fence: &Fence, data: &[u8]) -> Bytes {
-    let header = Header { fence: fence.clone() }.to_json();
+    let header = FenceHeader { fence: fence.clone() }.to_json();
     [&header, b"\n".as_slice(), data].concat().into()
 }
 

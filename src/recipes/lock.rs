@@ -11,13 +11,9 @@
 
 use std::time::Duration;
 
-use super::common::blocking_call::Wait;
-use super::common::contender_queue::WaitQueue;
-use super::common::contenders::{Contender, contenders};
-use super::common::guard::Guard;
-use super::common::name_choice::NameChoice;
-use super::common::node_names::{LockNames, Role};
-use super::common::primary_ack::PrimaryAckConn;
+use super::common::{
+    Contender, ContenderQueue, Guard, LockNames, NameChoice, PrimaryAckConn, Role, Wait, contenders,
+};
 use crate::conn::Conn;
 use crate::model::{Acl, Error, IntoPath};
 
@@ -47,7 +43,7 @@ use crate::model::{Acl, Error, IntoPath};
 #[doc(alias = "ZLocker")]
 #[doc(alias = "InterProcessMutex")]
 pub struct Lock {
-    queue: WaitQueue,
+    queue: ContenderQueue,
 }
 
 impl Lock {
@@ -55,7 +51,7 @@ impl Lock {
     #[doc(alias = "CreateMutex")]
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
-        Lock { queue: WaitQueue::new(conn, path, LockNames::Vitess, Role::Lock, "acquire") }
+        Lock { queue: ContenderQueue::new(conn, path, LockNames::Vitess, Role::Lock, "acquire") }
     }
 
     /// Uses the node names of another system, for paths that its clients share. [`LockNames`] says what
@@ -138,7 +134,7 @@ mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
     use crate::model::{ErrorKind, Loss, Mode, Multi, Request, Version};
-    use crate::recipes::common::guard::Released;
+    use crate::recipes::common::Released;
     use crate::spy::Spy;
 
     fn lock(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, Lock) {

@@ -105,23 +105,12 @@ mod wait_for;
 pub use barrier::Barrier;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use barrier::parse_barrier_owner;
-pub use common::blocking_call::Wait;
-pub use common::contenders::{Contender, contenders};
-pub use common::grant::{Grant, GuardState};
-pub use common::guard::{Guard, Released, with};
+pub use common::{
+    Contender, Grant, Guard, GuardState, LockMode, LockNames, Owner, Released, Token, Wait,
+    contenders, with,
+};
 #[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use common::json::Json;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use common::name_choice::mixed_names_warning;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use common::node_names::ContenderName;
-pub use common::node_names::{LockMode, LockNames};
-pub use common::owner::Owner;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use common::read_nodes::PartyInfo;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use common::record::GrantRecord;
-pub use common::token::Token;
+pub(crate) use common::{ContenderName, GrantRecord, Json, PartyInfo, mixed_names_warning};
 pub use cyclic_barrier::CyclicBarrier;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use cyclic_barrier::{CyclicSnapshot, read_cyclic_snapshot};

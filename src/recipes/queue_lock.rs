@@ -19,22 +19,17 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::common::blocking_call::{Wait, WaitLimit};
-use super::common::guard::Guard;
-use super::common::json::Json;
-use super::common::node_names::LockMode;
-use super::common::primary_ack::PrimaryAckConn;
-use super::common::record::GrantRecord;
-use super::common::retry::may_retry;
-use super::common::token::Token;
-use super::common::waiter::{Waiter, retry_after_expiry, session as session_of};
+use super::common::{
+    GrantRecord, Guard, Json, LockMode, PrimaryAckConn, Token, Wait, WaitLimit, Waiter, may_retry,
+    retry_after_expiry, wait_for_session,
+};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, MultiReply, Node, Stat, ZkPath};
 use crate::runtime::background::{BACKGROUND, sleep};
 
 /// The operation name in error messages.
-const VERB: &str = "queue_lock";
+const OP: &str = "queue_lock";
 /// How often an abandoned wait tries to find its node in order to delete it.
 const MAX_CLEANUP_ATTEMPTS: usize = 100;
 /// The pause between those attempts.
@@ -96,7 +91,7 @@ impl QueueLock {
     ///
     /// Dropping the future gives up the turn; the node is deleted in the background.
     pub fn wait(&self) -> Wait<'_, Guard> {
-        Wait::new(VERB, &self.path, async move |limit| {
+        Wait::new(OP, &self.path, async move |limit| {
             // It outlives the attempts, because the next attempt needs the node.
             let cleanup = LookupCleanup { lock: self, is_armed: AtomicBool::new(false) };
             retry_after_expiry(&limit, || self.acquire_once(&limit, &cleanup)).await
@@ -127,7 +122,7 @@ impl QueueLock {
     ///
     /// Dropping the future leaves the node. It may have its turn by then.
     pub fn turn(&self) -> Wait<'_, Token> {
-        Wait::new(VERB, &self.path, async move |limit| {
+        Wait::new(OP, &self.path, async move |limit| {
             let attempt = || async {
                 let (mut waiter, dir) = self.look_up(&limit).await?;
                 waiter.own_node.disown();
@@ -179,7 +174,7 @@ impl QueueLock {
                 .error(ErrorKind::BadArguments)
                 .with_detail("expected a node in a queue"));
         };
-        let session = session_of(&self.conn, limit).await?;
+        let session = wait_for_session(&self.conn, limit).await?;
         let conn = BoundConn::new(self.conn.clone(), &session);
         let Some(stat) = conn.exists(&limit.path).await? else {
             return Err(limit.error(ErrorKind::NoNode));
@@ -191,7 +186,7 @@ impl QueueLock {
 }
 
 /// The position of a contender in the queue.
-enum Position {
+enum LockPosition {
     /// First in the queue: the grant may replace the record in this node, the queue's.
     First(Node),
     /// Granted already.
@@ -208,7 +203,7 @@ impl Drop for LookupCleanup<'_> {
         let lock = self.lock.clone();
         let Ok(path) = lock.path.clone() else { return };
         let removal = async move {
-            let limit = WaitLimit::none(VERB, path);
+            let limit = WaitLimit::none(OP, path);
             for _ in 0..MAX_CLEANUP_ATTEMPTS {
                 match lock.look_up(&limit).await {
                     Ok((mut waiter, _)) if belongs_to_other_session(&waiter) => {
@@ -237,9 +232,9 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
     let token = |stat: &Stat| Token::of(&waiter.session, LockMode::Exclusive, stat.mzxid);
     loop {
         match read_position(waiter, dir).await {
-            Ok(Position::Granted(node)) => return Ok(token(&node.stat)),
-            Ok(Position::Missing) => return Err(waiter.why_missing().await),
-            Ok(Position::First(node)) => {
+            Ok(LockPosition::Granted(node)) => return Ok(token(&node.stat)),
+            Ok(LockPosition::Missing) => return Err(waiter.why_missing().await),
+            Ok(LockPosition::First(node)) => {
                 let grant_ops = GrantRecord::grant_ops(waiter, dir, node.stat.version);
                 match waiter.conn.multi(grant_ops).await.as_deref() {
                     Ok([.., MultiReply::Set(stat)]) => return Ok(token(stat)),
@@ -252,7 +247,7 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
                     _ => {}
                 }
             }
-            Ok(Position::Behind(next)) => {
+            Ok(LockPosition::Behind(next)) => {
                 let what = format!("{} is ahead", next.name());
                 if !waiter.limit.may_wait {
                     return Err(waiter.limit.set_wait_reason(what));
@@ -266,21 +261,21 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
 
 /// The position of this client's node. The record is read before the list, so its holder is listed unless the
 /// node is deleted.
-async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<Position, Error> {
+async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition, Error> {
     let (read, listed) = (waiter.conn.get(dir), waiter.conn.children(dir));
     let (node, names) = (read.await?, listed.await?.names);
     let own = waiter.path.name();
     if !names.iter().any(|name| name == own) {
-        return Ok(Position::Missing);
+        return Ok(LockPosition::Missing);
     }
     let record = GrantRecord::from_json(&node.data).filter(|record| !record.released);
     if record.as_ref().is_some_and(|record| record.belongs_to(waiter)) {
         // An earlier wait got the grant, or its reply was lost.
-        return Ok(Position::Granted(node));
+        return Ok(LockPosition::Granted(node));
     }
     // Connections list names in the order of their bytes.
     if let Some(before) = names.iter().take_while(|name| *name != own).last() {
-        return Ok(Position::Behind(dir.child(before)));
+        return Ok(LockPosition::Behind(dir.child(before)));
     }
     // Only the first waiter watches a holder whose name sorts after its own. Otherwise a release would wake
     // all waiters.
@@ -291,10 +286,10 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<Position, Error>
         let holder = dir.child(&record.holder);
         let stat = waiter.conn.exists(&holder).await?;
         if stat.is_some_and(|stat| stat.czxid == record.czxid) {
-            return Ok(Position::Behind(holder));
+            return Ok(LockPosition::Behind(holder));
         }
     }
-    Ok(Position::First(node))
+    Ok(LockPosition::First(node))
 }
 
 #[cfg(test)]
@@ -306,7 +301,7 @@ mod tests {
     use super::*;
     use crate::conn::{MemoryConn, MemoryQuorum};
     use crate::model::{Mode, Op, Version};
-    use crate::recipes::common::guard::Released;
+    use crate::recipes::common::Released;
     use crate::spy::Spy;
 
     async fn queue(quorum: &MemoryQuorum) -> Arc<MemoryConn> {

@@ -29,21 +29,11 @@
 
 use std::ops::Deref;
 
-use super::common::blocking_call::Wait;
-use super::common::blocking_call::WaitLimit;
-use super::common::contender_queue::WaitQueue;
-use super::common::contenders::{Contender, contenders};
-use super::common::grant::loss_error;
-use super::common::guard::Guard;
-use super::common::guard::{Guard, Released};
-use super::common::json::Json;
-use super::common::name_choice::NameChoice;
-use super::common::node_names::{self, ContenderName, LockMode, Role};
-use super::common::node_names::{LockNames, Role};
-use super::common::owner::Owner;
-use super::common::primary_ack::PrimaryAckConn;
-use super::common::token::Token;
-use super::common::waiter::{Waiter, with_long_timeout};
+use super::common::{
+    Contender, ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, NameChoice, Owner,
+    PrimaryAckConn, Released, Role, Token, Wait, WaitLimit, Waiter, contenders, loss_error,
+    node_names, with_long_timeout,
+};
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Version};
@@ -77,14 +67,14 @@ use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, M
 #[doc(alias = "ReentrantZkReadWriteLock")]
 #[doc(alias = "InterProcessReadWriteLock")]
 pub struct RwLock {
-    queue: WaitQueue,
+    queue: ContenderQueue,
 }
 
 impl RwLock {
     /// A lock at `path`. It sends no request; the first use reports a bad path.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
-        RwLock { queue: WaitQueue::new(conn, path, LockNames::Zksync, Role::Writer, "write") }
+        RwLock { queue: ContenderQueue::new(conn, path, LockNames::Zksync, Role::Writer, "write") }
     }
 
     /// Uses the node names of a system other than zksync, for paths that its clients share. Vitess has no
@@ -125,7 +115,7 @@ impl RwLock {
     /// Dropping the future leaves the queue; this client's node is deleted in the background.
     pub fn read(&self) -> Wait<'_, Guard> {
         Wait::new("read", &self.queue.dir, async move |limit| {
-            WaitQueue { role: Role::Reader, ..self.queue.clone() }.acquire(&limit).await
+            ContenderQueue { role: Role::Reader, ..self.queue.clone() }.acquire(&limit).await
         })
     }
 
@@ -239,14 +229,14 @@ impl WriteGuard {
     ///
     /// Dropping the future releases in the background.
     pub async fn downgrade(self) -> Result<Guard, Error> {
-        const VERB: &str = "downgrade";
+        const OP: &str = "downgrade";
         let WriteGuard { guard, acl } = self;
         let (writer, mut own_node) = guard.into_parts();
         let (path, session, token) = (writer.path(), writer.session(), writer.token());
         if let Some(loss) = writer.loss() {
-            return Err(loss_error(VERB, path, loss));
+            return Err(loss_error(OP, path, loss));
         }
-        let unexpected = || Error::new(VERB, path, ErrorKind::Unexpected);
+        let unexpected = || Error::new(OP, path, ErrorKind::Unexpected);
         let dir = path.parent().ok_or_else(unexpected)?;
         let parsed = ContenderName::parse(path.name()).ok_or_else(unexpected)?;
         let id = node_names::random_id_for(parsed.names);
@@ -256,21 +246,21 @@ impl WriteGuard {
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl).with_id(id.as_str());
         let exchange =
             Multi::new().delete(path, Version::Any).create(&reader, owner.to_json(), options);
-        let limit = WaitLimit::none(VERB, reader);
+        let limit = WaitLimit::none(OP, reader);
         let created =
             OwnedNode::create_last(&with_long_timeout(&writer.conn, session), session, exchange);
         let created = Waiter::new(&writer.conn, session, &limit, created).await;
         let mut waiter = created.map_err(|err| match (err.kind(), err.index()) {
-            _ if session.state().is_over() => loss_error(VERB, path, Loss::SessionEnded),
+            _ if session.state().is_over() => loss_error(OP, path, Loss::SessionEnded),
             // After a lost reply, the outcome stays unknown only if both nodes are gone.
             (ErrorKind::NoNode, Some(0)) | (ErrorKind::OutcomeUnknown, _) => {
-                loss_error(VERB, path, Loss::Deleted)
+                loss_error(OP, path, Loss::Deleted)
             }
-            _ => err.with_op(VERB),
+            _ => err.with_op(OP),
         })?;
         // The same transaction deleted the writer's node.
         own_node.disown();
-        let lease = waiter.lease().await.map_err(|err| err.with_op(VERB))?;
+        let lease = waiter.lease().await.map_err(|err| err.with_op(OP))?;
         let token = Token::new(token.cell(), token.epoch(), LockMode::Shared, token.zxid());
         Ok(waiter.into_guard(lease, token))
     }

@@ -1,8 +1,6 @@
 //! `wait_for`: watches one node until it meets the caller's condition.
 
-use super::common::blocking_call::{Wait, WaitLimit};
-use super::common::retry::pause_or_reopen;
-use super::common::watched_read;
+use super::common::{Wait, WaitLimit, pause_or_reopen, watched_read};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Node};
 
@@ -44,7 +42,7 @@ pub fn wait_for<'a>(
                 Ok(None) => continue,
                 Err(err) => err,
             };
-            limit.set_timeout_error(err.clone().with_op(limit.verb));
+            limit.set_timeout_error(err.clone().with_op(limit.op));
             pause_or_reopen(&conn, err).await?;
         }
     })

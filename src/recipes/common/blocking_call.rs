@@ -79,16 +79,16 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         }
     }
 
-    /// Creates a wait that runs `work` and drops it at the limit. Errors name `verb` and `path`.
+    /// Creates a wait that runs `work` and drops it at the limit. Errors name `op` and `path`.
     pub(crate) fn new<F>(
-        verb: &'static str,
+        op: &'static str,
         path: &Result<ZkPath, Error>,
         work: impl FnOnce(WaitLimit) -> F + Send + 'a,
     ) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'a,
     {
-        Wait::with_end(verb, path, async move |limit, end| {
+        Wait::with_end(op, path, async move |limit, end| {
             tokio::select! {
                 biased;
                 done = work(limit) => done,
@@ -100,20 +100,20 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     /// As [`new`](Self::new), for a recipe that must clean up at the limit. `work` gets a second argument: a
     /// future that resolves to the `Timeout` or `Cancelled` error.
     pub(crate) fn with_end<F>(
-        verb: &'static str,
+        op: &'static str,
         path: &Result<ZkPath, Error>,
         work: impl FnOnce(WaitLimit, BoxFuture<'a, Error>) -> F + Send + 'a,
     ) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'a,
     {
-        let limit = path.clone().map(|path| WaitLimit::none(verb, path));
+        let limit = path.clone().map(|path| WaitLimit::none(op, path));
         Wait {
-            limit: limit.map_err(|err| err.with_op(verb)),
+            limit: limit.map_err(|err| err.with_op(op)),
             stop: None,
             start: Some(Box::new(move |limit, end| {
                 let work = work(limit, end);
-                Box::pin(async move { work.await.map_err(|err| err.with_op(verb)) })
+                Box::pin(async move { work.await.map_err(|err| err.with_op(op)) })
             })),
             running: Box::pin(std::future::pending()),
         }
@@ -142,7 +142,7 @@ impl<T> fmt::Debug for Wait<'_, T> {
 /// The recipe's side of a `Wait`: the deadline, and the error to report when the deadline passes.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitLimit {
-    pub(crate) verb: &'static str,
+    pub(crate) op: &'static str,
     pub(crate) path: ZkPath,
     /// Whether the recipe may wait for other clients.
     pub(crate) may_wait: bool,
@@ -153,14 +153,14 @@ pub(crate) struct WaitLimit {
 
 impl WaitLimit {
     /// Returns a limit without a deadline.
-    pub(crate) fn none(verb: &'static str, path: ZkPath) -> Self {
+    pub(crate) fn none(op: &'static str, path: ZkPath) -> Self {
         let error = Arc::new(watch::Sender::new(None));
-        WaitLimit { verb, path, may_wait: true, deadline: None, error }
+        WaitLimit { op, path, may_wait: true, deadline: None, error }
     }
 
     /// Returns an error with the operation name and the path of the wait.
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
-        Error::new(self.verb, &self.path, kind)
+        Error::new(self.op, &self.path, kind)
     }
 
     /// Records what the recipe waits for. Returns the `Timeout` error that says so.

@@ -1,4 +1,4 @@
-//! `WaitQueue`: the queue of sequential nodes on which `Lock`, `RwLock` and `Election` are built.
+//! `ContenderQueue`: the queue of sequential nodes on which `Lock`, `RwLock` and `Election` are built.
 //!
 //! Each contender has a numbered node, and the lowest number is first.
 //!
@@ -28,7 +28,7 @@ use super::node_names::{self, ContenderName, LockNames, QueuePosition, Role, que
 use super::owner::Owner;
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
-use super::waiter::{Waiter, Woken, retry_after_expiry, session as session_of};
+use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
@@ -44,7 +44,7 @@ const MAX_CREATE_ATTEMPTS: u32 = 10;
 
 /// The directory of a lock, and the settings with which this client queues in it.
 #[derive(Clone, Debug)]
-pub(crate) struct WaitQueue {
+pub(crate) struct ContenderQueue {
     pub(crate) conn: PrimaryAckConn,
     pub(crate) dir: Result<ZkPath, Error>,
     pub(crate) names: NameChoice,
@@ -58,21 +58,21 @@ pub(crate) struct WaitQueue {
     /// How long to wait after a holder that did not release.
     pub(crate) delay: Option<Duration>,
     /// The operation name in error messages.
-    pub(crate) verb: &'static str,
+    pub(crate) op: &'static str,
     /// The session of the previous attempt, cached to save a request.
     pub(crate) session: Arc<Mutex<Option<Session>>>,
 }
 
-impl WaitQueue {
+impl ContenderQueue {
     /// The queue in `dir`, with an open access list.
     pub(crate) fn new(
         conn: PrimaryAckConn,
         dir: Result<ZkPath, Error>,
         names: LockNames,
         role: Role,
-        verb: &'static str,
+        op: &'static str,
     ) -> Self {
-        WaitQueue {
+        ContenderQueue {
             conn,
             dir,
             names: NameChoice::by_default(names),
@@ -81,14 +81,14 @@ impl WaitQueue {
             acl: Vec::new(),
             info: None,
             delay: None,
-            verb,
+            op,
             session: Arc::default(),
         }
     }
 
     /// Waits until this client's node is first, and returns its guard.
     pub(crate) fn wait(&self) -> Wait<'_, Guard> {
-        Wait::new(self.verb, &self.dir, async move |limit| self.acquire(&limit).await)
+        Wait::new(self.op, &self.dir, async move |limit| self.acquire(&limit).await)
     }
 
     /// As [`wait`](Self::wait), with the limit of another wait.
@@ -254,7 +254,7 @@ impl WaitQueue {
                 Err(err) => return Err(err),
             }
         }
-        Err(Error::new(self.verb, dir, ErrorKind::Contended)
+        Err(Error::new(self.op, dir, ErrorKind::Contended)
             .with_detail("other clients keep deleting the directory"))
     }
 
@@ -265,7 +265,7 @@ impl WaitQueue {
         if let Some(session) = cached.filter(|session| use_cached && !session.state().is_over()) {
             return Ok(session);
         }
-        let session = session_of(&self.conn, limit).await?;
+        let session = wait_for_session(&self.conn, limit).await?;
         *self.session.lock() = Some(session.clone());
         Ok(session)
     }

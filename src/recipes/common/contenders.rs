@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::node_names::{ContenderName, LockMode, LockNames, distance};
 use super::owner::Owner;
-use super::read_nodes::{Found, read_nodes};
+use super::read_nodes::{NodeRead, read_nodes};
 use super::token::Token;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, IntoPath, Stat, ZkPath, if_exists};
@@ -53,9 +53,9 @@ pub struct Contender {
 /// As `children`, except `NoNode`: then there are none. A contender whose data may not be read has no owner.
 /// If its stat is unreadable too, the contender is left out, and later contenders do not count as holders.
 pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>, Error> {
-    const VERB: &str = "contenders";
-    let dir = path.into_path().map_err(|err| err.with_op(VERB))?;
-    let listed = if_exists(conn.children(&dir).await).map_err(|err| err.with_op(VERB))?;
+    const OP: &str = "contenders";
+    let dir = path.into_path().map_err(|err| err.with_op(OP))?;
+    let listed = if_exists(conn.children(&dir).await).map_err(|err| err.with_op(OP))?;
     let names = listed.map(|children| children.names).unwrap_or_default();
     let mut queue: Vec<(&String, ContenderName<'_>)> =
         names.iter().filter_map(|name| Some((name, ContenderName::parse(name)?))).collect();
@@ -63,13 +63,13 @@ pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Cont
         return Ok(Vec::new());
     };
     queue.sort_by_key(|(_, name)| distance(reference, name.sequence));
-    let session = conn.session(&dir).await.map_err(|err| err.with_op(VERB))?;
+    let session = conn.session(&dir).await.map_err(|err| err.with_op(OP))?;
     let paths: Vec<ZkPath> = queue.iter().map(|(name, _)| dir.child(name)).collect();
-    let found = read_nodes(conn, &paths).await.map_err(|err| err.with_op(VERB))?;
+    let found = read_nodes(conn, &paths).await.map_err(|err| err.with_op(OP))?;
     let mut contenders = Vec::with_capacity(queue.len());
     let (mut any_ahead, mut writer_ahead) = (false, false);
     for (((_, parsed), path), found) in queue.iter().zip(paths).zip(found) {
-        if found == Found::Gone {
+        if found == NodeRead::Gone {
             continue;
         }
         let holds = match parsed.mode {

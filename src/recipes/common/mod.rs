@@ -1,20 +1,49 @@
 //! The parts that recipes are built from: contender queues, guards, fencing tokens and retries.
 
-pub(crate) mod blocking_call;
-pub(crate) mod contender_queue;
-pub(crate) mod contenders;
-pub(crate) mod delay;
-pub(crate) mod directory;
-pub(crate) mod grant;
-pub(crate) mod guard;
-pub(crate) mod json;
-pub(crate) mod name_choice;
-pub(crate) mod node_names;
-pub(crate) mod owner;
-pub(crate) mod primary_ack;
-pub(crate) mod read_nodes;
-pub(crate) mod record;
-pub(crate) mod retry;
-pub(crate) mod token;
-pub(crate) mod waiter;
-pub(crate) mod watched_read;
+mod blocking_call;
+mod contender_queue;
+mod contenders;
+mod delay;
+pub(super) mod directory;
+mod grant;
+mod guard;
+mod json;
+mod name_choice;
+pub(super) mod node_names;
+mod owner;
+mod primary_ack;
+mod read_nodes;
+mod record;
+mod retry;
+mod token;
+mod waiter;
+pub(super) mod watched_read;
+
+pub use blocking_call::Wait;
+pub(crate) use blocking_call::WaitLimit;
+pub(crate) use contender_queue::ContenderQueue;
+pub use contenders::{Contender, contenders};
+pub(crate) use grant::loss_error;
+pub use grant::{Grant, GuardState};
+pub use guard::{Guard, Released, with};
+pub(crate) use json::Json;
+pub(crate) use name_choice::NameChoice;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use name_choice::mixed_names_warning;
+pub(crate) use node_names::{ContenderName, Role, random_id};
+pub use node_names::{LockMode, LockNames};
+pub use owner::Owner;
+pub(crate) use primary_ack::PrimaryAckConn;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use read_nodes::PartyInfo;
+pub(crate) use read_nodes::read_nodes;
+pub(crate) use record::GrantRecord;
+pub(crate) use retry::{
+    acquire_with_retries, is_session_over, may_be_applied, may_retry, pause_after, pause_or_reopen,
+    retry_pause,
+};
+pub use token::Token;
+pub(crate) use waiter::{
+    Waiter, recheck_interval, retry_after_expiry, wait_for_session, with_long_timeout,
+};
+pub(crate) use watched_read::Hint;

@@ -113,11 +113,11 @@ pub(crate) enum Verdict {
 pub(crate) struct NameChoice {
     configured: LockNames,
     may_adopt: bool,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<NameChoiceState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct NameChoiceState {
     /// Kept for later acquires, which may find the queue empty.
     adopted: Option<Style>,
     /// The warnings so far. Each is logged once.

@@ -23,7 +23,7 @@ pub(crate) struct PartyInfo {
 
 /// The result of reading one listed node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum NodeRead {
     /// Its data and stat. The data is empty if the server shows only the stat.
     Node(Bytes, Stat),
     /// The node exists, but neither its data nor its stat may be read.
@@ -32,12 +32,12 @@ pub(crate) enum Found {
     Gone,
 }
 
-impl Found {
+impl NodeRead {
     /// The data and the stat.
     pub(crate) fn into_parts(self) -> Option<(Bytes, Stat)> {
         match self {
-            Found::Node(data, stat) => Some((data, stat)),
-            Found::Hidden | Found::Gone => None,
+            NodeRead::Node(data, stat) => Some((data, stat)),
+            NodeRead::Hidden | NodeRead::Gone => None,
         }
     }
 }
@@ -47,28 +47,28 @@ impl Found {
 /// # Errors
 ///
 /// As `read_many`, and those of each read except `NoNode` and `NoAuth`.
-pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<Found>, Error> {
+pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<NodeRead>, Error> {
     let read = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
     let mut nodes = Vec::with_capacity(paths.len());
     for read in read {
         nodes.push(match read {
-            Ok(ReadReply::Node(node)) => Found::Node(node.data, node.stat),
-            Err(err) if err.kind() == ErrorKind::NoAuth => Found::Hidden,
+            Ok(ReadReply::Node(node)) => NodeRead::Node(node.data, node.stat),
+            Err(err) if err.kind() == ErrorKind::NoAuth => NodeRead::Hidden,
             Err(err) if err.kind() != ErrorKind::NoNode => return Err(err),
-            _ => Found::Gone,
+            _ => NodeRead::Gone,
         });
     }
-    let hidden = || paths.iter().zip(&nodes).filter(|(_, node)| **node == Found::Hidden);
+    let hidden = || paths.iter().zip(&nodes).filter(|(_, node)| **node == NodeRead::Hidden);
     if hidden().next().is_none() {
         return Ok(nodes);
     }
     // Older servers return the stat without the `READ` permission.
     let stats = conn.read_many(hidden().map(|(path, _)| Read::Exists(path.clone()))).await?;
-    let hidden = nodes.iter_mut().filter(|node| **node == Found::Hidden);
+    let hidden = nodes.iter_mut().filter(|node| **node == NodeRead::Hidden);
     for (node, reply) in hidden.zip(stats) {
         match reply {
-            Ok(ReadReply::Exists(Some(stat))) => *node = Found::Node(Bytes::new(), stat),
-            Ok(_) => *node = Found::Gone,
+            Ok(ReadReply::Exists(Some(stat))) => *node = NodeRead::Node(Bytes::new(), stat),
+            Ok(_) => *node = NodeRead::Gone,
             Err(err) if err.kind() == ErrorKind::NoAuth => {}
             Err(err) => return Err(err),
         }

@@ -46,7 +46,7 @@ where
     loop {
         let err = match attempt().await {
             Ok(done) => return Ok(done),
-            Err(err) => err.with_op(limit.verb),
+            Err(err) => err.with_op(limit.op),
         };
         match (err.kind(), &ended) {
             _ if !limit.may_wait => return Err(err),
@@ -57,7 +57,7 @@ where
                 return Err(err);
             }
             (ErrorKind::SessionExpired, _) => {
-                warn!(target: "zkcells::recipes", verb = limit.verb, path = err.path(),
+                warn!(target: "zkcells::recipes", verb = limit.op, path = err.path(),
                     "the session ended while waiting; waiting again, at the end of the queue");
                 ended = Some((Deadline::now(), err));
             }
@@ -199,7 +199,7 @@ impl Waiter {
         tokio::select! {
             biased;
             loss = or_pending(self.lease.as_ref().map(Lease::lost)) => {
-                loss_error(self.limit.verb, &self.path, loss)
+                loss_error(self.limit.op, &self.path, loss)
             }
             _ = self.session.lost() => self.error(ErrorKind::SessionExpired),
         }
@@ -265,7 +265,7 @@ impl Waiter {
 
     /// Returns an error with the path of this client's node.
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
-        Error::new(self.limit.verb, &self.path, kind)
+        Error::new(self.limit.op, &self.path, kind)
     }
 }
 
@@ -278,7 +278,10 @@ pub(crate) fn with_long_timeout(
 }
 
 /// Returns the session that serves `limit.path`, by the deadline of `limit`.
-pub(crate) async fn session(conn: &PrimaryAckConn, limit: &WaitLimit) -> Result<Session, Error> {
+pub(crate) async fn wait_for_session(
+    conn: &PrimaryAckConn,
+    limit: &WaitLimit,
+) -> Result<Session, Error> {
     let mut request = Request::new(Op::Session, limit.path.clone());
     request.deadline = limit.deadline.map_or(request.deadline, |by| by.min(request.deadline));
     match conn.call(request).await? {

@@ -49,20 +49,16 @@ use std::time::Duration;
 use self::party::Party;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use self::snapshot::{CyclicSnapshot, read_cyclic_snapshot};
-use self::state::{Arrival, State};
-use super::common::blocking_call::Wait;
-use super::common::directory;
-use super::common::json::Json;
-use super::common::owner::Owner;
-use super::common::primary_ack::PrimaryAckConn;
+use self::state::{Arrival, BarrierData};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Version, ZkPath, if_exists,
 };
+use crate::recipes::common::{Json, Owner, PrimaryAckConn, Wait, directory};
 use crate::runtime::backoff;
 
 /// The operation name in error messages.
-const VERB: &str = "wait";
+const OP: &str = "wait";
 
 /// A barrier at a path at which parties wait until all have arrived, again and again.
 ///
@@ -150,7 +146,7 @@ impl CyclicBarrier {
     /// Java.
     #[doc(alias = "await")]
     pub fn wait(&self) -> Wait<'_, usize> {
-        Wait::with_end(VERB, &self.path, async move |limit, end| {
+        Wait::with_end(OP, &self.path, async move |limit, end| {
             let mut party = None;
             let waited = async { party.insert(Party::new(self, limit).await?).run().await };
             let err = tokio::select! {
@@ -176,8 +172,8 @@ impl CyclicBarrier {
     ///
     /// If the future is dropped, the barrier may be reset or not.
     pub async fn reset(&self) -> Result<(), Error> {
-        const VERB: &str = "reset";
-        let path = self.path.clone().map_err(|err| err.with_op(VERB))?;
+        const OP: &str = "reset";
+        let path = self.path.clone().map_err(|err| err.with_op(OP))?;
         let why = format!("{} reset it", Owner::here(""));
         let mut first = None;
         let reset = self.end_generation(&path, |node, state| {
@@ -185,7 +181,7 @@ impl CyclicBarrier {
             // If the generation to reset is over, the current parties came later.
             (*first.get_or_insert(now) == now).then(|| state.reset(&why).with_settings_of(self))
         });
-        reset.await.map(drop).map_err(|err| err.with_op(VERB))
+        reset.await.map(drop).map_err(|err| err.with_op(OP))
     }
 
     /// Whether the barrier is broken. The death of a party shows only after another party has detected it.
@@ -214,25 +210,25 @@ impl CyclicBarrier {
         Ok(state.filter(|state| state.broken.is_none()).map_or(0, |state| state.arrived.len()))
     }
 
-    async fn read_state(&self, verb: &'static str) -> Result<Option<State>, Error> {
+    async fn read_state(&self, op: &'static str) -> Result<Option<BarrierData>, Error> {
         let found = async { self.read(&self.path.clone()?).await };
-        let found = found.await.map_err(|err: Error| err.with_op(verb))?;
+        let found = found.await.map_err(|err: Error| err.with_op(op))?;
         Ok(found.map(|(_, state)| state))
     }
 
     /// The node and its state; `None` if there is no node.
-    async fn read(&self, path: &ZkPath) -> Result<Option<(Node, State)>, Error> {
+    async fn read(&self, path: &ZkPath) -> Result<Option<(Node, BarrierData)>, Error> {
         let Some(node) = if_exists(self.conn.get(path).await)? else { return Ok(None) };
         let state = self.parse_state(path, &node)?;
         Ok(Some((node, state)))
     }
 
-    fn parse_state(&self, path: &ZkPath, node: &Node) -> Result<State, Error> {
+    fn parse_state(&self, path: &ZkPath, node: &Node) -> Result<BarrierData, Error> {
         if node.data.is_empty() {
-            return Ok(State::new(self));
+            return Ok(BarrierData::new(self));
         }
-        State::parse(&node.data).ok_or_else(|| {
-            Error::new(VERB, path, ErrorKind::Unexpected)
+        BarrierData::parse(&node.data).ok_or_else(|| {
+            Error::new(OP, path, ErrorKind::Unexpected)
                 .with_detail("the node holds something other than a cyclic barrier")
         })
     }
@@ -242,8 +238,8 @@ impl CyclicBarrier {
     async fn end_generation(
         &self,
         path: &ZkPath,
-        mut next: impl FnMut(&Node, &State) -> Option<State>,
-    ) -> Result<Option<(Node, State)>, Error> {
+        mut next: impl FnMut(&Node, &BarrierData) -> Option<BarrierData>,
+    ) -> Result<Option<(Node, BarrierData)>, Error> {
         for conflicts in 0..100 {
             backoff::after_conflicts(conflicts, Duration::MAX).await;
             // After this, an arrival that was sent is applied, or never will be.
@@ -254,7 +250,7 @@ impl CyclicBarrier {
                 return Ok(Some((node, next)));
             }
         }
-        Err(Error::new(VERB, path, ErrorKind::Contended))
+        Err(Error::new(OP, path, ErrorKind::Contended))
     }
 
     /// Replaces `state` by `next`, and deletes the nodes of its parties. Returns `false` if the state has
@@ -263,8 +259,8 @@ impl CyclicBarrier {
         &self,
         path: &ZkPath,
         node: &Node,
-        state: &State,
-        next: &State,
+        state: &BarrierData,
+        next: &BarrierData,
     ) -> Result<bool, Error> {
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
         let parties = existing_party_nodes(&self.conn, path, state).await?;
@@ -280,7 +276,7 @@ impl CyclicBarrier {
 
     /// Creates the barrier's node with its first state.
     async fn create_node(&self, path: &ZkPath) -> Result<(), Error> {
-        let state = State::new(self).to_json();
+        let state = BarrierData::new(self).to_json();
         directory::make(&self.conn, path, state, &self.acl, Mode::Persistent).await
     }
 }
@@ -289,7 +285,7 @@ impl CyclicBarrier {
 async fn existing_party_nodes(
     conn: &dyn Conn,
     path: &ZkPath,
-    state: &State,
+    state: &BarrierData,
 ) -> Result<Vec<ZkPath>, Error> {
     let listed = if_exists(conn.children(path).await)?;
     let names = listed.map(|children| children.names).unwrap_or_default();

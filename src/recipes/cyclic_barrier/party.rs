@@ -7,20 +7,17 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::state::{Arrival, Outcome, State};
+use super::state::{Arrival, BarrierData, RoundOutcome};
 use super::{CyclicBarrier, existing_party_nodes};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Session, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::blocking_call::WaitLimit;
-use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names;
-use crate::recipes::common::owner::Owner;
-use crate::recipes::common::primary_ack::PrimaryAckConn;
-use crate::recipes::common::retry::{pause_after, pause_or_reopen};
-use crate::recipes::common::watched_read::{self, Hint};
+use crate::recipes::common::{
+    Hint, Json, Owner, PrimaryAckConn, WaitLimit, node_names, pause_after, pause_or_reopen,
+    watched_read,
+};
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
 
@@ -51,7 +48,7 @@ struct Arrived {
 }
 
 /// Identifies the barrier. If its node or its state is created again, it is another one.
-fn barrier_id(node: &Node, state: &State) -> (i64, u64) {
+fn barrier_id(node: &Node, state: &BarrierData) -> (i64, u64) {
     (node.stat.czxid, state.id)
 }
 
@@ -137,7 +134,7 @@ impl Party {
     /// # Errors
     ///
     /// The generation is broken, or the arrival is no longer recorded.
-    fn index_if_opened(&self, node: &Node, state: &State) -> Result<Option<usize>, Error> {
+    fn index_if_opened(&self, node: &Node, state: &BarrierData) -> Result<Option<usize>, Error> {
         let Some(Arrived { barrier_id: arrived_id, generation, position, is_confirmed }) =
             self.arrived
         else {
@@ -148,26 +145,30 @@ impl Party {
         let is_listed = state.lists_parties_of(generation);
         let kind = match state.outcome(generation) {
             _ if is_confirmed && is_lost => ErrorKind::Revoked,
-            Outcome::Broken(why) => return Err(self.broken_error(&why)),
-            Outcome::Opened
+            RoundOutcome::Broken(why) => return Err(self.broken_error(&why)),
+            RoundOutcome::Opened
                 if state.position_in_opened(&self.own.id).is_some()
                     || !is_listed && is_confirmed =>
             {
                 return Ok(Some((self.barrier.parties - 1).saturating_sub(position)));
             }
-            Outcome::Waiting if state.position(&self.own.id).is_some() => return Ok(None),
-            Outcome::Waiting | Outcome::Opened if is_confirmed => ErrorKind::Revoked,
+            RoundOutcome::Waiting if state.position(&self.own.id).is_some() => return Ok(None),
+            RoundOutcome::Waiting | RoundOutcome::Opened if is_confirmed => ErrorKind::Revoked,
             // The arrival in doubt was not written.
-            Outcome::Waiting => return Ok(None),
-            Outcome::Opened if is_listed => return Ok(None),
-            Outcome::Opened | Outcome::Forgotten => ErrorKind::OutcomeUnknown,
+            RoundOutcome::Waiting => return Ok(None),
+            RoundOutcome::Opened if is_listed => return Ok(None),
+            RoundOutcome::Opened | RoundOutcome::Forgotten => ErrorKind::OutcomeUnknown,
         };
         Err(self.limit.error(kind))
     }
 
     /// Writes this party's arrival. Returns the state afterwards, or `None` if the caller must read the state
     /// again.
-    async fn arrive(&mut self, node: Node, state: &State) -> Result<Option<(Node, State)>, Error> {
+    async fn arrive(
+        &mut self,
+        node: Node,
+        state: &BarrierData,
+    ) -> Result<Option<(Node, BarrierData)>, Error> {
         if let Some(why) = &state.broken {
             return Err(self.broken_error(why));
         }
@@ -213,7 +214,12 @@ impl Party {
 
     /// The transaction of an arrival. In a strict barrier, the last arrival fails if any party's node is
     /// missing. Each other arrival checks only the node of the previous party.
-    async fn arrival_ops(&self, node: &Node, state: &State, next: &State) -> Result<Multi, Error> {
+    async fn arrival_ops(
+        &self,
+        node: &Node,
+        state: &BarrierData,
+        next: &BarrierData,
+    ) -> Result<Multi, Error> {
         let (path, tolerant) = (&self.limit.path, self.barrier.tolerant);
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
         if next.generation > state.generation {
@@ -245,7 +251,7 @@ impl Party {
     async fn break_if_gone(
         &self,
         node: &Node,
-        state: &State,
+        state: &BarrierData,
         suspect: Option<&Arrival>,
     ) -> Result<bool, Error> {
         let Some(suspect) = suspect else { return Ok(false) };
@@ -264,7 +270,7 @@ impl Party {
     ///
     /// Each party watches the node of the one before it. The first watches the state and, in a strict
     /// barrier, the node of the newest party.
-    async fn watch(&self, state: &State, position: usize) -> Result<Option<Arrival>, Error> {
+    async fn watch(&self, state: &BarrierData, position: usize) -> Result<Option<Arrival>, Error> {
         let CyclicBarrier { conn, parties, tolerant, .. } = &self.barrier;
         self.limit.set_wait_reason(format!("of {parties} parties, {position} had come before it"));
         if let Some(before) =
@@ -279,7 +285,7 @@ impl Party {
         let found = if_exists(watched_read::get(conn, self.limit.path.clone()).await)?;
         let Some((node, changed)) = found else { return Ok(None) };
         let now = self.barrier.parse_state(&self.limit.path, &node)?;
-        if now.outcome(state.generation) != Outcome::Waiting {
+        if now.outcome(state.generation) != RoundOutcome::Waiting {
             return Ok(None);
         }
         match now.arrived.last().filter(|newest| !tolerant && newest.id != self.own.id) {
@@ -313,7 +319,7 @@ impl Party {
     }
 
     /// Breaks the generation if this party waits in it. Returns the state afterwards, and its node.
-    async fn break_generation(&self, why: &str) -> Result<(Node, State), Error> {
+    async fn break_generation(&self, why: &str) -> Result<(Node, BarrierData), Error> {
         let broken = self.barrier.end_generation(&self.limit.path, |_, state| {
             let waits = state.position(&self.own.id).is_some() && state.broken.is_none();
             waits.then(|| state.to_broken(why))
@@ -381,7 +387,7 @@ impl Party {
         self.limit.error(ErrorKind::Broken).with_detail(why)
     }
 
-    fn disagreement_error(&self, state: &State) -> Error {
+    fn disagreement_error(&self, state: &BarrierData) -> Error {
         let describe = |parties: usize, tolerant: bool| {
             let failures = if tolerant { "tolerated" } else { "not tolerated" };
             format!("{parties} parties with failures {failures}")

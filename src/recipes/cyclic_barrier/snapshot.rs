@@ -1,10 +1,9 @@
 //! Reads a snapshot of a `CyclicBarrier` and its waiting parties without joining, for the `who` module.
 
-use super::state::State;
+use super::state::BarrierData;
 use crate::conn::Conn;
 use crate::model::{Error, ZkPath};
-use crate::recipes::common::owner::Owner;
-use crate::recipes::common::read_nodes::{PartyInfo, read_nodes};
+use crate::recipes::common::{Owner, PartyInfo, read_nodes};
 
 /// A snapshot of the current generation of a cyclic barrier.
 #[derive(Clone, Debug)]
@@ -28,7 +27,7 @@ pub(crate) async fn read_cyclic_snapshot(
     path: &ZkPath,
     data: &[u8],
 ) -> Result<Option<CyclicSnapshot>, Error> {
-    let Some(state) = State::parse(data) else { return Ok(None) };
+    let Some(state) = BarrierData::parse(data) else { return Ok(None) };
     // The nodes of a broken generation are deleted, and no party waits.
     let waiting = if state.broken.is_some() { &[][..] } else { &state.arrived[..] };
     let paths: Vec<ZkPath> =

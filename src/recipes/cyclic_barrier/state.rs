@@ -1,18 +1,18 @@
-//! `State`: the JSON data in the node of a `CyclicBarrier`, and its transitions (arrive, break, reset).
+//! `BarrierData`: the JSON data in the node of a `CyclicBarrier`, and its transitions (arrive, break, reset).
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::CyclicBarrier;
-use crate::recipes::common::json::Json;
+use crate::recipes::common::Json;
 
 /// For how many broken generations the reason is kept.
 const MAX_RECORDED_BREAKS: usize = 64;
 
 /// The data of the barrier's node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct BarrierData {
     /// A random number, chosen when the barrier is created. A different one shows that a client has
     /// overwritten the state.
     #[serde(default)]
@@ -51,7 +51,7 @@ struct Opened {
 
 /// Whether a generation still waits, has opened, or is broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum RoundOutcome {
     Waiting,
     Opened,
     Broken(String),
@@ -59,10 +59,10 @@ pub(super) enum Outcome {
     Forgotten,
 }
 
-impl State {
+impl BarrierData {
     /// The first state of a barrier.
     pub(super) fn new(barrier: &CyclicBarrier) -> Self {
-        State {
+        BarrierData {
             id: fastrand::u64(..),
             parties: barrier.parties,
             tolerate_failures: barrier.tolerant,
@@ -76,7 +76,7 @@ impl State {
 
     /// Parses the data of the node; `None` if it is not a state, or cannot have a next generation.
     pub(super) fn parse(data: &[u8]) -> Option<Self> {
-        let state = State::from_json(data)?;
+        let state = BarrierData::from_json(data)?;
         (state.generation < u64::MAX).then_some(state)
     }
 
@@ -107,7 +107,7 @@ impl State {
 
     /// The same state, broken.
     pub(super) fn to_broken(&self, why: &str) -> Self {
-        State { broken: Some(why.to_owned()), ..self.clone() }
+        BarrierData { broken: Some(why.to_owned()), ..self.clone() }
     }
 
     /// The state in the next generation. The current one is recorded as broken if it is broken or has
@@ -127,22 +127,22 @@ impl State {
     }
 
     /// Whether a generation still waits, has opened, or is broken.
-    pub(super) fn outcome(&self, generation: u64) -> Outcome {
+    pub(super) fn outcome(&self, generation: u64) -> RoundOutcome {
         if generation >= self.generation {
             return match &self.broken {
-                _ if generation > self.generation => Outcome::Forgotten,
-                Some(why) => Outcome::Broken(why.clone()),
-                None => Outcome::Waiting,
+                _ if generation > self.generation => RoundOutcome::Forgotten,
+                Some(why) => RoundOutcome::Broken(why.clone()),
+                None => RoundOutcome::Waiting,
             };
         }
         match (self.breaks.get(&generation), self.breaks.first_key_value()) {
-            (Some(why), _) => Outcome::Broken(why.clone()),
+            (Some(why), _) => RoundOutcome::Broken(why.clone()),
             (None, Some((first, _)))
                 if self.breaks.len() == MAX_RECORDED_BREAKS && generation < *first =>
             {
-                Outcome::Forgotten
+                RoundOutcome::Forgotten
             }
-            _ => Outcome::Opened,
+            _ => RoundOutcome::Opened,
         }
     }
 
@@ -179,8 +179,8 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
 
-    fn state(parties: usize) -> State {
-        State::new(&CyclicBarrier::new(MemoryConn::new(), "/b", parties))
+    fn state(parties: usize) -> BarrierData {
+        BarrierData::new(&CyclicBarrier::new(MemoryConn::new(), "/b", parties))
     }
 
     fn arrival(id: &str) -> Arrival {
@@ -192,32 +192,38 @@ mod tests {
         let state = state(2).arrive(arrival("a"));
         assert_eq!(
             (state.generation, state.position("a"), state.outcome(0)),
-            (0, Some(0), Outcome::Waiting)
+            (0, Some(0), RoundOutcome::Waiting)
         );
         let state = state.arrive(arrival("b"));
         assert_eq!((state.generation, state.arrived.len()), (1, 0));
-        assert_eq!((state.outcome(0), state.outcome(1)), (Outcome::Opened, Outcome::Waiting));
+        assert_eq!(
+            (state.outcome(0), state.outcome(1)),
+            (RoundOutcome::Opened, RoundOutcome::Waiting)
+        );
         assert_eq!((state.position("a"), state.position_in_opened("b")), (None, Some(1)));
-        assert_eq!(State::parse(&state.to_json()), Some(state));
+        assert_eq!(BarrierData::parse(&state.to_json()), Some(state));
     }
 
     #[test]
     fn a_break_is_reported_to_its_generation_only() {
         let state = state(2).arrive(arrival("a")).to_broken("a gave up");
-        assert_eq!(state.outcome(0), Outcome::Broken("a gave up".into()));
+        assert_eq!(state.outcome(0), RoundOutcome::Broken("a gave up".into()));
         let state = state.reset("a client reset it");
         assert_eq!((state.generation, state.broken.as_ref()), (1, None));
         let state = state.arrive(arrival("b")).arrive(arrival("c"));
-        assert_eq!(state.outcome(0), Outcome::Broken("a gave up".into()));
-        assert_eq!((state.outcome(1), state.outcome(2)), (Outcome::Opened, Outcome::Waiting));
+        assert_eq!(state.outcome(0), RoundOutcome::Broken("a gave up".into()));
+        assert_eq!(
+            (state.outcome(1), state.outcome(2)),
+            (RoundOutcome::Opened, RoundOutcome::Waiting)
+        );
     }
 
     #[test]
     fn a_reset_without_waiters_breaks_nothing() {
         let state = state(2).reset("reset");
-        assert_eq!((state.generation, state.outcome(0)), (1, Outcome::Opened));
+        assert_eq!((state.generation, state.outcome(0)), (1, RoundOutcome::Opened));
         let state = state.arrive(arrival("a")).reset("reset");
-        assert_eq!(state.outcome(1), Outcome::Broken("reset".into()));
+        assert_eq!(state.outcome(1), RoundOutcome::Broken("reset".into()));
     }
 
     #[test]
@@ -226,8 +232,8 @@ mod tests {
         for _ in 0..=MAX_RECORDED_BREAKS {
             state = state.arrive(arrival("a")).reset("reset");
         }
-        assert_eq!(state.outcome(0), Outcome::Forgotten);
-        assert_eq!(state.outcome(1), Outcome::Broken("reset".into()));
-        assert_eq!(state.outcome(state.generation + 1), Outcome::Forgotten);
+        assert_eq!(state.outcome(0), RoundOutcome::Forgotten);
+        assert_eq!(state.outcome(1), RoundOutcome::Broken("reset".into()));
+        assert_eq!(state.outcome(state.generation + 1), RoundOutcome::Forgotten);
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::exit::Inside;
 use super::round::{
-    Member, MemberData, Ready, Round, deletion_count, max_members, may_have_missed_foreign_ready,
-    members, read_ready,
+    MemberData, Ready, Round, RoundMember, deletion_count, max_members,
+    may_have_missed_foreign_ready, members, read_ready,
 };
 use super::{DoubleBarrier, READY};
 use crate::conn::bound::BoundConn;
@@ -18,14 +18,10 @@ use crate::model::{
     Children, CreateOptions, Deadline, Error, ErrorKind, EventKind, Lease, Mode, Multi, Node,
     Session, Stat, Version, ZkPath,
 };
-use crate::recipes::common::blocking_call::WaitLimit;
-use crate::recipes::common::directory;
-use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names::{self, LockMode};
-use crate::recipes::common::owner::Owner;
-use crate::recipes::common::token::Token;
-use crate::recipes::common::waiter::{Waiter, recheck_interval, with_long_timeout};
-use crate::recipes::common::watched_read::{self, Hint};
+use crate::recipes::common::{
+    Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, node_names, recheck_interval,
+    watched_read, with_long_timeout,
+};
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
 
@@ -56,7 +52,7 @@ pub(super) struct Entrant<'a> {
 }
 
 /// The directory and `ready` at one moment.
-struct View {
+struct EntryView {
     ready: Option<(Stat, Option<Ready>)>,
     /// Reports the next change of `ready`.
     changed: Hint,
@@ -64,7 +60,7 @@ struct View {
 }
 
 /// The next step of an `Entrant` after it has read the barrier.
-enum Next {
+enum EntryStep {
     Inside(Round),
     /// This party deleted its node, because an earlier round is still in progress.
     SteppedBack,
@@ -162,18 +158,18 @@ impl<'a> Entrant<'a> {
     async fn wait_for_round(&mut self) -> Result<Option<(Round, Lease)>, Error> {
         loop {
             match self.read_and_decide().await {
-                Ok(Next::Inside(round)) => {
+                Ok(EntryStep::Inside(round)) => {
                     let lease = self.waiter.lease().await?;
                     return Ok(Some((round, lease)));
                 }
-                Ok(Next::SteppedBack) => return Ok(None),
-                Ok(Next::ReadAgain | Next::Wait) => {}
+                Ok(EntryStep::SteppedBack) => return Ok(None),
+                Ok(EntryStep::ReadAgain | EntryStep::Wait) => {}
                 Err(err) => self.waiter.pause_after(err).await?,
             }
         }
     }
 
-    async fn read_and_decide(&mut self) -> Result<Next, Error> {
+    async fn read_and_decide(&mut self) -> Result<EntryStep, Error> {
         // If the new `ready` lists its members, they need not be read.
         if self.was_ready
             && let Some((stat, Some(ready))) =
@@ -189,7 +185,7 @@ impl<'a> Entrant<'a> {
         self.may_have_stepped_back = false;
         self.first.get_or_insert_with(|| view.children.clone());
         let next = self.decide(&view).await?;
-        if let Next::Wait = next {
+        if let EntryStep::Wait = next {
             self.wait(view).await?;
         }
         Ok(next)
@@ -197,25 +193,25 @@ impl<'a> Entrant<'a> {
 
     /// Deletes this party's node if the earlier round is still in progress at this `version` of the
     /// directory. At a later version, the node may already count for the next round.
-    async fn step_back(&mut self, version: i32) -> Result<Next, Error> {
+    async fn step_back(&mut self, version: i32) -> Result<EntryStep, Error> {
         let removal = Multi::new()
             .check(self.dir, Version::Exact(version))
             .check(self.dir.child(READY), Version::Any)
             .delete(&self.waiter.path, Version::Any);
         let Err(err) = self.waiter.conn.multi(removal).await else {
             self.waiter.own_node.disown();
-            return Ok(Next::SteppedBack);
+            return Ok(EntryStep::SteppedBack);
         };
         match err.kind() {
             ErrorKind::BadVersion | ErrorKind::NoNode => {}
             ErrorKind::OutcomeUnknown => self.may_have_stepped_back = true,
             _ => return Err(err),
         }
-        Ok(Next::ReadAgain)
+        Ok(EntryStep::ReadAgain)
     }
 
     /// Reads the directory and `ready`.
-    async fn view(&self) -> Result<View, Error> {
+    async fn view(&self) -> Result<EntryView, Error> {
         let conn = &self.waiter.conn;
         // After this, a deletion of this party's node with a lost reply is applied, or never will be.
         let synced = self.may_have_stepped_back.then(|| conn.sync(self.dir));
@@ -235,7 +231,7 @@ impl<'a> Entrant<'a> {
             None => None,
             Some(stat) => read_ready(conn, self.dir, stat).await?,
         };
-        Ok(View { ready, changed, children })
+        Ok(EntryView { ready, changed, children })
     }
 
     /// Maps `NoNode` of the directory to `Revoked`: this party's node was deleted with it.
@@ -247,7 +243,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Waits until something may have changed.
-    async fn wait(&mut self, View { changed, children, .. }: View) -> Result<(), Error> {
+    async fn wait(&mut self, EntryView { changed, children, .. }: EntryView) -> Result<(), Error> {
         let Waiter { conn, session, .. } = &self.waiter;
         // One member reads after each change, in case the last to come dies before it creates `ready`.
         let watches_children = children.names.first() == Some(&self.barrier.id);
@@ -274,7 +270,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Returns what to do next, and creates `ready` if all members are there.
-    async fn decide(&mut self, view: &View) -> Result<Next, Error> {
+    async fn decide(&mut self, view: &EntryView) -> Result<EntryStep, Error> {
         let count = view.children.names.iter().filter(|name| *name != READY).count();
         let what = format!("of {} parties, {count} were there", self.barrier.parties);
         self.waiter.limit.set_wait_reason(what);
@@ -299,7 +295,7 @@ impl<'a> Entrant<'a> {
         let ours = self.barrier.parties;
         if count < ours && (self.agreed || count == 1) {
             self.agreed = true;
-            return Ok(Next::Wait);
+            return Ok(EntryStep::Wait);
         }
         let dir = (count >= ours).then(|| self.waiter.conn.get(self.dir));
         let mut members = members(&self.waiter.conn, self.dir, &view.children.names).await?;
@@ -314,7 +310,7 @@ impl<'a> Entrant<'a> {
         self.agreed = true;
         // A later member that disagrees will leave.
         members.retain(|member| member.parties.is_none_or(|parties| parties == ours));
-        let Some(dir) = dir.filter(|_| members.len() >= ours) else { return Ok(Next::Wait) };
+        let Some(dir) = dir.filter(|_| members.len() >= ours) else { return Ok(EntryStep::Wait) };
         members.truncate(ours);
         self.check_admitted(&members)?;
         // `ready` is created by the last member to arrive, or by the first by name. If it is overdue, any
@@ -322,7 +318,7 @@ impl<'a> Entrant<'a> {
         let id = Some(&self.barrier.id);
         let is_last = members.last().map(|member| &member.name) == id;
         if !is_last && view.children.names.first() != id && !self.is_overdue {
-            return Ok(Next::Wait);
+            return Ok(EntryStep::Wait);
         }
         let dir = dir.await.map_err(|err| self.no_node_as_revoked(err))?;
         self.create_ready(&members, &dir).await
@@ -334,7 +330,7 @@ impl<'a> Entrant<'a> {
         &mut self,
         ready: &Stat,
         ready_data: Option<&Ready>,
-    ) -> Result<Next, Error> {
+    ) -> Result<EntryStep, Error> {
         // Each round writes the directory. Its version shows whether `ready` is still that of the earlier
         // round.
         let dir = self.waiter.conn.get(self.dir);
@@ -342,7 +338,7 @@ impl<'a> Entrant<'a> {
         let listed = self.waiter.conn.children(self.dir);
         let dir = dir.await.map_err(|err| self.no_node_as_revoked(err))?;
         if stat.await?.is_none_or(|stat| stat.czxid != ready.czxid) {
-            return Ok(Next::ReadAgain);
+            return Ok(EntryStep::ReadAgain);
         }
         let names = listed.await.map_err(|err| self.no_node_as_revoked(err))?.names;
         let members = members(&self.waiter.conn, self.dir, &names).await?;
@@ -361,23 +357,23 @@ impl<'a> Entrant<'a> {
             {
                 Err(err.with_detail("cannot delete the stale ready node of an earlier round"))
             }
-            _ => Ok(Next::ReadAgain),
+            _ => Ok(EntryStep::ReadAgain),
         }
     }
 
     /// The directory as it was read first.
-    fn first_listing<'v>(&'v self, view: &'v View) -> &'v Children {
+    fn first_listing<'v>(&'v self, view: &'v EntryView) -> &'v Children {
         self.first.as_ref().unwrap_or(&view.children)
     }
 
-    fn enter_by_ready(&self, stat: &Stat, ready: &Ready) -> Result<Next, Error> {
+    fn enter_by_ready(&self, stat: &Stat, ready: &Ready) -> Result<EntryStep, Error> {
         if ready.parties != self.barrier.parties {
             return Err(self.disagreement_error(ready.parties));
         }
         if !ready.members.contains(&self.barrier.id) {
             return Err(self.surplus_error());
         }
-        Ok(Next::Inside(Round {
+        Ok(EntryStep::Inside(Round {
             ready_czxid: Some(stat.czxid),
             members: Some(ready.members.clone()),
         }))
@@ -386,9 +382,9 @@ impl<'a> Entrant<'a> {
     /// Handles a `ready` that another library created, which does not list its members.
     async fn enter_by_foreign_ready(
         &self,
-        view: &View,
+        view: &EntryView,
         stat: Option<&Stat>,
-    ) -> Result<Next, Error> {
+    ) -> Result<EntryStep, Error> {
         let max = max_members(self.first_listing(view), &view.children);
         if max < self.barrier.parties {
             return Err(self.disagreement_error(max));
@@ -399,11 +395,15 @@ impl<'a> Entrant<'a> {
             members.truncate(self.barrier.parties);
             self.check_admitted(&members)?;
         }
-        Ok(Next::Inside(Round { ready_czxid: stat.map(|stat| stat.czxid), members: None }))
+        Ok(EntryStep::Inside(Round { ready_czxid: stat.map(|stat| stat.czxid), members: None }))
     }
 
     /// Creates `ready` if all `members` exist.
-    async fn create_ready(&mut self, members: &[Member], dir: &Node) -> Result<Next, Error> {
+    async fn create_ready(
+        &mut self,
+        members: &[RoundMember],
+        dir: &Node,
+    ) -> Result<EntryStep, Error> {
         let ready = Ready {
             parties: self.barrier.parties,
             members: members.iter().map(|member| member.name.clone()).collect(),
@@ -433,10 +433,10 @@ impl<'a> Entrant<'a> {
                 _ => return Err(err),
             },
         }
-        Ok(Next::ReadAgain)
+        Ok(EntryStep::ReadAgain)
     }
 
-    fn check_admitted(&self, members: &[Member]) -> Result<(), Error> {
+    fn check_admitted(&self, members: &[RoundMember]) -> Result<(), Error> {
         match members.iter().any(|member| member.name == self.barrier.id) {
             true => Ok(()),
             false => Err(self.surplus_error()),

@@ -13,16 +13,14 @@ use super::{DoubleBarrier, READY};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Version};
-use crate::recipes::common::blocking_call::{Wait, WaitLimit};
-use crate::recipes::common::grant::{Grant, loss_error};
-use crate::recipes::common::guard::Guard;
-use crate::recipes::common::primary_ack::PrimaryAckConn;
-use crate::recipes::common::retry::{is_session_over, pause_after, pause_or_reopen};
-use crate::recipes::common::watched_read;
+use crate::recipes::common::{
+    Grant, Guard, PrimaryAckConn, Wait, WaitLimit, is_session_over, loss_error, pause_after,
+    pause_or_reopen, watched_read,
+};
 use crate::runtime::background::{or_pending, sleep};
 
 /// The operation name in error messages.
-const VERB: &str = "exit";
+const OP: &str = "exit";
 /// How long clients of other libraries may take to delete `ready` after their own node.
 const FOREIGN_CLEANUP_GRACE: Duration = Duration::from_millis(500);
 
@@ -73,11 +71,11 @@ impl Inside {
     /// Dropping the future leaves in the background, without a wait for others.
     pub fn exit(self) -> Wait<'static, ()> {
         let dir = self.barrier.dir.clone();
-        Wait::new(VERB, &dir, async move |limit| {
+        Wait::new(OP, &dir, async move |limit| {
             let Inside { guard, barrier, round } = self;
             let (held, own_node) = guard.into_parts();
             if let Some(loss) = held.loss() {
-                return Err(loss_error(VERB, held.path(), loss));
+                return Err(loss_error(OP, held.path(), loss));
             }
             let (conn, non_members, own_node) = (barrier.conn, HashSet::new(), Some(own_node));
             Leaver { conn, round, non_members, limit, held, own_node }.leave().await
@@ -104,7 +102,7 @@ impl Leaver {
                 };
             }
             if let (Some(_), Some(loss)) = (&self.own_node, self.held.loss()) {
-                return Err(loss_error(VERB, self.held.path(), loss));
+                return Err(loss_error(OP, self.held.path(), loss));
             }
             (others, listed) = match self.conn.children(&self.limit.path).await {
                 Ok(children) if self.own_node.is_some() && !self.is_listed_in(&children) => {
@@ -139,9 +137,9 @@ impl Leaver {
                 removed = own.delete() => if removed != Removed::ByOwner {
                     return Err(self.disown_node());
                 },
-                () = denied => return Err(Error::new(VERB, held.path(), ErrorKind::NoAuth)),
+                () = denied => return Err(Error::new(OP, held.path(), ErrorKind::NoAuth)),
                 () = sleep(until.remaining()) => {
-                    return Err(loss_error(VERB, held.path(), Loss::Unproven));
+                    return Err(loss_error(OP, held.path(), Loss::Unproven));
                 }
             }
         }
@@ -176,7 +174,7 @@ impl Leaver {
         tokio::select! {
             biased;
             loss = or_pending(self.own_node.as_ref().map(|_| self.held.lost())) => {
-                Err(loss_error(VERB, self.held.path(), loss))
+                Err(loss_error(OP, self.held.path(), loss))
             }
             () = watched_read::wait_for_change(&session, [gone]) => Ok(()),
         }
@@ -276,7 +274,7 @@ impl Leaver {
             own_node.disown();
         }
         let over = self.held.session().state().is_over();
-        loss_error(VERB, self.held.path(), if over { Loss::SessionEnded } else { Loss::Deleted })
+        loss_error(OP, self.held.path(), if over { Loss::SessionEnded } else { Loss::Deleted })
     }
 }
 

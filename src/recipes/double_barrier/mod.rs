@@ -50,15 +50,14 @@ pub(crate) use snapshot::{DoubleSnapshot, read_double_snapshot};
 
 use self::enter::Entrant;
 use self::round::wait_for_round_end;
-use super::common::blocking_call::{Wait, WaitLimit};
-use super::common::primary_ack::PrimaryAckConn;
 use crate::conn::Conn;
 use crate::model::{Acl, Error, ErrorKind, IntoPath, ZkPath};
+use crate::recipes::common::{PrimaryAckConn, Wait, WaitLimit};
 
 /// The child that exists during a round.
 const READY: &str = "ready";
 /// The operation name in error messages.
-const VERB: &str = "enter";
+const OP: &str = "enter";
 
 /// A barrier at a path that a number of parties enter and leave together.
 ///
@@ -142,7 +141,7 @@ impl DoubleBarrier {
     /// Dropping the future deletes this party's node in the background. It may be counted by then: for the
     /// others it has left at once.
     pub fn enter(&self) -> Wait<'_, Inside> {
-        Wait::new(VERB, &self.dir, async move |limit| {
+        Wait::new(OP, &self.dir, async move |limit| {
             let own = self.own_path(&limit)?;
             loop {
                 if let Some(inside) = Entrant::new(self, &own, &limit).await?.enter().await? {

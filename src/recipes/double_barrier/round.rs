@@ -7,12 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::READY;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Children, Error, ErrorKind, Stat, ZkPath, if_exists};
-use crate::recipes::common::json::Json;
-use crate::recipes::common::owner::Owner;
-use crate::recipes::common::primary_ack::PrimaryAckConn;
-use crate::recipes::common::read_nodes::read_nodes;
-use crate::recipes::common::retry::pause_or_reopen;
-use crate::recipes::common::watched_read::{self, Hint};
+use crate::recipes::common::{
+    Hint, Json, Owner, PrimaryAckConn, pause_or_reopen, read_nodes, watched_read,
+};
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,7 +31,7 @@ pub(super) struct Ready {
 impl Ready {
     /// Whether `member` belongs to the round of the `ready` with this `stat`. The member must be older than
     /// `ready`, and listed in `ready_data`, which other libraries do not write.
-    pub(super) fn admits(ready_data: Option<&Ready>, stat: &Stat, member: &Member) -> bool {
+    pub(super) fn admits(ready_data: Option<&Ready>, stat: &Stat, member: &RoundMember) -> bool {
         let listed = ready_data.is_none_or(|ready| ready.members.contains(&member.name));
         listed && member.czxid < stat.czxid
     }
@@ -67,7 +64,7 @@ pub(super) struct Round {
 
 /// A party of the barrier, as read from its ephemeral node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Member {
+pub(super) struct RoundMember {
     /// The transaction that created its node.
     pub(super) czxid: i64,
     pub(super) name: String,
@@ -81,7 +78,7 @@ pub(super) async fn members(
     conn: &dyn Conn,
     dir: &ZkPath,
     names: &[String],
-) -> Result<Vec<Member>, Error> {
+) -> Result<Vec<RoundMember>, Error> {
     let names: Vec<&String> = names.iter().filter(|name| *name != READY).collect();
     let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
     let mut members = Vec::new();
@@ -90,7 +87,7 @@ pub(super) async fn members(
             && stat.is_ephemeral()
         {
             let parties = MemberData::from_json(&data).map(|data| data.parties);
-            members.push(Member { czxid: stat.czxid, name: name.clone(), parties });
+            members.push(RoundMember { czxid: stat.czxid, name: name.clone(), parties });
         }
     }
     members.sort();

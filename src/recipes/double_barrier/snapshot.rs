@@ -4,8 +4,7 @@ use super::READY;
 use super::round::{MemberData, Ready};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, Stat, ZkPath, if_exists};
-use crate::recipes::common::json::Json;
-use crate::recipes::common::read_nodes::{PartyInfo, read_nodes};
+use crate::recipes::common::{Json, PartyInfo, read_nodes};
 
 /// The state of a double barrier.
 #[derive(Clone, Debug)]

@@ -27,21 +27,15 @@ use serde::{Deserialize, Serialize};
 pub use run::Leadership;
 
 use self::observe::Observer;
-use super::common::blocking_call::Wait;
-use super::common::contender_queue::WaitQueue;
-use super::common::contenders::{Contender, contenders};
-use super::common::guard::Guard;
-use super::common::json::Json;
-use super::common::name_choice::NameChoice;
-use super::common::node_names::{LockNames, Role};
-use super::common::owner::Owner;
-use super::common::primary_ack::PrimaryAckConn;
-use super::common::token::Token;
 use crate::conn::Conn;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath};
+use crate::recipes::common::{
+    Contender, ContenderQueue, Guard, Json, LockNames, NameChoice, Owner, PrimaryAckConn, Role,
+    Token, Wait, contenders,
+};
 use crate::runtime::background::sleep;
 
-const VERB: &str = "campaign";
+const OP: &str = "campaign";
 /// The pause after a failed write of `leader`.
 const ANNOUNCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -68,7 +62,7 @@ const ANNOUNCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 #[doc(alias = "ZElector")]
 #[doc(alias = "LeaderSelector")]
 pub struct Election {
-    queue: WaitQueue,
+    queue: ContenderQueue,
     path: Result<ZkPath, Error>,
 }
 
@@ -105,7 +99,7 @@ impl Election {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let path = path.into_path();
         let conn = PrimaryAckConn::new(conn);
-        let queue = WaitQueue::new(conn, path.clone(), LockNames::Vitess, Role::Lock, VERB);
+        let queue = ContenderQueue::new(conn, path.clone(), LockNames::Vitess, Role::Lock, OP);
         Election { queue, path }.with_layout_of_names()
     }
 
@@ -172,7 +166,7 @@ impl Election {
     ///
     /// Dropping the future withdraws the candidate.
     pub fn campaign(&self) -> Wait<'_, Guard> {
-        Wait::new(VERB, &self.queue.dir, async move |limit| {
+        Wait::new(OP, &self.queue.dir, async move |limit| {
             loop {
                 let guard = self.queue.acquire(&limit).await?;
                 match self.announce(&guard).await {
@@ -279,7 +273,7 @@ impl Election {
         if !self.has_leader_node() {
             return Ok(());
         }
-        let leader = self.path.clone().map_err(|err| err.with_op(VERB))?.child("leader");
+        let leader = self.path.clone().map_err(|err| err.with_op(OP))?.child("leader");
         let record = LeaderRecord {
             owner: Owner::here(""),
             candidate: Some(guard.path().name().to_owned()),
@@ -294,7 +288,7 @@ impl Election {
             let ops = if missing { create() } else { set() };
             let err = match guard.held().multi_on_primary(ops).await {
                 Ok(_) => return Ok(()),
-                Err(err) => err.with_op(VERB),
+                Err(err) => err.with_op(OP),
             };
             match err.kind() {
                 ErrorKind::NoNode if !missing => missing = true,

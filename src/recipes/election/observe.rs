@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
 use crate::model::{Error, ZkPath, if_exists};
-use crate::recipes::common::contenders::{Contender, contenders};
-use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names::LockMode;
-use crate::recipes::common::primary_ack::PrimaryAckConn;
-use crate::recipes::common::token::Token;
-use crate::recipes::common::watched_read::{self, Hint};
+use crate::recipes::common::{
+    Contender, Hint, Json, LockMode, PrimaryAckConn, Token, contenders, watched_read,
+};
 use crate::runtime::background::sleep;
 
 /// How long an observer waits for a watch before it reads again.

@@ -7,11 +7,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{Election, VERB};
+use super::{Election, OP};
 use crate::model::{Error, ErrorKind};
-use crate::recipes::common::grant::Grant;
-use crate::recipes::common::guard::Guard;
-use crate::recipes::common::retry::acquire_with_retries;
+use crate::recipes::common::{Grant, Guard, acquire_with_retries};
 
 /// The handle to the leadership that the task of [`Election::run`] gets. Clones do not delay resigning.
 #[derive(Clone, Debug)]
@@ -88,8 +86,8 @@ impl Election {
     where
         F: Future<Output = ControlFlow<T>>,
     {
-        let path = self.path.clone().map_err(|err| err.with_op(VERB))?;
-        let cancelled = || Error::new(VERB, &path, ErrorKind::Cancelled);
+        let path = self.path.clone().map_err(|err| err.with_op(OP))?;
+        let cancelled = || Error::new(OP, &path, ErrorKind::Cancelled);
         let mut stop = pin!(stop);
         loop {
             let leader = tokio::select! {

@@ -27,19 +27,14 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
 use self::task::PidTask;
-use super::common::blocking_call::{Wait, WaitLimit};
-use super::common::grant::Grant;
-use super::common::guard::Released;
-use super::common::json::Json;
-use super::common::node_names::random_id;
-use super::common::owner::Owner;
-use super::common::primary_ack::PrimaryAckConn;
-use super::common::token::Token;
 use crate::conn::Conn;
 use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, ZkPath};
+use crate::recipes::common::{
+    Grant, Json, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, random_id,
+};
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
-const VERB: &str = "pid_node";
+const OP: &str = "pid_node";
 
 /// The policy for a path that already has the node of another process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -182,7 +177,7 @@ impl PidNode {
     ///
     /// Dropping the future deletes the node in the background.
     pub fn hold(&self) -> Wait<'_, PidGuard> {
-        Wait::new(VERB, &self.path, async move |limit| {
+        Wait::new(OP, &self.path, async move |limit| {
             let mut task = PidTask::new(self, &limit);
             let held = task.create().await.map_err(|why| match why {
                 PidLoss::Taken(contents) => taken_error(&limit, ErrorKind::NodeExists, &contents),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tracing::info;
 
-use super::{PidLoss, PidNode, PidPolicy, TaskState, VERB, taken_error};
+use super::{OP, PidLoss, PidNode, PidPolicy, TaskState, taken_error};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -14,15 +14,10 @@ use crate::model::{
     CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Multi, Node, Session, Version, ZkPath,
     if_exists,
 };
-use crate::recipes::common::blocking_call::WaitLimit;
-use crate::recipes::common::grant::Grant;
-use crate::recipes::common::guard::{Guard, Released};
-use crate::recipes::common::node_names::LockMode;
-use crate::recipes::common::owner::Owner;
-use crate::recipes::common::primary_ack::PrimaryAckConn;
-use crate::recipes::common::token::Token;
-use crate::recipes::common::waiter::{Waiter, with_long_timeout};
-use crate::recipes::common::{directory, watched_read};
+use crate::recipes::common::{
+    Grant, Guard, LockMode, Owner, PrimaryAckConn, Released, Token, WaitLimit, Waiter, directory,
+    watched_read, with_long_timeout,
+};
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::Backoff;
 
@@ -259,6 +254,6 @@ impl PidTask {
 
 impl From<Error> for PidLoss {
     fn from(err: Error) -> Self {
-        PidLoss::Failed(err.with_op(VERB))
+        PidLoss::Failed(err.with_op(OP))
     }
 }

@@ -1,13 +1,10 @@
 //! Lists the workers of a `ShardLock` without joining: the holders with their ranges, and the waiters.
 
-use super::groups::{Group, View};
+use super::groups::{Group, GroupsView};
 use super::shard::Range;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, IntoPath, Session, Stat, ZkPath};
-use crate::recipes::common::node_names::LockMode;
-use crate::recipes::common::owner::Owner;
-use crate::recipes::common::read_nodes::read_nodes;
-use crate::recipes::common::token::Token;
+use crate::recipes::common::{LockMode, Owner, Token, read_nodes};
 
 /// A worker that holds a range or waits for one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,10 +70,10 @@ pub async fn shard_contenders(
     conn: &dyn Conn,
     path: impl IntoPath,
 ) -> Result<Vec<ShardContender>, Error> {
-    const VERB: &str = "contenders";
-    let base = path.into_path().map_err(|err| err.with_op(VERB))?;
+    const OP: &str = "contenders";
+    let base = path.into_path().map_err(|err| err.with_op(OP))?;
     let listing = async {
-        let Some(view) = View::of(conn, &base, None).await? else { return Ok(Vec::new()) };
+        let Some(view) = GroupsView::of(conn, &base, None).await? else { return Ok(Vec::new()) };
         let session = conn.session(&base).await?;
         let mut contenders = Vec::new();
         for group in &view.groups {
@@ -88,7 +85,7 @@ pub async fn shard_contenders(
         });
         Ok(contenders)
     };
-    listing.await.map_err(|err: Error| err.with_op(VERB))
+    listing.await.map_err(|err: Error| err.with_op(OP))
 }
 
 async fn group_contenders(

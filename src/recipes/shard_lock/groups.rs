@@ -1,4 +1,4 @@
-//! Reads, creates and deletes the `group-N` nodes of a `ShardLock`. `View` is a snapshot of all groups.
+//! Reads, creates and deletes the `group-N` nodes of a `ShardLock`. `GroupsView` is a snapshot of all groups.
 //!
 //! A `Group` is one generation of workers. It accepts members until its leader publishes the member list,
 //! which assigns the ranges. "The original" is the Node package `shard-lock`.
@@ -11,8 +11,7 @@ use crate::model::{
     Children, CreateOptions, Error, ErrorKind, Mode, Multi, Node, Read, ReadReply, Stat, Version,
     ZkPath, if_exists,
 };
-use crate::recipes::common::primary_ack::PrimaryAckConn;
-use crate::recipes::common::retry::retry_pause;
+use crate::recipes::common::{PrimaryAckConn, retry_pause};
 use crate::runtime::background::{BACKGROUND, sleep};
 use crate::runtime::backoff::Backoff;
 
@@ -28,7 +27,7 @@ const CLEANUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Durati
 
 /// A snapshot of the groups of a shard lock.
 #[derive(Debug)]
-pub(super) struct View {
+pub(super) struct GroupsView {
     /// The stat of the path.
     pub(super) base: Stat,
     /// In the order of their names.
@@ -42,21 +41,21 @@ pub(super) struct Group {
     pub(super) stat: Stat,
     /// Its members in the order of their ranges; `None` while it awaits members.
     pub(super) members: Option<Vec<i32>>,
-    pub(super) nodes: Nodes,
+    pub(super) nodes: GroupNodes,
     /// Whether it has foreign children, and cannot be deleted.
     has_foreign_children: bool,
 }
 
 /// The children of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Nodes {
+pub(super) struct GroupNodes {
     /// The names and numbers of members, in the order of their names: the first one leads.
     pub(super) members: Vec<(String, i32)>,
     /// The names of the acks.
     pub(super) acks: Vec<String>,
 }
 
-impl Nodes {
+impl GroupNodes {
     /// Splits the children of the group at `path` into members and acks. Foreign names are ignored.
     ///
     /// The original takes any name with `node-` for a member. Every member here is a member there, too, with
@@ -68,7 +67,7 @@ impl Nodes {
     ///
     /// `Unexpected` if the sequence counter has overflowed.
     pub(super) fn of(path: &ZkPath, names: &[String]) -> Result<Self, Error> {
-        let mut nodes = Nodes::default();
+        let mut nodes = GroupNodes::default();
         for name in names {
             if let Some(number) = number_in(name, NODE) {
                 let number = number.ok_or_else(|| overflow_error(&path.child(name)))?;
@@ -94,7 +93,7 @@ impl Nodes {
 
 impl Group {
     fn of(path: ZkPath, node: &Node, names: &[String]) -> Result<Self, Error> {
-        let nodes = Nodes::of(&path, names)?;
+        let nodes = GroupNodes::of(&path, names)?;
         let members = decode(&path, node)?;
         let has_foreign_children = names.len() > nodes.members.len() + nodes.acks.len();
         Ok(Group { path, stat: node.stat, members, nodes, has_foreign_children })
@@ -123,7 +122,7 @@ impl Group {
     }
 }
 
-impl View {
+impl GroupsView {
     /// Reads all groups except `own`. `None` if the path does not exist.
     ///
     /// # Errors
@@ -133,9 +132,9 @@ impl View {
         conn: &dyn Conn,
         base: &ZkPath,
         own: Option<&ZkPath>,
-    ) -> Result<Option<View>, Error> {
+    ) -> Result<Option<GroupsView>, Error> {
         let Some(listed) = if_exists(conn.children(base).await)? else { return Ok(None) };
-        View::listed(conn, base, listed, own).await.map(Some)
+        GroupsView::listed(conn, base, listed, own).await.map(Some)
     }
 
     /// Reads the groups in `listed`.
@@ -148,7 +147,7 @@ impl View {
         base: &ZkPath,
         listed: Children,
         own: Option<&ZkPath>,
-    ) -> Result<View, Error> {
+    ) -> Result<GroupsView, Error> {
         let mut paths = Vec::new();
         for name in &listed.names {
             let path = base.child(name);
@@ -177,7 +176,7 @@ impl View {
                 _ => {}
             }
         }
-        Ok(View { base: listed.stat, groups })
+        Ok(GroupsView { base: listed.stat, groups })
     }
 
     /// The group that awaits members.
@@ -272,7 +271,7 @@ pub(super) struct GroupCleanup {
 impl GroupCleanup {
     async fn run(conn: &dyn Conn, group: &ZkPath) -> Result<(), Error> {
         let Children { names, stat } = conn.children(group).await?;
-        let nodes = Nodes::of(group, &names)?;
+        let nodes = GroupNodes::of(group, &names)?;
         match nodes.is_empty() {
             true => delete(conn, group, stat.version, &nodes.acks).await,
             false => Ok(()),
@@ -335,11 +334,11 @@ mod tests {
     fn the_first_is_the_first_by_name() {
         let group = ZkPath::new("/sys/group-0000000000").unwrap();
         let names = ["node-0000000001", "ack-0000000002", "_c_7-node-0000000003", "other"];
-        let nodes = Nodes::of(&group, &names.map(str::to_owned)).unwrap();
+        let nodes = GroupNodes::of(&group, &names.map(str::to_owned)).unwrap();
         let numbers: Vec<i32> = nodes.members.iter().map(|(_, number)| *number).collect();
         assert_eq!(numbers, [3, 1]);
         assert_eq!(nodes.acks, ["ack-0000000002"]);
-        let err = Nodes::of(&group, &["node--2147483648".to_owned()]).unwrap_err();
+        let err = GroupNodes::of(&group, &["node--2147483648".to_owned()]).unwrap_err();
         assert!(err.to_string().contains("used up"), "{err}");
     }
 }

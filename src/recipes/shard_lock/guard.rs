@@ -5,10 +5,7 @@ use std::ops::Deref;
 use super::sequence_numbers::ACK;
 use super::shard::{Assignment, Shard};
 use crate::model::{Acl, CreateOptions, Mode, Multi, ZkPath};
-use crate::recipes::common::guard::{Guard, Released};
-use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names;
-use crate::recipes::common::owner::Owner;
+use crate::recipes::common::{Guard, Json, Owner, Released, node_names};
 
 /// The guard of a range. It holds until it is released, acknowledged, dropped or lost.
 ///

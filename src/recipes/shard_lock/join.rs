@@ -5,7 +5,7 @@
 //! One transaction creates this worker's node and checks the group's data version, so no worker gets into a
 //! published group. If there is no group, the same transaction creates it, by name: of many workers one
 //! creates it, and the others join. The group gets the number that the server would give to a sequential
-//! node, because originals create their groups that way ([`View::next`]).
+//! node, because originals create their groups that way ([`GroupsView::next`]).
 //!
 //! A member that joins between a leader's read and its publication would be in no list. Leaders of this crate
 //! notice that themselves (`member/lead.rs`), so a join only checks the version, and any number of workers
@@ -15,23 +15,19 @@
 
 use std::time::Duration;
 
-use super::groups::{self, Group, GroupCleanup, View};
-use super::member::Member;
+use super::groups::{self, Group, GroupCleanup, GroupsView};
+use super::member::GroupMember;
 use super::sequence_numbers::NODE;
-use super::{ShardLock, VERB};
+use super::{OP, ShardLock};
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, Session, Version, ZkPath,
 };
-use crate::recipes::common::blocking_call::WaitLimit;
-use crate::recipes::common::json::Json;
-use crate::recipes::common::node_names;
-use crate::recipes::common::owner::Owner;
-use crate::recipes::common::primary_ack::PrimaryAckConn;
-use crate::recipes::common::retry::may_be_applied;
-use crate::recipes::common::waiter::{Waiter, session as session_of};
+use crate::recipes::common::{
+    Json, Owner, PrimaryAckConn, WaitLimit, Waiter, may_be_applied, node_names, wait_for_session,
+};
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff;
 
@@ -89,14 +85,14 @@ impl Drop for PendingJoin {
 
 impl ShardLock {
     /// Creates this worker's node in a group that awaits members.
-    pub(super) async fn join(&self, limit: &WaitLimit) -> Result<Member<'_>, Error> {
+    pub(super) async fn join(&self, limit: &WaitLimit) -> Result<GroupMember<'_>, Error> {
         let base = &limit.path;
         let retry_until = Deadline::after(Deadline::DEFAULT);
         let mut tried_count = None;
         for attempt in 0..MAX_JOIN_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             // The session may have ended in an earlier attempt.
-            let session = session_of(&self.conn, limit).await?;
+            let session = wait_for_session(&self.conn, limit).await?;
             if session.is_keeper() {
                 return Err(limit.error(ErrorKind::Unsupported).with_detail(
                     "shard locks need sequence counters, which ClickHouse Keeper does not show; \
@@ -108,12 +104,12 @@ impl ShardLock {
                 let plan = self.plan_join(&conn, base, &mut tried_count).await?;
                 let mut joining = self.send_join(&conn, &session, &plan);
                 match Waiter::new(&conn, &session, limit, joining.created()).await {
-                    Ok(waiter) => Member::new(self, waiter, plan.older_range_held).await,
+                    Ok(waiter) => GroupMember::new(self, waiter, plan.older_range_held).await,
                     Err(err)
                         if err.kind() == ErrorKind::NodeExists
                             && err.index() == Some(plan.steps.len()) =>
                     {
-                        Err(Error::new(VERB, &plan.group, ErrorKind::NodeExists).with_detail(
+                        Err(Error::new(OP, &plan.group, ErrorKind::NodeExists).with_detail(
                             "the number of its next member is taken by a node that no server \
                              numbered; delete that",
                         ))
@@ -126,7 +122,7 @@ impl ShardLock {
                 Err(err) => err,
             };
             match err.kind() {
-                ErrorKind::NodeExists if err.op() == VERB => return Err(err),
+                ErrorKind::NodeExists if err.op() == OP => return Err(err),
                 // The group was published, deleted, or created by another worker.
                 ErrorKind::BadVersion | ErrorKind::NodeExists => {}
                 ErrorKind::NoNode => self.check_parent(&conn, base).await?,
@@ -147,7 +143,7 @@ impl ShardLock {
         tried_count: &mut Option<i32>,
     ) -> Result<JoinPlan, Error> {
         let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.acl.clone());
-        let Some(mut view) = View::of(conn, base, None).await? else {
+        let Some(mut view) = GroupsView::of(conn, base, None).await? else {
             let group = groups::first(base);
             let steps = Multi::new().create(base, "", options(Mode::Persistent)).create(
                 &group,
@@ -200,7 +196,7 @@ impl ShardLock {
         if conn.exists(&parent).await?.is_some() {
             return Ok(());
         }
-        Err(Error::new(VERB, base, ErrorKind::NoNode)
+        Err(Error::new(OP, base, ErrorKind::NoNode)
             .with_detail(format!("its parent must exist; create {parent}")))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The position of a member in the list decides its range.
 
-use super::VERB;
+use super::OP;
 use super::sequence_numbers::overflow_error;
 use crate::model::{Error, ErrorKind, Node, ZkPath};
 
@@ -19,7 +19,7 @@ pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>, Err
     if data.is_empty() {
         return Ok(None);
     }
-    let bad = |why: String| Error::new(VERB, path, ErrorKind::Unexpected).with_detail(why);
+    let bad = |why: String| Error::new(OP, path, ErrorKind::Unexpected).with_detail(why);
     // Read as int32, digits and commas give numbers of at least 741092396, which no group reaches.
     if data.iter().all(|byte| byte.is_ascii_digit() || *byte == b',') {
         return Err(bad(

@@ -1,6 +1,6 @@
 //! The second step of `ShardLock::acquire`: a worker that has joined a group waits for its range.
 //!
-//! The first `Member` by name leads and publishes the member list. The others wait for it.
+//! The first `GroupMember` by name leads and publishes the member list. The others wait for it.
 //!
 //! ```text
 //!              first by name, no older range is held: wait_time, then publish
@@ -32,24 +32,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::groups::{self, Group, Nodes, View};
+use super::groups::{self, Group, GroupNodes, GroupsView};
 use super::guard::ShardGuard;
 use super::list;
 use super::sequence_numbers;
 use super::shard::{Assignment, Range};
-use super::{ShardLock, VERB};
+use super::{OP, ShardLock};
 use crate::conn::ConnExt;
 use crate::model::{
     Children, Error, ErrorKind, Lease, Multi, MultiReply, Read, ReadReply, Stat, Version, ZkPath,
 };
-use crate::recipes::common::node_names::LockMode;
-use crate::recipes::common::token::Token;
-use crate::recipes::common::waiter::Waiter;
+use crate::recipes::common::{LockMode, Token, Waiter};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
 /// A worker that has its node in a group, but no range yet.
-pub(super) struct Member<'a> {
+pub(super) struct GroupMember<'a> {
     lock: &'a ShardLock,
     waiter: Waiter,
     group: ZkPath,
@@ -62,8 +60,8 @@ pub(super) struct Member<'a> {
     publish_conflicts: u32,
 }
 
-/// The next step of a `Member` after it has read its group.
-enum Next {
+/// The next step of a `GroupMember` after it has read its group.
+enum MemberStep {
     ReadAgain,
     /// Members wait in an earlier group: this one joins them.
     JoinEarlier,
@@ -82,7 +80,7 @@ struct MemberList {
 /// How long to wait for the deletion of this worker's node before the next join.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<'a> Member<'a> {
+impl<'a> GroupMember<'a> {
     pub(super) async fn new(
         lock: &'a ShardLock,
         mut waiter: Waiter,
@@ -97,7 +95,7 @@ impl<'a> Member<'a> {
         };
         waiter.watch().await;
         let (older_ranges_ended, has_waited, publish_conflicts) = (!older_range_held, false, 0);
-        Ok(Member {
+        Ok(GroupMember {
             lock,
             waiter,
             group,
@@ -124,7 +122,7 @@ impl<'a> Member<'a> {
                 false => self.read_and_wait().await,
             };
             match next {
-                Ok(Next::Published(members, zxid, published_here)) => {
+                Ok(MemberStep::Published(members, zxid, published_here)) => {
                     let index = members.iter().position(|number| *number == self.number);
                     if let Some(index) = index
                         && let Some(lease) = self.acquire_lease(published_here).await?
@@ -134,8 +132,8 @@ impl<'a> Member<'a> {
                     }
                     break;
                 }
-                Ok(Next::JoinEarlier) => break,
-                Ok(Next::ReadAgain) => {}
+                Ok(MemberStep::JoinEarlier) => break,
+                Ok(MemberStep::ReadAgain) => {}
                 Err(err) => self.waiter.pause_after(err).await?,
             }
         }
@@ -148,12 +146,12 @@ impl<'a> Member<'a> {
     }
 
     /// Reads the group, and waits for the next change.
-    async fn read_and_wait(&mut self) -> Result<Next, Error> {
+    async fn read_and_wait(&mut self) -> Result<MemberStep, Error> {
         let listed = self.waiter.conn.children(&self.group).await?;
         if listed.stat.data_length > 0 {
             return self.read_published().await;
         }
-        let nodes = Nodes::of(&self.group, &listed.names)?;
+        let nodes = GroupNodes::of(&self.group, &listed.names)?;
         let own = nodes.members.iter().position(|(name, _)| name == self.waiter.path.name());
         match own {
             None => Err(self.waiter.why_missing().await),
@@ -166,17 +164,17 @@ impl<'a> Member<'a> {
         }
     }
 
-    async fn read_published(&self) -> Result<Next, Error> {
+    async fn read_published(&self) -> Result<MemberStep, Error> {
         let node = self.waiter.conn.get(&self.group).await?;
         Ok(match list::decode(&self.group, &node)? {
-            Some(members) => Next::Published(members, node.stat.mzxid, false),
-            None => Next::ReadAgain,
+            Some(members) => MemberStep::Published(members, node.stat.mzxid, false),
+            None => MemberStep::ReadAgain,
         })
     }
 
     /// Waits for the list, or for the end of the member before this one. So a deleted member wakes one
     /// waiter, and the publication wakes all.
-    async fn follow(&self, before: &ZkPath, ahead: usize) -> Result<Next, Error> {
+    async fn follow(&self, before: &ZkPath, ahead: usize) -> Result<MemberStep, Error> {
         let group = self.waiter.conn.get_watch(&self.group);
         let member = self.waiter.conn.exists_watch(before);
         let (node, listed) = group.await?;
@@ -215,8 +213,9 @@ impl<'a> Member<'a> {
                     true => self.waiter.lease().await?,
                     false => self.waiter.conn.lease(&self.waiter.path).await?,
                 };
-                let view = View::of(&self.waiter.conn, self.base(), Some(&self.group)).await?;
-                Ok(view.as_ref().and_then(View::held_group).is_none().then_some(lease))
+                let view =
+                    GroupsView::of(&self.waiter.conn, self.base(), Some(&self.group)).await?;
+                Ok(view.as_ref().and_then(GroupsView::held_group).is_none().then_some(lease))
             };
             match held.await {
                 // The check was committed too late to prove anything.
@@ -228,7 +227,7 @@ impl<'a> Member<'a> {
     }
 
     fn into_guard(self, lease: Lease, members: Vec<i32>, range: Range, zxid: i64) -> ShardGuard {
-        let Member { lock, waiter, group, .. } = self;
+        let GroupMember { lock, waiter, group, .. } = self;
         let assignment = Assignment { base: waiter.limit.path.clone(), group, members, range };
         let token = Token::of(&waiter.session, LockMode::Exclusive, zxid);
         ShardGuard::new(waiter.into_guard(lease, token), assignment, lock.acl.clone())
@@ -236,9 +235,9 @@ impl<'a> Member<'a> {
 }
 
 // The leader's part.
-impl Member<'_> {
+impl GroupMember<'_> {
     /// Waits until no older range is held, then for other members, and publishes the list.
-    async fn lead(&mut self) -> Result<Next, Error> {
+    async fn lead(&mut self) -> Result<MemberStep, Error> {
         loop {
             if self.older_ranges_ended && !self.has_waited {
                 let wait = self.lock.wait_time;
@@ -257,16 +256,16 @@ impl Member<'_> {
                     false => Ok(None),
                 }
             };
-            let view = View::of(&self.waiter.conn, self.base(), Some(&self.group));
+            let view = GroupsView::of(&self.waiter.conn, self.base(), Some(&self.group));
             let (view, member_list) = tokio::try_join!(view, member_list)?;
             let Some(view) = view else { return Err(self.waiter.why_missing().await) };
             if let Some(held) = view.held_group() {
                 (self.older_ranges_ended, self.has_waited) = (false, false);
                 self.wait_for_release(held).await?;
-                return Ok(Next::ReadAgain);
+                return Ok(MemberStep::ReadAgain);
             }
             if view.has_waiters_before(&self.group) {
-                return Ok(Next::JoinEarlier);
+                return Ok(MemberStep::JoinEarlier);
             }
             match member_list {
                 Some(None) => return self.read_published().await,
@@ -283,7 +282,7 @@ impl Member<'_> {
         if stat.data_length > 0 {
             return Ok(None);
         }
-        let mut nodes = Nodes::of(&self.group, &names)?.members;
+        let mut nodes = GroupNodes::of(&self.group, &names)?.members;
         let paths = nodes.iter().map(|(name, _)| self.group.child(name));
         let others: Vec<ZkPath> = paths.filter(|path| *path != self.waiter.path).collect();
         let found = self.waiter.conn.read_many(others.iter().cloned().map(Read::Exists)).await?;
@@ -316,9 +315,9 @@ impl Member<'_> {
 
     async fn publish(
         &mut self,
-        view: &View,
+        view: &GroupsView,
         MemberList { stat, members }: MemberList,
-    ) -> Result<Next, Error> {
+    ) -> Result<MemberStep, Error> {
         // The data of the path stays, but its version rises: so another publication that is based on an older
         // read fails.
         let kept = match view.base.data_length {
@@ -326,7 +325,7 @@ impl Member<'_> {
             _ => {
                 let base = self.waiter.conn.get(self.base()).await?;
                 if base.stat.version != view.base.version {
-                    return Ok(Next::ReadAgain);
+                    return Ok(MemberStep::ReadAgain);
                 }
                 base.data
             }
@@ -346,8 +345,8 @@ impl Member<'_> {
         let steps = steps.set(&self.group, list, Version::Exact(stat.version));
         match self.waiter.conn.multi(steps).await {
             Ok(mut replies) => match replies.pop() {
-                Some(MultiReply::Set(stat)) => Ok(Next::Published(members, stat.mzxid, true)),
-                _ => Ok(Next::ReadAgain),
+                Some(MultiReply::Set(stat)) => Ok(MemberStep::Published(members, stat.mzxid, true)),
+                _ => Ok(MemberStep::ReadAgain),
             },
             // A member joined or left, or another leader published: read again.
             Err(err) => match err.kind() {
@@ -355,7 +354,7 @@ impl Member<'_> {
                     // The random pause finds a gap between workers that come and go.
                     self.publish_conflicts += 1;
                     backoff::after_conflicts(self.publish_conflicts, Duration::MAX).await;
-                    Ok(Next::ReadAgain)
+                    Ok(MemberStep::ReadAgain)
                 }
                 _ => Err(err),
             },
@@ -365,6 +364,6 @@ impl Member<'_> {
 
 /// The error for a member without a session, as from a copied tree: it would never end.
 fn no_session_error(member: &ZkPath) -> Error {
-    Error::new(VERB, member, ErrorKind::Unexpected)
+    Error::new(OP, member, ErrorKind::Unexpected)
         .with_detail("it belongs to no session, so it never ends by itself; delete it")
 }

@@ -86,14 +86,12 @@ pub(crate) fn is_shard_group(name: &str) -> bool {
     sequence_numbers::number_of_group(name).is_some()
 }
 
-use super::common::blocking_call::Wait;
-use super::common::primary_ack::PrimaryAckConn;
-use super::common::waiter::retry_after_expiry;
 use crate::conn::Conn;
 use crate::model::{Acl, Error, IntoPath, ZkPath};
+use crate::recipes::common::{PrimaryAckConn, Wait, retry_after_expiry};
 
 /// The operation name in error messages.
-const VERB: &str = "acquire";
+const OP: &str = "acquire";
 /// How long a leader waits for other members by default.
 const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 
@@ -192,7 +190,7 @@ impl ShardLock {
     /// Dropping the future leaves the group. This worker's node is deleted in the background, and the group
     /// if it is empty then. The same happens after an error.
     pub fn acquire(&self) -> Wait<'_, ShardGuard> {
-        Wait::new(VERB, &self.path, async move |limit| {
+        Wait::new(OP, &self.path, async move |limit| {
             let acquired = || async {
                 loop {
                     // `None` means that this worker must join another group.

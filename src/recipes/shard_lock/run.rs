@@ -10,9 +10,9 @@ use futures::future::{Fuse, FusedFuture as _};
 
 use super::guard::ShardGuard;
 use super::shard::{Shard, StopSignal};
-use super::{ShardLock, VERB};
+use super::{OP, ShardLock};
 use crate::model::{Error, ErrorKind};
-use crate::recipes::common::retry::{acquire_with_retries, may_retry};
+use crate::recipes::common::{acquire_with_retries, may_retry};
 use crate::runtime::background::sleep;
 
 /// The pause after a failed check.
@@ -98,8 +98,8 @@ impl ShardLock {
                 return Ok(answer);
             }
         }
-        let path = self.path.clone().map_err(|err| err.with_op(VERB))?;
-        Err(Error::new(VERB, &path, ErrorKind::Cancelled))
+        let path = self.path.clone().map_err(|err| err.with_op(OP))?;
+        Err(Error::new(OP, &path, ErrorKind::Cancelled))
     }
 
     /// Works on one range until it is released. Returns the answer if all is done.
@@ -133,7 +133,7 @@ impl ShardLock {
                 // No reshard is requested any more: the work continues on this range.
                 (Some(Ok(false)), _) => continue,
                 // The work may have been interrupted, so there is no ack.
-                (Some(Err(err)), _) => (false, Err(err.with_op(VERB))),
+                (Some(Err(err)), _) => (false, Err(err.with_op(OP))),
                 // `stop` has completed.
                 (None, _) => (false, Ok(None)),
             };

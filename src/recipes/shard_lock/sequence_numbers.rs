@@ -1,6 +1,6 @@
 //! Parses the sequence numbers in the node names of a `ShardLock`, such as `group-N` and `node-N`.
 
-use super::VERB;
+use super::OP;
 use crate::model::{Error, ErrorKind, ZkPath};
 
 /// The names of groups, members and acks, without their numbers.
@@ -40,7 +40,7 @@ fn number_of(text: &str) -> Option<Option<i32>> {
 
 /// Returns the error for a sequence counter that has overflowed.
 pub(super) fn overflow_error(path: &ZkPath) -> Error {
-    Error::new(VERB, path, ErrorKind::Unexpected).with_detail(
+    Error::new(OP, path, ErrorKind::Unexpected).with_detail(
         "numbers are used up; delete the path of the shard lock while it is not in use",
     )
 }

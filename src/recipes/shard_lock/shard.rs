@@ -7,12 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
-use super::groups::{Nodes, View};
+use super::groups::{GroupNodes, GroupsView};
 use crate::conn::ConnExt;
 use crate::model::{Error, ErrorKind, ZkPath};
-use crate::recipes::common::grant::Grant;
-use crate::recipes::common::retry::{is_session_over, pause_after};
-use crate::recipes::common::watched_read;
+use crate::recipes::common::{Grant, is_session_over, pause_after, watched_read};
 use crate::runtime::background::or_pending;
 
 /// One of several equal ranges.
@@ -204,7 +202,7 @@ impl Shard {
             return Ok(true);
         }
         // The watch is set, so later changes are reported.
-        let view = View::listed(conn, base, names, Some(group)).await?;
+        let view = GroupsView::listed(conn, base, names, Some(group)).await?;
         if view.has_waiters() {
             return Ok(true);
         }
@@ -212,7 +210,7 @@ impl Shard {
         // A join of an empty group does not change the path.
         if let Some(vacant) = view.open_group() {
             match watched_read::children(conn, vacant.path.clone()).await {
-                Ok((found, joined)) if Nodes::of(&vacant.path, &found.names)?.is_empty() => {
+                Ok((found, joined)) if GroupNodes::of(&vacant.path, &found.names)?.is_empty() => {
                     hints.push(joined);
                 }
                 Err(err) if err.kind() != ErrorKind::NoNode => return Err(err),
@@ -231,14 +229,14 @@ impl Shard {
         if self.has_unacked_departure(&listed.names)? {
             return Ok(true);
         }
-        let view = View::of(conn, base, Some(group)).await?;
+        let view = GroupsView::of(conn, base, Some(group)).await?;
         Ok(view.is_none_or(|view| view.has_waiters()))
     }
 
     /// Whether a member is gone without an ack. Nodes of members that came too late do not count.
     fn has_unacked_departure(&self, names: &[String]) -> Result<bool, Error> {
         let Assignment { group, members, .. } = &*self.assignment;
-        let nodes = Nodes::of(group, names)?;
+        let nodes = GroupNodes::of(group, names)?;
         let present = members.iter().filter(|number| nodes.has(**number)).count();
         Ok(present + nodes.acks.len() < members.len())
     }

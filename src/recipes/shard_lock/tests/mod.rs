@@ -20,7 +20,7 @@ use super::*;
 use crate::conn::bound::BoundConn;
 use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
 use crate::model::{ErrorKind, Loss, Mode, Multi, Perms, Version};
-use crate::recipes::common::guard::Released;
+use crate::recipes::common::Released;
 use crate::spy::Spy;
 use crate::testing::Intercept;
 
