@@ -1,8 +1,8 @@
-//! One tree over many ZooKeeper quorums.
+//! One tree over many ZooKeeper ensembles.
 //!
-//! Large deployments run many ZooKeeper quorums, one *cell* for each site and one that spans them
-//! all. This crate makes them one tree: `/zk/<cell>/…` names a node anywhere, `/zk/local/…` means
-//! the cell that this process runs in, `/zk/global/…` the one that spans sites.
+//! Large deployments run many ZooKeeper ensembles, one *cell* for each site, and a global cell that spans them
+//! all. This crate makes them one tree: `/zk/<cell>/…` names a node anywhere, `/zk/local/…` means the cell that
+//! this process runs in, `/zk/global/…` the cell that spans sites.
 //!
 //! # A tour
 //!
@@ -27,7 +27,7 @@
 //! conn.set("/zk/nyc/motd", "bye", Version::Exact(node.stat.version)).await?;
 //! assert_eq!(watch.await.path, "/zk/nyc/motd");
 //!
-//! // Code branches on the kind of an error; its text is one line for people.
+//! // Code branches on the kind of an error; its text is one human-readable line.
 //! let err = conn.get("/zk/sjc/motd").await.unwrap_err();
 //! assert_eq!(err.kind(), ErrorKind::NoNode);
 //! assert_eq!(err.to_string(), "get /zk/sjc/motd: no such node");
@@ -65,17 +65,16 @@
 //! # Logs and metrics
 //!
 //! Connections to servers report through [`tracing`](https://docs.rs/tracing) and
-//! [`metrics`](https://docs.rs/metrics). Install a subscriber and a recorder to see the reports.
-//! They never contain data or secrets. Paths are in events of level debug only, except in warnings
-//! of recipes and in `leases lost`, so that the owner of the nodes can find them. The field `cell` is
-//! the name in the configuration. For a connection without one it is
-//! [`SessionOptions::with_label`], or else the list of servers. If cells share a session
-//! ([`ConnCache`]), its events and gauges have the name of the cell that opened it; operations are
-//! counted for each cell.
+//! [`metrics`](https://docs.rs/metrics). Install a subscriber and a recorder to see the reports. They never
+//! contain data or secrets. Paths appear only in debug events, except in warnings of recipes and in
+//! `leases lost`, so that the owner of the nodes can find them. The field `cell` is the name in the
+//! configuration. For a connection without a configuration it is [`SessionOptions::with_label`], or else the
+//! list of servers. If cells share a session ([`ConnCache`]), its events and gauges have the name of the cell
+//! that opened it; operations are counted for each cell.
 //!
 //! | target | level | events |
 //! |---|---|---|
-//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has answered for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `session timeout shortened`; `leases lost` |
+//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `session timeout shortened`; `leases lost` |
 //! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
@@ -87,19 +86,18 @@
 //! `generation`, `timeout_ms`, `away_ms`, `server`, `reason`, `outcome`, `paths`, `quorum` (its number in a
 //! replicated cell).
 //!
-//! A subscriber may block: events of connections reach it on a separate thread. A recorder must not
-//! block: its counters run on the thread of all sessions. The crate `zookeeper-client`, which this
-//! one uses, logs nothing once there is a subscriber. If your process logs through the crate `log`
-//! instead, filter the target: `RUST_LOG=info,zookeeper_client=off`. At level debug, it logs the
-//! passwords of sessions.
+//! A subscriber may block: events of connections reach it on a separate thread. A recorder must not block: its
+//! counters run on the thread of all sessions. The crate `zookeeper-client`, which this crate uses, logs
+//! nothing once there is a subscriber. If your process logs through the crate `log` instead, filter the target:
+//! `RUST_LOG=info,zookeeper_client=off`. At level debug, it logs the passwords of sessions.
 //!
 //! | metric | labels | meaning |
 //! |---|---|---|
-//! | `zkcells_sessions_connected`, `zkcells_sessions_disconnected` | `cell` | gauges: sessions that a server answers, and sessions that no server answers at present |
+//! | `zkcells_sessions_connected`, `zkcells_sessions_disconnected` | `cell` | gauges: sessions that are connected to a server, and sessions that currently are not |
 //! | `zkcells_sessions_opened_total` | `cell` | opened sessions |
 //! | `zkcells_watches` | `cell` | gauge: active watches, tree watches included |
-//! | `zkcells_operations_ok_total`, `…_refused_total` | `cell`, `op` | operations that a server did, or refused, for example with `NoNode` |
-//! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and those whose reply was lost or late |
+//! | `zkcells_operations_ok_total`, `…_refused_total` | `cell`, `op` | operations that a server performed, or rejected, for example with `NoNode` |
+//! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and operations whose reply was lost or late |
 //! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
 //! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
 //! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s: see [`replication::QuorumStatus`] |
@@ -113,14 +111,16 @@
 //! |---|---|
 //! | `archive` (default) | [`archive`]: backups in files |
 //! | `cache` (default) | [`CachedConn`] |
-//! | `cli` (default) | the command `zk` |
+//! | `cli` (default) | the `zk` command |
 //! | `decode` (default) | [`decode`]: compressed and binary data as text |
-//! | `dns` (default) | names of services as DNS: `serve::Dns` |
-//! | `serve` (default) | [`serve`]: a ZooKeeper server in memory, and a gateway to all cells |
+//! | `dns` (default) | a DNS server for service names: `serve::Dns` |
+//! | `sasl` (default) | SASL authentication with DIGEST-MD5 |
+//! | `serve` (default) | [`serve`]: an in-memory ZooKeeper server, and a gateway to all cells |
+//! | `tls` (default) | TLS connections to servers: see [`Tls`] |
 //! | `testing` | `testing`: the contract suite for implementations of [`Conn`], local cells, faults, and history checkers |
 //!
-//! Without features this is a lean library. [`promises`] says what each operation guarantees under
-//! each fault, and [`replication`] how one tree is kept on several quorums.
+//! Without features this is a lean library. [`promises`] says what each operation guarantees under each fault,
+//! and [`replication`] how one tree is kept on several ensembles.
 
 #[cfg(not(target_os = "linux"))]
 compile_error!("zkcells runs on Linux only: leases need its clock, which counts suspended time");

@@ -1,9 +1,9 @@
-//! The address of a cell: servers of a quorum, a quorum in memory, or several replicas.
+//! The address of a cell: servers of an ensemble, an in-memory ensemble, or several replicas.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::json::Json;
+use super::json::ConfigValue;
 use super::replicas::Replicas;
 use crate::model::{Hosts, hosts_and_ports, safe_reason, without_credentials};
 
@@ -11,11 +11,11 @@ use crate::model::{Hosts, hosts_and_ports, safe_reason, without_credentials};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Address {
-    /// The servers of one quorum, with an optional chroot.
+    /// The servers of one ensemble, with an optional chroot.
     Zk(Hosts),
-    /// A quorum in this process: empty, or with the tree in this JSON file.
+    /// An ensemble in this process: empty, or with the tree in this JSON file.
     Memory(Option<PathBuf>),
-    /// Several quorums with the same tree.
+    /// Several ensembles with the same tree.
     Replicated(Replicas),
 }
 
@@ -23,13 +23,13 @@ const EXPECTED: &str = "expected \"host:port,host:port\", perhaps with /chroot a
                         \"memory:\" or \"memory:tree.json\"";
 
 impl Address {
-    /// Parses the address of one quorum: a string, or a list of servers.
+    /// Parses the address of one ensemble: a string, or a list of servers.
     ///
-    /// File names are relative to `directory`. The error is the text of the reason.
-    pub(super) fn read(value: Json, directory: &Path) -> Result<Address, String> {
+    /// File names are relative to `directory`. The error is the reason.
+    pub(super) fn read(value: ConfigValue, directory: &Path) -> Result<Address, String> {
         match value {
-            Json::Text(text) => Address::parse(&text, directory),
-            Json::Array(servers) => Address::parse(&join_servers(servers)?, directory),
+            ConfigValue::Text(text) => Address::parse(&text, directory),
+            ConfigValue::Array(servers) => Address::parse(&join_servers(servers)?, directory),
             other => Err(format!("found {}; {EXPECTED}", other.describe())),
         }
     }
@@ -49,15 +49,15 @@ impl Address {
     }
 }
 
-/// Joins the servers of one quorum to a connect string.
+/// Joins the servers of one ensemble to a connect string.
 ///
-/// Entries that are whole quorums are refused, because the user probably meant `replicas`.
-fn join_servers(servers: Vec<Json>) -> Result<String, String> {
+/// Entries that are whole ensembles are rejected, because the user probably meant `replicas`.
+fn join_servers(servers: Vec<ConfigValue>) -> Result<String, String> {
     let expected = "expected the servers of one quorum: [\"host:port\", \"host:port\"]";
     let mut found = Vec::with_capacity(servers.len());
     for (index, server) in servers.into_iter().enumerate() {
         let number = index + 1;
-        let Json::Text(text) = server else {
+        let ConfigValue::Text(text) = server else {
             return Err(format!("server {number}: found {}; {expected}", server.describe()));
         };
         if text.contains(',') || text.trim().starts_with("memory:") {

@@ -12,7 +12,7 @@ use super::address::Address;
 use super::embedded::Embedded;
 use super::environment::Environment;
 use super::file::{FileContext, FileEntries, check_max_request, check_timeout};
-use super::json::Json;
+use super::json::ConfigValue;
 use super::local::Local;
 use super::{CellTable, Cells};
 
@@ -37,7 +37,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[must_use = "a builder does nothing until it is built"]
 pub struct CellsBuilder {
     source: ConfigSource,
-    cells: Vec<(String, Json)>,
+    cells: Vec<(String, ConfigValue)>,
     pub(super) local_cell: Option<String>,
     pub(super) global_addrs: Option<String>,
     pub(super) session_timeout: Option<Duration>,
@@ -89,13 +89,13 @@ impl CellsBuilder {
     ///
     /// All keys and addresses of the configuration file are allowed, such as `nyc-global` and `memory:`.
     pub fn cell(mut self, name: impl Into<String>, addrs: impl Into<String>) -> Self {
-        self.cells.push((name.into(), Json::Text(addrs.into())));
+        self.cells.push((name.into(), ConfigValue::Text(addrs.into())));
         self
     }
 
-    /// Adds a replicated cell, or replaces the one in the file. The first quorum is the initial primary.
+    /// Adds a replicated cell, or replaces the one in the file. The first ensemble is the initial primary.
     ///
-    /// All quorums must confirm a write.
+    /// All ensembles must confirm a write.
     ///
     /// ```
     /// use zkcells::{CellName, Cells};
@@ -109,8 +109,8 @@ impl CellsBuilder {
         name: impl Into<String>,
         quorums: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
-        let quorums = quorums.into_iter().map(|addrs| Json::Text(addrs.into())).collect();
-        let cell = Json::Object(vec![("replicas".into(), Json::Array(quorums))]);
+        let quorums = quorums.into_iter().map(|addrs| ConfigValue::Text(addrs.into())).collect();
+        let cell = ConfigValue::Object(vec![("replicas".into(), ConfigValue::Array(quorums))]);
         self.cells.push((name.into(), cell));
         self
     }
@@ -152,7 +152,7 @@ impl CellsBuilder {
         self
     }
 
-    /// Keeps [null data](crate::model::null) apart from empty data in all cells, which exact copies need.
+    /// Distinguishes [null data](crate::model::null) from empty data in all cells, which exact copies need.
     pub fn null_data(mut self) -> Self {
         self.null_data = true;
         self
@@ -264,7 +264,7 @@ impl CellsBuilder {
     pub(super) fn explicit_file(&self) -> Option<PathBuf> {
         match &self.source {
             ConfigSource::File(file) => {
-                // Fails only for an empty path, and `build` has refused that.
+                // Fails only for an empty path, and `build` has rejected that.
                 Some(std::path::absolute(file).unwrap_or_else(|_| file.clone()))
             }
             _ => None,

@@ -1,4 +1,4 @@
-//! The registry of in-process quorums for cells with a `memory:` address.
+//! The registry of in-process ensembles for cells with a `memory:` address.
 //!
 //! It makes all connections from one `Cells` configuration see the same nodes.
 
@@ -12,21 +12,21 @@ use parking_lot::Mutex;
 use super::address::Address;
 use crate::model::{CellName, Error};
 
-/// The quorums in memory of one configuration, shared by all its connections.
+/// The in-memory ensembles of one configuration, shared by all its connections.
 ///
 /// Connections are in a higher layer, so their type is erased here.
 #[derive(Clone, Default)]
 pub(crate) struct Embedded(Arc<Mutex<HashMap<Key, Arc<dyn Any + Send + Sync>>>>);
 
-/// The cell, the index of the quorum in it, and its address.
+/// The cell, the index of the ensemble in it, and its address.
 type Key = (CellName, usize, Address);
 
 impl Embedded {
-    /// Returns the quorum of `key`. If there is none, `make` creates it.
+    /// Returns the ensemble of `key`. If there is none, `make` creates it.
     ///
     /// # Errors
     ///
-    /// Those of `make`.
+    /// The errors of `make`.
     pub(crate) fn quorum<Q: Clone + Send + Sync + 'static>(
         &self,
         key: Key,

@@ -10,7 +10,7 @@ use crate::model::{Acl, Auth, CellName, Error, Perms, Secret, Tls, ZkPath, witho
 use super::CellConfig;
 use super::address::{self, Address};
 use super::environment::Environment;
-use super::json::Json;
+use super::json::ConfigValue;
 use super::local::LOCAL_CELL_VARIABLE;
 use super::replicas::{self, Replicas};
 use super::secret;
@@ -50,8 +50,8 @@ pub(super) struct FileContext<'a> {
 impl FileEntries {
     /// Parses a configuration file. The error is one line of text.
     pub(super) fn parse(text: &[u8], context: &FileContext<'_>) -> Result<FileEntries, String> {
-        let object = match Json::parse(text)? {
-            Json::Object(object) => object,
+        let object = match ConfigValue::parse(text)? {
+            ConfigValue::Object(object) => object,
             other => {
                 return Err(format!(
                     "found {}; expected an object {{\"<cell>\": \"host:port,host:port\"}}",
@@ -70,7 +70,7 @@ impl FileEntries {
     pub(super) fn insert(
         &mut self,
         key: &str,
-        value: Json,
+        value: ConfigValue,
         context: &FileContext<'_>,
     ) -> Result<(), String> {
         self.parse_and_insert(key, value, context)
@@ -80,12 +80,12 @@ impl FileEntries {
     fn parse_and_insert(
         &mut self,
         key: &str,
-        value: Json,
+        value: ConfigValue,
         context: &FileContext<'_>,
     ) -> Result<(), String> {
         if let Some(name) = key.strip_suffix(":_zkocc") {
             check_name(name)?;
-            let Json::Text(text) = value else {
+            let ConfigValue::Text(text) = value else {
                 return Err(format!(
                     "found {}; expected \"host:port,host:port\"",
                     value.describe()
@@ -96,10 +96,10 @@ impl FileEntries {
         }
         let name = check_name(key)?;
         let cell = match value {
-            Json::Text(_) | Json::Array(_) => {
+            ConfigValue::Text(_) | ConfigValue::Array(_) => {
                 CellConfig::new(name, Address::read(value, context.directory)?)
             }
-            Json::Object(fields) => read_cell(name, fields, context)?,
+            ConfigValue::Object(fields) => read_cell(name, fields, context)?,
             other => return Err(format!("found {}; {EXPECTED_CELL}", other.describe())),
         };
         self.cells.insert(key.into(), cell);
@@ -135,7 +135,7 @@ fn check_name(name: &str) -> Result<CellName, String> {
 /// Parses the settings of a cell that is given as a JSON object.
 fn read_cell(
     name: CellName,
-    fields: Vec<(String, Json)>,
+    fields: Vec<(String, ConfigValue)>,
     context: &FileContext<'_>,
 ) -> Result<CellConfig, String> {
     let mut address = None;
@@ -150,7 +150,7 @@ fn read_cell(
                 address = Some(read.map_err(|why| format!("addrs: {why}"))?);
             }
             "replicas" => {
-                let Json::Array(items) = value else {
+                let ConfigValue::Array(items) = value else {
                     return Err(format!("replicas: found {}; expected a list", value.describe()));
                 };
                 let read = Replicas::parse(items, context.directory);
@@ -171,14 +171,14 @@ fn read_cell(
             }
             "max_request" => {
                 let bytes = match &value {
-                    Json::Number(number) => number.parse().ok(),
+                    ConfigValue::Number(number) => number.parse().ok(),
                     _ => None,
                 };
                 let bytes = bytes.ok_or_else(|| bad_max_request(value.describe()))?;
                 max_request = Some(check_max_request(bytes)?);
             }
             "auth" => {
-                let Json::Array(items) = value else {
+                let ConfigValue::Array(items) = value else {
                     return Err(format!(
                         "auth: found {}; expected a list: {EXPECTED_AUTH}",
                         value.kind()
@@ -217,19 +217,19 @@ fn read_cell(
     Ok(CellConfig { root, auth, tls, acl, session_timeout, max_request, ..cell })
 }
 
-fn read_acl(value: Json) -> Result<Vec<Acl>, String> {
+fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {
     let items = match value {
-        Json::Text(text) if text == "world" => return Ok(Acl::open()),
-        Json::Text(text) if text == "creator" => return Ok(vec![Acl::creator(Perms::ALL)]),
-        Json::Array(items) if !items.is_empty() => items,
-        Json::Text(text) => {
+        ConfigValue::Text(text) if text == "world" => return Ok(Acl::open()),
+        ConfigValue::Text(text) if text == "creator" => return Ok(vec![Acl::creator(Perms::ALL)]),
+        ConfigValue::Array(items) if !items.is_empty() => items,
+        ConfigValue::Text(text) => {
             let shown = without_password(&text);
             return Err(format!("acl: found the string \"{shown}\"; {EXPECTED_ACL}"));
         }
         other => return Err(format!("acl: found {}; {EXPECTED_ACL}", other.describe())),
     };
     let parse = |item| match item {
-        Json::Text(text) => {
+        ConfigValue::Text(text) => {
             let parsed: Result<Acl, Error> = text.parse();
             parsed.map_err(|err| {
                 format!("acl: \"{}\": {}", err.path(), err.detail().unwrap_or_default())
@@ -240,15 +240,15 @@ fn read_acl(value: Json) -> Result<Vec<Acl>, String> {
     items.into_iter().map(parse).collect()
 }
 
-fn read_tls(value: Json, directory: &Path) -> Result<Option<Tls>, String> {
+fn read_tls(value: ConfigValue, directory: &Path) -> Result<Option<Tls>, String> {
     let fields = match value {
-        Json::Bool(on) => return Ok(on.then(Tls::default)),
-        Json::Object(fields) => fields,
+        ConfigValue::Bool(on) => return Ok(on.then(Tls::default)),
+        ConfigValue::Object(fields) => fields,
         other => return Err(format!("tls: found {}; {EXPECTED_TLS}", other.describe())),
     };
     let mut tls = Tls::default();
     for (name, value) in fields {
-        let Json::Text(text) = value else {
+        let ConfigValue::Text(text) = value else {
             return Err(format!(
                 "tls: {}: found {}; {EXPECTED_TLS}",
                 display_key(&name),
@@ -268,9 +268,9 @@ fn read_tls(value: Json, directory: &Path) -> Result<Option<Tls>, String> {
     Ok(Some(tls))
 }
 
-fn read_string(name: &str, value: Json, expected: &str) -> Result<String, String> {
+fn read_string(name: &str, value: ConfigValue, expected: &str) -> Result<String, String> {
     match value {
-        Json::Text(text) => Ok(text),
+        ConfigValue::Text(text) => Ok(text),
         other => Err(format!("{name}: found {}; expected {expected}", other.describe())),
     }
 }
@@ -307,8 +307,8 @@ fn bad_max_request(found: impl fmt::Display) -> String {
     )
 }
 
-fn read_auth(item: Json, context: &FileContext<'_>) -> Result<Auth, String> {
-    let Json::Object(fields) = item else {
+fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, String> {
+    let ConfigValue::Object(fields) = item else {
         // The value may be the secret, so the message has only its type.
         return Err(format!("found {}; {EXPECTED_AUTH}", item.kind()));
     };
@@ -323,7 +323,7 @@ fn read_auth(item: Json, context: &FileContext<'_>) -> Result<Auth, String> {
                 return Err(format!("unknown key \"{}\"; {EXPECTED_AUTH}", display_key(other)));
             }
         };
-        let Json::Text(text) = value else {
+        let ConfigValue::Text(text) = value else {
             return Err(format!("{name} is not a string; {EXPECTED_AUTH}"));
         };
         *slot = Some(text);

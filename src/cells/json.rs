@@ -8,18 +8,18 @@ use crate::model::without_credentials;
 
 /// A JSON value. `serde_json::Value` would silently accept duplicate keys.
 #[derive(Clone, Debug)]
-pub(super) enum Json {
+pub(super) enum ConfigValue {
     Null,
     Bool(bool),
     Number(String),
     Text(String),
-    Array(Vec<Json>),
-    Object(Vec<(String, Json)>),
+    Array(Vec<ConfigValue>),
+    Object(Vec<(String, ConfigValue)>),
 }
 
-impl Json {
+impl ConfigValue {
     /// Parses `text`. The error is one line, with the line and the column in `text`.
-    pub(super) fn parse(text: &[u8]) -> Result<Json, String> {
+    pub(super) fn parse(text: &[u8]) -> Result<ConfigValue, String> {
         if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
             return Err("it is UTF-16; save it as UTF-8".into());
         }
@@ -31,9 +31,9 @@ impl Json {
     /// Describes the value for an error message.
     pub(super) fn describe(&self) -> String {
         match self {
-            Json::Bool(value) => value.to_string(),
-            Json::Number(number) => format!("the number {number}"),
-            Json::Text(text) => {
+            ConfigValue::Bool(value) => value.to_string(),
+            ConfigValue::Number(number) => format!("the number {number}"),
+            ConfigValue::Text(text) => {
                 let start: String = without_credentials(text).chars().take(80).collect();
                 format!("the string {start:?}")
             }
@@ -44,68 +44,68 @@ impl Json {
     /// Describes the type of the value for an error message.
     pub(super) fn kind(&self) -> &'static str {
         match self {
-            Json::Null => "null",
-            Json::Bool(_) => "a boolean",
-            Json::Number(_) => "a number",
-            Json::Text(_) => "a string",
-            Json::Array(_) => "an array",
-            Json::Object(_) => "an object",
+            ConfigValue::Null => "null",
+            ConfigValue::Bool(_) => "a boolean",
+            ConfigValue::Number(_) => "a number",
+            ConfigValue::Text(_) => "a string",
+            ConfigValue::Array(_) => "an array",
+            ConfigValue::Object(_) => "an object",
         }
     }
 }
 
-impl<'de> Deserialize<'de> for Json {
+impl<'de> Deserialize<'de> for ConfigValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(JsonVisitor)
+        deserializer.deserialize_any(ConfigValueVisitor)
     }
 }
 
-struct JsonVisitor;
+struct ConfigValueVisitor;
 
-impl<'de> Visitor<'de> for JsonVisitor {
-    type Value = Json;
+impl<'de> Visitor<'de> for ConfigValueVisitor {
+    type Value = ConfigValue;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JSON")
     }
 
-    fn visit_unit<E>(self) -> Result<Json, E> {
-        Ok(Json::Null)
+    fn visit_unit<E>(self) -> Result<ConfigValue, E> {
+        Ok(ConfigValue::Null)
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
-        Ok(Json::Bool(value))
+    fn visit_bool<E>(self, value: bool) -> Result<ConfigValue, E> {
+        Ok(ConfigValue::Bool(value))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Json, E> {
-        Ok(Json::Number(value.to_string()))
+    fn visit_i64<E>(self, value: i64) -> Result<ConfigValue, E> {
+        Ok(ConfigValue::Number(value.to_string()))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Json, E> {
-        Ok(Json::Number(value.to_string()))
+    fn visit_u64<E>(self, value: u64) -> Result<ConfigValue, E> {
+        Ok(ConfigValue::Number(value.to_string()))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Json, E> {
-        Ok(Json::Number(value.to_string()))
+    fn visit_f64<E>(self, value: f64) -> Result<ConfigValue, E> {
+        Ok(ConfigValue::Number(value.to_string()))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Json, E> {
-        Ok(Json::Text(value.to_string()))
+    fn visit_str<E>(self, value: &str) -> Result<ConfigValue, E> {
+        Ok(ConfigValue::Text(value.to_string()))
     }
 
-    fn visit_string<E>(self, value: String) -> Result<Json, E> {
-        Ok(Json::Text(value))
+    fn visit_string<E>(self, value: String) -> Result<ConfigValue, E> {
+        Ok(ConfigValue::Text(value))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Json, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<ConfigValue, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = seq.next_element()? {
             items.push(item);
         }
-        Ok(Json::Array(items))
+        Ok(ConfigValue::Array(items))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Json, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<ConfigValue, A::Error> {
         let mut seen = std::collections::HashSet::new();
         let mut entries = Vec::new();
         while let Some(key) = map.next_key::<String>()? {
@@ -114,7 +114,7 @@ impl<'de> Visitor<'de> for JsonVisitor {
             }
             entries.push((key, map.next_value()?));
         }
-        Ok(Json::Object(entries))
+        Ok(ConfigValue::Object(entries))
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn errors_name_line_and_column() {
-        let line = |text: &str| Json::parse(text.as_bytes()).unwrap_err();
+        let line = |text: &str| ConfigValue::parse(text.as_bytes()).unwrap_err();
         assert_eq!(line(""), "EOF while parsing a value at line 1 column 0");
         assert_eq!(line("{\"a\":\n 1,}"), "trailing comma at line 2 column 4");
         assert_eq!(line("{} {}"), "trailing characters at line 1 column 4");

@@ -53,7 +53,7 @@ fn parse_from(name: &str, source: &str) -> Result<CellName, Error> {
     }
 }
 
-/// Parses the name of a cell. `local` and `global` are refused.
+/// Parses the name of a cell. `local` and `global` are rejected.
 fn parse(name: &str) -> Result<CellName, String> {
     let cell =
         CellName::new(name).map_err(|err| err.detail().unwrap_or("it is invalid").to_string())?;

@@ -30,7 +30,7 @@ impl Cells {
         unknown(asked.as_str(), why)
     }
 
-    /// As [`known`](Self::known), but does not look up a missing `global`, which would recurse forever.
+    /// Same as [`known`](Self::known), but does not look up a missing `global`, which would recurse forever.
     fn names_for_error(&self, missing: &CellName) -> Vec<CellName> {
         if !missing.is_global() {
             return self.known();

@@ -5,8 +5,8 @@
 //!
 //! # The configuration file
 //!
-//! The file is one JSON object. A value is the address of one quorum, as a string or a list of
-//! servers, or an object with more settings:
+//! The file is one JSON object. A value is the address of one ensemble, as a string or a list of servers, or an
+//! object with more settings:
 //!
 //! ```json
 //! {
@@ -32,7 +32,7 @@
 //!   servers store the whole path `/zk/<cell>/x`, as with Vitess.
 //! * `tls` encrypts the connections: `true`, or an object with `ca`, `cert`, `key` and `server_name`.
 //!   See [`Tls`].
-//! * `acl` is the access list of created nodes: `"world"`, the default, `"creator"`, or a list such as
+//! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
 //!   1 MiB need both settings.
@@ -43,18 +43,18 @@
 //!   [`MetaConn`](crate::MetaConn) reads. A cell that has only a read server is not a known cell, and cannot
 //!   be used. The cell's `auth` and `tls` apply to its read server, too. `zk serve` does not accept TLS
 //!   itself, so it then needs a proxy that does.
-//! * `memory:` is an empty quorum in this process. `memory:<file>` starts with the tree in the file.
-//!   All connections that are made from the same [`Cells`] share it.
-//! * `replicas` replaces `addrs` for a replicated cell: several quorums with the same tree, the
-//!   initial primary first. See [`GlobalConn`](crate::GlobalConn).
+//! * `memory:` is an empty ensemble in this process. `memory:<file>` starts with the tree in the file. All
+//!   connections that are made from the same [`Cells`] share it.
+//! * `replicas` replaces `addrs` for a replicated cell: several ensembles with the same tree, the initial
+//!   primary first. See [`GlobalConn`](crate::GlobalConn).
 //!   * `require` is the number of replicas that must confirm a write, or `"all"`, the default.
-//!   * `reads` is `"primary"` (or `"first"`), the default: the primary answers reads.
-//!     `"compare"` reads from all.
+//!   * `reads` is `"primary"` (or `"first"`), the default: the primary serves reads. `"compare"` reads from
+//!     all.
 //! * `local` is not a key, because each process has its own local cell.
 //!
-//! File names are relative to the directory of the configuration file. Secrets are read with the
-//! configuration. One line end at the end of a secret is removed, and secrets are printed as `***`.
-//! Unknown or duplicate keys, wrong types and files above 1 MiB are errors.
+//! File names are relative to the directory of the configuration file. Secrets are read with the configuration.
+//! One trailing newline of a secret is removed, and secrets are printed as `***`. Unknown or duplicate keys,
+//! wrong types and files above 1 MiB are errors.
 
 mod address;
 mod builder;
@@ -126,18 +126,18 @@ pub struct CellConfig {
     pub auth: Vec<Auth>,
     /// How to encrypt the connections; `None` sends plain text.
     pub tls: Option<Tls>,
-    /// The ACL of created nodes without one of their own; `None` is open for all clients.
+    /// The ACL for nodes that are created without an explicit ACL; `None` is the open ACL.
     pub acl: Option<Vec<Acl>>,
     /// The session timeout to request. `None` uses the default of the connection.
     pub session_timeout: Option<Duration>,
     /// The `jute.maxbuffer` of its servers in bytes, if it is not the default. It limits the size of
     /// requests and of nodes.
     pub max_request: Option<usize>,
-    /// Whether sessions keep [null data](crate::model::null) apart from empty data.
+    /// Whether sessions distinguish [null data](crate::model::null) from empty data.
     pub null_data: bool,
-    /// The index of this quorum in a replicated cell, from 0.
+    /// The index of this ensemble in a replicated cell, from 0.
     pub(crate) replica: usize,
-    /// The quorums in memory of this configuration.
+    /// The in-memory ensembles of this configuration.
     pub(crate) embedded: Embedded,
 }
 
@@ -209,7 +209,7 @@ impl Cells {
 
     /// Reads the same sources again, and returns a new snapshot.
     ///
-    /// Both snapshots share their quorums in memory.
+    /// Both snapshots share their in-memory ensembles.
     ///
     /// # Errors
     ///
@@ -301,9 +301,10 @@ impl Cells {
     /// `UnknownCell` if there is no such cell. The message lists the known ones.
     pub fn cell(&self, cell: &CellName) -> Result<CellConfig, Error> {
         let name = self.resolve(cell)?;
-        let entry = match name.is_global() {
-            true => self.global()?,
-            false => self.0.entries.cells.get(name.as_str()).cloned(),
+        let entry = if name.is_global() {
+            self.global()?
+        } else {
+            self.0.entries.cells.get(name.as_str()).cloned()
         };
         let Some(entry) = entry else { return Err(self.unknown_cell_error(cell, &name)) };
         let CellTable { settings, embedded, .. } = &*self.0;
@@ -326,7 +327,7 @@ impl Cells {
     ///
     /// # Errors
     ///
-    /// Those of [`cell_of`](Self::cell_of) and [`cell`](Self::cell).
+    /// The errors of [`cell_of`](Self::cell_of) and [`cell`](Self::cell).
     #[doc(alias = "ZkPathToZkAddr")]
     pub fn address_of(&self, path: &ZkPath) -> Result<Address, Error> {
         let cell = Self::cell_of(path)?;
@@ -335,18 +336,20 @@ impl Cells {
 
     /// Returns the address of the read server of `cell`, if there is one.
     ///
-    /// After [`CellsBuilder::global_addrs`], `global` has none, because the configured one reads from
-    /// another quorum.
+    /// After [`CellsBuilder::global_addrs`], `global` has none, because the configured read server reads from
+    /// another ensemble.
     ///
     /// # Errors
     ///
     /// `UnknownCell` if the local cell is needed and unknown.
     pub fn read_server_of(&self, cell: &CellName) -> Result<Option<&str>, Error> {
         let name = self.resolve(cell)?;
-        let key = match name.is_global() {
-            true if self.0.global_addrs.is_some() => None,
-            true => self.global_key(|key| self.0.entries.read_servers.contains_key(key))?,
-            false => Some(name.to_string()),
+        let key = if !name.is_global() {
+            Some(name.to_string())
+        } else if self.0.global_addrs.is_some() {
+            None
+        } else {
+            self.global_key(|key| self.0.entries.read_servers.contains_key(key))?
         };
         Ok(key.and_then(|key| self.0.entries.read_servers.get(&key)).map(String::as_str))
     }
@@ -358,7 +361,7 @@ impl Cells {
         match &self.0.global_addrs {
             None => Ok(configured_key?.and_then(|key| cells.get(&key)).cloned()),
             Some(address) => {
-                // The address is known, so an unknown local cell is no error.
+                // The address is known, so an unknown local cell is not an error.
                 let key = configured_key.ok().flatten();
                 let configured = key.and_then(|key| cells.get(&key)).cloned();
                 Ok(Some(match configured {

@@ -1,43 +1,43 @@
-//! The settings of a replicated cell: its quorums, and which of them must confirm writes.
+//! The settings of a replicated cell: its ensembles, and which of them must confirm writes.
 
 use std::fmt;
 use std::path::Path;
 
 use super::address::Address;
-use super::json::Json;
+use super::json::ConfigValue;
 
 /// How many replicas must confirm a write, in addition to the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Require {
-    /// All replicas. If one quorum is lost, no write is lost.
+    /// All replicas. If one ensemble is lost, no write is lost.
     #[default]
     All,
     /// At least this many. The others get the write in the background.
     AtLeast(usize),
 }
 
-/// Which quorums answer reads.
+/// Which ensembles serve reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Reads {
     /// The primary.
     #[default]
     Primary,
-    /// All quorums. If they still differ after a second read, the read fails with
-    /// [`Diverged`](crate::ErrorKind::Diverged). It also fails if a quorum does not answer.
+    /// All ensembles. If they still differ after a second read, the read fails with
+    /// [`Diverged`](crate::ErrorKind::Diverged). It also fails if an ensemble does not reply.
     Compare,
 }
 
-/// The quorums of a replicated cell, and its settings.
+/// The ensembles of a replicated cell, and its settings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Replicas {
-    /// The addresses of the quorums, the primary first.
+    /// The addresses of the ensembles, the primary first.
     pub quorums: Vec<Address>,
     /// How many replicas must confirm a write.
     pub require: Require,
-    /// Which quorums answer reads.
+    /// Which ensembles serve reads.
     pub reads: Reads,
 }
 
@@ -45,14 +45,14 @@ const EXPECTED: &str = "expected the quorums, the primary first: \
                         [\"a1:2181,a2:2181\", \"b1:2181,b2:2181\"]";
 
 impl Replicas {
-    /// Parses the list of quorums. The error is the text of the reason.
-    pub(super) fn parse(items: Vec<Json>, directory: &Path) -> Result<Replicas, String> {
+    /// Parses the list of ensembles. The error is the reason.
+    pub(super) fn parse(items: Vec<ConfigValue>, directory: &Path) -> Result<Replicas, String> {
         let mut quorums = Vec::with_capacity(items.len());
         for (index, item) in items.into_iter().enumerate() {
             let number = index + 1;
             let address = Address::read(item, directory);
             let address = address.map_err(|why| format!("quorum {number}: {why}"))?;
-            // Each `memory:` address is a separate quorum, so it may be repeated.
+            // Each `memory:` address is a separate ensemble, so it may be repeated.
             if !matches!(address, Address::Memory(_)) && quorums.contains(&address) {
                 return Err(format!("quorum {number}: {address} is listed twice; {EXPECTED}"));
             }
@@ -64,16 +64,16 @@ impl Replicas {
         Ok(Replicas { quorums, require: Require::All, reads: Reads::Primary })
     }
 
-    /// Whether all quorums are in memory.
+    /// Whether all ensembles are in memory.
     pub fn is_memory(&self) -> bool {
         self.quorums.iter().all(|address| matches!(address, Address::Memory(_)))
     }
 }
 
-pub(super) fn parse_require(value: Json) -> Result<Require, String> {
+pub(super) fn parse_require(value: ConfigValue) -> Result<Require, String> {
     match &value {
-        Json::Text(text) if text == "all" => return Ok(Require::All),
-        Json::Number(number) => {
+        ConfigValue::Text(text) if text == "all" => return Ok(Require::All),
+        ConfigValue::Number(number) => {
             if let Ok(count) = number.parse() {
                 return Ok(Require::AtLeast(count));
             }
@@ -86,15 +86,15 @@ pub(super) fn parse_require(value: Json) -> Result<Require, String> {
     ))
 }
 
-pub(super) fn parse_reads(value: Json) -> Result<Reads, String> {
+pub(super) fn parse_reads(value: ConfigValue) -> Result<Reads, String> {
     match &value {
-        Json::Text(text) if text == "primary" || text == "first" => Ok(Reads::Primary),
-        Json::Text(text) if text == "compare" => Ok(Reads::Compare),
+        ConfigValue::Text(text) if text == "primary" || text == "first" => Ok(Reads::Primary),
+        ConfigValue::Text(text) if text == "compare" => Ok(Reads::Compare),
         _ => Err(format!("reads: found {}; expected \"primary\" or \"compare\"", value.describe())),
     }
 }
 
-/// Prints the quorums, the primary first: `a1:2181,a2:2181 | b1:2181`.
+/// Prints the ensembles, the primary first: `a1:2181,a2:2181 | b1:2181`.
 impl fmt::Display for Replicas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown: Vec<String> = self.quorums.iter().map(ToString::to_string).collect();

@@ -50,7 +50,7 @@ impl Compression {
     ///
     /// # Errors
     ///
-    /// Fails if the compressor gets no memory.
+    /// Fails if the compressor cannot allocate memory.
     pub fn pack(self, content: &[u8]) -> io::Result<Vec<u8>> {
         let level = flate2::Compression::default();
         let mut packed = Vec::new();

@@ -1,4 +1,4 @@
-//! Turns the data of nodes into text for people.
+//! Renders node data as human-readable text.
 //!
 //! | data | shown as |
 //! |---|---|
@@ -9,7 +9,7 @@
 //! | state of NiFi | keys and values |
 //! | other data | text, or hexadecimal bytes |
 //!
-//! The first bytes and the last names of the path select the format, so a chroot changes nothing.
+//! The first bytes and the last components of the path select the format, so a chroot changes nothing.
 //! Different data can have the same text: compare and copy bytes, never text.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command uses all of it"))]
 
@@ -25,12 +25,12 @@ use crate::model::ZkPath;
 
 pub use compression::Compression;
 
-/// The size limit of unpacked data in bytes. Larger data stays packed.
+/// The size limit of decompressed data in bytes. Larger data stays compressed.
 pub const MAX_UNPACKED: usize = 32 << 20;
 
-/// Returns the data of the node `path` as text for people.
+/// Returns the data of the node `path` as human-readable text.
 ///
-/// The text has no control characters except line ends and tabs.
+/// The text has no control characters except newlines and tabs.
 ///
 /// ```
 /// use zkcells::{ZkPath, decode};
@@ -98,13 +98,14 @@ fn as_text(data: &[u8]) -> Option<&str> {
     std::str::from_utf8(data).ok().filter(|_| !data.iter().any(is_binary))
 }
 
-/// Escapes control characters, except line ends and tabs.
+/// Escapes control characters, except newlines and tabs.
 pub(crate) fn escaped(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
-        match c.is_control() && !matches!(c, '\n' | '\t') {
-            true => safe.extend(c.escape_default()),
-            false => safe.push(c),
+        if c.is_control() && !matches!(c, '\n' | '\t') {
+            safe.extend(c.escape_default())
+        } else {
+            safe.push(c)
         }
     }
     safe

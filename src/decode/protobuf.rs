@@ -30,8 +30,8 @@ enum FieldValue<'a> {
 
 /// Returns one line per field. Returns `None` if `data` is not a message with these `fields`.
 pub(super) fn text(data: &[u8], fields: Fields) -> Option<String> {
-    // Some short texts are valid messages. Real ones start with a known field, or with field 1,
-    // whose tag is a line end.
+    // Some short texts are valid messages. Real messages start with a known field, or with field 1, whose tag
+    // is a newline.
     let is_known = |(number, _)| fields.iter().any(|field| field.0 == number);
     if super::as_text(data).is_some()
         && !data.starts_with(b"\n")

@@ -24,11 +24,11 @@ impl Secret {
         Secret(text.into())
     }
 
-    /// Reads a secret from `file`, without the byte order mark and line end that editors add.
+    /// Reads a secret from `file`, without the byte order mark and newline that editors add.
     ///
     /// The error is one line.
     ///
-    /// Refuses files that other users may write: they could replace the secret by their own.
+    /// Rejects files that other users may write: they could replace the secret with their own.
     pub(crate) fn from_file(file: &Path) -> Result<Secret, String> {
         let shown = file.display();
         let unreadable = |err| format!("the file {shown} cannot be read: {err}");

@@ -1,15 +1,15 @@
 //! How long servers keep a session, derived from its committed writes.
 //!
-//! The leader ends a session that has been silent for its timeout. Followers report the activity of
-//! clients when they answer the leader's pings, every half tick. So a committed write alone does
-//! not show when the leader last heard of the session. There are two bounds:
+//! The leader expires a session that has been silent for its timeout. Followers report the activity of clients
+//! when they reply to the leader's pings, every half tick. So a committed write alone does not show when the
+//! leader last heard of the session. There are two bounds:
 //!
 //! * One commit: half of the timeout after it was sent. A tick is at most half of a timeout, so the
 //!   leader has heard of the session recently enough.
-//! * Three commits `a`, `b`, `c` over one connection, where `b` was sent at least half a tick and
-//!   one second after the reply to `a`, and `c` after the reply to `b`: the whole timeout after `a`
-//!   was sent. The leader has pinged the follower after `a` and before `b` was committed. The
-//!   follower answered before it forwarded `c`, so the leader knew of `a` when it committed `c`.
+//! * Three commits `a`, `b`, `c` over one connection, where `b` was sent at least half a tick and one second
+//!   after the reply to `a`, and `c` after the reply to `b`: the whole timeout after `a` was sent. The leader
+//!   has pinged the follower after `a` and before `b` was committed. The follower replied before it forwarded
+//!   `c`, so the leader knew of `a` when it committed `c`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -75,7 +75,7 @@ impl Commits {
             self.recent.iter().rfind(|a| a.replied.plus(pinged) <= b.sent)
         });
         if let Some(first) = first {
-            // Clocks differ by less than one in a thousand.
+            // Clock rates differ by less than 0.1 %.
             self.until = self.until.max(first.sent.plus(self.timeout - self.timeout / 1000));
         }
         self.recent.push_back(Commit { sent, replied });

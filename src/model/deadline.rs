@@ -19,7 +19,7 @@ use rustix::time::{ClockId, clock_gettime};
 pub struct Deadline(Duration);
 
 impl Deadline {
-    /// The deadline of operations that set no other: 10 s after the call.
+    /// The default timeout of an operation: 10 s after the call.
     pub const DEFAULT: Duration = Duration::from_secs(10);
 
     /// The current time.
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn no_wait_is_past_at_once() {
+    fn a_zero_timeout_has_already_expired() {
         let deadline = Deadline::after(Duration::ZERO);
         assert!(deadline.is_past());
         assert_eq!(deadline.remaining(), Duration::ZERO);

@@ -25,7 +25,7 @@ pub enum ErrorKind {
     /// The node has children, so it cannot be deleted.
     #[error("node has children")]
     NotEmpty,
-    /// The node has another version than the request expects.
+    /// The node has a different version than the request expects.
     #[error("version conflict")]
     BadVersion,
     /// The ACL of the node, or of its parent, does not allow the operation.
@@ -67,16 +67,16 @@ pub enum ErrorKind {
     /// The node cannot be written: it is virtual, or the server is read-only.
     #[error("read-only")]
     ReadOnly,
-    /// The server, or this build, does not have the operation.
+    /// The server, or this build, does not support the operation.
     #[error("not supported")]
     Unsupported,
-    /// A quota of the server is used up.
+    /// A quota of the server is exceeded.
     #[error("quota exceeded")]
     QuotaExceeded,
     /// No server received the request, so it was not applied.
     #[error("not sent")]
     NotSent,
-    /// No server answered a read by the deadline, or a wait did not end by then.
+    /// No server replied to a read by the deadline, or a wait did not end by then.
     #[error("timed out")]
     #[doc(alias = "ErrTimeout")]
     Timeout,
@@ -107,17 +107,17 @@ pub enum ErrorKind {
     #[error("cancelled")]
     #[doc(alias = "ErrInterrupted")]
     Cancelled,
-    /// A newer token has been used, so the holder of this one has lost the lock.
+    /// A newer token has been used, so the holder of this token has lost the lock.
     #[error("stale token")]
     StaleToken,
-    /// The identity of a quorum is missing, older, or of another replicated cell. Nothing was
+    /// The identity of an ensemble is missing, older, or belongs to another replicated cell. Nothing was
     /// written there.
     #[error("wrong quorum")]
     WrongQuorum,
     /// The primary of a replicated cell has the write, but too few replicas confirmed it.
     #[error("written, but not on enough replicas")]
     NotReplicated,
-    /// The quorums of a replicated cell have different contents.
+    /// The ensembles of a replicated cell have different contents.
     #[error("quorums differ")]
     Diverged,
     /// Other clients changed the node during every attempt.
@@ -157,8 +157,7 @@ struct ErrorData {
 }
 
 impl Error {
-    /// An error of operation `op` on `path`. Without a path, use the name of a file or an empty
-    /// text.
+    /// An error of operation `op` on `path`. Without a path, use the name of a file or an empty string.
     pub fn new(op: &'static str, path: impl Into<Arc<str>>, kind: ErrorKind) -> Self {
         Error(Arc::new(ErrorData {
             op,
@@ -218,7 +217,7 @@ impl Error {
         self
     }
 
-    /// Whether the servers did not answer, so that the request itself may be fine.
+    /// Whether the servers did not reply, so that the request itself may be fine.
     pub(crate) fn is_unavailable(&self) -> bool {
         matches!(
             self.kind(),

@@ -1,7 +1,7 @@
 //! Types for fault injection in tests: `OpKind` and `Target` select requests, `FaultCounts` counts hits.
 //!
-//! A [`MemoryConn`](crate::MemoryConn) and the proxy in `testing` share these types, so a test
-//! reads the same with a quorum in memory and with real servers.
+//! A [`MemoryConn`](crate::MemoryConn) and the proxy in `testing` share these types, so a test reads the same
+//! with an in-memory ensemble and with real servers.
 
 /// A kind of request that a fault can affect.
 ///
@@ -112,7 +112,7 @@ pub struct FaultCounts {
     pub delayed: u64,
     /// Frames that were slowed down.
     pub throttled: u64,
-    /// Requests that were done, but whose replies were discarded.
+    /// Requests that were applied, but whose replies were discarded.
     pub swallowed: u64,
     /// Requests that were discarded.
     pub dropped: u64,
@@ -122,11 +122,11 @@ pub struct FaultCounts {
     pub doubled: u64,
     /// Clients that received a false report of session expiry.
     pub false_expirations: u64,
-    /// Clients that asked for their session and got another one.
+    /// Clients that tried to resume their session and got a different session.
     pub another_session: u64,
     /// Clients that got a shorter session timeout than they asked for.
     pub shortened: u64,
-    /// Sessions that were ended.
+    /// Sessions that were expired on purpose.
     pub ended: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The servers of one quorum, as a connect string: `h1:2181,h2:2181/chroot`.
+//! The servers of one ensemble, as a connect string: `h1:2181,h2:2181/chroot`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,7 +11,7 @@ use super::path::ZkPath;
 /// The cell name of an ensemble that is known only by its address.
 pub(crate) const UNNAMED_CELL: &str = "server";
 
-/// A connect string of ZooKeeper: the servers of one quorum, and a chroot.
+/// A ZooKeeper connect string: the servers of one ensemble, and a chroot.
 ///
 /// Hosts are separated by commas. The default port is 2181. IPv6 addresses are written in brackets.
 /// The chroot comes once, after the last host; `/` means none. The text may begin with `zk://`.

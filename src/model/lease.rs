@@ -21,20 +21,20 @@ pub enum Loss {
     Deleted,
     /// The session ended.
     SessionEnded,
-    /// No renewal was committed in time: servers may have ended the session.
+    /// No renewal was committed in time: servers may have expired the session.
     Unproven,
     /// This process released it.
     Released,
 }
 
-/// Proof that a node and the session are alive, renewed while this value lives.
+/// Proof that a node and the session are alive, renewed while this value exists.
 ///
-/// The connection commits one write in every twelfth of the session timeout: a `multi` that checks
-/// the leased nodes of the cell, in turn if there are more than 1,000. It also watches each node, so a deletion is known at once. The
-/// lease is valid until [`valid_until`](Self::valid_until) whatever the network does, because
+/// The connection commits one write every twelfth of the session timeout: a `multi` that checks the leased
+/// nodes of the cell, in turn if there are more than 1,000. It also watches each node, so a deletion is known
+/// at once. The lease is valid until [`valid_until`](Self::valid_until) whatever the network does, because
 /// servers keep the session for longer than that ([`Session::valid_until`]).
 ///
-/// Clones are one lease. Dropping the last one ends the renewals; the node stays.
+/// Clones share one lease. Dropping the last clone stops the renewals; the node stays.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -68,7 +68,7 @@ struct LeaseState {
 enum Validity {
     /// Committed renewals, until this deadline.
     Until(Deadline),
-    /// The quorum, which is in this process and connected.
+    /// The ensemble, which is in this process and connected.
     Local,
     /// Nothing: the lease is never renewed.
     Unrenewed,
@@ -88,7 +88,7 @@ impl LeaseState {
 impl Lease {
     /// A lease and the sender that renews it, for implementations of [`Conn`](crate::Conn).
     ///
-    /// `until` is the first deadline; `None` if the quorum is in this process.
+    /// `until` is the first deadline; `None` if the ensemble is in this process.
     pub fn channel(
         path: ZkPath,
         session: Session,
@@ -122,7 +122,8 @@ impl Lease {
 
     /// The time until which servers keep the session, based on the renewals committed so far.
     ///
-    /// It moves back if a server shortens the [session timeout](Session::timeout). For a lost lease, this time is never in the future.
+    /// It moves earlier if a server shortens the [session timeout](Session::timeout). For a lost lease, this
+    /// time is never in the future.
     pub fn valid_until(&self) -> Deadline {
         let until = self.renewed_until();
         if self.is_valid() { until } else { until.min(Deadline::now()) }
@@ -155,7 +156,7 @@ impl Lease {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future changes nothing; a later call waits again.
+    /// Dropping the future has no effect; a later call waits again.
     pub async fn lost(&self) -> Loss {
         let mut loss = self.state.loss.subscribe();
         match loss.wait_for(Option::is_some).await {
@@ -222,7 +223,7 @@ impl LeaseSender {
         self.state.lose(why);
     }
 
-    /// Gives the lease the deadline `until`. Called when the connection to an in-memory quorum breaks.
+    /// Gives the lease the deadline `until`. Called when the connection to an in-memory ensemble breaks.
     pub(crate) fn disconnected(&self, until: Deadline) {
         let mut validity = self.state.validity.lock();
         if let Validity::Local = *validity {
@@ -230,7 +231,8 @@ impl LeaseSender {
         }
     }
 
-    /// Removes the deadline, if it has not passed. Called when the connection to an in-memory quorum is back.
+    /// Removes the deadline, if it has not passed. Called when the connection to an in-memory ensemble
+    /// recovers.
     pub(crate) fn connected(&self) {
         let mut validity = self.state.validity.lock();
         if let Validity::Until(until) = *validity

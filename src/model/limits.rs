@@ -1,6 +1,6 @@
 //! Client-side validation of a `Request`: size, path, ACL, version and TTL.
 //!
-//! A server would answer these mistakes with an unclear error, or close the connection.
+//! A server would respond to these mistakes with an unclear error, or close the connection.
 
 use bytes::Bytes;
 
@@ -9,8 +9,8 @@ use super::node::{Acl, CreateOptions, Mode, Version};
 use super::path::ZkPath;
 use super::request::{MultiOp, Op, Read, Request};
 
-/// The largest request in bytes that servers accept with their default `jute.maxbuffer`. They close
-/// the connection on a larger one.
+/// The largest request in bytes that servers accept with their default `jute.maxbuffer`. They close the
+/// connection on a larger request.
 pub const MAX_REQUEST: usize = largest_request(None);
 
 /// The largest request in bytes for this `jute.maxbuffer`; `None` means the servers' default.
@@ -45,9 +45,9 @@ impl Request {
     /// # Errors
     ///
     /// - `TooLarge` if the request is larger than `largest`.
-    /// - `BadPath` if a path ends in `/` and the operation is no sequential create.
+    /// - `BadPath` if a path ends in `/` and the operation is not a sequential create.
     /// - `InvalidAcl` if an ACL is empty.
-    /// - `BadArguments` if a time to live is not between 1 ms and 2^40 − 1 ms, or a version is negative.
+    /// - `BadArguments` if a TTL is not between 1 ms and 2^40 − 1 ms, or a version is negative.
     /// - `NodeExists` for a create of `/` that is not sequential.
     pub fn check(&self, largest: usize) -> Result<(), Error> {
         match &self.op {
@@ -142,7 +142,7 @@ impl MultiOp {
     }
 }
 
-/// Refuses negative versions: -1 would mean any version on the wire.
+/// Rejects negative versions: -1 would mean any version on the wire.
 fn check_version(op: &'static str, path: &ZkPath, version: Version) -> Result<(), Error> {
     match version {
         Version::Exact(number) if number < 0 => {

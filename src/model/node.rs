@@ -59,7 +59,7 @@ impl Stat {
         self.cversion.wrapping_add(self.num_children).cast_unsigned() / 2
     }
 
-    /// Whether the node ends with the session that made it.
+    /// Whether the node is ephemeral: it is deleted when the session that created it ends.
     pub fn is_ephemeral(&self) -> bool {
         self.ephemeral_owner != 0 && !self.is_container()
     }
@@ -219,11 +219,11 @@ impl Serialize for Perms {
 /// One entry of a node's ACL: an identity and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
 pub struct Acl {
-    /// How the identity was proved: `world`, `auth`, `digest`, `ip`, `sasl`, `x509`.
+    /// The authentication scheme: `world`, `auth`, `digest`, `ip`, `sasl`, `x509`.
     pub scheme: String,
     /// The identity, in the format of the scheme.
     pub id: String,
-    /// The rights.
+    /// The permissions.
     pub perms: Perms,
 }
 
@@ -366,7 +366,7 @@ impl fmt::Display for Acl {
     }
 }
 
-/// Whether `acl` is that of a directory in Vitess's sense: every entry has [`Perms::DIRECTORY`].
+/// Whether `acl` marks a directory in Vitess's sense: every entry has [`Perms::DIRECTORY`].
 ///
 /// True for an empty ACL.
 #[doc(alias = "IsDirectory")]
@@ -374,7 +374,7 @@ pub fn is_directory(acl: &[Acl]) -> bool {
     acl.iter().all(|entry| entry.perms == Perms::DIRECTORY)
 }
 
-/// The lifetime of a node, and whether its name is numbered.
+/// The lifetime of a node, and whether it is sequential.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Mode {
@@ -408,12 +408,12 @@ impl Mode {
         )
     }
 
-    /// Whether the node ends with its session.
+    /// Whether the node is deleted when its session ends.
     pub fn is_ephemeral(self) -> bool {
         matches!(self, Mode::Ephemeral | Mode::EphemeralSequential)
     }
 
-    /// The time to live, if any.
+    /// The TTL, if any.
     pub fn ttl(self) -> Option<Duration> {
         match self {
             Mode::Ttl(ttl) | Mode::TtlSequential(ttl) => Some(ttl),
@@ -439,16 +439,15 @@ pub struct CreateOptions {
     pub mode: Mode,
     /// The ACL. An empty list stands for the default of the connection.
     pub acl: Vec<Acl>,
-    /// A unique text in the node's name or data. See [`with_id`](Self::with_id).
+    /// A unique string in the node's name or data. See [`with_id`](Self::with_id).
     pub id: Option<Arc<str>>,
 }
 
 impl CreateOptions {
     /// Declares that the node's name or data contains `id`, and no other node does.
     ///
-    /// If the reply to the create is lost, the node is recognized by it. So the outcome is always
-    /// resolved, and a sequential create never makes a second node. Without an id, the error is
-    /// mostly `OutcomeUnknown`.
+    /// If the reply to the create is lost, the node is recognized by it. So the outcome is always resolved, and
+    /// a sequential create never creates a second node. Without an id, the error is mostly `OutcomeUnknown`.
     #[must_use]
     pub fn with_id(mut self, id: impl Into<Arc<str>>) -> Self {
         self.id = Some(id.into());

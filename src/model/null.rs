@@ -1,4 +1,4 @@
-//! Null data, which ZooKeeper keeps apart from empty data.
+//! Null data, which ZooKeeper distinguishes from empty data.
 //!
 //! Java clients create nodes with null data, and some of them fail on empty data in its place. Most
 //! programs need not care: here, null is empty [`Bytes`] that [`is_null`] recognizes. So exact copies

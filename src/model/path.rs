@@ -8,9 +8,9 @@ use super::error::{Error, ErrorKind};
 
 /// A valid absolute path, for example `/zk/nyc/vt/tablets`.
 ///
-/// ZooKeeper's rules apply: a path starts with `/`, and has no empty, `.` or `..` component, no
-/// slash at the end, and no character that servers refuse (control characters, private use,
-/// anything above U+FFFF). Nothing is normalized or decoded.
+/// ZooKeeper's rules apply: a path starts with `/`, and has no empty, `.` or `..` component, no slash at the
+/// end, and no character that servers reject (control characters, private use, anything above U+FFFF). Nothing
+/// is normalized or decoded.
 ///
 /// ```
 /// use zkcells::ZkPath;

@@ -19,7 +19,7 @@ use super::path::{IntoPath, Rebase, ZkPath};
 use super::session::Session;
 use super::watch::{TreeWatch, Watch, WatchKind};
 
-/// One operation on one path, to be answered by a deadline.
+/// One operation on one path, with a deadline for the reply.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Request {
@@ -40,11 +40,11 @@ pub struct Request {
     ///
     /// If their replies are lost, they are reported as `Checked`.
     pub(crate) retryable_prefix: usize,
-    /// Which quorums of a replicated cell must have the write; `None` for the setting of the cell.
+    /// Which ensembles of a replicated cell must have the write; `None` for the setting of the cell.
     pub(crate) ack: Option<Ack>,
 }
 
-/// Which quorums of a replicated cell must have a write before it is answered.
+/// Which ensembles of a replicated cell must have a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ack {
     /// The primary only; replicas get it later.
@@ -63,7 +63,7 @@ pub enum LeaveWatch {
     Yes,
 }
 
-/// The initial proof for a new lease.
+/// The initial proof of liveness for a new lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LeaseFrom {
@@ -456,7 +456,7 @@ fn rebase_prefix(path: &ZkPath, rebase: &Rebase) -> Result<ZkPath, ZkPath> {
     Ok(moved)
 }
 
-/// Checks the path of a create. A sequential one may end in a slash.
+/// Checks the path of a create. A sequential create's path may end in a slash.
 pub(crate) fn create_path(path: impl IntoPath, options: &CreateOptions) -> Result<ZkPath, Error> {
     if options.mode.is_sequential() { path.into_sequence_prefix() } else { path.into_path() }
 }

@@ -24,20 +24,20 @@ pub enum SessionState {
     /// Not connected at present. The session may survive.
     #[doc(alias = "CONNECTING")]
     Disconnected,
-    /// Ended by the servers, with its ephemeral nodes and watches, or given up by `Op::EndSession`.
+    /// Expired by the servers, with its ephemeral nodes and watches, or given up by `Op::EndSession`.
     Expired,
     /// Ended because this process closed the connection.
     Closed,
 }
 
 impl SessionState {
-    /// Whether the session has ended for good.
+    /// Whether the session has ended permanently.
     pub fn is_over(self) -> bool {
         matches!(self, SessionState::Expired | SessionState::Closed)
     }
 }
 
-/// A session with one quorum.
+/// A session with one ensemble.
 ///
 /// Clones refer to the same session. They do not keep it alive.
 #[derive(Clone)]
@@ -64,8 +64,8 @@ struct SessionData {
 impl Session {
     /// A session and its sender, for implementations of [`Conn`](crate::Conn).
     ///
-    /// `cell` is the name of the quorum, `since` the time at which the request that opened
-    /// the session was sent.
+    /// `cell` is the name of the ensemble, `since` the time at which the request that opened the session was
+    /// sent.
     pub fn channel(
         cell: impl Into<Arc<str>>,
         id: i64,
@@ -88,23 +88,23 @@ impl Session {
         (SessionSender { state: sender, session: session.clone() }, session)
     }
 
-    /// The session id of ZooKeeper, unique within the quorum.
+    /// The ZooKeeper session id, unique within the ensemble.
     pub fn id(&self) -> i64 {
         self.0.id
     }
 
-    /// The name of the quorum.
+    /// The name of the ensemble.
     ///
-    /// It is the name of the cell in the configuration. For a connection without one it is the
+    /// It is the name of the cell in the configuration. For a connection without a configuration it is the
     /// [label](crate::SessionOptions::with_label), or else the list of servers. Fencing
-    /// [tokens](crate::recipes::Token) use names and labels to tell quorums apart.
+    /// [tokens](crate::recipes::Token) use names and labels to tell ensembles apart.
     pub fn cell(&self) -> &str {
         &self.0.cell
     }
 
     /// The shortest session timeout that a server has granted.
     ///
-    /// Servers negotiate it again at each reconnect, so it can fall while the session lives.
+    /// Servers negotiate it again at each reconnect, so it can decrease during the session.
     pub fn timeout(&self) -> Duration {
         self.0.commits.lock().timeout
     }
@@ -116,8 +116,8 @@ impl Session {
 
     /// The epoch of the replicated cell, as far as this connection knows. Each promotion increases it.
     ///
-    /// A token of a later epoch is newer, whatever its number. 0 for a quorum that is not the
-    /// primary of a replicated cell ([`GlobalConn`](crate::GlobalConn)).
+    /// A token of a later epoch is newer, whatever its number. 0 for an ensemble that is not the primary of a
+    /// replicated cell ([`GlobalConn`](crate::GlobalConn)).
     pub fn epoch(&self) -> u64 {
         self.0.epoch
     }
@@ -139,7 +139,7 @@ impl Session {
 
     /// Asks the servers for their version, for example `3.8.0`; several with commas if they differ.
     ///
-    /// `None` if they do not report one.
+    /// `None` if they do not report it.
     pub async fn server_version(&self) -> Option<String> {
         let ask = self.0.ask_version.lock().clone()?;
         ask().await
@@ -168,8 +168,8 @@ impl Session {
     /// connection prove more: almost the whole timeout, if the servers' `tickTime` is short and known
     /// ([`SessionOptions::with_tick`](crate::SessionOptions::with_tick)).
     ///
-    /// Reads and pings prove nothing. A follower that has lost its leader still answers them, while
-    /// the leader may end the session.
+    /// Reads and pings prove nothing. A follower that has lost its leader still replies to them, while the
+    /// leader may expire the session.
     pub fn valid_until(&self) -> Deadline {
         self.0.commits.lock().until
     }
@@ -206,7 +206,7 @@ impl Session {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future changes nothing; a later call waits again.
+    /// Dropping the future has no effect; a later call waits again.
     pub async fn lost(&self) -> SessionState {
         let mut state = self.0.state.clone();
         tokio::select! {

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-/// How to encrypt the connections to a quorum: trusted authorities, and a client certificate.
+/// How to encrypt the connections to an ensemble: trusted CAs, and a client certificate.
 ///
-/// All files are PEM. They are read again for each new connection, so replaced certificates need no
-/// restart; open connections continue. The default trusts the authorities of the operating system.
+/// All files are PEM. They are read again for each new connection, so replaced certificates need no restart;
+/// open connections continue. The default trusts the operating system's CAs.
 ///
 /// There is no fallback to plain text. Servers are verified by the host name in the address, or by
 /// [`server_name`](Self::server_name).
@@ -19,9 +19,10 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Tls {
-    /// The certificates of the trusted authorities; `None` trusts those of the operating system.
+    /// The trusted CA certificates; `None` uses the operating system's trust store.
     pub ca: Option<PathBuf>,
-    /// The client certificate, followed by its intermediate ones, for servers that demand it.
+    /// The client certificate, followed by its intermediate certificates, for servers that require client
+    /// authentication.
     pub cert: Option<PathBuf>,
     /// The private key of [`cert`](Self::cert).
     pub key: Option<PathBuf>,
@@ -30,7 +31,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// These settings, with those of `other` in place of missing ones.
+    /// These settings, with missing values taken from `other`.
     pub(crate) fn or(self, other: Tls) -> Tls {
         Tls {
             ca: self.ca.or(other.ca),
@@ -40,7 +41,7 @@ impl Tls {
         }
     }
 
-    /// Trusts only the authorities in the file `ca`.
+    /// Trusts only the CAs in the file `ca`.
     #[must_use]
     pub fn with_ca(mut self, ca: impl Into<PathBuf>) -> Self {
         self.ca = Some(ca.into());

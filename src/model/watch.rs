@@ -212,12 +212,12 @@ pub struct TreeWatch {
     events: mpsc::Receiver<TreeEvent>,
     overflow: Arc<Overflow>,
     ended: bool,
-    /// Map the paths of events to those of the caller, in this order.
+    /// Map the paths of events to the caller's paths, in this order.
     rebases: Vec<Rebase>,
 }
 
 impl TreeWatch {
-    /// Events buffered for a slow reader. Further ones are replaced by one [`TreeEvent::Gap`].
+    /// Events buffered for a slow reader. Further events are replaced by one [`TreeEvent::Gap`].
     pub const CAPACITY: usize = 4096;
 
     /// A tree watch on `path` and its sender, for implementations of [`Conn`](crate::Conn).
@@ -278,19 +278,17 @@ impl TreeWatch {
         if self.ended {
             return Poll::Ready(None);
         }
-        let event = match self.events.poll_recv(cx) {
-            Poll::Ready(Some(event)) => event,
-            // Events that did not fit came after all buffered ones, so the gap is reported after
-            // those. `Pending` alone does not mean empty: the runtime's budget may be used up.
-            _ if self.events.is_empty() && self.overflow.take(cx) => {
-                match self.overflow.is_over() {
-                    true => TreeEvent::SessionEnded,
-                    false => TreeEvent::Gap,
+        let event =
+            match self.events.poll_recv(cx) {
+                Poll::Ready(Some(event)) => event,
+                // Events that did not fit came after all buffered events, so the gap is reported last. `Pending`
+                // alone does not mean empty: the runtime's budget may be used up.
+                _ if self.events.is_empty() && self.overflow.take(cx) => {
+                    if self.overflow.is_over() { TreeEvent::SessionEnded } else { TreeEvent::Gap }
                 }
-            }
-            Poll::Ready(None) => TreeEvent::SessionEnded,
-            Poll::Pending => return Poll::Pending,
-        };
+                Poll::Ready(None) => TreeEvent::SessionEnded,
+                Poll::Pending => return Poll::Pending,
+            };
         self.ended = event == TreeEvent::SessionEnded;
         Poll::Ready(Some(rebase_event(&self.rebases, event)))
     }
@@ -445,7 +443,7 @@ mod tests {
             tree.next().await;
         }
         let next = tokio::spawn(async move { tree.next().await });
-        // One thread runs both tasks: the reader has looked and sleeps.
+        // One thread runs both tasks: the reader has polled and is sleeping.
         tokio::task::yield_now().await;
         sender.overflow.set();
         let next = tokio::time::timeout(std::time::Duration::from_secs(10), next).await;

@@ -15,7 +15,7 @@ const MAX_LABEL_LEN: usize = 63;
 /// The longest text in a TXT record.
 const MAX_TXT_LEN: usize = 255;
 
-/// The entries of one name.
+/// The entries of one service name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias = "ZknsAddrs")]
@@ -29,7 +29,7 @@ pub struct Service {
 #[non_exhaustive]
 #[doc(alias = "ZknsAddr")]
 pub struct Entry {
-    /// The name of the host, without a final dot. Empty if there are only addresses.
+    /// The name of the host, without a trailing dot. Empty if there are only addresses.
     pub host: String,
     /// The IPv4 address of the host.
     pub ipv4: Option<Ipv4Addr>,
@@ -42,9 +42,9 @@ pub struct Entry {
     /// How often clients use this entry, compared to others of the same priority. Constructors and the parser
     /// default to 1; `Entry::default()` has 0.
     pub weight: u16,
-    /// How many seconds resolvers may keep the answer. `None` for the default of the zone.
+    /// The TTL in seconds. `None` uses the zone's default.
     pub ttl: Option<u32>,
-    /// Texts for TXT records.
+    /// Strings for TXT records.
     pub txt: Vec<String>,
 }
 
@@ -94,8 +94,8 @@ impl Entry {
 }
 
 impl Service {
-    /// Reads the data of a node: `zkns` of Vitess, an instance of Curator's service discovery, or a tablet of
-    /// Vitess. Returns the good entries, and for each bad one the reason.
+    /// Parses the data of a node: Vitess's `zkns` format, a Curator service instance, or a Vitess tablet.
+    /// Returns the valid entries, and the reason for each invalid entry.
     ///
     /// ```
     /// use zkcells::naming::Service;
@@ -162,7 +162,7 @@ impl Service {
     }
 }
 
-/// The value of a key. Vitess's programs in Go and Python write it in different case.
+/// The value of a key. Vitess's Go and Python code capitalize keys differently.
 fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     object.get(name).or_else(|| {
         object.iter().find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
@@ -210,13 +210,14 @@ pub(super) fn is_label_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || matches!(char, '-' | '_')
 }
 
-/// The name of a host without its final dot.
+/// The name of a host without its trailing dot.
 fn host(object: &Map<String, Value>, name: &str) -> Result<String, String> {
     let text = text(object, name)?;
     let host = text.strip_suffix('.').unwrap_or(text);
-    match host.is_empty() || host.len() <= MAX_NAME_LEN && host.split('.').all(is_label) {
-        true => Ok(host.to_string()),
-        false => Err(format!("{name}: {text:?} is not a host name")),
+    if host.is_empty() || host.len() <= MAX_NAME_LEN && host.split('.').all(is_label) {
+        Ok(host.to_string())
+    } else {
+        Err(format!("{name}: {text:?} is not a host name"))
     }
 }
 
@@ -232,9 +233,10 @@ fn ports(value: Option<&Value>, prefix: &str) -> Result<BTreeMap<String, u16>, S
         let port =
             port.ok_or_else(|| format!("port {name:?}: expected a number from 1 to 65535"))?;
         let name = if name.is_empty() { String::new() } else { format!("{prefix}{name}") };
-        match name.is_empty() || name.starts_with('_') && is_label(&name) {
-            true => Ok((name.to_ascii_lowercase(), port)),
-            false => Err(format!("port {name:?}: expected a name such as _http")),
+        if name.is_empty() || name.starts_with('_') && is_label(&name) {
+            Ok((name.to_ascii_lowercase(), port))
+        } else {
+            Err(format!("port {name:?}: expected a name such as _http"))
         }
     };
     map.iter().map(port).collect()
@@ -253,18 +255,16 @@ fn parse_zkns_entry(value: &Value) -> Result<Entry, String> {
         ttl: number(object, "ttl", i32::MAX as u64)?.and_then(|ttl| u32::try_from(ttl).ok()),
         txt: txt(field(object, "txt"))?,
     };
-    if let (Some(port), true) =
-        (u16_field(object, "port")?.filter(|port| *port > 0), entry.ports.is_empty())
+    if let Some(port) = u16_field(object, "port")?.filter(|port| *port > 0)
+        && entry.ports.is_empty()
     {
         entry.ports.insert(String::new(), port);
     }
-    match entry.host.is_empty()
-        && entry.ipv4.is_none()
-        && entry.ipv6.is_none()
-        && entry.txt.is_empty()
+    if entry.host.is_empty() && entry.ipv4.is_none() && entry.ipv6.is_none() && entry.txt.is_empty()
     {
-        true => Err("expected host, ipv4, ipv6 or txt".into()),
-        false => Ok(entry),
+        Err("expected host, ipv4, ipv6 or txt".into())
+    } else {
+        Ok(entry)
     }
 }
 
@@ -327,9 +327,10 @@ fn parse_tablet(object: &Map<String, Value>) -> Result<Entry, String> {
         weight: 1,
         ..Entry::default()
     };
-    match entry.host.is_empty() && entry.ipv4.is_none() {
-        true => Err("hostname: it is missing".into()),
-        false => Ok(entry),
+    if entry.host.is_empty() && entry.ipv4.is_none() {
+        Err("hostname: it is missing".into())
+    } else {
+        Ok(entry)
     }
 }
 
@@ -375,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_entry_hides_no_good_one() {
+    fn an_invalid_entry_does_not_hide_valid_entries() {
         for bad in [
             r#"{"host":"a\tb"}"#,
             r#"{"host":"a..b"}"#,

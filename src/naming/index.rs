@@ -9,7 +9,7 @@ use super::entry::{Entry, Service, is_label, is_label_char};
 use super::lookup::is_member;
 use crate::model::{Node, ZkPath};
 
-/// The longest DNS name in bytes. No query can ask for a longer one.
+/// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;
 
 /// The entries of all cells by name. Names are relative to the zone and in lower case; the apex is empty.

@@ -22,11 +22,11 @@ pub struct Target {
     pub weight: u16,
 }
 
-/// Reads the entries of the node at `path`, without those of its members.
+/// Reads the entries of the node at `path`, without its members' entries.
 ///
 /// # Errors
 ///
-/// As `get`, and `Input` with each bad entry.
+/// The errors of `get`, and `Input` with each bad entry.
 #[doc(alias = "ReadAddrs")]
 pub async fn read(conn: &dyn Conn, path: impl IntoPath) -> Result<(Service, Stat), Error> {
     let path = path.into_path().map_err(|err| err.with_op("name"))?;
@@ -36,9 +36,10 @@ pub async fn read(conn: &dyn Conn, path: impl IntoPath) -> Result<(Service, Stat
 
 fn parse(path: &ZkPath, node: &Node) -> Result<Service, Error> {
     let (service, bad) = Service::parse(&node.data);
-    match bad.is_empty() {
-        true => Ok(service),
-        false => Err(Error::new("name", path, ErrorKind::Input).with_detail(bad.join("; "))),
+    if bad.is_empty() {
+        Ok(service)
+    } else {
+        Err(Error::new("name", path, ErrorKind::Input).with_detail(bad.join("; ")))
     }
 }
 
@@ -47,7 +48,7 @@ fn parse(path: &ZkPath, node: &Node) -> Result<Service, Error> {
 /// # Errors
 ///
 /// `Input` if an entry is bad; then nothing is written. `BadVersion` if another client has written meanwhile.
-/// Otherwise as `set` and `create`.
+/// Otherwise the errors of `set` and `create`.
 #[doc(alias = "WriteAddrs")]
 pub async fn write(
     conn: &dyn Conn,
@@ -91,7 +92,7 @@ pub(super) fn is_member(node: &Node) -> bool {
 ///
 /// # Errors
 ///
-/// `NoNode` if there is no such node, or no good entry with this port. Otherwise as `get`.
+/// `NoNode` if there is no such node, or no good entry with this port. Otherwise the errors of `get`.
 #[doc(alias = "LookupName")]
 pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
     let (path, port) = match path.rsplit_once(':') {
@@ -100,7 +101,7 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
     };
     let path = ZkPath::new(path).map_err(|err| err.with_op("name"))?;
     let own = conn.get(&path).await.map_err(|err| err.with_op("name"))?;
-    // Bad entries are skipped, so that the good ones are still found.
+    // Invalid entries are skipped, so that valid entries are still found.
     let mut entries = Service::parse(&own.data).0.entries;
     if own.stat.num_children > 0 {
         let listed = if_exists(conn.children(&path).await)?;
@@ -139,7 +140,7 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
 
 /// Puts targets into the order in which a client tries them.
 fn order_targets(mut remaining: Vec<Target>) -> Vec<Target> {
-    // Those without weight first, so that they are chosen only by the number 0.
+    // Targets with weight 0 come first, so that they are chosen only by the number 0.
     remaining.sort_by_key(|target| (target.priority, target.weight));
     let mut chosen = Vec::with_capacity(remaining.len());
     while let Some(first) = remaining.first() {
@@ -162,12 +163,12 @@ fn order_targets(mut remaining: Vec<Target>) -> Vec<Target> {
     chosen
 }
 
-/// Adds an entry to the service at `path` for as long as this process runs, or until the guard is released.
-/// The entry is an ephemeral child, created again after each session.
+/// Adds an entry to the service at `path` for as long as this process runs, or until the guard is released. The
+/// entry is an ephemeral child, recreated after session expiry.
 ///
 /// # Errors
 ///
-/// `Input` if the entry is bad. Otherwise as [`PidNode::hold`].
+/// `Input` if the entry is bad. Otherwise the errors of [`PidNode::hold`].
 ///
 /// # Cancel safety
 ///

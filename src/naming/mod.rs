@@ -20,8 +20,8 @@
 //!
 //! Instances that are disabled, or whose Spring Cloud `instance_status` is not `UP`, are left out.
 //!
-//! A node name with dots keeps its order: `/zk/nyc/zkns/com.acme.sales` is `com.acme.sales` in that zone.
-//! If `sales/acme/com` exists, too, it has that name alone. Characters that DNS does not allow become `-`.
+//! A node name with dots keeps its order: `/zk/nyc/zkns/com.acme.sales` is `com.acme.sales` in that zone. If
+//! `sales/acme/com` exists, too, that node gets the name. Characters that DNS does not allow become `-`.
 //!
 //! [`Zone`] answers DNS queries from memory. `zk serve --dns` and `zk pdns` serve it as DNS.
 

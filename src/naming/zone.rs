@@ -64,11 +64,11 @@ struct ZoneData {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ZoneOptions {
-    /// How long resolvers may keep an answer whose entry says nothing else; by default 5 s.
+    /// The TTL of records whose entry has none; 5 s by default.
     pub ttl: Duration,
     /// How long the last entries of an unreachable cell are used; by default one day.
     pub max_stale: Duration,
-    /// The name of the server in SOA and NS records; by default that of this machine.
+    /// The name of the server in SOA and NS records; this machine's host name by default.
     pub server: String,
 }
 
@@ -140,17 +140,17 @@ pub enum Answer {
     Unknown,
 }
 
-/// One record. Its name is that of the question.
+/// One record. Its name is the query name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Record {
-    /// How many seconds a resolver may keep it.
+    /// The TTL in seconds.
     pub ttl: u32,
     /// The value.
     pub data: RecordData,
 }
 
-/// The value of a record. Names have no final dot.
+/// The value of a record. Names have no trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "the types of DNS")]
 pub enum RecordData {
@@ -168,7 +168,7 @@ pub enum RecordData {
 struct ZoneNames {
     cells: Vec<ZoneCell>,
     index: Index,
-    /// When the last change came, in seconds since 1970.
+    /// The time of the last change, in seconds since 1970.
     serial: u32,
 }
 
@@ -240,7 +240,7 @@ impl Zone {
         &self.0.shared.domain
     }
 
-    /// Waits until the nodes of all cells have been read once. Unreachable cells can take forever.
+    /// Waits until the nodes of all cells have been read once. If a cell is unreachable, this can wait forever.
     ///
     /// It does not wait for a cell that rejects the credentials.
     pub async fn ready(&self) {
@@ -254,12 +254,12 @@ impl Zone {
         }
     }
 
-    /// The SOA record, which belongs to every negative answer.
+    /// The SOA record, which accompanies every negative answer.
     pub fn soa(&self) -> Record {
         self.0.shared.soa()
     }
 
-    /// Answers a question. `name` may end in a dot.
+    /// Answers a query. `name` may end in a dot.
     pub fn answer(&self, name: &str, kind: Kind) -> Answer {
         self.0.shared.answer(name, kind)
     }
@@ -332,10 +332,8 @@ impl ZoneData {
             Some(seen) => cell.is_live || seen.elapsed() <= max_stale,
             None => false,
         };
-        let not_found = match names.cells.iter().all(is_usable) {
-            true => Answer::NoName,
-            false => Answer::Unknown,
-        };
+        let not_found =
+            if names.cells.iter().all(is_usable) { Answer::NoName } else { Answer::Unknown };
         let sources = names.index.get(&key);
         let sources = sources.filter(|source| is_usable(&names.cells[source.cell]));
         if !is_apex && sources.clone().next().is_none() {

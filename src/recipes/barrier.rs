@@ -8,13 +8,13 @@
 //! ```
 //!
 //! If two clients close it at once, one succeeds and the other gets `NodeExists`. Any client may open it. It
-//! stays closed when its owner dies, unless its node is ephemeral.
+//! stays closed after its owner dies, unless its node is ephemeral.
 //!
-//! A waiter remembers the node's czxid. If there is no node, or another one, the barrier has been open in
-//! between: the waiter need not see that moment.
+//! A waiter remembers the node's czxid. If the node is gone or has a different czxid, the barrier has been open
+//! in between, so the waiter need not observe that moment.
 //!
-//! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this
-//! barrier, because only the node counts. Their waiters can miss an opening that is closed again at once.
+//! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this barrier,
+//! because only the existence of the node matters. Their waiters can miss a brief opening.
 
 use std::sync::Arc;
 
@@ -89,14 +89,14 @@ impl BarrierData {
 struct SetAttempt<'a> {
     barrier: &'a Barrier,
     id: String,
-    /// Whether the id is that of an earlier attempt.
+    /// Whether the id comes from an earlier attempt.
     is_retry: bool,
     /// Whether the outcome is known. Otherwise `drop` keeps the id for the next `set`.
     settled: bool,
 }
 
 impl Barrier {
-    /// A barrier at `path`. It sends no request; the first use reports a bad path.
+    /// A barrier at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         Barrier {
             conn: PrimaryAckConn::new(conn),
@@ -139,9 +139,10 @@ impl Barrier {
     ///
     /// # Errors
     ///
-    /// `NodeExists` if it is closed, with the process that closed it. `OutcomeUnknown` if the reply was lost
-    /// and the outcome cannot be found out. Then another `set` of this object or a clone recognizes the node
-    /// of the lost one, and succeeds. `BadArguments` for a sequential mode.
+    /// `NodeExists` if the barrier is already closed; the error names the process that closed it.
+    /// `OutcomeUnknown` if the reply was lost and the outcome cannot be determined. In that case, a later `set`
+    /// on this object or a clone recognizes the node of the lost request, and succeeds. `BadArguments` for a
+    /// sequential mode.
     ///
     /// # Cancel safety
     ///
@@ -188,7 +189,7 @@ impl Barrier {
             if !node.stat.is_ephemeral() {
                 return Ok(());
             }
-            // The node of an earlier session will end soon.
+            // The node of an earlier session will be deleted soon.
             let session = self.conn.session(path).await.map_err(|err| unknown(&err))?;
             if session.owns(&node.stat) {
                 return Ok(());
@@ -205,8 +206,8 @@ impl Barrier {
     ///
     /// # Errors
     ///
-    /// `NoNode` if it was open, or another client opened it first. `NotEmpty` if the node has children: then
-    /// it is not a barrier. `OutcomeUnknown` if the reply was lost and the outcome cannot be found out.
+    /// `NoNode` if it was open, or another client opened it first. `NotEmpty` if the node has children: then it
+    /// is not a barrier. `OutcomeUnknown` if the reply was lost and the outcome cannot be determined.
     ///
     /// # Cancel safety
     ///
@@ -245,15 +246,15 @@ impl Barrier {
         }
     }
 
-    /// Waits until the barrier is open, or has been open since this call first found it closed. [`Wait`] sets
-    /// a limit.
+    /// Waits until the barrier is open, or has been open since this call first found it closed. Use [`Wait`] to
+    /// set a timeout.
     ///
-    /// The first read is preceded by a `sync`, so a lagging server cannot hide a `set` that has completed.
-    /// The wait goes on after lost connections and in new sessions.
+    /// The first read is preceded by a `sync`, so a lagging server cannot hide a `set` that has completed. The
+    /// wait continues after lost connections and in new sessions.
     ///
     /// # Errors
     ///
-    /// `NotSent` if no server can be reached at first, by the usual deadline of a request. Permanent errors:
+    /// `NotSent` if no server can be reached initially, within the usual request deadline. Permanent errors:
     /// `Closed`, `UnknownCell`, `AuthFailed`.
     ///
     /// # Cancel safety

@@ -1,4 +1,4 @@
-//! `FencedRegister`: a value in a node that refuses writes with an outdated fencing token.
+//! `FencedRegister`: a value in a node that rejects writes with an outdated fencing token.
 //!
 //! ```text
 //! <path>    {"fence":{"newest":"nyc/0/w/0x1a","exclusive":"nyc/0/w/0x1a","write":"3f…"}}\n
@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A write reads the node, and fails if there is a newer token. Then it sets token and value in one
-//! compare-and-set, so no other write gets in between. A holder that was paused, cut off or slow is refused
-//! from the first write of the next holder on.
+//! compare-and-set, so no other write gets in between. A holder that was paused, cut off or slow is rejected
+//! once the next holder has written.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, ZkPath, if_exists,
 };
 
-/// The most attempts of one `write`. An attempt is repeated after an unknown outcome.
+/// The maximum number of attempts of one `write`. An attempt is repeated after an unknown outcome.
 const MAX_WRITE_ATTEMPTS: u32 = 4;
 
 /// A value in a node that only the newest token can write.
@@ -50,7 +50,7 @@ const MAX_WRITE_ATTEMPTS: u32 = 4;
 ///
 /// The register knows a token from its first write on. Before that, it accepts writes of an older holder.
 ///
-/// After Kleppmann, *How to do distributed locking* (2016), and the sequencers of Chubby.
+/// Based on Kleppmann, *How to do distributed locking* (2016), and the sequencers of Chubby.
 #[derive(Clone, Debug)]
 pub struct FencedRegister {
     conn: Arc<dyn Conn>,
@@ -73,10 +73,10 @@ pub struct FencedValue {
 /// The tokens that the node remembers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Fence {
-    /// The newest of all.
+    /// The newest token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     newest: Option<String>,
-    /// The newest exclusive one.
+    /// The newest exclusive token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     exclusive: Option<String>,
     /// The id of the last write.
@@ -91,7 +91,7 @@ struct FenceHeader {
 }
 
 impl FencedRegister {
-    /// A register at `path`. It sends no request; the first write creates the node.
+    /// A register at `path`. No request is sent; the first write creates the node.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         FencedRegister { conn: Arc::new(conn), path: path.into_path(), acl: Vec::new() }
     }
@@ -103,15 +103,15 @@ impl FencedRegister {
         self
     }
 
-    /// Writes `data`, unless there is a newer token. An exclusive token is refused after any newer one, a
-    /// shared one only after a newer exclusive one.
+    /// Writes `data`, unless `token` is stale. An exclusive token is stale after any newer token, a shared
+    /// token only after a newer exclusive token.
     ///
     /// # Errors
     ///
-    /// `StaleToken`, with both tokens: the holder of this one has lost the lock. `BadArguments` for a token
-    /// of another cell. `Input` if the node holds something else. `OutcomeUnknown` if the reply was lost and
-    /// another write came after it. `NotReplicated` if it was written, but not to enough replicas.
-    /// `Contended`, and those of `get` and `set`.
+    /// `StaleToken`, with both tokens: the holder of `token` has lost the lock. `BadArguments` for a token of
+    /// another cell. `Input` if the node holds something else. `OutcomeUnknown` if the reply was lost and
+    /// another write came after it. `NotReplicated` if it was written, but not to enough replicas. `Contended`,
+    /// and the errors of `get` and `set`.
     ///
     /// # Cancel safety
     ///
@@ -159,7 +159,7 @@ impl FencedRegister {
     ///
     /// # Errors
     ///
-    /// `Input` if the node holds something else, and those of `get`.
+    /// `Input` if the node holds something else, and the errors of `get`.
     pub async fn read(&self) -> Result<Option<FencedValue>, Error> {
         const OP: &str = "read";
         let path = self.path(OP)?;
@@ -173,14 +173,14 @@ impl FencedRegister {
     /// Forgets all tokens and keeps the value.
     ///
     /// This is for an operator who has restored the lock's cell from a backup, or moves the lock to another
-    /// cell: then tokens start again from lower numbers. There must be no holder of an old token: its writes
-    /// would be accepted.
+    /// cell: then tokens restart at a lower value. There must be no holder of an old token: its writes would be
+    /// accepted.
     ///
     /// A node with other data becomes a register with that data as its value.
     ///
     /// # Errors
     ///
-    /// `NoNode`, and those of [`change::retry_change`](crate::change::retry_change).
+    /// `NoNode`, and the errors of [`change::retry_change`](crate::change::retry_change).
     pub async fn reset(&self) -> Result<(), Error> {
         const OP: &str = "reset";
         let path = self.path(OP)?;
@@ -196,7 +196,7 @@ impl FencedRegister {
         self.path.clone().map_err(|err| err.with_op(op))
     }
 
-    /// As [`retry_change`], and creates missing ancestors.
+    /// Same as [`retry_change`], and creates missing ancestors.
     async fn change(
         &self,
         path: &ZkPath,
@@ -216,7 +216,7 @@ impl FencedRegister {
 }
 
 impl Fence {
-    /// Records `token`, or returns why it is refused.
+    /// Records `token`, or returns why it is rejected.
     fn admit(&mut self, token: &Token) -> Result<(), Error> {
         let refusal = |kind| Error::new("write", "", kind);
         let newest: Option<Token> = self.newest.as_deref().map(str::parse).transpose()?;
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_older_token_is_refused_and_its_equal_taken() {
+    async fn an_older_token_is_rejected_and_an_equal_token_accepted() {
         let register = register(&MemoryQuorum::new());
         let (old, new) = (token(LockMode::Exclusive, 5), token(LockMode::Exclusive, 7));
         register.write(&new, "a").await.unwrap();

@@ -1,12 +1,12 @@
-//! An exclusive lock: one holder at a time, in the order of arrival.
+//! An exclusive lock: one holder at a time, in arrival order.
 //!
 //! ```text
 //! <path>                     a container; persistent with `LockNames::Kazoo` or `with_delay`
 //! <path>/lock-0000000007     one per contender: ephemeral sequential, its owner as JSON
 //! ```
 //!
-//! The contender with the lowest number holds the lock. Each other contender waits for the one before it, so
-//! a release wakes one. A node is deleted when its wait is abandoned, or its guard or session ends.
+//! The contender with the lowest number holds the lock. Each other contender waits for its predecessor, so a
+//! release wakes only one waiter. A node is deleted when its wait is abandoned, or its guard or session ends.
 //! Clients of Vitess, Curator, Kazoo and zksync can share a path with this lock: see `Lock::with_names`.
 
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// A lock at `path`. It sends no request; the first use reports a bad path.
+    /// A lock at `path`. No request is sent; an invalid path is reported on first use.
     #[doc(alias = "CreateMutex")]
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
@@ -70,24 +70,24 @@ impl Lock {
         self
     }
 
-    /// Waits for `delay` before it takes over from a holder that died or was cut off.
+    /// Waits for `delay` before taking over from a holder that died or was cut off.
     ///
-    /// This is for resources that cannot check tokens: requests of the dead holder end during the delay. All
-    /// users of the lock must set a delay. It costs two more writes.
+    /// This is for resources that cannot check tokens: the dead holder's outstanding requests finish during the
+    /// delay. All users of the lock must set a delay. It costs two more writes.
     #[must_use]
     pub fn with_delay(mut self, delay: Duration) -> Self {
         self.queue.delay = Some(delay);
         self
     }
 
-    /// Waits for the lock. [`Wait`] sets a limit.
+    /// Waits for the lock. Use [`Wait`] to set a timeout.
     ///
-    /// If the session ends during the wait, the wait goes on in a new session, at the end of the queue.
+    /// If the session ends during the wait, the wait continues in a new session, at the end of the queue.
     ///
     /// # Errors
     ///
-    /// `Revoked` if another client deletes this client's node. Errors of creating the node, such as `NoAuth`,
-    /// or `NotSent` if no server answers. Once the node exists, unreachable servers do not end the wait.
+    /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
+    /// or `NotSent` if no server is reachable. Once the node exists, unreachable servers do not end the wait.
     /// `BadArguments` if no [name](LockNames) is visible to all other contenders.
     ///
     /// # Cancel safety
@@ -99,16 +99,15 @@ impl Lock {
         self.queue.wait()
     }
 
-    /// Acquires the lock if it is free. Returns `None` if it is not; then this client's node is deleted
-    /// already.
+    /// Acquires the lock if it is free. Otherwise deletes this client's node and returns `None`.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     ///
     /// # Cancel safety
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         self.acquire().without_waiting().await
     }
@@ -117,7 +116,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// As `children`, except `NoNode`: then there are none.
+    /// The errors of `children`, except `NoNode`: a missing path has no contenders.
     pub async fn contenders(&self) -> Result<Vec<Contender>, Error> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guard_s_multi_counts_its_own_steps() {
+    async fn a_guarded_multi_reports_the_indexes_of_the_caller() {
         let (conn, lock) = lock(&MemoryQuorum::new());
         let guard = lock.acquire().await.unwrap();
         let err =
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_of_the_same_name_is_not_the_own_one() {
+    async fn a_recreated_node_does_not_belong_to_the_guard() {
         let (conn, lock) = lock(&MemoryQuorum::new());
         let guard = lock.acquire().await.unwrap();
         let path = guard.path().clone();
@@ -240,7 +239,7 @@ mod tests {
             .unwrap();
         assert_eq!(guard.lost().await, Loss::Deleted);
         assert_eq!(guard.release().await, Released::WasLost);
-        assert!(conn.exists(&path).await.unwrap().is_some(), "another's node was removed");
+        assert!(conn.exists(&path).await.unwrap().is_some(), "another client's node was removed");
     }
 
     #[tokio::test]
@@ -328,7 +327,7 @@ mod tests {
         drop(guard);
         let long = |conn| of(conn).with_delay(Duration::from_secs(600));
         let guard = long(d).acquire().within(Duration::from_secs(60)).await.unwrap();
-        // A deletion by an operator is none. The deadline holds for the delay, too.
+        // A deletion by an operator is not a release. The deadline applies to the delay, too.
         a.delete(guard.path(), Version::Any).await.unwrap();
         let err = long(b).acquire().within(DELAY / 10).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::Timeout);
@@ -371,7 +370,10 @@ mod tests {
             conn.sync("/").await.unwrap();
             tokio::task::yield_now().await;
         }
-        assert!(operator.exists(theirs.path()).await.unwrap().is_some(), "another's node is gone");
+        assert!(
+            operator.exists(theirs.path()).await.unwrap().is_some(),
+            "another client's node is gone"
+        );
         assert!(theirs.is_valid());
     }
 
@@ -385,7 +387,7 @@ mod tests {
         // Servers look for empty containers once a minute.
         quorum.advance(Duration::from_secs(130));
         let next = of(quorum.connect());
-        assert!(next.try_acquire().await.unwrap().is_none(), "no patience, and not yet free");
+        assert!(next.try_acquire().await.unwrap().is_none(), "the delay has not passed");
         let err = next.acquire().within(Duration::from_millis(50)).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::Timeout);
     }

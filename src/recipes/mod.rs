@@ -14,7 +14,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # Which one
+//! # Choosing a recipe
 //!
 //! | recipe | what you get | its nodes | compatible with |
 //! |---|---|---|---|
@@ -22,14 +22,14 @@
 //! | [`RwLock`] | one writer or many readers, in the order of arrival | `<path>/_c_<id>-read-N`, `…-write-N`, or the names of another system | zksync; with their [`LockNames`]: Curator, Kazoo; any [`Lock`], as a writer |
 //! | [`QueueLock`] | one holder at a time, in the order of names, for nodes that you create | `<queue>/<any>` | Vitess, as long as no new name sorts before the existing ones |
 //! | [`Election`] | one leader at a time, visible to all clients, and a task that runs while this process leads | `<path>/candidates/lock-N`, `<path>/leader` | Vitess's `ZElector`; with their [`LockNames`]: Curator's `LeaderLatch` and `LeaderSelector`, Kazoo's `Election` |
-//! | [`Barrier`] | a barrier that one client closes and any client opens | `<path>` | zksync, Curator and Kazoo, whose clients can miss an opening that is closed again at once |
+//! | [`Barrier`] | a barrier that one client closes and any client opens | `<path>` | zksync, Curator and Kazoo, whose clients can miss a brief opening |
 //! | [`DoubleBarrier`] | parties that begin together and leave together | `<path>/<id>`, `<path>/ready` | zksync, Curator and Kazoo, whose parties also enter by a `ready` that a crash left behind |
-//! | [`CyclicBarrier`] | parties that wait for each other, again and again | `<path>`, `<path>/party-<id>` | none |
+//! | [`CyclicBarrier`] | parties that wait for each other, round after round | `<path>`, `<path>/party-<id>` | none |
 //! | [`ShardLock`] | a range of [0, 1) for each worker of a job, and a signal when the ranges must change | `<path>/group-N/node-N` | `shard-lock` 2.0.1 (Node) |
 //! | [`PidNode`] | a node that exists as long as this process | `<path>` | any client that reads it |
 //! | [`FencedRegister`] | a value that holders of older tokens cannot write | `<path>` | none |
 //!
-//! [`contenders`] lists holders and waiters, also those of the other systems. For ranges use
+//! [`contenders`] lists holders and waiters, including clients of the other systems. For ranges use
 //! [`shard_contenders`].
 //!
 //! # Clients of other libraries
@@ -54,9 +54,9 @@
 //!
 //! A guard is a [`Lease`](crate::Lease) on its node, a fencing token and a way to release. Until
 //! [`Lease::valid_until`](crate::Lease::valid_until) no other client is granted the same thing, whatever the
-//! network and the servers do. Without a committed renewal in time, the guard is lost; once lost it stays
-//! lost. With default settings an outage of 8 s ends no guard. A guard cannot detect a pause of this process
-//! between a check of the guard and the next step. Three things help there, the strongest first:
+//! network and the servers do. Without a committed renewal in time, the guard is lost; once lost it stays lost.
+//! With default settings, guards survive an outage of 8 s. A guard cannot detect a pause of this process
+//! between a check of the guard and the next step. There are three defenses, the strongest first:
 //!
 //! 1. [`Grant::multi`], for writes in the same cell: the servers check the lock.
 //! 2. [`Grant::token`], for a resource that can remember the newest token: [`FencedRegister`] is one. Any
@@ -65,10 +65,10 @@
 //!
 //! # What it costs
 //!
-//! An uncontended lock costs three requests in two round trips: create and list together, then delete. A
-//! waiter costs two watches and wakes up once, when its turn comes. All guards of a session together cost one
-//! committed write in every twelfth of the session timeout: with the default of 30 s, 0.4 writes a second for
-//! each process and cell with a guard. Without a guard nothing is renewed. A refused `try_acquire` costs one
+//! An uncontended lock costs three requests in two round trips: create and list together, then delete. A waiter
+//! costs two watches and wakes up once, when its turn comes. All guards of a session together cost one
+//! committed write every twelfth of the session timeout: with the default of 30 s, 0.4 writes a second for each
+//! process and cell with a guard. Without a guard nothing is renewed. An unsuccessful `try_acquire` costs one
 //! read.
 //!
 //! # Common rules
@@ -77,7 +77,8 @@
 //! - A watch is only a hint to read again. A lost watch delays a waiter by about a session timeout, and an
 //!   observer by half a minute. If the session has no room for another watch, waiters read once a second.
 //! - This client's node is deleted however a call ends: dropped futures and guards are cleaned up in the
-//!   background, as long as the session lives. If the process ends first, its nodes end with the session.
+//!   background, as long as the session is alive. If the process exits first, its nodes are deleted when the
+//!   session expires.
 //! - A lock or leadership does not outlive its session. Each call documents whether its wait continues in the
 //!   next session.
 //! - A session has room for about 15,000 guards with paths of 65 bytes. More need a larger

@@ -10,11 +10,11 @@
 //! queue's data. That write is conditional on a version at which the data named no existing holder. So a name
 //! that sorts before the holder's still waits for the holder. The zxid of that transaction is the token.
 //!
-//! Clients of Vitess neither write nor read that record: for them the first name holds. They and this lock
-//! exclude each other as long as no new name sorts before the existing ones. That holds for sequential nodes,
-//! which Vitess used.
+//! Clients of Vitess neither write nor read that record: for them the first name holds. They are mutually
+//! exclusive with this lock as long as no new name sorts before the existing ones. That holds for sequential
+//! nodes, which Vitess used.
 //!
-//! After Vitess's `ObtainQueueLock`.
+//! Based on Vitess's `ObtainQueueLock`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -52,10 +52,10 @@ const CLEANUP_PAUSE: Duration = Duration::from_secs(1);
 /// # Ok(()) }
 /// ```
 ///
-/// Two waits for the same node are one turn: both return with the same token.
+/// Two waits for the same node share one turn: both return with the same token.
 ///
-/// The first call of `wait` takes the ownership of the node: it is deleted if the wait fails or is dropped,
-/// and when the guard is released. [`turn`](Self::turn) leaves the node to the caller.
+/// The first call of `wait` takes ownership of the node: it is deleted if the wait fails or is dropped, and
+/// when the guard is released. [`turn`](Self::turn) leaves the node to the caller.
 ///
 /// A wait continues after the session has expired if the node is persistent. An ephemeral node is gone by
 /// then, and the wait ends with `SessionExpired`: create another node, and wait for its turn.
@@ -73,19 +73,19 @@ struct LookupCleanup<'a> {
 }
 
 impl QueueLock {
-    /// A lock for the existing node at `path`. It sends no request.
+    /// A lock for the existing node at `path`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         QueueLock { conn: PrimaryAckConn::new(conn), path: path.into_path() }
     }
 
-    /// Waits for the turn of this client's node. [`Wait`] sets a limit.
+    /// Waits for the turn of this client's node. Use [`Wait`] to set a timeout.
     ///
     /// # Errors
     ///
     /// `NoNode` if there is no such node. `Revoked` if another client deletes it during the wait.
-    /// `BadArguments` for an ephemeral node of another session: this connection cannot prove that it lives.
-    /// `SessionExpired`. `NoAuth` without `WRITE` on the queue. Once the node is found, unreachable servers
-    /// do not end the wait.
+    /// `BadArguments` for an ephemeral node of another session: this connection cannot prove that the session
+    /// is alive. `SessionExpired`. `NoAuth` without `WRITE` on the queue. Once the node is found, unreachable
+    /// servers do not end the wait.
     ///
     /// # Cancel safety
     ///
@@ -102,21 +102,21 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// As [`wait`](Self::wait).
+    /// Same as [`wait`](Self::wait).
     ///
     /// # Cancel safety
     ///
-    /// As [`wait`](Self::wait).
+    /// Same as [`wait`](Self::wait).
     pub async fn try_take(&self) -> Result<Option<Guard>, Error> {
         self.wait().without_waiting().await
     }
 
-    /// Waits for the turn of a node that stays the caller's, even one of another session. The turn lasts as
-    /// long as the node exists; nothing watches or renews it here.
+    /// Waits for the turn of a node that the caller keeps owning, even a node of another session. The turn
+    /// lasts as long as the node exists; nothing watches or renews it here.
     ///
     /// # Errors
     ///
-    /// As [`wait`](Self::wait), except `BadArguments`.
+    /// Same as [`wait`](Self::wait), except `BadArguments`.
     ///
     /// # Cancel safety
     ///
@@ -155,7 +155,7 @@ impl QueueLock {
             Err(err) => {
                 match err.kind() {
                     ErrorKind::Revoked => waiter.own_node.confirm_gone(),
-                    // The node has ended with its session, or the wait goes on.
+                    // The node was deleted with its session, or the wait continues.
                     ErrorKind::SessionExpired => waiter.own_node.disown(),
                     ErrorKind::Timeout if !limit.may_wait => waiter.own_node.disown(),
                     _ => {}
@@ -187,7 +187,7 @@ impl QueueLock {
 
 /// The position of a contender in the queue.
 enum LockPosition {
-    /// First in the queue: the grant may replace the record in this node, the queue's.
+    /// First in the queue: the grant may replace the record in the queue's node, which is given here.
     First(Node),
     /// Granted already.
     Granted(Node),
@@ -211,7 +211,7 @@ impl Drop for LookupCleanup<'_> {
                     }
                     // Dropping it deletes the node.
                     Ok(_) => return,
-                    // A server may answer later.
+                    // A server may be reachable later.
                     Err(err) if may_retry(err.kind()) => sleep(CLEANUP_PAUSE).await,
                     Err(_) => return,
                 }
@@ -320,13 +320,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_before_the_holder_s_waits_for_the_holder() {
+    async fn a_name_that_sorts_first_still_waits_for_the_holder() {
         let quorum = MemoryQuorum::new();
         let conn = queue(&quorum).await;
         let held = node(&conn, "m").await.wait().await.unwrap();
         let earlier = node(&conn, "a").await;
         let mut waits = Box::pin(earlier.wait());
-        assert!(waits.as_mut().now_or_never().is_none(), "granted beside the holder");
+        assert!(waits.as_mut().now_or_never().is_none(), "granted while the lock is held");
         let old = held.token().clone();
         assert_eq!(held.release().await, Released::Released);
         let guard = waits.await.unwrap();
@@ -449,7 +449,11 @@ mod tests {
         let (tell, dropped) = tokio::sync::oneshot::channel::<()>();
         BACKGROUND.spawn(async { drop(tell) }).unwrap();
         assert!(dropped.await.is_err());
-        assert_eq!(spy.take(), ["session /queue/a", "exists /queue/a"], "looked for to be removed");
+        assert_eq!(
+            spy.take(),
+            ["session /queue/a", "exists /queue/a"],
+            "the cleanup looked for the node"
+        );
     }
 
     #[tokio::test]

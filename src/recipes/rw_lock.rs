@@ -1,4 +1,4 @@
-//! A read-write lock: one writer, or any number of readers, in the order of arrival.
+//! A read-write lock: one writer, or any number of readers, in arrival order.
 //!
 //! ```text
 //! <path>                             a container (persistent for Kazoo's clients)
@@ -11,17 +11,17 @@
 //!   writer ─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A reader waits for the nearest writer before it, a writer for the nearest contender of either kind. Each
-//! has one watch, and a release wakes only those whose turn it may be. A contender queued after a waiting
+//! A reader waits for the nearest writer before it, a writer for the nearest contender of either kind. Each has
+//! one watch, and a release wakes only the waiters whose turn it may be. A contender queued after a waiting
 //! writer waits for that writer, so neither writers nor readers starve.
 //!
 //! A downgrade is one transaction that deletes the writer's node and creates a reader's node with the same
-//! number. No later writer gets in between. A server never gives a number twice, so the explicit name is
+//! number. No later writer gets in between. A server never reuses a sequence number, so the explicit name is
 //! free. The deletion wakes the readers that wait for the writer. There is no upgrade: two readers that tried
 //! it would wait for each other.
 //!
-//! A node ends with its session, and the lock with the node. Foreign children are ignored here; clients of
-//! zksync fail on them.
+//! When a session ends, its node is deleted, which releases the lock. Foreign children are ignored here;
+//! clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a
 //! path with this lock under the names of [`LockNames`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
@@ -58,7 +58,7 @@ use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, M
 /// # Ok(()) }
 /// ```
 ///
-/// The lock is not reentrant. It costs as much as a [`Lock`](super::Lock), and is free as soon after a
+/// The lock is not reentrant. It costs as much as a [`Lock`](super::Lock), and becomes free as quickly after a
 /// release or the death of a holder.
 ///
 /// Modelled on zksync's `RWMutex`.
@@ -71,14 +71,14 @@ pub struct RwLock {
 }
 
 impl RwLock {
-    /// A lock at `path`. It sends no request; the first use reports a bad path.
+    /// A lock at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
         RwLock { queue: ContenderQueue::new(conn, path, LockNames::Zksync, Role::Writer, "write") }
     }
 
     /// Uses the node names of a system other than zksync, for paths that its clients share. Vitess has no
-    /// readers: the first use refuses its names with `BadArguments`.
+    /// readers: the first use rejects its names with `BadArguments`.
     #[must_use]
     pub fn with_names(mut self, names: LockNames) -> Self {
         self.queue.names = NameChoice::fixed(names);
@@ -93,7 +93,7 @@ impl RwLock {
         self
     }
 
-    /// Waits for a shared lock, until no writer is ahead. [`Wait`] sets a limit.
+    /// Waits for a shared lock, until no writer is ahead. Use [`Wait`] to set a timeout.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -108,7 +108,7 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// As [`Lock::acquire`](super::Lock::acquire).
+    /// Same as [`Lock::acquire`](super::Lock::acquire).
     ///
     /// # Cancel safety
     ///
@@ -119,21 +119,20 @@ impl RwLock {
         })
     }
 
-    /// Acquires a shared lock if no writer is ahead. Returns `None` otherwise; then this client's node is
-    /// deleted already.
+    /// Acquires a shared lock if no writer is ahead. Otherwise deletes this client's node and returns `None`.
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// Same as [`read`](Self::read).
     ///
     /// # Cancel safety
     ///
-    /// As [`read`](Self::read).
+    /// Same as [`read`](Self::read).
     pub async fn try_read(&self) -> Result<Option<Guard>, Error> {
         self.read().without_waiting().await
     }
 
-    /// Waits for the exclusive lock, until no contender is ahead. [`Wait`] sets a limit.
+    /// Waits for the exclusive lock, until no contender is ahead. Use [`Wait`] to set a timeout.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -149,11 +148,11 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// Same as [`read`](Self::read).
     ///
     /// # Cancel safety
     ///
-    /// As [`read`](Self::read).
+    /// Same as [`read`](Self::read).
     pub fn write(&self) -> Wait<'_, WriteGuard> {
         Wait::new("write", &self.queue.dir, async move |limit| {
             let guard = self.queue.acquire(&limit).await?;
@@ -161,16 +160,16 @@ impl RwLock {
         })
     }
 
-    /// Acquires the exclusive lock if no contender is ahead. Returns `None` otherwise; then this client's
-    /// node is deleted already.
+    /// Acquires the exclusive lock if no contender is ahead. Otherwise deletes this client's node and returns
+    /// `None`.
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// Same as [`read`](Self::read).
     ///
     /// # Cancel safety
     ///
-    /// As [`read`](Self::read).
+    /// Same as [`read`](Self::read).
     pub async fn try_write(&self) -> Result<Option<WriteGuard>, Error> {
         self.write().without_waiting().await
     }
@@ -179,14 +178,14 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// As `children`, except `NoNode`: then there are none.
+    /// The errors of `children`, except `NoNode`: a missing path has no contenders.
     pub async fn contenders(&self) -> Result<Vec<Contender>, Error> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await
     }
 }
 
-/// The guard of a writer of an [`RwLock`], which can become a reader's.
+/// The guard of a writer of an [`RwLock`]. It can be downgraded to a read lock.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -200,7 +199,7 @@ impl RwLock {
 /// # Ok(()) }
 /// ```
 ///
-/// Dropping it releases in the background, without a wait.
+/// Dropping it releases in the background, without waiting.
 #[derive(Debug)]
 #[must_use = "dropping it releases what is held"]
 pub struct WriteGuard {
@@ -216,14 +215,14 @@ impl WriteGuard {
     /// Turns the writer into a reader at the same position. No other writer gets in between, and readers that
     /// are next in the queue acquire the lock.
     ///
-    /// The [token](crate::recipes::Grant::token) keeps its zxid and becomes a shared one. So a resource that
-    /// has seen it refuses it only after a later writer.
+    /// The [token](crate::recipes::Grant::token) keeps its zxid and becomes shared. So a resource that has seen
+    /// it rejects it only after a later writer.
     ///
     /// # Errors
     ///
-    /// `Revoked` or `SessionExpired` if the lock was lost; errors of creating the reader's node, such as
-    /// `NoAuth`. After an error nothing is held. An unreachable cell is waited for as long as the session may
-    /// live.
+    /// `Revoked` or `SessionExpired` if the lock was lost; errors from creating the reader's node, such as
+    /// `NoAuth`. After an error nothing is held. If the cell is unreachable, the call waits as long as the
+    /// session may be alive.
     ///
     /// # Cancel safety
     ///
@@ -269,7 +268,7 @@ impl WriteGuard {
     ///
     /// # Cancel safety
     ///
-    /// The release goes on in the background when the future is dropped.
+    /// The release continues in the background when the future is dropped.
     pub async fn release(self) -> Released {
         self.guard.release().await
     }

@@ -5,7 +5,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Node};
 
 /// Waits until `is_met` is true for the node at `path`, or for `None` while there is no node. Returns that
-/// node. [`Wait`] sets a limit.
+/// node. Use [`Wait`] to set a timeout.
 ///
 /// The condition is checked at first and after each change. If changes follow each other quickly, `is_met`
 /// sees only the last one.
@@ -24,8 +24,8 @@ use crate::model::{Error, ErrorKind, IntoPath, Node};
 ///
 /// # Errors
 ///
-/// Only permanent ones, such as `NoAuth` and `UnknownCell`. The wait goes on after lost connections, in new
-/// sessions, and while no server answers.
+/// Only permanent errors, such as `NoAuth` and `UnknownCell`. The wait continues after lost connections, in new
+/// sessions, and while no server is reachable.
 ///
 /// # Cancel safety
 ///

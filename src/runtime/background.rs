@@ -19,7 +19,7 @@ use tracing::subscriber::NoSubscriber;
 /// those of the client crate included. Use [`reports`](crate::runtime::reports) instead. Metrics recorders
 /// do run here.
 ///
-/// A current-thread runtime takes half the processor time per request of a multi-threaded one.
+/// A current-thread runtime takes half the CPU time per request of a multi-threaded one.
 pub(crate) static SESSION_IO: Background = Background::new("zkcells-io", mute);
 
 /// Runs cleanup of recipes and replication. It calls connections, which may be user code.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::background::sleep;
 
-/// From this many conflicts in a row, retries are delayed.
+/// Retries are delayed after this many consecutive conflicts.
 const CONFLICT_THRESHOLD: u32 = 3;
 
 /// The longest first delay after a conflict; it doubles up to 64 times this.

@@ -1,4 +1,4 @@
-//! What runs beside the caller: background threads, backoff between retries, and log reports.
+//! Runtime support: background threads, backoff between retries, and log reports.
 
 pub(crate) mod background;
 pub(crate) mod backoff;

@@ -1,8 +1,7 @@
 //! Sends log reports to subscribers on a separate thread.
 //!
-//! A subscriber is user code and may block, for example on a full pipe. Sessions, locks and timers
-//! must not wait for it. Reports are queued in order; those that do not fit are dropped and
-//! counted.
+//! A subscriber is user code and may block, for example on a full pipe. Sessions, locks and timers must not
+//! wait for it. Reports are queued in order; reports that do not fit are dropped and counted.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

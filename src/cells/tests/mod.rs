@@ -193,7 +193,7 @@ fn the_local_cell_is_the_setting_or_the_variable_or_the_host_name() {
 }
 
 #[test]
-fn the_address_of_global_is_the_setting_or_its_key_or_that_of_the_site() {
+fn global_comes_from_the_setting_or_its_key_or_the_key_of_the_site() {
     let sites = || {
         Cells::builder()
             .config_json(

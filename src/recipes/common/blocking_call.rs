@@ -17,7 +17,7 @@ use crate::runtime::background::{or_pending, sleep};
 /// Extra time at the deadline, so that the error can say what the wait was for.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
-/// A wait that starts when it is awaited. It has no limit unless one is set.
+/// A wait that starts when it is awaited. It has no timeout by default.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -47,8 +47,8 @@ type Start<'a, T> =
     Box<dyn FnOnce(WaitLimit, BoxFuture<'a, Error>) -> BoxFuture<'a, Result<T, Error>> + Send + 'a>;
 
 impl<'a, T: Send + 'a> Wait<'a, T> {
-    /// Limits the wait to `wait` from now. At the limit it fails with `Timeout`, and the error says what
-    /// it waited for.
+    /// Sets a timeout of `wait` from now. When it expires, the wait fails with `Timeout`, and the error says
+    /// what it waited for.
     ///
     /// With [`Duration::ZERO`] it fails as soon as it would have to wait for another client; its requests
     /// have their usual deadline.
@@ -97,8 +97,8 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         })
     }
 
-    /// As [`new`](Self::new), for a recipe that must clean up at the limit. `work` gets a second argument: a
-    /// future that resolves to the `Timeout` or `Cancelled` error.
+    /// Same as [`new`](Self::new), for a recipe that must clean up at the limit. `work` gets a second argument:
+    /// a future that resolves to the `Timeout` or `Cancelled` error.
     pub(crate) fn with_end<F>(
         op: &'static str,
         path: &Result<ZkPath, Error>,

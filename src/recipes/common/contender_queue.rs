@@ -10,8 +10,7 @@
 //! ```
 //!
 //! A wake-up is only a hint to list again. This client's node carries a random id, so a lost reply does not
-//! lead to a second node. The node ends with its session, and is deleted however the wait ends
-//! ([`OwnedNode`]).
+//! lead to a second node. The node is ephemeral, and is also deleted however the wait ends ([`OwnedNode`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +47,7 @@ pub(crate) struct ContenderQueue {
     pub(crate) conn: PrimaryAckConn,
     pub(crate) dir: Result<ZkPath, Error>,
     pub(crate) names: NameChoice,
-    /// For an election: the directory of the candidates in the other layout, who do not see this queue.
+    /// For an election: the directory of the candidates in the other layout, which do not see this queue.
     pub(crate) rival_dir: Option<ZkPath>,
     pub(crate) role: Role,
     pub(crate) acl: Vec<Acl>,
@@ -64,7 +63,7 @@ pub(crate) struct ContenderQueue {
 }
 
 impl ContenderQueue {
-    /// The queue in `dir`, with an open access list.
+    /// The queue in `dir`, with an open ACL.
     pub(crate) fn new(
         conn: PrimaryAckConn,
         dir: Result<ZkPath, Error>,
@@ -91,7 +90,7 @@ impl ContenderQueue {
         Wait::new(self.op, &self.dir, async move |limit| self.acquire(&limit).await)
     }
 
-    /// As [`wait`](Self::wait), with the limit of another wait.
+    /// Same as [`wait`](Self::wait), with the limit of another wait.
     pub(crate) async fn acquire(&self, limit: &WaitLimit) -> Result<Guard, Error> {
         if !limit.may_wait && self.is_taken(&limit.path).await? {
             return Err(limit.set_timeout_error(limit.error(ErrorKind::Timeout)));
@@ -99,7 +98,7 @@ impl ContenderQueue {
         retry_after_expiry(limit, || self.enter_and_wait(limit)).await
     }
 
-    /// Whether a new contender would have to wait. It costs one read.
+    /// Whether a new contender would have to wait. Costs one read.
     async fn is_taken(&self, dir: &ZkPath) -> Result<bool, Error> {
         let Some(children) = if_exists(self.conn.children(dir).await)? else { return Ok(false) };
         let mut others = children.names.iter().filter_map(|name| ContenderName::parse(name));
@@ -193,7 +192,7 @@ impl ContenderQueue {
                 Err(err) => waiter.pause_after(err).await?,
             }
         };
-        // Only Vitess's names have its layout. Directly below the election's path they belong to a `Lock`.
+        // Only Vitess names use the Vitess layout. Directly below the election's path they belong to a `Lock`.
         let is_vitess = |names| names == LockNames::Vitess;
         let mut found = children.iter().filter_map(|name| Some(ContenderName::parse(name)?.names));
         let rival = found.find(|names| is_vitess(*names) != is_vitess(self.names.configured()));
@@ -258,7 +257,7 @@ impl ContenderQueue {
             .with_detail("other clients keep deleting the directory"))
     }
 
-    /// Returns the cached session if `use_cached` is set and that session lives. Otherwise asks the
+    /// Returns the cached session if `use_cached` is set and that session is alive. Otherwise asks the
     /// connection.
     async fn session(&self, limit: &WaitLimit, use_cached: bool) -> Result<Session, Error> {
         let cached = self.session.lock().clone();

@@ -27,13 +27,13 @@ pub struct Contender {
     pub data: Bytes,
     /// The stat of its node, with its time of creation and its session.
     pub stat: Stat,
-    /// The token that it has if it holds the lock.
+    /// Its fencing token, which applies once it holds the lock.
     pub token: Token,
 }
 
-/// The holders and waiters of the lock at `path`, in the order of their turns.
+/// Lists the holders and waiters of the lock at `path`, in queue order.
 ///
-/// It knows the names of all [`LockNames`], also those of read-write locks, and ignores other children.
+/// Recognizes all [`LockNames`], including their read-write locks, and ignores other children.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -50,8 +50,9 @@ pub struct Contender {
 ///
 /// # Errors
 ///
-/// As `children`, except `NoNode`: then there are none. A contender whose data may not be read has no owner.
-/// If its stat is unreadable too, the contender is left out, and later contenders do not count as holders.
+/// The errors of `children`, except `NoNode`: a missing path has no contenders. A contender whose data may not
+/// be read has no owner. If its stat is unreadable too, the contender is left out, and later contenders do not
+/// count as holders.
 pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>, Error> {
     const OP: &str = "contenders";
     let dir = path.into_path().map_err(|err| err.with_op(OP))?;

@@ -1,4 +1,4 @@
-//! Implements `Lock::with_delay`: the next holder pauses if the previous one ended without a release.
+//! Implements `Lock::with_delay`: the next holder pauses if the previous one went away without releasing.
 //!
 //! This protects resources that cannot check fencing tokens.
 //!
@@ -7,10 +7,11 @@
 //! ```
 //!
 //! A grant and a release write the record, each in one `multi` with a check or the deletion of this client's
-//! node. The next holder waits if the record shows a grant without a release: meanwhile, requests of the dead
-//! holder end. Only contenders with a delay write the record, so no pause follows a holder without one.
+//! node. The next holder waits if the record shows a grant without a release: meanwhile, the dead holder's
+//! outstanding requests finish. Only contenders with a delay write the record, so no pause follows a holder
+//! without one.
 //!
-//! After Chubby's lock-delay (Burrows, 2006).
+//! Based on Chubby's lock-delay (Burrows, 2006).
 
 use std::time::Duration;
 

@@ -16,7 +16,7 @@ use crate::model::{
 pub enum GuardState {
     /// Renewed recently.
     Held,
-    /// Still held, but no server answers, or the last renewal was long ago. Without a renewal before
+    /// Still held, but no server is reachable, or the last renewal was long ago. Without a renewal before
     /// [`valid_until`](Lease::valid_until), it is lost.
     Jeopardy,
     /// No longer held. Final.
@@ -45,7 +45,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// The fencing token, for resources that refuse older ones.
+    /// The fencing token, for resources that reject older tokens.
     pub fn token(&self) -> &Token {
         &self.token
     }
@@ -66,20 +66,20 @@ impl Grant {
     /// Writes `ops` only if this client's node exists when the servers apply them: a `multi` in this client's
     /// session that begins with a check of the node.
     ///
-    /// Servers know the node by its name. Names without an id, such as Vitess's and those of shard locks,
-    /// repeat if another client deletes the directory of a lock in use. Then the check can pass for the node
-    /// of another holder, until this client's lease reports the deletion.
+    /// Servers identify the node by its name. Names without an id, as used by Vitess and by shard locks, repeat
+    /// if another client deletes the directory of a lock in use. Then the check can pass for the node of
+    /// another holder, until this client's lease reports the deletion.
     ///
     /// # Errors
     ///
-    /// `Revoked` or `SessionExpired` if the grant is lost. Otherwise as [`ConnExt::multi`], with the indexes
-    /// of `ops`. `NotReplicated` on a replicated cell says that the writes were applied to the primary and
-    /// not yet to enough replicas.
+    /// `Revoked` or `SessionExpired` if the grant is lost. Otherwise the errors of [`ConnExt::multi`]; their
+    /// indexes refer to `ops`. `NotReplicated` on a replicated cell means that the writes were applied to the
+    /// primary and not yet to enough replicas.
     pub fn multi(&self, ops: impl Into<Multi>) -> Pending<Vec<MultiReply>> {
         self.multi_if_held(self.conn.clone().with_ack(Ack::Replicas), ops.into())
     }
 
-    /// As [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
+    /// Same as [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
     pub(crate) fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
         self.multi_if_held(self.conn.clone(), ops)
     }

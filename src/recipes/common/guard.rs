@@ -17,13 +17,13 @@ use crate::runtime::background::sleep;
 ///     └──────────────────────────────────────────────────────────┘
 /// ```
 ///
-/// It holds while its [`Lease`](crate::Lease) is valid: the connection watches this client's node and renews
-/// the lease by committed writes. Until [`valid_until`](crate::Lease::valid_until) no other client is granted
-/// the same thing, whatever the network does. Once lost it stays lost.
+/// The guard is held while its [`Lease`](crate::Lease) is valid: the connection watches this client's node and
+/// renews the lease with committed writes. Until [`valid_until`](crate::Lease::valid_until) no other client is
+/// granted the same thing, whatever the network does. Once lost it stays lost.
 ///
-/// A guard cannot detect a pause between a check of the guard and the next step, such as a stopped process or
-/// a paused machine. If something must not happen twice, pass the [`token`](Grant::token) to the resource, or
-/// write by [`multi`](Grant::multi), which the servers refuse once this client's node is deleted.
+/// A guard cannot detect a pause between a check of the guard and the next step, such as a stopped process or a
+/// paused machine. If something must not happen twice, pass the [`token`](Grant::token) to the resource, or
+/// write with [`multi`](Grant::multi), which the servers reject once this client's node is deleted.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -33,13 +33,13 @@ use crate::runtime::background::sleep;
 /// let conn = Arc::new(MemoryConn::new());
 /// let guard = Lock::new(conn.clone(), "/app/leader").acquire().await?;
 /// assert!(guard.is_valid());
-/// // Done only if the lock is still held when the servers do it.
+/// // Applied only if the lock is still held when the servers process it.
 /// guard.multi(Multi::new().create("/app/job", "7", Mode::Persistent)).await?;
 /// assert_eq!(guard.release().await, Released::Released);
 /// # Ok(()) }
 /// ```
 ///
-/// Dropping it releases in the background, without a wait.
+/// Dropping it releases in the background, without waiting.
 #[must_use = "dropping it releases what is held"]
 pub struct Guard {
     held: Arc<Grant>,
@@ -54,11 +54,11 @@ pub struct Guard {
 pub enum Released {
     /// It was held until now, and is free.
     Released,
-    /// It was lost before the release. This client's node is deleted in the background, as long as the
-    /// session lives.
+    /// It was lost before the release. This client's node is deleted in the background, as long as the session
+    /// is alive.
     WasLost,
-    /// It was valid when the release began, but no server confirmed the release in time. This client's node
-    /// is deleted in the background, or ends with the session. Other clients wait until then.
+    /// It was valid when the release began, but no server confirmed the release in time. This client's node is
+    /// deleted in the background, or when the session ends. Other clients wait until then.
     Unconfirmed,
 }
 
@@ -86,11 +86,11 @@ impl Guard {
 
     /// Releases, and returns whether it was held until then.
     ///
-    /// It takes no longer than the guard is valid. After that, the result is [`Released::Unconfirmed`].
+    /// Waits at most until the guard's lease expires. After that, the result is [`Released::Unconfirmed`].
     ///
     /// # Cancel safety
     ///
-    /// The release goes on in the background when the future is dropped.
+    /// The release continues in the background when the future is dropped.
     #[doc(alias = "Unlock")]
     #[doc(alias = "resign")]
     pub async fn release(mut self) -> Released {
@@ -124,7 +124,7 @@ impl Guard {
 /// let conn = Arc::new(MemoryConn::new());
 /// let guard = Lock::new(conn, "/app/lock").acquire().await?;
 /// let written = with(guard, async |guard| {
-///     // Applied only if the lock is still held when the servers do it.
+///     // Applied only if the lock is still held when the servers process it.
 ///     guard.multi(Multi::new().create("/app/job", "7", Mode::Persistent)).await
 /// })
 /// .await??;
@@ -145,7 +145,7 @@ pub async fn with<T>(guard: Guard, work: impl AsyncFnOnce(&Guard) -> T) -> Resul
         loss = guard.lost() => Err(loss_error("with", guard.path(), loss)),
         done = work(&guard) => Ok(done),
     };
-    // The work was done while the guard was held, however the release goes.
+    // The work was done while the guard was held, so the result of the release does not matter.
     let _ = guard.release().await;
     done
 }

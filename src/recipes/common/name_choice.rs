@@ -1,8 +1,9 @@
 //! Chooses node names that the other contenders of a lock can see.
 //!
-//! This crate waits for the names of all libraries. Kazoo and Curator wait only for their own, and take the
-//! lock beside any other holder. So a contender checks each listing of its queue. If a contender there cannot
-//! see its node, it queues again with that contender's names. An empty queue does not show who uses it.
+//! This crate recognizes the node names of all supported libraries. Kazoo and Curator recognize only their own,
+//! and acquire the lock even while another library holds it. So a contender checks each listing of its queue.
+//! If a contender there cannot see its node, it queues again with that contender's names. An empty queue does
+//! not show who uses it.
 
 use std::fmt;
 use std::sync::Arc;

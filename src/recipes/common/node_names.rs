@@ -25,14 +25,14 @@ impl fmt::Display for LockMode {
 
 /// The system whose node names a lock uses.
 ///
-/// Clients of that system and of this crate exclude each other on one path. A contender waits for nodes with
-/// any of these names, whichever it uses itself. Kazoo and Curator do not: they take the lock beside a holder
-/// whose name they do not know.
+/// Clients of that system and of this crate are mutually exclusive on a shared path. A contender waits for
+/// nodes with any of these names, whichever it uses itself. Kazoo and Curator do not: they acquire the lock
+/// despite a holder whose name they do not recognize.
 ///
-/// Without `with_names`, a contender therefore adopts the names of the contenders that it finds, keeps them
-/// for later acquires, and logs a warning. If no name is visible to all of them, it fails with
-/// `BadArguments`. **An empty queue does not show who else uses it, so always call `with_names` for a shared
-/// path.** Chosen names are never changed; mixed names are then only logged.
+/// Without `with_names`, a contender therefore adopts the names of the contenders that it finds, keeps them for
+/// later acquires, and logs a warning. If no name is visible to all of them, it fails with `BadArguments`. **An
+/// empty queue does not show who else uses it, so always call `with_names` for a shared path.** Explicitly
+/// chosen names are never changed; mixed names are then only logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LockNames {
@@ -43,9 +43,9 @@ pub enum LockNames {
     /// `_c_2f0c…-lock-0000000007`, as in Curator's `InterProcessMutex` and `LeaderSelector`, and in
     /// go-zookeeper's lock.
     Curator,
-    /// `_c_2f0c…-latch-0000000007`, as in Curator's `LeaderLatch`, by which Spark and Flink elect their
-    /// leaders. It has no readers. Keep other children out of the directory: Curator waits for any child
-    /// whose name sorts before a digit.
+    /// `_c_2f0c…-latch-0000000007`, as in Curator's `LeaderLatch`, with which Spark and Flink elect their
+    /// leaders. It has no readers. Keep other children out of the directory: Curator waits for any child whose
+    /// name sorts before a digit.
     CuratorLatch,
     /// `2f0c…__lock__0000000007`, as in Kazoo's `Lock` and `Election`. Kazoo's clients do not create a
     /// deleted directory again, so this crate creates it as persistent. In Kazoo 2.11, `Lock` ignores the
@@ -129,7 +129,7 @@ impl<'a> ContenderName<'a> {
     }
 }
 
-/// Servers print numbers as `%010d`, so those after the overflow have a sign.
+/// Servers print numbers as `%010d`, so numbers after the overflow have a minus sign.
 fn sequence_of(text: &str) -> Option<i32> {
     (text.len() >= 10 && !text.starts_with('+')).then(|| text.parse().ok())?
 }
@@ -145,7 +145,7 @@ pub(crate) fn stem(names: LockNames, role: Role, id: &str) -> Option<String> {
     Some(head.map_or_else(|| stem.to_string(), |head| format!("{head}{id}{stem}")))
 }
 
-/// A random id in the form that these names have. Curator expects a UUID of 36 characters.
+/// A random id in the format of `names`. Curator expects a UUID of 36 characters.
 pub(crate) fn random_id_for(names: LockNames) -> String {
     match names {
         LockNames::Curator | LockNames::CuratorLatch => uuid::Uuid::new_v4().to_string(),
@@ -171,7 +171,7 @@ pub(crate) enum QueuePosition {
     Missing,
     /// There is no contender to wait for.
     First,
-    /// The nearest contender to wait for, and the number of all such.
+    /// The nearest contender to wait for, and the total number of contenders to wait for.
     Behind(String, usize),
 }
 

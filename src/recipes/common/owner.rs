@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::json::Json;
 use crate::model::{Deadline, wall_clock};
 
-/// The owner of a node, as in its data.
+/// The owner of a node, as stored in its data.
 ///
-/// It is JSON, with the keys of Vitess (`hostname`, `pid`) and some more:
+/// It is JSON, with the keys of Vitess (`hostname`, `pid`) and a few more:
 ///
 /// ```
 /// use zkcells::recipes::Owner;
@@ -30,7 +30,7 @@ pub struct Owner {
     /// When the attempt began by the owner's clock, in milliseconds since 1970; 0 if unknown.
     #[serde(default, skip_serializing_if = "is_default", rename = "time_ms")]
     pub time: u64,
-    /// The transaction of the grant, if the node is younger than that, as after a
+    /// The zxid of the grant, if the node was created later, as after a
     /// [downgrade](crate::recipes::WriteGuard::downgrade); otherwise 0.
     #[serde(default, skip_serializing_if = "is_default", rename = "granted_zxid")]
     pub granted: i64,
@@ -75,7 +75,7 @@ impl Owner {
         }
         let Some(age) = process_age(self.pid) else { return Some(false) };
         let started = wall_clock().saturating_sub(age);
-        // The clock may have been corrected by a little since then.
+        // The clock may have been corrected slightly since then.
         let written = Duration::from_millis(self.time).saturating_add(Duration::from_secs(1));
         Some(self.time == 0 || started <= written)
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::conn::{Conn, Pending};
 use crate::model::{Ack, Reply, Request};
 
-/// A connection whose writes are confirmed by the primary of a replicated cell. The primary alone decides who
-/// holds or waits, so an unreachable replica does not delay a recipe. Replicas get the writes later.
+/// A connection whose writes are confirmed by the primary of a replicated cell. The primary alone decides which
+/// contenders hold or wait, so an unreachable replica does not delay a recipe. Replicas get the writes later.
 #[derive(Clone, Debug)]
 pub(crate) struct PrimaryAckConn(Arc<dyn Conn>);
 

@@ -11,11 +11,11 @@ use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 pub(crate) struct PartyInfo {
     /// The name of its node.
     pub(crate) id: String,
-    /// The process, if the node gives one.
+    /// The process, if the node's data names it.
     pub(crate) owner: Option<super::owner::Owner>,
-    /// The number of parties that it expects, if the node gives one.
+    /// The number of parties that it expects, if the node's data has it.
     pub(crate) parties: Option<usize>,
-    /// The stat of its node; `None` if that is deleted.
+    /// The stat of its node; `None` if the node is deleted.
     pub(crate) stat: Option<Stat>,
     /// Whether it is a member of the current round.
     pub(crate) inside: bool,
@@ -46,7 +46,7 @@ impl NodeRead {
 ///
 /// # Errors
 ///
-/// As `read_many`, and those of each read except `NoNode` and `NoAuth`.
+/// The errors of `read_many` and of each read, except `NoNode` and `NoAuth`.
 pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<NodeRead>, Error> {
     let read = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
     let mut nodes = Vec::with_capacity(paths.len());

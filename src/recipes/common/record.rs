@@ -1,8 +1,8 @@
 //! `GrantRecord`: the last holder of a lock, stored in the lock's directory by `QueueLock` and
 //! `Lock::with_delay`.
 //!
-//! Where the order of grants is not that of arrival, a list of names does not show the holder. So a grant is
-//! a write of this record, at the version at which it was read.
+//! If grants do not follow the arrival order, a list of names does not show the holder. So a grant is a write
+//! of this record, at the version at which it was read.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,7 @@ use crate::runtime::backoff::Backoff;
 
 /// The pause before a retry after a transient error.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The pause after an error that needs a change elsewhere, such as another access list.
+/// The pause after an error that needs a change elsewhere, such as another ACL.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pauses after failed attempts to acquire.
@@ -25,7 +25,7 @@ pub(crate) fn may_be_applied(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::OutcomeUnknown | ErrorKind::NotReplicated | ErrorKind::Contended)
 }
 
-/// Whether the error says that no server answered.
+/// Whether the error means that no server replied.
 pub(crate) fn is_unreachable(kind: ErrorKind) -> bool {
     matches!(
         kind,
@@ -54,7 +54,7 @@ pub(crate) fn retry_pause(kind: ErrorKind) -> Option<Duration> {
 ///
 /// # Errors
 ///
-/// Those that are not transient. `SessionExpired` if the connection is bound to a session that is over.
+/// Any error that is not transient. `SessionExpired` if the connection is bound to a session that is over.
 pub(crate) async fn acquire_with_retries<T, F>(
     conn: &dyn Conn,
     acquire: impl Fn() -> F,
@@ -85,7 +85,7 @@ pub(crate) async fn pause_after(err: Error) -> Result<(), Error> {
     Ok(())
 }
 
-/// As [`pause_after`], and also after the end of the session, if the connection opens another one.
+/// Same as [`pause_after`], and also after the end of the session, if the connection opens another one.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Fencing tokens: they tell which of two grants is the later one.
+//! Fencing tokens: they order the grants of a lock.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -8,21 +8,21 @@ use std::sync::Arc;
 use super::node_names::LockMode;
 use crate::model::{Error, ErrorKind, Hosts, Session, UNNAMED_CELL};
 
-/// The fencing token of a grant: a later grant of the same lock has a greater one.
+/// The fencing token of a grant: a later grant of the same lock has a greater token.
 ///
-/// A resource that gets the token with each request can refuse tokens older than the newest it has seen. So
-/// it is safe from holders that do not know yet that they lost the lock. No clock and no timeout is involved.
+/// A resource that gets the token with each request can reject tokens older than the newest it has seen. So it
+/// is safe from holders that do not know yet that they lost the lock. No clock and no timeout is involved.
 /// [`FencedRegister`](crate::recipes::FencedRegister) is such a resource.
 ///
-/// Tokens are transaction numbers of one quorum. Tokens of two cells do not compare. After a quorum is
-/// restored from a backup, its numbers may start again from lower ones. In a replicated cell
-/// ([`GlobalConn`](crate::GlobalConn)), each new primary has its own numbers: so the epoch
+/// Tokens are zxids of one ensemble. Tokens of different cells are not comparable. After an ensemble is
+/// restored from a backup, its zxids may restart at a lower value. In a replicated cell
+/// ([`GlobalConn`](crate::GlobalConn)), each new primary has its own zxids, so the epoch
 /// ([`Session::epoch`](crate::Session::epoch)) is compared first.
 ///
-/// A [`ZkConn`](crate::ZkConn) without a [label](crate::SessionOptions::with_label) has no cell name, and
-/// addresses cannot stand in for one: an ensemble has many spellings. Its tokens have the cell `server`, as with
-/// `zk --server`, so they also compare with tokens of another ensemble without a name. Use labels to tell
-/// ensembles apart. All clients of a lock need the same cell name or label, or none.
+/// A [`ZkConn`](crate::ZkConn) without a [label](crate::SessionOptions::with_label) has no cell name, and its
+/// address cannot serve as a name, because one ensemble has many possible connect strings. Its tokens have the
+/// cell `server`, as with `zk --server`, so they are also comparable with tokens of another ensemble without a
+/// name. Use labels to tell ensembles apart. All clients of a lock need the same cell name or label, or none.
 ///
 /// Its text form is `cell/epoch/mode/zxid`:
 ///
@@ -64,7 +64,7 @@ impl Token {
         &self.cell
     }
 
-    /// How often a replicated cell has got a new primary.
+    /// The epoch: how many times the replicated cell has changed its primary.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -74,7 +74,7 @@ impl Token {
         self.mode
     }
 
-    /// The transaction of the grant.
+    /// The zxid of the grant.
     pub fn zxid(&self) -> i64 {
         self.zxid
     }

@@ -1,4 +1,4 @@
-//! `Waiter`: a contender between the creation of its node and its grant, shared by several recipes.
+//! `Waiter`: a contender between the creation of its node and its grant, used by several recipes.
 //!
 //! A waiter waits for other nodes, and fails when its own node or session ends. `retry_after_expiry` restarts
 //! an attempt after session expiry.
@@ -20,7 +20,7 @@ use crate::conn::{Conn, ConnExt};
 use crate::model::{Deadline, Error, ErrorKind, Lease, Op, Reply, Request, Session, Stat, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
-/// The pause before a retry when no server answered.
+/// The pause before a retry when no server replied.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
 
 /// No session expires sooner than this after its start.
@@ -50,7 +50,7 @@ where
         };
         match (err.kind(), &ended) {
             _ if !limit.may_wait => return Err(err),
-            // No session is that short: the connection is bound to the one that has ended.
+            // No session is that short: the connection is bound to the session that has ended.
             (ErrorKind::SessionExpired, Some((last, _)))
                 if !last.plus(MIN_SESSION_LIFETIME).is_past() =>
             {
@@ -101,7 +101,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// Those of the creation. `SessionExpired` if the node belongs to a later session.
+    /// The errors of the create. `SessionExpired` if the node belongs to a later session.
     pub(crate) async fn new(
         conn: &BoundConn<PrimaryAckConn>,
         session: &Session,
@@ -139,7 +139,7 @@ impl Waiter {
         self.lease = self.own_node.watch().await;
     }
 
-    /// Like [`watch`](Self::watch), with a lease that the caller has got.
+    /// Like [`watch`](Self::watch), with a lease that the caller already has.
     pub(crate) fn watched_by(mut self, lease: Option<Lease>) -> Self {
         if let Some(lease) = &lease {
             self.own_node.set_lease(lease);
@@ -149,7 +149,7 @@ impl Waiter {
 
     /// Waits until `next` is deleted or changed. `ahead` describes the wait in a `Timeout` error.
     ///
-    /// A lost watch costs about a session timeout at most: then the waiter reads again.
+    /// A lost watch delays the waiter by at most about one session timeout; then it reads again.
     ///
     /// # Errors
     ///
@@ -159,9 +159,10 @@ impl Waiter {
         let deleted = async {
             if let (Some(stat), watch) = watched.await? {
                 // A persistent node blocks the queue forever, as it does for clients of other systems.
-                let advice = match stat.is_ephemeral() {
-                    true => "",
-                    false => ", which no session ends: delete it if it is not in use",
+                let advice = if stat.is_ephemeral() {
+                    ""
+                } else {
+                    ", which no session ends: delete it if it is not in use"
                 };
                 self.limit.set_wait_reason(format!("{ahead}{advice}"));
                 watch.await;

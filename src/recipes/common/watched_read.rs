@@ -1,8 +1,7 @@
 //! Watched reads for recipes, with polling as a fallback. Each read returns a `Hint` for when to read again.
 //!
-//! A session with too many watches refuses the next watch and the read with it
-//! ([`ErrorKind::TooManyWatches`]). Then the node is read without a watch, and again a while later: a change
-//! is seen late, but it is seen.
+//! A session with too many watches rejects any further read with a watch ([`ErrorKind::TooManyWatches`]). The
+//! node is then polled, so a change is seen late but not missed.
 
 use futures::future::select_all;
 
@@ -18,7 +17,7 @@ use crate::runtime::background::sleep;
 pub(crate) enum Hint {
     /// When the watch fires.
     Watch(Watch),
-    /// After about `LONG_PAUSE`, because the watch was refused.
+    /// After about `LONG_PAUSE`, because the watch was rejected.
     Poll,
 }
 
@@ -28,7 +27,7 @@ impl Hint {
         match self {
             Hint::Watch(watch) => Some(watch.await.kind),
             Hint::Poll => {
-                // The random part spreads the reads of many waiters.
+                // The jitter spreads the reads of many waiters.
                 sleep(LONG_PAUSE.mul_f64(0.75 + fastrand::f64() / 2.0)).await;
                 None
             }
@@ -49,7 +48,7 @@ pub(crate) async fn wait_for_change(session: &Session, hints: impl IntoIterator<
     }
 }
 
-/// As [`ConnExt::exists_watch`]: the request is queued before this returns.
+/// Same as [`ConnExt::exists_watch`]: the request is queued before this returns.
 pub(crate) fn exists(
     conn: &dyn Conn,
     path: ZkPath,
@@ -57,7 +56,7 @@ pub(crate) fn exists(
     or_unwatched(conn.exists_watch(&path), move || conn.exists(&path))
 }
 
-/// As [`ConnExt::get_watch`]: the request is queued before this returns.
+/// Same as [`ConnExt::get_watch`]: the request is queued before this returns.
 pub(crate) fn get(
     conn: &dyn Conn,
     path: ZkPath,
@@ -65,7 +64,7 @@ pub(crate) fn get(
     or_unwatched(conn.get_watch(&path), move || conn.get(&path))
 }
 
-/// As [`ConnExt::children_watch`]: the request is queued before this returns.
+/// Same as [`ConnExt::children_watch`]: the request is queued before this returns.
 pub(crate) fn children(
     conn: &dyn Conn,
     path: ZkPath,

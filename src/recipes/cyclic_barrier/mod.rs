@@ -1,4 +1,4 @@
-//! A cyclic barrier: a number of parties wait for each other, again and again.
+//! A cyclic barrier: a number of parties wait for each other, round after round.
 //!
 //! A party is one call of `wait`. A generation is one round: it opens when all parties have arrived, or
 //! breaks, which fails all its waits. A barrier is strict by default: the death of a waiting party breaks the
@@ -15,12 +15,12 @@
 //!                         broken ─────────────────────────────▶ the next one begins
 //! ```
 //!
-//! The state contains the generation, its arrivals, whether and why it is broken, and why earlier ones were
-//! broken. An arrival writes the state and creates the party's node in one transaction. The last arrival
-//! writes the next generation and deletes the nodes of all. So no generation opens with too few arrivals, and
-//! no party arrives in one that is over. A slow party can still read how its generation ended, until 64 later
-//! generations have been broken. If another client overwrites an arrival or deletes the barrier, the party
-//! gets an error.
+//! The state contains the generation, its arrivals, whether and why it is broken, and why earlier generations
+//! were broken. An arrival writes the state and creates the party's node in one transaction. The last arrival
+//! writes the next generation and deletes all party nodes. So no generation opens with too few arrivals, and no
+//! party arrives in a generation that is over. A slow party can still read how its generation ended, until 64
+//! later generations have been broken. If another client overwrites an arrival or deletes the barrier, the
+//! party gets an error.
 //!
 //! **Watches.** Each party watches the node of the party that arrived before it. The first party watches the
 //! state instead. Opening or breaking a generation deletes all party nodes, so every party wakes up.
@@ -49,7 +49,7 @@ use std::time::Duration;
 use self::party::Party;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use self::snapshot::{CyclicSnapshot, read_cyclic_snapshot};
-use self::state::{Arrival, BarrierData};
+use self::state::{Arrival, CyclicState};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Version, ZkPath, if_exists,
@@ -60,7 +60,7 @@ use crate::runtime::backoff;
 /// The operation name in error messages.
 const OP: &str = "wait";
 
-/// A barrier at a path at which parties wait until all have arrived, again and again.
+/// A barrier at a path at which parties wait until all have arrived, round after round.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -76,7 +76,7 @@ const OP: &str = "wait";
 /// # Ok(()) }
 /// ```
 ///
-/// Each call of [`wait`](Self::wait) is a party. All parties must give the same number of parties, and the
+/// Each call of [`wait`](Self::wait) is a party. All parties must specify the same number of parties, and the
 /// same [tolerance of failures](Self::with_tolerated_failures).
 ///
 /// Modelled on menagerie's `ZkCyclicBarrier`, with the semantics of `java.util.concurrent.CyclicBarrier`.
@@ -91,8 +91,8 @@ pub struct CyclicBarrier {
 }
 
 impl CyclicBarrier {
-    /// A barrier at `path` for this number of parties. It sends no request; the first use reports bad
-    /// arguments.
+    /// A barrier at `path` for this number of parties. No request is sent; invalid arguments are reported on
+    /// first use.
     pub fn new(conn: impl Conn, path: impl IntoPath, parties: usize) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
         CyclicBarrier { conn, path, parties, tolerant: false, acl: Vec::new() }
@@ -114,7 +114,7 @@ impl CyclicBarrier {
         self
     }
 
-    /// Waits until all parties have arrived. [`Wait`] sets a limit. Returns how many parties were still
+    /// Waits until all parties have arrived. Use [`Wait`] to set a timeout. Returns how many parties were still
     /// missing after this party's arrival: 0 for the last.
     ///
     /// ```
@@ -130,11 +130,11 @@ impl CyclicBarrier {
     ///
     /// - `Broken`, with the reason: a party gave up or died, or the barrier was reset. It stays broken until
     ///   [`reset`](Self::reset).
-    /// - `Disagreement` if waiting parties give another number or another tolerance of failures.
+    /// - `Disagreement` if waiting parties specify a different number of parties or failure tolerance.
     /// - `SessionExpired`, unless failures are tolerated.
     /// - `Revoked` if another client deleted the barrier or overwrote the arrival.
-    /// - `BadArguments` for no parties. `Unexpected` if the node holds something else. Errors of writing the
-    ///   arrival.
+    /// - `BadArguments` for zero parties. `Unexpected` if the node holds something else. Any error from writing
+    ///   the arrival.
     /// - `OutcomeUnknown` if a reply was lost and the state no longer shows the arrival: another generation
     ///   has opened since, or 64 were broken.
     ///
@@ -165,8 +165,8 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// `Contended` if other clients keep changing the state. Otherwise those of `get` and `multi`. A missing
-    /// node is not an error: there is nothing to reset.
+    /// `Contended` if other clients keep changing the state. Otherwise the errors of `get` and `multi`. A
+    /// missing node is not an error: there is nothing to reset.
     ///
     /// # Cancel safety
     ///
@@ -188,7 +188,7 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// Those of `get`. A missing node is not an error: it counts as an unused barrier.
+    /// The errors of `get`. A missing node is not an error: it counts as an unused barrier.
     pub async fn is_broken(&self) -> Result<bool, Error> {
         let state = self.read_state("is_broken").await?;
         Ok(state.is_some_and(|state| state.broken.is_some()))
@@ -199,35 +199,35 @@ impl CyclicBarrier {
         self.parties
     }
 
-    /// How many parties of the current generation wait.
+    /// The number of parties waiting in the current generation.
     ///
     /// # Errors
     ///
-    /// Those of `get`. A missing node is not an error: it counts as an unused barrier.
+    /// The errors of `get`. A missing node is not an error: it counts as an unused barrier.
     #[doc(alias = "getNumberWaiting")]
     pub async fn waiting(&self) -> Result<usize, Error> {
         let state = self.read_state("waiting").await?;
         Ok(state.filter(|state| state.broken.is_none()).map_or(0, |state| state.arrived.len()))
     }
 
-    async fn read_state(&self, op: &'static str) -> Result<Option<BarrierData>, Error> {
+    async fn read_state(&self, op: &'static str) -> Result<Option<CyclicState>, Error> {
         let found = async { self.read(&self.path.clone()?).await };
         let found = found.await.map_err(|err: Error| err.with_op(op))?;
         Ok(found.map(|(_, state)| state))
     }
 
     /// The node and its state; `None` if there is no node.
-    async fn read(&self, path: &ZkPath) -> Result<Option<(Node, BarrierData)>, Error> {
+    async fn read(&self, path: &ZkPath) -> Result<Option<(Node, CyclicState)>, Error> {
         let Some(node) = if_exists(self.conn.get(path).await)? else { return Ok(None) };
         let state = self.parse_state(path, &node)?;
         Ok(Some((node, state)))
     }
 
-    fn parse_state(&self, path: &ZkPath, node: &Node) -> Result<BarrierData, Error> {
+    fn parse_state(&self, path: &ZkPath, node: &Node) -> Result<CyclicState, Error> {
         if node.data.is_empty() {
-            return Ok(BarrierData::new(self));
+            return Ok(CyclicState::new(self));
         }
-        BarrierData::parse(&node.data).ok_or_else(|| {
+        CyclicState::parse(&node.data).ok_or_else(|| {
             Error::new(OP, path, ErrorKind::Unexpected)
                 .with_detail("the node holds something other than a cyclic barrier")
         })
@@ -238,8 +238,8 @@ impl CyclicBarrier {
     async fn end_generation(
         &self,
         path: &ZkPath,
-        mut next: impl FnMut(&Node, &BarrierData) -> Option<BarrierData>,
-    ) -> Result<Option<(Node, BarrierData)>, Error> {
+        mut next: impl FnMut(&Node, &CyclicState) -> Option<CyclicState>,
+    ) -> Result<Option<(Node, CyclicState)>, Error> {
         for conflicts in 0..100 {
             backoff::after_conflicts(conflicts, Duration::MAX).await;
             // After this, an arrival that was sent is applied, or never will be.
@@ -259,8 +259,8 @@ impl CyclicBarrier {
         &self,
         path: &ZkPath,
         node: &Node,
-        state: &BarrierData,
-        next: &BarrierData,
+        state: &CyclicState,
+        next: &CyclicState,
     ) -> Result<bool, Error> {
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
         let parties = existing_party_nodes(&self.conn, path, state).await?;
@@ -276,7 +276,7 @@ impl CyclicBarrier {
 
     /// Creates the barrier's node with its first state.
     async fn create_node(&self, path: &ZkPath) -> Result<(), Error> {
-        let state = BarrierData::new(self).to_json();
+        let state = CyclicState::new(self).to_json();
         directory::make(&self.conn, path, state, &self.acl, Mode::Persistent).await
     }
 }
@@ -285,7 +285,7 @@ impl CyclicBarrier {
 async fn existing_party_nodes(
     conn: &dyn Conn,
     path: &ZkPath,
-    state: &BarrierData,
+    state: &CyclicState,
 ) -> Result<Vec<ZkPath>, Error> {
     let listed = if_exists(conn.children(path).await)?;
     let names = listed.map(|children| children.names).unwrap_or_default();

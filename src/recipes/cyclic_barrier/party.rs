@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::state::{Arrival, BarrierData, RoundOutcome};
+use super::state::{Arrival, CyclicState, GenerationOutcome};
 use super::{CyclicBarrier, existing_party_nodes};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
@@ -47,8 +47,8 @@ struct Arrived {
     is_confirmed: bool,
 }
 
-/// Identifies the barrier. If its node or its state is created again, it is another one.
-fn barrier_id(node: &Node, state: &BarrierData) -> (i64, u64) {
+/// Identifies the barrier. If its node or its state is created again, it is a different barrier.
+fn barrier_id(node: &Node, state: &CyclicState) -> (i64, u64) {
     (node.stat.czxid, state.id)
 }
 
@@ -59,9 +59,10 @@ impl Party {
             return Err(err.with_detail("expected at least one party"));
         }
         let session = barrier.conn.session(&limit.path).await?;
-        let conn = match barrier.tolerant {
-            true => barrier.conn.clone(),
-            false => PrimaryAckConn::new(BoundConn::new(barrier.conn.clone(), &session)),
+        let conn = if barrier.tolerant {
+            barrier.conn.clone()
+        } else {
+            PrimaryAckConn::new(BoundConn::new(barrier.conn.clone(), &session))
         };
         let own = Arrival { id: node_names::random_id(), who: Owner::here("").to_string() };
         let barrier = CyclicBarrier { conn, ..barrier.clone() };
@@ -134,7 +135,7 @@ impl Party {
     /// # Errors
     ///
     /// The generation is broken, or the arrival is no longer recorded.
-    fn index_if_opened(&self, node: &Node, state: &BarrierData) -> Result<Option<usize>, Error> {
+    fn index_if_opened(&self, node: &Node, state: &CyclicState) -> Result<Option<usize>, Error> {
         let Some(Arrived { barrier_id: arrived_id, generation, position, is_confirmed }) =
             self.arrived
         else {
@@ -145,19 +146,23 @@ impl Party {
         let is_listed = state.lists_parties_of(generation);
         let kind = match state.outcome(generation) {
             _ if is_confirmed && is_lost => ErrorKind::Revoked,
-            RoundOutcome::Broken(why) => return Err(self.broken_error(&why)),
-            RoundOutcome::Opened
+            GenerationOutcome::Broken(why) => return Err(self.broken_error(&why)),
+            GenerationOutcome::Opened
                 if state.position_in_opened(&self.own.id).is_some()
                     || !is_listed && is_confirmed =>
             {
                 return Ok(Some((self.barrier.parties - 1).saturating_sub(position)));
             }
-            RoundOutcome::Waiting if state.position(&self.own.id).is_some() => return Ok(None),
-            RoundOutcome::Waiting | RoundOutcome::Opened if is_confirmed => ErrorKind::Revoked,
+            GenerationOutcome::Waiting if state.position(&self.own.id).is_some() => {
+                return Ok(None);
+            }
+            GenerationOutcome::Waiting | GenerationOutcome::Opened if is_confirmed => {
+                ErrorKind::Revoked
+            }
             // The arrival in doubt was not written.
-            RoundOutcome::Waiting => return Ok(None),
-            RoundOutcome::Opened if is_listed => return Ok(None),
-            RoundOutcome::Opened | RoundOutcome::Forgotten => ErrorKind::OutcomeUnknown,
+            GenerationOutcome::Waiting => return Ok(None),
+            GenerationOutcome::Opened if is_listed => return Ok(None),
+            GenerationOutcome::Opened | GenerationOutcome::Forgotten => ErrorKind::OutcomeUnknown,
         };
         Err(self.limit.error(kind))
     }
@@ -167,18 +172,19 @@ impl Party {
     async fn arrive(
         &mut self,
         node: Node,
-        state: &BarrierData,
-    ) -> Result<Option<(Node, BarrierData)>, Error> {
+        state: &CyclicState,
+    ) -> Result<Option<(Node, CyclicState)>, Error> {
         if let Some(why) = &state.broken {
             return Err(self.broken_error(why));
         }
         if !state.agrees(&self.barrier) {
-            // Dead parties do not count for a disagreement. Checking the newest is enough: if it lives, it
+            // Dead parties do not count for a disagreement. Checking the newest is enough: if it is alive, it
             // detects earlier deaths.
             let newest = state.arrived.last().filter(|_| !state.tolerate_failures);
-            return match self.break_if_gone(&node, state, newest).await? {
-                true => Ok(None),
-                false => Err(self.disagreement_error(state)),
+            return if self.break_if_gone(&node, state, newest).await? {
+                Ok(None)
+            } else {
+                Err(self.disagreement_error(state))
             };
         }
         let state = state.clone().with_settings_of(&self.barrier);
@@ -200,10 +206,7 @@ impl Party {
             (ErrorKind::BadVersion | ErrorKind::NoNode, Some(0)) => {}
             // A party that had arrived is gone, and no other party has noticed it yet.
             (ErrorKind::NoNode, Some(index)) => {
-                let gone = match opens {
-                    true => state.arrived.get(index - 1),
-                    false => state.arrived.last(),
-                };
+                let gone = if opens { state.arrived.get(index - 1) } else { state.arrived.last() };
                 let gone = gone.filter(|_| !self.barrier.tolerant);
                 self.break_if_gone(&node, &state, gone).await?;
             }
@@ -217,15 +220,16 @@ impl Party {
     async fn arrival_ops(
         &self,
         node: &Node,
-        state: &BarrierData,
-        next: &BarrierData,
+        state: &CyclicState,
+        next: &CyclicState,
     ) -> Result<Multi, Error> {
         let (path, tolerant) = (&self.limit.path, self.barrier.tolerant);
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
         if next.generation > state.generation {
-            let nodes = match tolerant {
-                true => existing_party_nodes(&self.barrier.conn, path, state).await?,
-                false => state.arrived.iter().map(|arrival| self.party_path(arrival)).collect(),
+            let nodes = if tolerant {
+                existing_party_nodes(&self.barrier.conn, path, state).await?
+            } else {
+                state.arrived.iter().map(|arrival| self.party_path(arrival)).collect()
             };
             return Ok(nodes.iter().fold(ops, |ops, node| ops.delete(node, Version::Any)));
         }
@@ -251,7 +255,7 @@ impl Party {
     async fn break_if_gone(
         &self,
         node: &Node,
-        state: &BarrierData,
+        state: &CyclicState,
         suspect: Option<&Arrival>,
     ) -> Result<bool, Error> {
         let Some(suspect) = suspect else { return Ok(false) };
@@ -260,17 +264,18 @@ impl Party {
             return Ok(false);
         }
         let why = suspect.gone_reason();
-        match self.barrier.write(&self.limit.path, node, state, &state.to_broken(&why)).await? {
-            true => Err(self.broken_error(&why)),
-            false => Ok(true),
+        if self.barrier.write(&self.limit.path, node, state, &state.to_broken(&why)).await? {
+            Err(self.broken_error(&why))
+        } else {
+            Ok(true)
         }
     }
 
     /// Waits until something may have changed. Returns a party that is gone.
     ///
-    /// Each party watches the node of the one before it. The first watches the state and, in a strict
-    /// barrier, the node of the newest party.
-    async fn watch(&self, state: &BarrierData, position: usize) -> Result<Option<Arrival>, Error> {
+    /// Each party watches its predecessor's node. The first watches the state and, in a strict barrier, the
+    /// node of the newest party.
+    async fn watch(&self, state: &CyclicState, position: usize) -> Result<Option<Arrival>, Error> {
         let CyclicBarrier { conn, parties, tolerant, .. } = &self.barrier;
         self.limit.set_wait_reason(format!("of {parties} parties, {position} had come before it"));
         if let Some(before) =
@@ -285,7 +290,7 @@ impl Party {
         let found = if_exists(watched_read::get(conn, self.limit.path.clone()).await)?;
         let Some((node, changed)) = found else { return Ok(None) };
         let now = self.barrier.parse_state(&self.limit.path, &node)?;
-        if now.outcome(state.generation) != RoundOutcome::Waiting {
+        if now.outcome(state.generation) != GenerationOutcome::Waiting {
             return Ok(None);
         }
         match now.arrived.last().filter(|newest| !tolerant && newest.id != self.own.id) {
@@ -312,14 +317,15 @@ impl Party {
 
     /// Pauses after a transient error.
     async fn pause_after(&self, err: Error) -> Result<(), Error> {
-        match self.barrier.tolerant {
-            true => pause_or_reopen(&self.barrier.conn, err).await,
-            false => pause_after(err).await,
+        if self.barrier.tolerant {
+            pause_or_reopen(&self.barrier.conn, err).await
+        } else {
+            pause_after(err).await
         }
     }
 
     /// Breaks the generation if this party waits in it. Returns the state afterwards, and its node.
-    async fn break_generation(&self, why: &str) -> Result<(Node, BarrierData), Error> {
+    async fn break_generation(&self, why: &str) -> Result<(Node, CyclicState), Error> {
         let broken = self.barrier.end_generation(&self.limit.path, |_, state| {
             let waits = state.position(&self.own.id).is_some() && state.broken.is_none();
             waits.then(|| state.to_broken(why))
@@ -387,7 +393,7 @@ impl Party {
         self.limit.error(ErrorKind::Broken).with_detail(why)
     }
 
-    fn disagreement_error(&self, state: &BarrierData) -> Error {
+    fn disagreement_error(&self, state: &CyclicState) -> Error {
         let describe = |parties: usize, tolerant: bool| {
             let failures = if tolerant { "tolerated" } else { "not tolerated" };
             format!("{parties} parties with failures {failures}")

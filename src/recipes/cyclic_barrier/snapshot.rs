@@ -1,6 +1,6 @@
-//! Reads a snapshot of a `CyclicBarrier` and its waiting parties without joining, for the `who` module.
+//! Reads a snapshot of a `CyclicBarrier` and its waiting parties without joining, for `inspect`.
 
-use super::state::BarrierData;
+use super::state::CyclicState;
 use crate::conn::Conn;
 use crate::model::{Error, ZkPath};
 use crate::recipes::common::{Owner, PartyInfo, read_nodes};
@@ -13,7 +13,7 @@ pub(crate) struct CyclicSnapshot {
     pub(crate) tolerant: bool,
     /// Why it is broken, if it is.
     pub(crate) broken: Option<String>,
-    /// In the order of arrival.
+    /// In arrival order.
     pub(crate) arrived: Vec<PartyInfo>,
 }
 
@@ -21,13 +21,13 @@ pub(crate) struct CyclicSnapshot {
 ///
 /// # Errors
 ///
-/// As `read_many`.
+/// The errors of `read_many`.
 pub(crate) async fn read_cyclic_snapshot(
     conn: &dyn Conn,
     path: &ZkPath,
     data: &[u8],
 ) -> Result<Option<CyclicSnapshot>, Error> {
-    let Some(state) = BarrierData::parse(data) else { return Ok(None) };
+    let Some(state) = CyclicState::parse(data) else { return Ok(None) };
     // The nodes of a broken generation are deleted, and no party waits.
     let waiting = if state.broken.is_some() { &[][..] } else { &state.arrived[..] };
     let paths: Vec<ZkPath> =

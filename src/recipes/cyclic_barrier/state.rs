@@ -1,4 +1,4 @@
-//! `BarrierData`: the JSON data in the node of a `CyclicBarrier`, and its transitions (arrive, break, reset).
+//! `CyclicState`: the JSON data in the node of a `CyclicBarrier`, and its transitions (arrive, break, reset).
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ const MAX_RECORDED_BREAKS: usize = 64;
 
 /// The data of the barrier's node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct BarrierData {
-    /// A random number, chosen when the barrier is created. A different one shows that a client has
+pub(super) struct CyclicState {
+    /// A random number, chosen when the barrier is created. A different number shows that a client has
     /// overwritten the state.
     #[serde(default)]
     pub(super) id: u64,
     pub(super) parties: usize,
     pub(super) tolerate_failures: bool,
     pub(super) generation: u64,
-    /// The waiting parties, in the order of arrival.
+    /// The waiting parties, in arrival order.
     pub(super) arrived: Vec<Arrival>,
     /// Why this generation is broken, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -42,7 +42,7 @@ pub(super) struct Arrival {
     pub(super) who: String,
 }
 
-/// A generation that opened, and the ids of its parties, in the order of arrival.
+/// A generation that opened, and the ids of its parties, in arrival order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Opened {
     generation: u64,
@@ -51,7 +51,7 @@ struct Opened {
 
 /// Whether a generation still waits, has opened, or is broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum RoundOutcome {
+pub(super) enum GenerationOutcome {
     Waiting,
     Opened,
     Broken(String),
@@ -59,10 +59,10 @@ pub(super) enum RoundOutcome {
     Forgotten,
 }
 
-impl BarrierData {
+impl CyclicState {
     /// The first state of a barrier.
     pub(super) fn new(barrier: &CyclicBarrier) -> Self {
-        BarrierData {
+        CyclicState {
             id: fastrand::u64(..),
             parties: barrier.parties,
             tolerate_failures: barrier.tolerant,
@@ -76,7 +76,7 @@ impl BarrierData {
 
     /// Parses the data of the node; `None` if it is not a state, or cannot have a next generation.
     pub(super) fn parse(data: &[u8]) -> Option<Self> {
-        let state = BarrierData::from_json(data)?;
+        let state = CyclicState::from_json(data)?;
         (state.generation < u64::MAX).then_some(state)
     }
 
@@ -87,7 +87,7 @@ impl BarrierData {
         self
     }
 
-    /// Whether `barrier` has the parameters of the waiting parties, or none waits.
+    /// Whether `barrier` has the parameters of the waiting parties, or no party is waiting.
     pub(super) fn agrees(&self, barrier: &CyclicBarrier) -> bool {
         self.parties == barrier.parties && self.tolerate_failures == barrier.tolerant
             || self.arrived.is_empty()
@@ -107,7 +107,7 @@ impl BarrierData {
 
     /// The same state, broken.
     pub(super) fn to_broken(&self, why: &str) -> Self {
-        BarrierData { broken: Some(why.to_owned()), ..self.clone() }
+        CyclicState { broken: Some(why.to_owned()), ..self.clone() }
     }
 
     /// The state in the next generation. The current one is recorded as broken if it is broken or has
@@ -127,22 +127,22 @@ impl BarrierData {
     }
 
     /// Whether a generation still waits, has opened, or is broken.
-    pub(super) fn outcome(&self, generation: u64) -> RoundOutcome {
+    pub(super) fn outcome(&self, generation: u64) -> GenerationOutcome {
         if generation >= self.generation {
             return match &self.broken {
-                _ if generation > self.generation => RoundOutcome::Forgotten,
-                Some(why) => RoundOutcome::Broken(why.clone()),
-                None => RoundOutcome::Waiting,
+                _ if generation > self.generation => GenerationOutcome::Forgotten,
+                Some(why) => GenerationOutcome::Broken(why.clone()),
+                None => GenerationOutcome::Waiting,
             };
         }
         match (self.breaks.get(&generation), self.breaks.first_key_value()) {
-            (Some(why), _) => RoundOutcome::Broken(why.clone()),
+            (Some(why), _) => GenerationOutcome::Broken(why.clone()),
             (None, Some((first, _)))
                 if self.breaks.len() == MAX_RECORDED_BREAKS && generation < *first =>
             {
-                RoundOutcome::Forgotten
+                GenerationOutcome::Forgotten
             }
-            _ => RoundOutcome::Opened,
+            _ => GenerationOutcome::Opened,
         }
     }
 
@@ -179,8 +179,8 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
 
-    fn state(parties: usize) -> BarrierData {
-        BarrierData::new(&CyclicBarrier::new(MemoryConn::new(), "/b", parties))
+    fn state(parties: usize) -> CyclicState {
+        CyclicState::new(&CyclicBarrier::new(MemoryConn::new(), "/b", parties))
     }
 
     fn arrival(id: &str) -> Arrival {
@@ -192,38 +192,38 @@ mod tests {
         let state = state(2).arrive(arrival("a"));
         assert_eq!(
             (state.generation, state.position("a"), state.outcome(0)),
-            (0, Some(0), RoundOutcome::Waiting)
+            (0, Some(0), GenerationOutcome::Waiting)
         );
         let state = state.arrive(arrival("b"));
         assert_eq!((state.generation, state.arrived.len()), (1, 0));
         assert_eq!(
             (state.outcome(0), state.outcome(1)),
-            (RoundOutcome::Opened, RoundOutcome::Waiting)
+            (GenerationOutcome::Opened, GenerationOutcome::Waiting)
         );
         assert_eq!((state.position("a"), state.position_in_opened("b")), (None, Some(1)));
-        assert_eq!(BarrierData::parse(&state.to_json()), Some(state));
+        assert_eq!(CyclicState::parse(&state.to_json()), Some(state));
     }
 
     #[test]
     fn a_break_is_reported_to_its_generation_only() {
         let state = state(2).arrive(arrival("a")).to_broken("a gave up");
-        assert_eq!(state.outcome(0), RoundOutcome::Broken("a gave up".into()));
+        assert_eq!(state.outcome(0), GenerationOutcome::Broken("a gave up".into()));
         let state = state.reset("a client reset it");
         assert_eq!((state.generation, state.broken.as_ref()), (1, None));
         let state = state.arrive(arrival("b")).arrive(arrival("c"));
-        assert_eq!(state.outcome(0), RoundOutcome::Broken("a gave up".into()));
+        assert_eq!(state.outcome(0), GenerationOutcome::Broken("a gave up".into()));
         assert_eq!(
             (state.outcome(1), state.outcome(2)),
-            (RoundOutcome::Opened, RoundOutcome::Waiting)
+            (GenerationOutcome::Opened, GenerationOutcome::Waiting)
         );
     }
 
     #[test]
     fn a_reset_without_waiters_breaks_nothing() {
         let state = state(2).reset("reset");
-        assert_eq!((state.generation, state.outcome(0)), (1, RoundOutcome::Opened));
+        assert_eq!((state.generation, state.outcome(0)), (1, GenerationOutcome::Opened));
         let state = state.arrive(arrival("a")).reset("reset");
-        assert_eq!(state.outcome(1), RoundOutcome::Broken("reset".into()));
+        assert_eq!(state.outcome(1), GenerationOutcome::Broken("reset".into()));
     }
 
     #[test]
@@ -232,8 +232,8 @@ mod tests {
         for _ in 0..=MAX_RECORDED_BREAKS {
             state = state.arrive(arrival("a")).reset("reset");
         }
-        assert_eq!(state.outcome(0), RoundOutcome::Forgotten);
-        assert_eq!(state.outcome(1), RoundOutcome::Broken("reset".into()));
-        assert_eq!(state.outcome(state.generation + 1), RoundOutcome::Forgotten);
+        assert_eq!(state.outcome(0), GenerationOutcome::Forgotten);
+        assert_eq!(state.outcome(1), GenerationOutcome::Broken("reset".into()));
+        assert_eq!(state.outcome(state.generation + 1), GenerationOutcome::Forgotten);
     }
 }

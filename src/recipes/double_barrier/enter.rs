@@ -45,7 +45,7 @@ pub(super) struct Entrant<'a> {
     was_ready: bool,
     /// Whether the session may write the directory, as far as known.
     may_write: bool,
-    /// Whether no event came for about a session timeout: the member that should create `ready` may be dead.
+    /// Whether no event arrived for about a session timeout: the member that should create `ready` may be dead.
     is_overdue: bool,
     /// Whether the last `step_back` has an unknown outcome.
     may_have_stepped_back: bool,
@@ -145,7 +145,7 @@ impl<'a> Entrant<'a> {
             Ok(None) => Ok(None),
             Err(err) if err.kind() == ErrorKind::Revoked => {
                 self.waiter.own_node.confirm_gone();
-                // The end of the node can be known before the end of the session.
+                // The node's deletion can be reported before the session's expiry.
                 let err = self.waiter.why_missing().await;
                 let stepped_back = self.may_have_stepped_back && err.kind() == ErrorKind::Revoked;
                 if stepped_back { Ok(None) } else { Err(err) }
@@ -245,7 +245,7 @@ impl<'a> Entrant<'a> {
     /// Waits until something may have changed.
     async fn wait(&mut self, EntryView { changed, children, .. }: EntryView) -> Result<(), Error> {
         let Waiter { conn, session, .. } = &self.waiter;
-        // One member reads after each change, in case the last to come dies before it creates `ready`.
+        // One member reads after each change, in case the last to arrive dies before it creates `ready`.
         let watches_children = children.names.first() == Some(&self.barrier.id);
         let watched = watches_children.then(|| watched_read::children(conn, self.dir.clone()));
         let children_changed = async {
@@ -281,7 +281,8 @@ impl<'a> Entrant<'a> {
             }
             Some((stat, Some(ready))) => return self.enter_by_ready(stat, ready),
             Some((stat, None)) => return self.enter_by_foreign_ready(view, Some(stat)).await,
-            // Without a deletion, no `ready` came and went: the event was a late one of an earlier round.
+            // Without a deletion, no `ready` was created and deleted again: it was a late event from an earlier
+            // round.
             None if self.was_ready
                 && deletion_count(&view.children.stat)
                     != deletion_count(&self.first_listing(view).stat)
@@ -437,9 +438,10 @@ impl<'a> Entrant<'a> {
     }
 
     fn check_admitted(&self, members: &[RoundMember]) -> Result<(), Error> {
-        match members.iter().any(|member| member.name == self.barrier.id) {
-            true => Ok(()),
-            false => Err(self.surplus_error()),
+        if members.iter().any(|member| member.name == self.barrier.id) {
+            Ok(())
+        } else {
+            Err(self.surplus_error())
         }
     }
 
@@ -454,7 +456,8 @@ impl<'a> Entrant<'a> {
     }
 }
 
-/// Waits for the end of a node of this party's session. Returns whether it is deleted.
+/// Waits for the deletion of `own`, if that node belongs to this party's session. Returns whether it is
+/// deleted.
 async fn is_deleted_soon(conn: &dyn Conn, session: &Session, own: &ZkPath) -> Result<bool, Error> {
     match watched_read::exists(conn, own.clone()).await? {
         (None, _) => Ok(true),

@@ -26,12 +26,12 @@ const FOREIGN_CLEANUP_GRACE: Duration = Duration::from_millis(500);
 
 /// The guard of a party inside a [`DoubleBarrier`].
 ///
-/// All members of a round have the same [token](crate::recipes::Grant::token), and later rounds greater ones.
-/// There is one exception: if a client of another library began the round and ended it at once, the token is
-/// that of this party's node.
+/// All members of a round have the same [token](crate::recipes::Grant::token), and later rounds have greater
+/// tokens. There is one exception: if a client of another library began the round and ended it at once, the
+/// token is derived from this party's node.
 ///
-/// Dropping it leaves in the background, without a wait for others. If all members do so, or die, `ready`
-/// stays until the next party enters.
+/// Dropping it leaves in the background, without waiting for the other members. If all members do so, or die,
+/// `ready` stays until the next party enters.
 #[must_use = "dropping it leaves the barrier"]
 pub struct Inside {
     guard: Guard,
@@ -56,8 +56,8 @@ impl Inside {
         Inside { guard, barrier, round }
     }
 
-    /// Leaves, and waits until all others have left or died. [`Wait`] sets a limit. The last member deletes
-    /// `ready`, and the directory if there is no newcomer.
+    /// Leaves, and waits until all others have left or died. Use [`Wait`] to set a timeout. The last member
+    /// deletes `ready`, and the directory if there is no newcomer.
     ///
     /// # Errors
     ///
@@ -68,7 +68,7 @@ impl Inside {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves in the background, without a wait for others.
+    /// Dropping the future leaves in the background, without waiting for the other members.
     pub fn exit(self) -> Wait<'static, ()> {
         let dir = self.barrier.dir.clone();
         Wait::new(OP, &dir, async move |limit| {
@@ -130,7 +130,7 @@ impl Leaver {
         let held = self.held.clone();
         let is_first = self.own_node.is_some() && held.path().name() < first;
         if !is_first && let Some(mut own) = self.own_node.take() {
-            // The wait ends when this party's lease does.
+            // Wait at most until this party's lease expires.
             let (until, denied) = (held.valid_until(), own.delete_denied());
             tokio::select! {
                 biased;
@@ -149,7 +149,7 @@ impl Leaver {
         }
     }
 
-    /// Those of `names` that may be other members of the round.
+    /// Returns the `names` that may belong to other members of the round.
     fn others(&self, names: &[String]) -> Vec<String> {
         let own = self.held.path().name();
         let is_other = |name: &&String| {

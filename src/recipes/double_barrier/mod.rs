@@ -9,16 +9,16 @@
 //!   waiting ────────────▶ ready made: inside ──────▶ leaving ────────────────▶ out
 //! ```
 //!
-//! **Enter.** A member that counts n members creates `ready`, in one transaction that checks the node of
-//! each. So a dead member is never counted. The last member to come always counts n. If it dies before it has
-//! created `ready`, the member whose name sorts first takes over: it reads the list after each change, and
-//! all others do so once in a session timeout. `ready` admits members whose nodes are older than it. It lists
-//! n of them, so a surplus member gets an error. A newcomer reads the n of all earlier members, and fails if
-//! one differs from its own.
+//! **Enter.** A member that counts n members creates `ready`, in one transaction that checks the node of each.
+//! So a dead member is never counted. The last member to arrive always counts n. If it dies before it has
+//! created `ready`, the member whose name sorts first takes over: it reads the list after each change, and all
+//! others do so once per session timeout. `ready` admits members whose nodes are older than it. It lists n of
+//! them, so a surplus member gets an error. A newcomer reads the n of all earlier members, and fails if any
+//! differs from its own.
 //!
-//! **Between two rounds.** A `ready` that is older than this party's node belongs to an earlier round. While
-//! a member of that round exists, a newcomer deletes its own node and waits, so that it does not delay those
-//! that leave. If none exists, a crash left this `ready`, and the newcomer deletes it.
+//! **Between two rounds.** A `ready` that is older than this party's node belongs to an earlier round. While a
+//! member of that round exists, a newcomer deletes its own node and waits, so that it does not delay the
+//! members that are leaving. If none exists, a crash left this `ready`, and the newcomer deletes it.
 //!
 //! A client that creates `ready`, or deletes it but not the directory, also raises the directory's version. A
 //! newcomer deletes its node only at the version at which it saw the old `ready`: after that, the node may
@@ -27,9 +27,9 @@
 //! A member that finds `ready` already deleted again enters only if a client of another library deleted it.
 //! Clients of this crate delete `ready` only after all members have left.
 //!
-//! **Leave.** The member whose name sorts first waits for the last of the others. Each other member deletes
-//! its node and waits for the first. The first then deletes its node, `ready` and the directory at once. The
-//! node of a dead member ends with its session. Nodes younger than `ready` are not waited for.
+//! **Leave.** The member whose name sorts first waits for the last of the others. Each other member deletes its
+//! node and waits for the first. The first then deletes its node, `ready` and the directory at once. The node
+//! of a dead member is deleted when its session expires. Nodes younger than `ready` are not waited for.
 //!
 //! A member that loses its node inside gets an error from the guard and from `exit`.
 //!
@@ -76,7 +76,7 @@ const OP: &str = "enter";
 /// # Ok(()) }
 /// ```
 ///
-/// Each party has its own id, and all give the same number of parties. One object can take part in several
+/// Each party has its own id, and all specify the same number of parties. One object can take part in several
 /// rounds, one after the other.
 ///
 /// Modelled on zksync's `DoubleBarrier`.
@@ -91,8 +91,8 @@ pub struct DoubleBarrier {
 }
 
 impl DoubleBarrier {
-    /// The barrier at `path`, for the party `id` of `parties`. It sends no request; the first use reports bad
-    /// arguments.
+    /// The barrier at `path`, for the party `id` of `parties`. No request is sent; invalid arguments are
+    /// reported on first use.
     pub fn new(
         conn: impl Conn,
         path: impl IntoPath,
@@ -111,7 +111,7 @@ impl DoubleBarrier {
         self
     }
 
-    /// Enters, and waits until all parties have entered. [`Wait`] sets a limit.
+    /// Enters, and waits until all parties have entered. Use [`Wait`] to set a timeout.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -127,19 +127,19 @@ impl DoubleBarrier {
     ///
     /// # Errors
     ///
-    /// `NodeExists` if another party has this id. (A node of the same session that is being deleted is waited
-    /// for, for a second.) `Disagreement` if others expect another number of parties, or too many came.
-    /// `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked` if
-    /// another client deletes this party's node, `SessionExpired`, and errors of creating the node. Once it
-    /// exists, unreachable servers do not end the wait.
+    /// `NodeExists` if another party has this id. (The call waits up to a second for a node of the same session
+    /// that is being deleted.) `Disagreement` if others expect a different number of parties, or too many
+    /// arrived. `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked`
+    /// if another client deletes this party's node, `SessionExpired`, and errors from creating the node. Once
+    /// the node exists, unreachable servers do not end the wait.
     ///
     /// After `SessionExpired` or `OutcomeUnknown`, the others may have counted this party and passed. A call
     /// never counts for more than one round.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future deletes this party's node in the background. It may be counted by then: for the
-    /// others it has left at once.
+    /// Dropping the future deletes this party's node in the background. It may already have been counted: to
+    /// the others, the party then entered and left immediately.
     pub fn enter(&self) -> Wait<'_, Inside> {
         Wait::new(OP, &self.dir, async move |limit| {
             let own = self.own_path(&limit)?;

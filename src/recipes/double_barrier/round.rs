@@ -68,12 +68,11 @@ pub(super) struct RoundMember {
     /// The transaction that created its node.
     pub(super) czxid: i64,
     pub(super) name: String,
-    /// The number of parties that it expects, if the node gives one.
+    /// The number of parties that it expects, if the node's data has it.
     pub(super) parties: Option<usize>,
 }
 
-/// The members among the children `names` of `dir`, in the order of arrival. Only ephemeral nodes are
-/// members.
+/// The members among the children `names` of `dir`, in arrival order. Only ephemeral nodes are members.
 pub(super) async fn members(
     conn: &dyn Conn,
     dir: &ZkPath,
@@ -112,7 +111,7 @@ pub(super) fn max_members(first: &Children, now: &Children) -> usize {
     } else {
         (first.names.len(), creation_count(&now.stat).wrapping_sub(creation_count(&first.stat)))
     };
-    // One of the later ones is `ready`.
+    // One of the children created since is `ready`.
     (seen + usize::try_from(created_since).unwrap_or(0)).saturating_sub(1)
 }
 
@@ -182,10 +181,10 @@ mod tests {
 
     #[test]
     fn departed_members_are_counted() {
-        // a and b were there; c and `ready` came, and a has left: 4 creations, 3 children.
+        // a and b were there; c and `ready` were created, and a has left: 4 creations, 3 children.
         let (first, now) = (children(&["a", "b"], 2), children(&["b", "c", READY], 5));
         assert_eq!(max_members(&first, &now), 3);
-        // `ready` existed at the first look, so it may count every child there ever was.
+        // `ready` existed in the first listing, so it may count every child there ever was.
         assert_eq!(max_members(&now, &now), 3);
         // Only `ready` was created.
         assert_eq!(max_members(&first, &children(&["a", "b", READY], 3)), 2);
@@ -203,7 +202,7 @@ mod tests {
         assert!(may_have_missed_foreign_ready(7, &first, &dir(8, 3)));
         // Clients of this crate created and deleted it.
         assert!(!may_have_missed_foreign_ready(7, &first, &dir(9, 4)));
-        // It may have been created and deleted before the first look.
+        // It may have been created and deleted before the first listing.
         assert!(!may_have_missed_foreign_ready(4, &first, &first));
     }
 }

@@ -1,4 +1,4 @@
-//! Reads a snapshot of a `DoubleBarrier` and its members without joining, for the `who` module.
+//! Reads a snapshot of a `DoubleBarrier` and its members without joining, for `inspect`.
 
 use super::READY;
 use super::round::{MemberData, Ready};
@@ -6,30 +6,33 @@ use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, Stat, ZkPath, if_exists};
 use crate::recipes::common::{Json, PartyInfo, read_nodes};
 
-/// The state of a double barrier.
+/// A snapshot of a double barrier.
 #[derive(Clone, Debug)]
 pub(crate) struct DoubleSnapshot {
-    /// The number of parties: that of `ready`, or of the first member that gives one.
+    /// The expected number of parties, taken from `ready`, or else from the earliest member that stores it.
     pub(crate) parties: Option<usize>,
-    /// `ready`, during a round.
+    /// The stat of the `ready` node, if a round is open.
     pub(crate) ready: Option<Stat>,
-    /// In the order of arrival.
+    /// The members, in arrival order.
     pub(crate) members: Vec<PartyInfo>,
 }
 
 impl DoubleSnapshot {
-    /// The number of waiting members that count for the next round.
+    /// The number of members waiting for the next round, except members that expect a different number of
+    /// parties.
     pub(crate) fn waiting(&self) -> usize {
-        let agrees = |one: &&PartyInfo| one.parties.is_none() || one.parties == self.parties;
-        self.members.iter().filter(|one| !one.inside).filter(agrees).count()
+        let agrees =
+            |member: &&PartyInfo| member.parties.is_none() || member.parties == self.parties;
+        self.members.iter().filter(|member| !member.inside).filter(agrees).count()
     }
 }
 
-/// The state of the double barrier at `dir`. `None` if there is neither `ready` nor a party of this crate.
+/// Reads the double barrier at `dir`. Returns `None` if it has neither a `ready` node nor a member from this
+/// crate.
 ///
 /// # Errors
 ///
-/// As `children`, except `NoNode`.
+/// The errors of `children`, except `NoNode`.
 pub(crate) async fn read_double_snapshot(
     conn: &dyn Conn,
     dir: &ZkPath,
@@ -38,6 +41,7 @@ pub(crate) async fn read_double_snapshot(
     let names = children.names;
     let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
     let found = read_nodes(conn, &paths).await?;
+
     let (mut ready, mut ready_data, mut members) = (None, None, Vec::new());
     for (name, found) in names.iter().zip(found) {
         let Some((data, stat)) = found.into_parts() else { continue };
@@ -46,23 +50,28 @@ pub(crate) async fn read_double_snapshot(
             continue;
         }
         let member_data = MemberData::from_json(&data);
+        // Members from other libraries have no such data, but their nodes are ephemeral.
         if member_data.is_some() || stat.is_ephemeral() {
             let (owner, parties) = member_data.map(|data| (data.owner, data.parties)).unzip();
             let (id, stat) = (name.clone(), Some(stat));
             members.push(PartyInfo { id, owner, parties, stat, inside: false });
         }
     }
-    if ready.is_none() && members.iter().all(|one| one.parties.is_none()) {
+    // Without `ready`, only the data of this crate's members tells a barrier from any other directory.
+    if ready.is_none() && members.iter().all(|member| member.parties.is_none()) {
         return Ok(None);
     }
-    let czxid = |one: &PartyInfo| one.stat.map(|stat| stat.czxid);
+
+    let czxid = |member: &PartyInfo| member.stat.map(|stat| stat.czxid);
     members.sort_by_key(czxid);
-    for one in &mut members {
-        let is_listed = ready_data.as_ref().is_none_or(|data| data.members.contains(&one.id));
-        one.inside = is_listed && ready.is_some_and(|ready| czxid(one) < Some(ready.czxid));
+    for member in &mut members {
+        let arrived_in_time = ready.is_some_and(|ready| czxid(member) < Some(ready.czxid));
+        // Other libraries do not list the members in `ready`.
+        let is_listed = ready_data.as_ref().is_none_or(|data| data.members.contains(&member.id));
+        member.inside = arrived_in_time && is_listed;
     }
-    let first = members.iter().find_map(|one| one.parties);
-    let parties = ready_data.map(|data| data.parties).or(first);
+    let earliest_parties = members.iter().find_map(|member| member.parties);
+    let parties = ready_data.map(|data| data.parties).or(earliest_parties);
     Ok(Some(DoubleSnapshot { parties, ready, members }))
 }
 
@@ -75,9 +84,11 @@ mod tests {
     use crate::model::Mode;
     use crate::recipes::DoubleBarrier;
 
-    async fn seen(conn: &MemoryConn) -> Option<(Option<usize>, bool, Vec<(String, bool)>)> {
+    /// The number of parties, whether `ready` exists, and each member's id and whether it is inside.
+    async fn summary(conn: &MemoryConn) -> Option<(Option<usize>, bool, Vec<(String, bool)>)> {
         let double = read_double_snapshot(conn, &ZkPath::new("/step").unwrap()).await.unwrap()?;
-        let members = double.members.iter().map(|one| (one.id.clone(), one.inside)).collect();
+        let members =
+            double.members.iter().map(|member| (member.id.clone(), member.inside)).collect();
         Some((double.parties, double.ready.is_some(), members))
     }
 
@@ -85,20 +96,21 @@ mod tests {
     async fn waiting_members_are_distinguished_from_those_inside() {
         let quorum = MemoryQuorum::new();
         let conn = Arc::new(quorum.connect());
-        assert_eq!(seen(&conn).await, None);
+        assert_eq!(summary(&conn).await, None);
         let party = |id: &str| DoubleBarrier::new(conn.clone(), "/step", id, 2);
         let (b, a) = (party("b"), party("a"));
         let first = tokio::spawn(async move { b.enter().await });
-        while seen(&conn).await.is_none() {
+        while summary(&conn).await.is_none() {
             tokio::task::yield_now().await;
         }
-        assert_eq!(seen(&conn).await, Some((Some(2), false, vec![("b".into(), false)])));
+        assert_eq!(summary(&conn).await, Some((Some(2), false, vec![("b".into(), false)])));
         let _a = a.enter().await.unwrap();
         let _b = first.await.unwrap().unwrap();
-        // Of another system, for the next round.
+        // A member from another library, which waits for the next round.
         conn.create("/step/go", "", Mode::Ephemeral).await.unwrap();
-        let there = [("b", true), ("a", true), ("go", false)].map(|(id, at)| (id.to_owned(), at));
-        assert_eq!(seen(&conn).await, Some((Some(2), true, there.into())));
+        let expected =
+            [("b", true), ("a", true), ("go", false)].map(|(id, inside)| (id.to_owned(), inside));
+        assert_eq!(summary(&conn).await, Some((Some(2), true, expected.into())));
     }
 
     #[tokio::test]
@@ -106,8 +118,8 @@ mod tests {
         let conn = MemoryConn::new();
         conn.create("/step", "", Mode::Persistent).await.unwrap();
         conn.create("/step/a", "", Mode::Ephemeral).await.unwrap();
-        assert_eq!(seen(&conn).await, None);
+        assert_eq!(summary(&conn).await, None);
         conn.create("/step/ready", "", Mode::Persistent).await.unwrap();
-        assert_eq!(seen(&conn).await, Some((None, true, vec![("a".into(), true)])));
+        assert_eq!(summary(&conn).await, Some((None, true, vec![("a".into(), true)])));
     }
 }

@@ -1,3 +1,5 @@
+//! The double barrier in memory: invalid arguments, and races at the start of a round.
+
 use std::sync::Arc;
 
 use super::*;

@@ -6,15 +6,15 @@
 //! <path>/leader                        the leader, as JSON; stays after the leadership ends
 //! ```
 //!
-//! The candidate with the lowest number leads. It writes `leader` by its guard's `multi`, so only the current
-//! leader can write it. Observers trust `leader` as long as the candidate in it exists. A leadership ends as
-//! a lock does: with its session, with its node, or without a renewal in time. Candidates of Vitess's
+//! The candidate with the lowest number leads. It writes `leader` with its guard's `multi`, so only the current
+//! leader can write it. Observers trust `leader` as long as the candidate that it names exists. A leadership
+//! ends like a lock: when its session ends, its node is deleted, or its lease expires. Candidates of Vitess's
 //! `ZElector` can take part.
 //!
 //! Elections of other systems ([`LockNames`]) have their candidates directly below the path, and no other
 //! node: the first candidate leads, and its own data describes it.
 //!
-//! After Vitess's `ZElector`, with the lock of this crate.
+//! Based on Vitess's `ZElector`, with the lock of this crate.
 
 mod observe;
 mod run;
@@ -66,11 +66,11 @@ pub struct Election {
     path: Result<ZkPath, Error>,
 }
 
-/// The leader.
+/// The current leader of an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// Host, process and id. Leaders of other systems may not give them.
+    /// Host, process and id. Leaders of other systems may not store them.
     pub owner: Option<Owner>,
     /// Information about the leader ([`Election::with_info`]), such as the participant id of a `LeaderLatch`.
     pub info: Option<String>,
@@ -94,7 +94,7 @@ struct LeaderRecord {
 }
 
 impl Election {
-    /// An election at `path`. It sends no request; the first use reports a bad path.
+    /// An election at `path`. No request is sent; an invalid path is reported on first use.
     #[doc(alias = "CreateElection")]
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let path = path.into_path();
@@ -107,7 +107,7 @@ impl Election {
     /// a `LeaderLatch`, as in Spark and Flink.
     ///
     /// Then `path` is the directory of the candidates, and the [info](Self::with_info) is the data of this
-    /// client's node: for Curator's clients the id of this participant.
+    /// client's node: Curator clients read it as the participant id.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -154,13 +154,13 @@ impl Election {
         self
     }
 
-    /// Waits until this candidate leads. [`Wait`] sets a limit. Releasing the guard resigns.
+    /// Waits until this candidate leads. Use [`Wait`] to set a timeout. Releasing the guard resigns.
     ///
     /// # Errors
     ///
-    /// As [`Lock::acquire`](super::Lock::acquire), and those of writing `leader`. `BadArguments` if, at its
+    /// The errors of [`Lock::acquire`](super::Lock::acquire) and of writing `leader`. `BadArguments` if, at its
     /// turn, the path has candidates in another layout, such as Kazoo's: join them with
-    /// [`with_names`](Self::with_names). Candidates of other libraries that come later are not detected.
+    /// [`with_names`](Self::with_names). Candidates of other libraries that arrive later are not detected.
     ///
     /// # Cancel safety
     ///
@@ -177,8 +177,8 @@ impl Election {
         })
     }
 
-    /// Leads if there is no other candidate. Returns `None` otherwise; then this client's candidate is
-    /// deleted already.
+    /// Becomes the leader if there is no other candidate. Otherwise deletes this client's candidate and returns
+    /// `None`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -194,29 +194,29 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// As [`campaign`](Self::campaign).
+    /// Same as [`campaign`](Self::campaign).
     ///
     /// # Cancel safety
     ///
-    /// As [`campaign`](Self::campaign).
+    /// Same as [`campaign`](Self::campaign).
     pub async fn try_campaign(&self) -> Result<Option<Guard>, Error> {
         self.campaign().without_waiting().await
     }
 
-    /// The current leader; `None` without one. The result can be stale, like any read.
+    /// The current leader; `None` if there is none. The result can be stale, like any read.
     ///
     /// # Errors
     ///
-    /// As `get`.
+    /// The errors of `get`.
     pub async fn leader(&self) -> Result<Option<Leader>, Error> {
         self.observer()?.read_leader(&mut Vec::new()).await
     }
 
-    /// A stream of leaders: the current one, and the next after each change.
+    /// A stream of leaders: first the current leader, then the new leader after each change.
     ///
     /// If another client deletes or overwrites `leader`, the stream shows no leader until the next one is
-    /// elected. Tokens never go back. Leaderships that end before they can be read are left out. The stream
-    /// goes on in new sessions.
+    /// elected. Tokens never decrease. Leaderships that end before they can be read are left out. The stream
+    /// continues in new sessions.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -236,7 +236,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Items can be errors of `get`. The stream goes on after them.
+    /// Items can be errors of `get`. The stream continues after them.
     pub fn observe(&self) -> impl Stream<Item = Result<Option<Leader>, Error>> + Send + use<> {
         futures::stream::unfold(self.observer(), |observer| async {
             match observer {
@@ -251,11 +251,11 @@ impl Election {
         })
     }
 
-    /// The leader and the other candidates, in the order of their turns.
+    /// The leader and the other candidates, in queue order.
     ///
     /// # Errors
     ///
-    /// As [`Lock::contenders`](super::Lock::contenders).
+    /// Same as [`Lock::contenders`](super::Lock::contenders).
     pub async fn contenders(&self) -> Result<Vec<Contender>, Error> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await

@@ -34,7 +34,7 @@ impl Observer {
         Observer { conn, leader, candidates, last: None, newest: None, failed: false }
     }
 
-    /// The current leader at first, then each next one.
+    /// Returns the current leader on the first call, and afterwards waits for the next change.
     pub(super) async fn next(&mut self) -> Result<Option<Leader>, Error> {
         if std::mem::take(&mut self.failed) {
             sleep(RETRY_PAUSE).await;
@@ -58,7 +58,7 @@ impl Observer {
         }
     }
 
-    /// Whether a server that lags returned an earlier leader.
+    /// Whether a lagging server returned an earlier leader.
     fn is_outdated(&self, leader: &Option<Leader>) -> bool {
         match (&self.newest, leader) {
             (Some(newest), Some(leader)) => leader.token < *newest,

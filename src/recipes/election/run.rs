@@ -23,7 +23,7 @@ impl Leadership {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future changes nothing.
+    /// Dropping the future has no effect.
     #[doc(alias = "Stop")]
     #[doc(alias = "Interrupted")]
     pub async fn stopped(&self) {
@@ -70,8 +70,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// `Cancelled` after `stop`, once the task has ended. Transient errors of a campaign lead to another one,
-    /// after a pause. Other errors end the run, such as `NoAuth`.
+    /// `Cancelled` after `stop`, once the task has returned. After a transient error, the run pauses and
+    /// campaigns again. Other errors end the run, such as `NoAuth`.
     ///
     /// # Cancel safety
     ///

@@ -1,3 +1,5 @@
+//! Elections in memory: observers, candidates of other libraries, and `Election::run`.
+
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,50 +11,62 @@ use super::*;
 use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
 use crate::model::Version;
 
-fn election(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, Election) {
+/// Opens a new session, and returns its connection and its handle to the election.
+fn connect(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, Election) {
     let conn = Arc::new(quorum.connect());
     (conn.clone(), Election::new(conn, "/app/election"))
 }
 
+/// The next item of an `observe` stream: a leader, or `None` while there is none.
+async fn next_leader(
+    leaders: &mut (impl Stream<Item = Result<Option<Leader>, Error>> + Unpin),
+) -> Option<Leader> {
+    leaders.next().await.unwrap().unwrap()
+}
+
 #[tokio::test]
-async fn leaders_follow_one_another_and_are_seen() {
+async fn an_observer_sees_each_successive_leader() {
     let quorum = MemoryQuorum::new();
-    let (_, watcher) = election(&quorum);
-    let mut seen = pin!(watcher.observe());
-    assert_eq!(seen.next().await.unwrap().unwrap(), None);
+    let (_, observer) = connect(&quorum);
+    let mut leaders = pin!(observer.observe());
+    assert_eq!(next_leader(&mut leaders).await, None);
     let mut last = None;
     for _ in 0..3 {
-        let (_, election) = election(&quorum);
+        let (_, election) = connect(&quorum);
         let leader = election.campaign().await.unwrap();
-        let leads = seen.next().await.unwrap().unwrap().unwrap();
-        assert_eq!((&leads.token, &leads.candidate), (leader.token(), leader.path()));
-        assert!(last.is_none_or(|last| last < leads.token));
-        last = Some(leads.token);
+        let observed = next_leader(&mut leaders).await.unwrap();
+        assert_eq!((&observed.token, &observed.candidate), (leader.token(), leader.path()));
+        assert!(last.is_none_or(|last| last < observed.token));
+        last = Some(observed.token);
         leader.release().await;
-        assert_eq!(seen.next().await.unwrap().unwrap(), None);
+        assert_eq!(next_leader(&mut leaders).await, None);
     }
 }
 
 #[tokio::test]
 async fn a_record_of_a_former_leader_is_ignored() {
     let quorum = MemoryQuorum::new();
-    let (_, first) = election(&quorum);
+    let (_, first) = connect(&quorum);
     let leader = first.campaign().await.unwrap();
     quorum.expire(leader.session().id());
     assert!(quorum.connect().exists("/app/election/leader").await.unwrap().is_some());
-    let (_, other) = election(&quorum);
+    let (_, other) = connect(&quorum);
     assert_eq!(other.leader().await.unwrap(), None);
 }
 
 #[tokio::test]
-async fn a_leader_of_vitess_is_seen_too() {
+async fn a_vitess_leader_is_recognized() {
     let quorum = MemoryQuorum::new();
-    let (conn, election) = election(&quorum);
+    let (conn, election) = connect(&quorum);
     let contents = r#"{"hostname": "web-7", "pid": 4711}"#;
     let options = Mode::EphemeralSequential;
     let candidate = "/app/election/candidates/lock-";
     let (path, _) = crate::tree::create_all(&conn, candidate, contents, options).await.unwrap();
-    assert_eq!(election.leader().await.unwrap(), None, "it has not said so yet");
+    assert_eq!(
+        election.leader().await.unwrap(),
+        None,
+        "the candidate has not written `leader` yet"
+    );
     conn.create("/app/election/leader", contents, Mode::Persistent).await.unwrap();
     let leader = election.leader().await.unwrap().unwrap();
     let owner = leader.owner.unwrap();
@@ -62,32 +76,32 @@ async fn a_leader_of_vitess_is_seen_too() {
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
-/// A participant as Curator creates it. Those of Spark and Flink have no id.
-async fn latch(conn: &MemoryConn, dir: &str, id: &str) -> ZkPath {
+/// Creates a `LeaderLatch` participant as Curator does. Spark and Flink participants have an empty id.
+async fn curator_participant(conn: &MemoryConn, dir: &str, id: &str) -> ZkPath {
     let node = format!("{dir}/_c_{}-latch-", uuid::Uuid::new_v4());
     crate::tree::create_all(conn, node, id, Mode::EphemeralSequential).await.unwrap().0
 }
 
 #[tokio::test]
-async fn participants_of_a_leader_latch_and_ours_lead_in_turn() {
+async fn curator_participants_and_our_candidates_lead_in_turn() {
     let (quorum, dir) = (MemoryQuorum::new(), "/spark/leader_election");
     let conn = Arc::new(quorum.connect());
-    let theirs = latch(&conn, dir, "10.0.0.7:7077").await;
+    let theirs = curator_participant(&conn, dir, "10.0.0.7:7077").await;
     let election = Election::new(quorum.connect(), dir).with_info("ours");
     let election = election.with_names(LockNames::CuratorLatch);
-    let mut seen = pin!(election.observe());
-    let first = seen.next().await.unwrap().unwrap().unwrap();
+    let mut leaders = pin!(election.observe());
+    let first = next_leader(&mut leaders).await.unwrap();
     assert_eq!((first.owner, first.info.as_deref()), (None, Some("10.0.0.7:7077")));
     assert_eq!(first.candidate, theirs);
     assert!(election.try_campaign().await.unwrap().is_none());
     let mut campaign = Box::pin(election.campaign());
     assert!(campaign.as_mut().now_or_never().is_none());
-    let last = latch(&conn, dir, "").await;
+    let last = curator_participant(&conn, dir, "").await;
     conn.delete(&theirs, Version::Any).await.unwrap();
     let ours = campaign.await.unwrap();
-    let second = seen.next().await.unwrap().unwrap().unwrap();
+    let second = next_leader(&mut leaders).await.unwrap();
     assert_eq!((&second.token, second.info.as_deref()), (ours.token(), Some("ours")));
-    // Their clients count every child as a participant, and its data as the id.
+    // Curator clients count every child as a participant, and its data as the id.
     assert_eq!(conn.get(ours.path()).await.unwrap().data, "ours");
     assert_eq!(conn.children(dir).await.unwrap().names.len(), 2);
     ours.release().await;
@@ -95,23 +109,23 @@ async fn participants_of_a_leader_latch_and_ours_lead_in_turn() {
 }
 
 #[tokio::test]
-async fn an_election_without_candidates_is_observed_until_one_comes() {
+async fn an_observer_of_an_empty_election_sees_the_first_candidate() {
     let quorum = MemoryQuorum::new();
     let conn = quorum.connect();
     let names = LockNames::CuratorLatch;
     let election = Election::new(quorum.connect(), "/latch").with_names(names);
-    let mut seen = pin!(election.observe());
-    assert_eq!(seen.next().await.unwrap().unwrap(), None);
-    let came = latch(&conn, "/latch", "").await;
-    assert_eq!(seen.next().await.unwrap().unwrap().unwrap().candidate, came);
-    conn.delete(came, Version::Any).await.unwrap();
-    assert_eq!(seen.next().await.unwrap().unwrap(), None);
+    let mut leaders = pin!(election.observe());
+    assert_eq!(next_leader(&mut leaders).await, None);
+    let participant = curator_participant(&conn, "/latch", "").await;
+    assert_eq!(next_leader(&mut leaders).await.unwrap().candidate, participant);
+    conn.delete(participant, Version::Any).await.unwrap();
+    assert_eq!(next_leader(&mut leaders).await, None);
 }
 
 #[tokio::test]
-async fn two_electors_of_one_process_are_two() {
+async fn two_campaigns_of_one_process_exclude_each_other() {
     let quorum = MemoryQuorum::new();
-    let (_, election) = election(&quorum);
+    let (_, election) = connect(&quorum);
     let leader = election.campaign().await.unwrap();
     let err = election.campaign().within(Duration::from_millis(1)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
@@ -120,20 +134,21 @@ async fn two_electors_of_one_process_are_two() {
 }
 
 #[tokio::test]
-async fn a_task_gets_a_signal_on_loss_and_is_waited_for() {
+async fn run_signals_a_loss_and_waits_for_the_task() {
     let quorum = MemoryQuorum::new();
-    let (_conn, election) = election(&quorum);
+    let (_conn, election) = connect(&quorum);
     let (starts, running) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let (starts, running, quorum) = (&starts, &running, &quorum);
     let tokens = std::cell::RefCell::new(Vec::new());
-    let answer = election.run(std::future::pending(), |leadership| {
+    let run = election.run(std::future::pending(), |leadership| {
         tokens.borrow_mut().push(leadership.token().clone());
         async move {
             let start = starts.fetch_add(1, Ordering::SeqCst);
-            assert_eq!(running.fetch_add(1, Ordering::SeqCst), 0, "two at once");
+            assert_eq!(running.fetch_add(1, Ordering::SeqCst), 0, "two tasks run at once");
             let session = leadership.session().id();
             let next = match start {
-                // The first leadership ends with the session, the second by an operator.
+                // The first leadership is lost by session expiry, the second because an operator deletes its
+                // node.
                 0 => {
                     quorum.expire(session);
                     leadership.stopped().await;
@@ -159,24 +174,24 @@ async fn a_task_gets_a_signal_on_loss_and_is_waited_for() {
             next
         }
     });
-    answer.await.unwrap();
+    run.await.unwrap();
     assert_eq!(starts.load(Ordering::SeqCst), 3);
     assert!(tokens.borrow().is_sorted_by(|a, b| a < b));
 }
 
 #[tokio::test]
-async fn a_stopped_run_ends_after_its_task() {
+async fn a_stopped_run_returns_only_after_its_task() {
     let quorum = MemoryQuorum::new();
-    let (conn, election) = election(&quorum);
+    let (conn, election) = connect(&quorum);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let mut stop = Some(stop);
     let ended = &AtomicUsize::new(0);
     let run = election.run::<(), _>(async { drop(stopped.await) }, |leadership| {
-        // Interrupted while it leads.
+        // Stop the run while it leads.
         drop(stop.take());
         async move {
             leadership.stopped().await;
-            assert!(leadership.is_valid(), "an interrupt is no loss");
+            assert!(leadership.is_valid(), "stopping must not end the leadership");
             ended.fetch_add(1, Ordering::SeqCst);
             ControlFlow::Continue(())
         }
@@ -188,18 +203,18 @@ async fn a_stopped_run_ends_after_its_task() {
 }
 
 #[tokio::test]
-async fn clones_of_a_leadership_end_before_the_candidate_is_deleted() {
+async fn a_kept_leadership_is_invalid_before_the_next_leader_starts() {
     let quorum = MemoryQuorum::new();
-    let (conn, first) = election(&quorum);
+    let (conn, first) = connect(&quorum);
     let kept = parking_lot::Mutex::new(None);
     let run = first.run(std::future::pending::<()>(), |leadership| {
         kept.lock().replace(leadership);
-        // The candidate is deleted, and the reply of the deletion is lost.
+        // Resigning deletes the candidate's node, but the reply is lost and the client cannot reconnect.
         conn.refuse();
         conn.swallow_reply(crate::model::fault::OpKind::Delete);
         std::future::ready(ControlFlow::Break(()))
     });
-    let (_, second) = election(&quorum);
+    let (_, second) = connect(&quorum);
     let other = async {
         let next = second.campaign().await.unwrap();
         let old = kept.lock().take().unwrap();
@@ -215,7 +230,7 @@ async fn clones_of_a_leadership_end_before_the_candidate_is_deleted() {
 
 #[tokio::test]
 async fn a_leadership_is_a_guard() {
-    let (_, election) = election(&MemoryQuorum::new());
+    let (_, election) = connect(&MemoryQuorum::new());
     let leader = election.campaign().await.unwrap();
     let done = crate::recipes::with(leader, async |_| 7).await.unwrap();
     assert_eq!(done, 7);

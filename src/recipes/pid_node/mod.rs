@@ -12,11 +12,11 @@
 //! ```
 //!
 //! A node left by an earlier session of this process is recognized by its session id or its contents. The
-//! process waits until the servers delete that node. The node of another process is never taken for this
+//! process waits until the servers delete that node. The node of another process is never mistaken for this
 //! process's node. Only [`PidPolicy::Replace`] deletes such a node: one transaction replaces it with this
 //! process's node, so the other process sees the deletion.
 //!
-//! After Vitess's `CreatePidNode`.
+//! Based on Vitess's `CreatePidNode`.
 
 mod task;
 
@@ -45,7 +45,7 @@ pub enum PidPolicy {
     Fail,
     /// Wait until it is deleted.
     Wait,
-    /// Replace it. A process whose node was replaced gives up: the last one stays.
+    /// Replace it. A process whose node was replaced gives up: the last process wins.
     Replace,
 }
 
@@ -122,7 +122,7 @@ pub struct PidGuard {
 }
 
 impl PidNode {
-    /// A node at `path`, with host and process as JSON. It sends no request.
+    /// A node at `path`, with host and process as JSON. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         PidNode {
             conn: PrimaryAckConn::new(conn),
@@ -136,8 +136,9 @@ impl PidNode {
 
     /// Sets the contents of the node.
     ///
-    /// A node with the same contents counts as that of this process before a restart, and is waited for. So
-    /// include what distinguishes processes that run at the same time, such as host and port.
+    /// A node with the same contents is assumed to be left over from before a restart of this process, and
+    /// `hold` waits for its deletion. So include what distinguishes processes that run at the same time, such
+    /// as host and port.
     #[must_use]
     pub fn with_contents(mut self, contents: impl Into<Bytes>) -> Self {
         self.contents = contents.into();
@@ -166,12 +167,12 @@ impl PidNode {
         self
     }
 
-    /// Creates the node and its missing ancestors, and keeps it. [`Wait`] sets a limit.
+    /// Creates the node and its missing ancestors, and keeps it. Use [`Wait`] to set a timeout.
     ///
     /// # Errors
     ///
     /// `NodeExists`, with the contents, if the node of another process exists and the policy is to fail.
-    /// Otherwise as `create`.
+    /// Otherwise the errors of `create`.
     ///
     /// # Cancel safety
     ///
@@ -220,7 +221,7 @@ impl PidGuard {
         }
     }
 
-    /// The fencing token of the current node; `None` without one. A later node of another process has a
+    /// The fencing token of the current node; `None` if there is no node. A later node of another process has a
     /// greater token.
     pub fn token(&self) -> Option<Token> {
         match &*self.task_state.borrow() {
@@ -236,7 +237,7 @@ impl PidGuard {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future changes nothing.
+    /// Dropping the future has no effect.
     pub async fn changed(&mut self) -> PidState {
         if self.seen == PidState::Lost {
             return std::future::pending().await;
@@ -267,7 +268,7 @@ impl PidGuard {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future changes nothing.
+    /// Dropping the future has no effect.
     pub async fn lost(&self) -> PidLoss {
         let mut task_state = self.task_state.clone();
         match task_state.wait_for(|state| matches!(state, TaskState::Ended(..))).await.as_deref() {
@@ -328,12 +329,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_s_node_is_left_alone() {
+    async fn the_node_of_another_process_is_left_alone() {
         let quorum = MemoryQuorum::new();
         let (conn, first) = node(&quorum, "one");
         let guard = first.hold().await.unwrap();
         let (_, second) = node(&quorum, "two");
-        // It may be that of a process that has ended, so it is waited for until the deadline.
+        // The node may belong to a process that has exited, so it is waited for until the deadline.
         let err = second.hold().within(Duration::from_millis(500)).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NodeExists);
         assert!(err.to_string().contains("of another process: \"one\""), "{err}");
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_in_one_session_are_two() {
+    async fn two_pid_nodes_in_one_session_conflict() {
         let quorum = MemoryQuorum::new();
         let conn = Arc::new(quorum.connect());
         let twin = || PidNode::new(conn.clone(), PATH).with_contents("same");
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_own_former_node_is_waited_for() {
+    async fn a_node_from_before_a_restart_is_waited_for() {
         let quorum = MemoryQuorum::new();
         let (old, _) = node(&quorum, "");
         // This process, before it was restarted.
@@ -374,7 +375,7 @@ mod tests {
         let (_, node) = node(&quorum, "host:7");
         let mut holding = Box::pin(node.hold());
         let late = tokio::time::timeout(Duration::from_millis(100), &mut holding).await;
-        assert!(late.is_err(), "taken for its own");
+        assert!(late.is_err(), "it adopted the old node");
         quorum.expire(old.session("/").await.unwrap().id());
         assert_eq!(holding.await.unwrap().state(), PidState::Held);
     }
@@ -462,7 +463,7 @@ mod tests {
         conn.drop_request(OpKind::Create.below("/svc/101"));
         let late = of("/svc/101").hold().within(Duration::from_millis(50)).await;
         assert_eq!(late.unwrap_err().kind(), ErrorKind::Timeout);
-        // Another client changed the directory, so the outcome cannot be found out.
+        // Another client changed the directory, so the outcome cannot be determined.
         quorum.connect().create("/svc/other", "", Mode::Persistent).await.unwrap();
         conn.join();
         for _ in 0..100 {
@@ -510,7 +511,7 @@ mod tests {
         let node = PidNode::new(conn.clone(), PATH).with_jitter(Duration::ZERO);
         let mut guard = node.hold().await.unwrap();
         let before = guard.token().unwrap();
-        // When the second one is read, the first one is known.
+        // Once the task reads the second write, it has stored the first.
         for _ in 0..2 {
             conn.take();
             conn.set(PATH, "draining", Version::Any).await.unwrap();

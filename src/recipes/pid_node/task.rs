@@ -152,7 +152,7 @@ impl PidTask {
                 return self.create_node(&conn, &session, Some(&node)).await;
             }
             PidPolicy::Fail if self.may_be_stale(&session, &node) => {
-                // Servers end a session within its timeout and two ticks.
+                // Servers expire a session within its timeout and two ticks.
                 let max_lifetime = || Deadline::after(session.timeout() * 3 / 2);
                 Some(*self.stale_node_deadline.get_or_insert_with(max_lifetime))
             }
@@ -179,7 +179,7 @@ impl PidTask {
         }
     }
 
-    /// Whether `node` may belong to a process that has ended: then its session expires soon.
+    /// Whether `node` may belong to a process that has exited, so that its session expires soon.
     fn may_be_stale(&self, session: &Session, node: &Node) -> bool {
         let runs = Owner::parse(&node.data).and_then(|owner| owner.is_running());
         let is_same = node.data == self.node.contents;

@@ -18,7 +18,7 @@ pub struct ShardContender {
     pub index: Option<usize>,
     /// The number of ranges in its group; `None` before they are published.
     pub of: Option<usize>,
-    /// The owner in the node's data. Workers of the Node package `shard-lock` write none.
+    /// The owner in the node's data. Workers of the Node.js package `shard-lock` write none.
     pub owner: Option<Owner>,
     /// The stat of its node, with its time of creation and its session.
     pub stat: Stat,
@@ -64,8 +64,8 @@ impl ShardContender {
 ///
 /// # Errors
 ///
-/// As `children`, except `NoNode`: then there are none. `Unexpected` if a group's data is not a list. A
-/// worker whose data may not be read has no owner.
+/// The errors of `children`, except `NoNode`: a missing path has no contenders. `Unexpected` if a group's data
+/// is not a list. A worker whose data may not be read has no owner.
 pub async fn shard_contenders(
     conn: &dyn Conn,
     path: impl IntoPath,

@@ -1,7 +1,7 @@
 //! Reads, creates and deletes the `group-N` nodes of a `ShardLock`. `GroupsView` is a snapshot of all groups.
 //!
-//! A `Group` is one generation of workers. It accepts members until its leader publishes the member list,
-//! which assigns the ranges. "The original" is the Node package `shard-lock`.
+//! A `Group` is one generation of workers. It accepts members until its leader publishes the member list, which
+//! assigns the ranges. "The Node.js package" is `shard-lock`.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::runtime::backoff::Backoff;
 use super::list::decode;
 use super::sequence_numbers::{ACK, GROUP, NODE, number_in, number_of_group, overflow_error};
 
-/// The name prefix of the temporary node of `expect_creations`. Such a name is never taken for a group,
+/// The name prefix of the temporary node of `expect_creations`. Such a name is never mistaken for a group,
 /// member or ack.
 const PROBE: &str = "probe-";
 
@@ -58,10 +58,10 @@ pub(super) struct GroupNodes {
 impl GroupNodes {
     /// Splits the children of the group at `path` into members and acks. Foreign names are ignored.
     ///
-    /// The original takes any name with `node-` for a member. Every member here is a member there, too, with
-    /// the same number, so both find the same leader if the first name is a member here. A foreign name in a
-    /// list of the original leaves a range without a worker. Then a reshard is requested at once, because a
-    /// listed member is missing.
+    /// The Node.js package treats any name that contains `node-` as a member. Every member here is a member
+    /// there too, with the same number, so both find the same leader if the first name is a member here. If a
+    /// Node.js leader lists a foreign name, that range has no worker. A reshard is then requested immediately,
+    /// because a listed member is missing.
     ///
     /// # Errors
     ///
@@ -127,7 +127,7 @@ impl GroupsView {
     ///
     /// # Errors
     ///
-    /// Those of the reads. `Unexpected` if a group's data is not a list.
+    /// The errors of the reads. `Unexpected` if a group's data is not a list.
     pub(super) async fn of(
         conn: &dyn Conn,
         base: &ZkPath,
@@ -141,7 +141,7 @@ impl GroupsView {
     ///
     /// # Errors
     ///
-    /// As [`of`](Self::of).
+    /// Same as [`of`](Self::of).
     pub(super) async fn listed(
         conn: &dyn Conn,
         base: &ZkPath,
@@ -181,8 +181,8 @@ impl GroupsView {
 
     /// The group that awaits members.
     ///
-    /// There is usually one. Of two, it is the first by name, as in the original, unless that is empty and
-    /// the other is not.
+    /// There is usually only one. If there are two, the first by name is chosen, as in the Node.js package,
+    /// unless only the other has members.
     pub(super) fn open_group(&self) -> Option<&Group> {
         let with_members = self.groups.iter().find(|group| group.is_awaiting());
         with_members.or_else(|| self.groups.iter().find(|group| group.members.is_none()))
@@ -193,8 +193,8 @@ impl GroupsView {
         self.groups.iter().any(Group::is_awaiting)
     }
 
-    /// Whether members wait in a group before `own`, which must be published first: a leader of the original
-    /// there no longer reads other groups.
+    /// Whether members wait in a group before `own`, which must be published first: a Node.js leader of that
+    /// group no longer reads other groups.
     pub(super) fn has_waiters_before(&self, own: &ZkPath) -> bool {
         self.groups.iter().any(|group| group.is_awaiting() && group.path.name() < own.name())
     }
@@ -206,10 +206,10 @@ impl GroupsView {
 
     /// The path of the next group, and the steps that create it.
     ///
-    /// The group gets an explicit name, so only one of many workers creates it. Its number is the one that
-    /// the server would give. So the server never gives that number to a group of an original, whose creation
-    /// would fail. If the path was deleted and created again since it was read, the steps fail. Numbers of
-    /// existing groups, as from a copied tree, are skipped in the server's count, too.
+    /// The group gets an explicit name, so only one of many workers creates it. Its number is the next sequence
+    /// number. So the server never assigns that number to a Node.js worker's group, whose creation would fail.
+    /// If the path was deleted and created again since it was read, the steps fail. Numbers of existing groups,
+    /// as from a copied tree, are skipped in the server's count, too.
     ///
     /// After an overflow, names start again at 0. Then the server's numbers are negative, which its stat does
     /// not show. `tried_count` keeps the count of the last attempt: at the same count, the next attempt uses
@@ -238,7 +238,7 @@ impl GroupsView {
         (group, expect_creations(steps, base, count.wrapping_add(1)))
     }
 
-    /// Deletes groups that are over, and empty ones that are not needed.
+    /// Deletes groups that are over, and empty groups that are not needed.
     pub(super) async fn delete_unused(&mut self, conn: &dyn Conn) {
         let awaiting = self.open_group().map(|group| group.path.clone());
         let mut kept = Vec::with_capacity(self.groups.len());
@@ -272,10 +272,7 @@ impl GroupCleanup {
     async fn run(conn: &dyn Conn, group: &ZkPath) -> Result<(), Error> {
         let Children { names, stat } = conn.children(group).await?;
         let nodes = GroupNodes::of(group, &names)?;
-        match nodes.is_empty() {
-            true => delete(conn, group, stat.version, &nodes.acks).await,
-            false => Ok(()),
-        }
+        if nodes.is_empty() { delete(conn, group, stat.version, &nodes.acks).await } else { Ok(()) }
     }
 }
 

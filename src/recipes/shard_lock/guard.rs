@@ -7,7 +7,7 @@ use super::shard::{Assignment, Shard};
 use crate::model::{Acl, CreateOptions, Mode, Multi, ZkPath};
 use crate::recipes::common::{Guard, Json, Owner, Released, node_names};
 
-/// The guard of a range. It holds until it is released, acknowledged, dropped or lost.
+/// The guard of a range. The range is held until it is released, acknowledged, dropped or lost.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -22,7 +22,7 @@ use crate::recipes::common::{Guard, Json, Owner, Released, node_names};
 /// # Ok(()) }
 /// ```
 ///
-/// Dropping it releases in the background, without a wait, and deletes the group after the last member.
+/// Dropping it releases in the background, without waiting, and deletes the group after the last member.
 #[derive(Debug)]
 #[must_use = "dropping it releases the range"]
 pub struct ShardGuard {
@@ -58,8 +58,8 @@ impl ShardGuard {
     /// Releases the range before its work is done, and returns whether it was held until then. The other
     /// members get a request to reshard.
     ///
-    /// The call returns at the latest when the lease ends. The last member deletes the group in the
-    /// background, as long as the session lives; otherwise the next worker does.
+    /// The call returns at the latest when the lease ends. The last member deletes the group in the background,
+    /// as long as the session is alive; otherwise the next worker does.
     ///
     /// # Cancel safety
     ///
@@ -73,8 +73,7 @@ impl ShardGuard {
     ///
     /// One transaction creates the ack and deletes this worker's node, so lost replies cause no second ack.
     /// There is no ack after a loss: it is not sent after [`valid_until`](crate::Lease::valid_until). If
-    /// servers refuse the ack, for example because of the group's access list, the range is released without
-    /// it.
+    /// servers reject the ack, for example because of the group's ACL, the range is released without it.
     ///
     /// # Cancel safety
     ///

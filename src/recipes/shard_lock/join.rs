@@ -1,17 +1,17 @@
 //! The first step of `ShardLock::acquire`: creates this worker's node in the group that accepts members.
 //!
-//! An "original" is a worker of the Node package `shard-lock`.
+//! A "Node.js worker" uses the Node.js package `shard-lock`.
 //!
 //! One transaction creates this worker's node and checks the group's data version, so no worker gets into a
-//! published group. If there is no group, the same transaction creates it, by name: of many workers one
-//! creates it, and the others join. The group gets the number that the server would give to a sequential
-//! node, because originals create their groups that way ([`GroupsView::next`]).
+//! published group. If there is no group, the same transaction creates it, by name: of many workers one creates
+//! it, and the others join. The group gets the number that the server would give to a sequential node, because
+//! Node.js workers create their groups that way ([`GroupsView::next`]).
 //!
 //! A member that joins between a leader's read and its publication would be in no list. Leaders of this crate
-//! notice that themselves (`member/lead.rs`), so a join only checks the version, and any number of workers
-//! can join at once. The publication of an original leader depends on the data version alone, so a join under
-//! it raises the version: then the leader reads again. That wakes all original members, and concurrent joins
-//! conflict. So it is done for original leaders only.
+//! notice that themselves (see `member.rs`), so a join only checks the version, and any number of workers can
+//! join at once. The publication of a Node.js leader depends on the data version alone, so a join under it
+//! raises the version: then the leader reads again. That wakes all Node.js members, and concurrent joins
+//! conflict. So it is done for Node.js leaders only.
 
 use std::time::Duration;
 
@@ -44,8 +44,8 @@ struct JoinPlan {
     older_range_held: bool,
 }
 
-/// A request for this worker's node. Dropped before the answer, it deletes the node, and then the group if
-/// that is empty.
+/// A request for this worker's node. Dropped before the reply, it deletes the node, and then the group if that
+/// is empty.
 struct PendingJoin {
     conn: BoundConn<PrimaryAckConn>,
     session: Session,
@@ -161,9 +161,10 @@ impl ShardLock {
             return Ok(JoinPlan { group, steps, older_range_held });
         };
         let at = Version::Exact(group.stat.version);
-        let steps = match is_led_by_an_original(conn, group).await? {
-            true => Multi::new().set(&group.path, "", at),
-            false => Multi::new().check(&group.path, at),
+        let steps = if is_led_by_nodejs_worker(conn, group).await? {
+            Multi::new().set(&group.path, "", at)
+        } else {
+            Multi::new().check(&group.path, at)
         };
         Ok(JoinPlan { group: group.path.clone(), steps, older_range_held })
     }
@@ -201,9 +202,9 @@ impl ShardLock {
     }
 }
 
-/// Whether the leader of the group is an original: its node has no data, while workers of this crate write an
-/// `Owner`.
-async fn is_led_by_an_original(conn: &dyn Conn, group: &Group) -> Result<bool, Error> {
+/// Whether the leader of the group is a Node.js worker: its node has no data, while workers of this crate write
+/// an `Owner`.
+async fn is_led_by_nodejs_worker(conn: &dyn Conn, group: &Group) -> Result<bool, Error> {
     let Some((first, _)) = group.nodes.members.first() else { return Ok(false) };
     let leader = conn.exists(group.path.child(first)).await?;
     Ok(leader.is_some_and(|stat| stat.data_length == 0))

@@ -8,12 +8,12 @@ use crate::model::{Error, ErrorKind, Node, ZkPath};
 
 /// The members in a group's data; `None` before the publication.
 ///
-/// The members need not exist: the list may come from a copied tree, or from another quorum of a replicated
+/// The members need not exist: the list may come from a copied tree, or from another ensemble of a replicated
 /// cell.
 ///
 /// # Errors
 ///
-/// `Unexpected`, with the group.
+/// `Unexpected` if the data is not a member list.
 pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>, Error> {
     let data = &node.data;
     if data.is_empty() {
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_the_original_are_read_and_written() {
+    fn lists_have_the_format_of_the_nodejs_package() {
         let bytes = [0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0];
         assert_eq!(read(&bytes).unwrap(), Some(vec![0, 1, 2]));
         assert_eq!(encode([0, 1, 2]), bytes);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_is_no_list_is_an_error_of_its_group() {
+    fn invalid_data_is_an_error_that_names_the_group() {
         for (bytes, why) in [
             (&b"abcde"[..], "has 5 bytes"),
             (b"0,1,2", "is text"),

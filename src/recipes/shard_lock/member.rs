@@ -1,6 +1,7 @@
 //! The second step of `ShardLock::acquire`: a worker that has joined a group waits for its range.
 //!
-//! The first `GroupMember` by name leads and publishes the member list. The others wait for it.
+//! The member whose name sorts first is the leader: it publishes the member list, which assigns the ranges. The
+//! other members wait for that list.
 //!
 //! ```text
 //!              first by name, no older range is held: wait_time, then publish
@@ -12,21 +13,23 @@
 //!
 //! # The leader
 //!
-//! The leader of a group: it waits for older ranges to end and for other members, then publishes the list.
+//! The leader waits until all older ranges are released, waits `wait_time` for more members, and then publishes
+//! the list.
 //!
 //! The publication is one transaction. It checks four things:
 //!
 //! - This worker's node exists.
-//! - The path has the version at which no older range was found. Each publication raises that version.
+//! - The lock's path still has the version at which no older range was held. Each publication raises that
+//!   version.
 //! - No member has joined since the members were read.
 //! - The group is not published.
 //!
-//! So publications of this crate come one after the other, each after the end of the one before, even if
+//! So leaders of this crate publish strictly in turn, each after the previous generation is over, even if
 //! servers lag.
 //!
-//! Joins are detected by the server's count of creations, which deletions do not reduce. The transaction
-//! creates a sequential node, and deletes it by the number that the members' stat predicts. After a join the
-//! number is another one, and the transaction fails. No client ever sees that node.
+//! Joins are detected with the group's sequence counter, which deletions do not reduce. The transaction creates
+//! a sequential node, and deletes it by the name that the group's stat predicts. After a join the prediction is
+//! wrong, and the transaction fails. No client ever sees that node.
 
 use std::time::Duration;
 
@@ -56,24 +59,33 @@ pub(super) struct GroupMember<'a> {
     older_ranges_ended: bool,
     /// Whether this leader has waited `wait_time` for other members.
     has_waited: bool,
-    /// How often its publication was refused.
+    /// How often this leader's publication has failed because of a conflict.
     publish_conflicts: u32,
 }
 
 /// The next step of a `GroupMember` after it has read its group.
 enum MemberStep {
     ReadAgain,
-    /// Members wait in an earlier group: this one joins them.
+    /// An earlier group has waiting members, so this worker moves there.
     JoinEarlier,
-    /// The published list, the transaction that published it, and whether this member did.
-    Published(Vec<i32>, i64, bool),
+    Published(Publication),
 }
 
-/// The members of this worker's group.
+/// A published member list, which assigns the ranges.
+struct Publication {
+    /// The sequence numbers of the members, in the order of their ranges.
+    members: Vec<i32>,
+    /// The transaction that published the list.
+    zxid: i64,
+    /// Whether this member published it.
+    is_own: bool,
+}
+
+/// The live members of this worker's group, as the leader reads them before it publishes.
 struct MemberList {
     /// The stat of the group.
     stat: Stat,
-    /// In the order of the ranges.
+    /// Their sequence numbers, in the order of the ranges.
     members: Vec<i32>,
 }
 
@@ -94,15 +106,14 @@ impl<'a> GroupMember<'a> {
             return Err(err.with_detail("it has no number that can be listed"));
         };
         waiter.watch().await;
-        let (older_ranges_ended, has_waited, publish_conflicts) = (!older_range_held, false, 0);
         Ok(GroupMember {
             lock,
             waiter,
             group,
             number,
-            older_ranges_ended,
-            has_waited,
-            publish_conflicts,
+            older_ranges_ended: !older_range_held,
+            has_waited: false,
+            publish_conflicts: 0,
         })
     }
 
@@ -117,15 +128,16 @@ impl<'a> GroupMember<'a> {
         // The member with the first number leads without reading the group first.
         let mut is_first = self.number == 0;
         loop {
-            let next = match std::mem::take(&mut is_first) {
-                true => self.lead().await,
-                false => self.read_and_wait().await,
+            let next = if std::mem::take(&mut is_first) {
+                self.lead().await
+            } else {
+                self.read_and_wait().await
             };
             match next {
-                Ok(MemberStep::Published(members, zxid, published_here)) => {
+                Ok(MemberStep::Published(Publication { members, zxid, is_own })) => {
                     let index = members.iter().position(|number| *number == self.number);
                     if let Some(index) = index
-                        && let Some(lease) = self.acquire_lease(published_here).await?
+                        && let Some(lease) = self.acquire_lease(is_own).await?
                     {
                         let range = Range { index, of: members.len() };
                         return Ok(Some(self.into_guard(lease, members, range, zxid)));
@@ -137,7 +149,7 @@ impl<'a> GroupMember<'a> {
                 Err(err) => self.waiter.pause_after(err).await?,
             }
         }
-        // If the deletion takes long, it goes on in the background.
+        // If the deletion takes long, it continues in the background.
         tokio::select! {
             _ = self.waiter.own_node.delete() => {}
             () = sleep(LEAVE_TIMEOUT) => {}
@@ -145,7 +157,7 @@ impl<'a> GroupMember<'a> {
         Ok(None)
     }
 
-    /// Reads the group, and waits for the next change.
+    /// Reads the group, and then leads it or waits behind the preceding member.
     async fn read_and_wait(&mut self) -> Result<MemberStep, Error> {
         let listed = self.waiter.conn.children(&self.group).await?;
         if listed.stat.data_length > 0 {
@@ -167,23 +179,25 @@ impl<'a> GroupMember<'a> {
     async fn read_published(&self) -> Result<MemberStep, Error> {
         let node = self.waiter.conn.get(&self.group).await?;
         Ok(match list::decode(&self.group, &node)? {
-            Some(members) => MemberStep::Published(members, node.stat.mzxid, false),
+            Some(members) => {
+                MemberStep::Published(Publication { members, zxid: node.stat.mzxid, is_own: false })
+            }
             None => MemberStep::ReadAgain,
         })
     }
 
-    /// Waits for the list, or for the end of the member before this one. So a deleted member wakes one
-    /// waiter, and the publication wakes all.
-    async fn follow(&self, before: &ZkPath, ahead: usize) -> Result<MemberStep, Error> {
-        let group = self.waiter.conn.get_watch(&self.group);
-        let member = self.waiter.conn.exists_watch(before);
-        let (node, listed) = group.await?;
+    /// Waits until the list is published or `predecessor` is deleted. So a deleted member wakes one waiter, and
+    /// the publication wakes all of them.
+    async fn follow(&self, predecessor: &ZkPath, ahead: usize) -> Result<MemberStep, Error> {
+        let group_read = self.waiter.conn.get_watch(&self.group);
+        let predecessor_read = self.waiter.conn.exists_watch(predecessor);
+        let (node, published) = group_read.await?;
         if list::decode(&self.group, &node)?.is_none() {
-            let gone = async {
-                match member.await? {
+            let predecessor_left = async {
+                match predecessor_read.await? {
                     (None, _) => {}
                     (Some(stat), _) if stat.ephemeral_owner == 0 => {
-                        return Err(no_session_error(before));
+                        return Err(no_session_error(predecessor));
                     }
                     (Some(_), watch) => drop(watch.await),
                 }
@@ -191,8 +205,8 @@ impl<'a> GroupMember<'a> {
             };
             let changed = async {
                 tokio::select! {
-                    gone = gone => gone,
-                    _ = listed => Ok(()),
+                    left = predecessor_left => left,
+                    _ = published => Ok(()),
                 }
             };
             let group = self.group.name();
@@ -203,15 +217,16 @@ impl<'a> GroupMember<'a> {
         self.read_published().await
     }
 
-    /// Acquires a lease on this worker's node, then reads the other groups. `None` if a range of another
-    /// group is held: an original has published at the same time, and a worker without a guard gives way.
+    /// Acquires a lease on this worker's node, then reads the other groups. Returns `None` if another group
+    /// holds a range: a Node.js worker published concurrently, so this worker backs off.
     async fn acquire_lease(&mut self, published_here: bool) -> Result<Option<Lease>, Error> {
         loop {
             let held = async {
-                let lease = match published_here {
+                let lease = if published_here {
                     // The publication has just checked this worker's node.
-                    true => self.waiter.lease().await?,
-                    false => self.waiter.conn.lease(&self.waiter.path).await?,
+                    self.waiter.lease().await?
+                } else {
+                    self.waiter.conn.lease(&self.waiter.path).await?
                 };
                 let view =
                     GroupsView::of(&self.waiter.conn, self.base(), Some(&self.group)).await?;
@@ -236,7 +251,7 @@ impl<'a> GroupMember<'a> {
 
 // The leader's part.
 impl GroupMember<'_> {
-    /// Waits until no older range is held, then for other members, and publishes the list.
+    /// Waits until no older range is held, waits for more members, and publishes the list.
     async fn lead(&mut self) -> Result<MemberStep, Error> {
         loop {
             if self.older_ranges_ended && !self.has_waited {
@@ -248,13 +263,10 @@ impl GroupMember<'_> {
                 }
                 self.has_waited = true;
             }
-            // Both are read in one round trip: the transaction depends on both, so a change in between makes
-            // it fail.
+            // The groups and the members are read in one round trip. The publication depends on both reads, so
+            // a change in between makes it fail.
             let member_list = async {
-                match self.has_waited {
-                    true => self.member_list().await.map(Some),
-                    false => Ok(None),
-                }
+                if self.has_waited { self.member_list().await.map(Some) } else { Ok(None) }
             };
             let view = GroupsView::of(&self.waiter.conn, self.base(), Some(&self.group));
             let (view, member_list) = tokio::try_join!(view, member_list)?;
@@ -268,14 +280,16 @@ impl GroupMember<'_> {
                 return Ok(MemberStep::JoinEarlier);
             }
             match member_list {
+                // Another leader has published the group.
                 Some(None) => return self.read_published().await,
                 Some(Some(member_list)) => return self.publish(&view, member_list).await,
+                // No older range is held, so the wait for more members can begin.
                 None => self.older_ranges_ended = true,
             }
         }
     }
 
-    /// The members of this worker's group that have a session. `None` if the group is published.
+    /// Reads the live members of this worker's group. Returns `None` if the group is already published.
     async fn member_list(&self) -> Result<Option<MemberList>, Error> {
         let Children { names, stat } = self.waiter.conn.children(&self.group).await?;
         // Another leader has published it: that list counts.
@@ -303,7 +317,7 @@ impl GroupMember<'_> {
         }))
     }
 
-    /// Waits for the end of a holder of an older range.
+    /// Waits until one holder of a range in `held` has released it.
     async fn wait_for_release(&self, held: &Group) -> Result<(), Error> {
         let holders = held.holders();
         let Some(any) = holders.last() else { return Ok(()) };
@@ -313,13 +327,14 @@ impl GroupMember<'_> {
         self.waiter.until_deleted(&holder, &what).await.map(drop)
     }
 
+    /// Publishes the member list, in the transaction that the module documentation describes.
     async fn publish(
         &mut self,
         view: &GroupsView,
         MemberList { stat, members }: MemberList,
     ) -> Result<MemberStep, Error> {
-        // The data of the path stays, but its version rises: so another publication that is based on an older
-        // read fails.
+        // Rewriting the path's data unchanged raises its version, so a publication based on an older read
+        // fails.
         let kept = match view.base.data_length {
             0 => Bytes::new(),
             _ => {
@@ -335,7 +350,8 @@ impl GroupMember<'_> {
             kept,
             Version::Exact(view.base.version),
         );
-        // The stat shows 31 bits only. The count is greater than this worker's number.
+        // The stat shows only 31 bits of the sequence counter. The counter is past this worker's number, so a
+        // smaller value means that it has overflowed.
         let count = match groups::creations(&stat) {
             count if count > self.number => count,
             count => count | i32::MIN,
@@ -345,7 +361,11 @@ impl GroupMember<'_> {
         let steps = steps.set(&self.group, list, Version::Exact(stat.version));
         match self.waiter.conn.multi(steps).await {
             Ok(mut replies) => match replies.pop() {
-                Some(MultiReply::Set(stat)) => Ok(MemberStep::Published(members, stat.mzxid, true)),
+                Some(MultiReply::Set(stat)) => Ok(MemberStep::Published(Publication {
+                    members,
+                    zxid: stat.mzxid,
+                    is_own: true,
+                })),
                 _ => Ok(MemberStep::ReadAgain),
             },
             // A member joined or left, or another leader published: read again.
@@ -362,7 +382,7 @@ impl GroupMember<'_> {
     }
 }
 
-/// The error for a member without a session, as from a copied tree: it would never end.
+/// The error for a member node that is not ephemeral, as in a copied tree. It would block the lock forever.
 fn no_session_error(member: &ZkPath) -> Error {
     Error::new(OP, member, ErrorKind::Unexpected)
         .with_detail("it belongs to no session, so it never ends by itself; delete it")

@@ -1,8 +1,7 @@
 //! A shard lock: the workers of a job divide [0, 1) among themselves.
 //!
-//! The workers that divide the interval at one time form a group, or generation. A reshard replaces that
-//! group with a new one. "The original" is the Node package `shard-lock`, whose workers ("originals") can
-//! share the path.
+//! The workers that divide the interval at one time form a group, or generation. A reshard replaces that group
+//! with a new group. Workers of the Node.js package `shard-lock` ("Node.js workers") can share the path.
 //!
 //! ```text
 //! <path>                                persistent; created if its parent exists, and never deleted
@@ -22,40 +21,40 @@
 //!                                         requested: finish, release, acquire again
 //! ```
 //!
-//! The first member by name leads. It waits until no range of an older group is held, then for `wait_time`,
-//! so that workers that come together get into one generation, and publishes the list of members. The member
-//! at position i of n holds [i/n, (i+1)/n). The stored list alone decides. If a leader dies, the next member
+//! The first member by name leads. It waits until no range of an older group is held, then for `wait_time`, so
+//! that workers that start together get into one generation, and publishes the list of members. The member at
+//! position i of n holds [i/n, (i+1)/n). The stored list alone decides. If a leader dies, the next member
 //! leads.
 //!
 //! **Races.** A join is one transaction that depends on the group's data version, so no member gets into a
 //! published group. A publication is one transaction that fails if a member has joined or another leader has
-//! published since the list was read. Leaders of the original have no such conditions. A member that is not
-//! in the list deletes its node and joins the next group, within the same call.
+//! published since the list was read. Node.js leaders have no such conditions. A member that is not in the list
+//! deletes its node and joins the next group, within the same call.
 //!
-//! **Loss.** A node ends with its session, and is deleted however the wait or the guard ends. The guard is
-//! lost first, as every [`Guard`](super::Guard). So the next generation starts when each holder has released,
-//! has acknowledged, or surely knows of its loss. A holder that does not react delays all others;
+//! **Loss.** A member's node is ephemeral, and is also deleted however the wait or the guard ends. The guard is
+//! lost first, like every [`Guard`](super::Guard). So the next generation starts when each holder has released,
+//! has acknowledged, or is certain to know of its loss. A holder that does not react delays all others;
 //! [`contenders`](ShardLock::contenders) shows it.
 //!
-//! **Compatibility.** Layout, list and order are those of `shard-lock` 2.0.1 (Node), so both kinds of workers
-//! can share a path. (1.x wrote its list as text.) There are three differences. The original deletes the path
-//! after the last worker, and creates it again. That loses the access list, and a worker that joins at that
-//! moment assumes that it is alone. So here the path is never deleted. The original takes any child of the
-//! path for a group, and any name with `node-` for a member; here, foreign names are ignored. A worker of the
-//! original that comes too late can leave a member without a worker: then the generation lasts as long as
+//! **Compatibility.** The layout, the list format and the order match `shard-lock` 2.0.1 (Node.js), so both
+//! kinds of workers can share a path. (1.x wrote its list as text.) There are three differences. The Node.js
+//! package deletes the path after the last worker, and creates it again. That loses the ACL, and a worker that
+//! joins at that moment assumes that it is alone. So here the path is never deleted. The Node.js package treats
+//! any child of the path as a group, and any name with `node-` as a member; here, foreign names are ignored. A
+//! Node.js worker that joins too late can leave a member without a worker: then the generation lasts as long as
 //! that session.
 //!
 //! **Groups.** An empty group does not count as a request to reshard. The last member that leaves without a
-//! range deletes the group. Originals can create two groups that await members. Then the first by name is
-//! published first, and the leader of a later one moves there. A list from a copied tree, with member numbers
-//! of another tree, counts as a group whose members have left.
+//! range deletes the group. Node.js workers can create two groups that await members. Then the first by name is
+//! published first, and the leader of the later group moves there. A list from a copied tree, with member
+//! numbers of another tree, counts as a group whose members have left.
 //!
-//! **Limits.** With originals, a join under one of their leaders can be delayed past a whole generation and a
-//! deletion of the path: then it can clear a later list of the same version. An original that joins an
-//! earlier, empty group between the read and the publication of this crate's leader publishes a second
-//! generation. Then the worker of this crate gives way if it has no guard yet; otherwise two generations are
-//! held until one of them ends. Such a group exists only after an original has deleted the path and created
-//! it again.
+//! **Limits.** With Node.js workers, a join under one of their leaders can be delayed past a whole generation
+//! and a deletion of the path: then it can clear a later list of the same version. A Node.js worker that joins
+//! an earlier, empty group between the read and the publication of this crate's leader publishes a second
+//! generation. Then the worker of this crate backs off if it has no guard yet; otherwise two generations are
+//! held until one of them ends. Such a group exists only after a Node.js worker has deleted the path and
+//! created it again.
 //!
 //! A copied tree can contain members without a session. The leader of their group, or the next waiter,
 //! reports them. If such a member is in a published list, the member holds its range until it is deleted;
@@ -124,7 +123,7 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// usual loop around it. `cargo run --example shards` shows it with a table: one worker dies, one joins, and
 /// each row is processed once.
 ///
-/// After `shard-lock` (Manuel Valls, 2017).
+/// Based on `shard-lock` (Manuel Valls, 2017).
 #[derive(Clone, Debug)]
 pub struct ShardLock {
     conn: PrimaryAckConn,
@@ -134,31 +133,32 @@ pub struct ShardLock {
 }
 
 impl ShardLock {
-    /// A shard lock at `path`. It sends no request; the first use reports a bad path.
+    /// A shard lock at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
         ShardLock { conn, path, wait_time: DEFAULT_WAIT_TIME, acl: Vec::new() }
     }
 
     /// Sets how long this worker waits for other members if it leads; 500 ms by default. With a shorter time
-    /// ranges are assigned sooner, but each worker that comes later causes a reshard.
+    /// ranges are assigned sooner, but each worker that joins later causes a reshard.
     #[must_use]
     pub fn with_wait_time(mut self, wait_time: Duration) -> Self {
         self.wait_time = wait_time;
         self
     }
 
-    /// Uses `acl` for all created nodes. All workers need every right on the path and on all its groups, and
-    /// must be able to read each other's nodes.
+    /// Uses `acl` for all created nodes. All workers need all permissions on the path and on all its groups,
+    /// and must be able to read each other's nodes.
     #[must_use]
     pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
         self.acl = acl;
         self
     }
 
-    /// Waits for a range: for the end of older ranges, and for other members. [`Wait`] sets a limit.
+    /// Waits for a range: until older ranges are released, and then for other members. Use [`Wait`] to set a
+    /// timeout.
     ///
-    /// A leader waits for the [wait time](Self::with_wait_time) after the end of older ranges. So the limit
+    /// A leader waits for the [wait time](Self::with_wait_time) after older ranges are released. So the timeout
     /// must be longer than that.
     ///
     /// ```
@@ -181,9 +181,9 @@ impl ShardLock {
     ///
     /// `NoNode` if the parent of the path does not exist. `Revoked` if another client deletes this worker's
     /// node. `Unexpected`, with the node, if a group's data is not a list, or a member has no session.
-    /// `Contended` after a hundred conflicts, which happens if hundreds of workers come at once under a
-    /// leader of the original. Errors of creating this worker's node, such as `NoAuth`, or `NotSent` if no
-    /// server answers. Once the node exists, unreachable servers do not end the wait.
+    /// `Contended` after a hundred conflicts, which happens if hundreds of workers join at once under a Node.js
+    /// leader. Errors from creating this worker's node, such as `NoAuth`, or `NotSent` if no server is
+    /// reachable. Once the node exists, unreachable servers do not end the wait.
     ///
     /// # Cancel safety
     ///
@@ -207,7 +207,7 @@ impl ShardLock {
     ///
     /// # Errors
     ///
-    /// As [`shard_contenders`].
+    /// Same as [`shard_contenders`].
     pub async fn contenders(&self) -> Result<Vec<ShardContender>, Error> {
         let path = self.path.clone().map_err(|err| err.with_op("contenders"))?;
         shard_contenders(&self.conn, path).await

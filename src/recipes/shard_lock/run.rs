@@ -19,23 +19,23 @@ use crate::runtime::background::sleep;
 const CHECK_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl ShardLock {
-    /// Acquires a range, does `work` on it, and starts again while a reshard is requested. Users of the Node
+    /// Acquires a range, does `work` on it, and starts again while a reshard is requested. Users of the Node.js
     /// package `shard-lock` write this loop themselves.
     ///
     /// The work runs once for each range. Its result says whether this worker is done:
     ///
-    /// - `Break(answer)`: it is done, unless another worker left its part. If a reshard is requested, because
-    ///   a worker crashed, released early or came, the range is acknowledged, and the work runs on another
-    ///   one. Otherwise the range is acknowledged, and the run ends with this answer.
-    /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another one
+    /// - `Break(answer)`: it is done, unless another worker left its part unfinished. If a reshard is
+    ///   requested, because a worker crashed, released early or joined, the range is acknowledged, and the work
+    ///   runs on another range. Otherwise the range is acknowledged, and the run returns `answer`.
+    /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
     ///
     /// When a reshard is requested or `stop` completes, the work has to stop. The run waits for it, so two
     /// calls of `work` never overlap, and work that does not stop delays all workers. Work that was asked to
     /// stop ([`Shard::stopped`], [`Shard::requested`], [`Shard::check`]) may have left rows. So its `Break`
-    /// ends nothing, and its range is released without an ack: the work runs again on the next range. When
-    /// the range is lost, the work is dropped at its next await, and another range is acquired. Before a step
-    /// that must not happen after a loss, check [`Lease::is_valid`](crate::Lease::is_valid), write with
+    /// does not end the run, and its range is released without an ack: the work runs again on the next range.
+    /// When the range is lost, the work is dropped at its next await, and another range is acquired. Before a
+    /// step that must not happen after a loss, check [`Lease::is_valid`](crate::Lease::is_valid), write with
     /// [`Grant::multi`](crate::recipes::Grant::multi), or pass on
     /// [`Grant::token`](crate::recipes::Grant::token).
     ///
@@ -56,7 +56,7 @@ impl ShardLock {
     ///     .run(pending(), |shard| async move {
     ///         for (position, is_done) in table.lock().unwrap().iter_mut() {
     ///             if shard.contains(*position) && !*is_done {
-    ///                 *is_done = true; // Here is what there is to do.
+    ///                 *is_done = true; // Process the row here.
     ///             }
     ///         }
     ///         ControlFlow::Break(())
@@ -102,7 +102,7 @@ impl ShardLock {
         Err(Error::new(OP, &path, ErrorKind::Cancelled))
     }
 
-    /// Works on one range until it is released. Returns the answer if all is done.
+    /// Works on one range until it is released. Returns the result if all work is done.
     async fn work_on<T, F: Future<Output = ControlFlow<T>>>(
         &self,
         guard: ShardGuard,

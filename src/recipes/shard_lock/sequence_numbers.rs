@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_the_original_and_of_protected_nodes() {
+    fn plain_and_protected_names_are_parsed() {
         assert_eq!(number_of_group("group-0000000007"), Some(Some(7)));
         assert_eq!(number_of_group("group--2147483648"), Some(None));
         for foreign in [

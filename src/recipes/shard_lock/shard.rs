@@ -100,7 +100,7 @@ impl Shard {
         (self.from()..self.to()).contains(&position)
     }
 
-    /// The path of the shard lock. That of this worker's node is
+    /// The path of the shard lock. For the path of this worker's node, see
     /// [`ShardGuard::node`](super::ShardGuard::node).
     pub fn path(&self) -> &ZkPath {
         &self.assignment.base
@@ -109,7 +109,7 @@ impl Shard {
     /// The number of the range in its generation, from 0.
     ///
     /// Together with the [`token`](Grant::token) it identifies the range forever. All ranges of a generation
-    /// have the same token, and later generations greater ones. So the token alone fences a position.
+    /// have the same token, and later generations have greater tokens. So the token alone fences a position.
     pub fn index(&self) -> usize {
         self.assignment.range.index
     }
@@ -124,7 +124,7 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// As `children`, while the range is held.
+    /// The errors of `children`, while the range is held.
     pub async fn check(&self) -> Result<bool, Error> {
         let is_requested = self.or_lost(self.read_reshard_request().await)?;
         if is_requested {
@@ -140,11 +140,11 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// Permanent ones, such as `NoAuth`.
+    /// Permanent errors, such as `NoAuth`.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future changes nothing; a later call waits again.
+    /// Dropping the future has no effect; a later call waits again.
     pub async fn requested(&self) -> Result<(), Error> {
         loop {
             let waited = tokio::select! {
@@ -163,12 +163,12 @@ impl Shard {
     }
 
     /// Waits until the work has to stop: a reshard is requested, the range is lost, or the
-    /// [run](super::ShardLock::run) was stopped. It also returns if the check for a reshard fails for good;
+    /// [run](super::ShardLock::run) was stopped. It also returns if the check for a reshard fails permanently;
     /// [`check`](Self::check) returns the reason.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future changes nothing.
+    /// Dropping the future has no effect.
     pub async fn stopped(&self) {
         let mut stop = self.stop_signal.as_ref().map(|signal| signal.stop.clone());
         tokio::select! {
@@ -233,7 +233,7 @@ impl Shard {
         Ok(view.is_none_or(|view| view.has_waiters()))
     }
 
-    /// Whether a member is gone without an ack. Nodes of members that came too late do not count.
+    /// Whether a member is gone without an ack. Nodes of members that joined too late do not count.
     fn has_unacked_departure(&self, names: &[String]) -> Result<bool, Error> {
         let Assignment { group, members, .. } = &*self.assignment;
         let nodes = GroupNodes::of(group, names)?;

@@ -4,7 +4,7 @@ use super::*;
 use crate::model::Op;
 
 #[tokio::test]
-async fn data_and_access_list_of_the_path_stay() {
+async fn data_and_acl_of_the_path_are_kept() {
     let quorum = MemoryQuorum::new();
     let (conn, lock) = worker(&quorum);
     let acl = vec![Acl::world(Perms::ALL), Acl::digest(Perms::READ, "a", "b")];
@@ -88,7 +88,7 @@ async fn a_list_from_a_copied_tree_is_over() {
     assert_eq!(names(&conn, BASE).await, [shard.node().parent().unwrap().name()]);
 }
 
-/// The next number is that of a group that cannot be deleted.
+/// The next number belongs to a group that cannot be deleted.
 #[tokio::test]
 async fn taken_group_numbers_are_skipped() {
     let quorum = MemoryQuorum::new();
@@ -99,7 +99,7 @@ async fn taken_group_numbers_are_skipped() {
     conn.create(format!("{group}/readme"), "", Mode::Persistent).await.unwrap();
     let shard = lock.acquire().await.unwrap();
     assert_eq!(shard.node().parent().unwrap().name(), "group-0000000002");
-    // An original creates the next group this way.
+    // A Node.js worker creates the next group this way.
     conn.create("/sys/group-", "", Mode::PersistentSequential).await.unwrap();
     shard.release().await;
     let shard = lock.acquire().await.unwrap();
@@ -122,7 +122,7 @@ async fn a_taken_member_number_is_an_error_with_advice() {
     assert!(lock.acquire().await.unwrap().is_valid());
 }
 
-/// The original takes each of these for a member or a group, and waits for it forever.
+/// The Node.js package treats each of these as a member or a group, and waits for it forever.
 #[tokio::test]
 async fn foreign_children_are_not_contenders() {
     let quorum = MemoryQuorum::new();
@@ -151,8 +151,8 @@ async fn foreign_children_are_not_contenders() {
     assert_eq!(left, foreign);
 }
 
-/// An original leader lists any name with `node-`. That range has no worker and delays no other, but the
-/// holders get a request to reshard.
+/// A Node.js leader lists any name with `node-`. That range has no worker and delays no other, but the holders
+/// get a request to reshard.
 #[tokio::test]
 async fn a_foreign_child_in_a_list_counts_as_departed() {
     let quorum = MemoryQuorum::new();
@@ -166,14 +166,14 @@ async fn a_foreign_child_in_a_list_counts_as_departed() {
     conn.create(format!("{group}/x-node-0000000009"), "", Mode::Persistent).await.unwrap();
     conn.set(group, list(&[0, 1, 9]), Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
-    assert_eq!((shard.index(), shard.count()), (1, 3), "all go by the list that is stored");
+    assert_eq!((shard.index(), shard.count()), (1, 3), "the stored list decides");
     assert!(shard.check().await.unwrap());
     shard.ack().await;
     conn.delete(format!("{group}/node-0000000000"), Version::Any).await.unwrap();
     assert_eq!(lock.acquire().await.unwrap().count(), 1, "it delays no worker");
 }
 
-/// A name with an id is a member's, for the original as well. It sorts first, so it leads.
+/// A name with an id counts as a member, in the Node.js package as well. It sorts first, so it leads.
 #[tokio::test]
 async fn a_protected_member_is_a_member() {
     let quorum = MemoryQuorum::new();
@@ -275,7 +275,7 @@ async fn groups_with_foreign_children_are_not_deleted() {
     assert!(shard.count() == 1 && multis == 2, "it joins and publishes: {asked:#?}");
 }
 
-/// A leader would list it, and the next member would wait for its end, which never comes.
+/// A leader would list it, and the next member would wait forever for its deletion.
 #[tokio::test]
 async fn a_member_without_a_session_is_reported() {
     for number in [0, 7] {

@@ -12,9 +12,10 @@ async fn lost_replies_cause_no_second_ack() {
         let (conn, lock) = worker(&quorum);
         let (_other, second) = worker(&quorum);
         let [shard, stays] = together([&lock, &second]).await.try_into().unwrap();
-        match lost {
-            true => conn.swallow_reply(OpKind::Multi),
-            false => conn.drop_request(OpKind::Multi),
+        if lost {
+            conn.swallow_reply(OpKind::Multi)
+        } else {
+            conn.drop_request(OpKind::Multi)
         }
         assert_eq!(shard.ack().await, Released::Released);
         assert_eq!(conn.fault_counts().swallowed + conn.fault_counts().dropped, 1);
@@ -133,7 +134,7 @@ async fn an_empty_group_requests_no_reshard_until_a_worker_joins() {
     let quorum = MemoryQuorum::new();
     let (_conn, lock) = worker(&quorum);
     let held = lock.acquire().await.unwrap();
-    let (conn, second) = mortal(&quorum).await;
+    let (conn, second) = crashable_worker(&quorum).await;
     let mut crashes = Box::pin(second.acquire());
     assert!(crashes.as_mut().now_or_never().is_none());
     assert!(held.check().await.unwrap());
@@ -172,10 +173,7 @@ async fn an_acquire_that_is_dropped_anywhere_leaves_nothing() {
             let quorum = MemoryQuorum::new();
             let spy = Arc::new(Spy::slow(quorum.connect()));
             let (conn, holder) = worker(&quorum);
-            let held = match is_held {
-                true => Some(holder.acquire().await.unwrap()),
-                false => None,
-            };
+            let held = if is_held { Some(holder.acquire().await.unwrap()) } else { None };
             let lock = ShardLock::new(spy, BASE).with_wait_time(Duration::ZERO);
             ended = polled(lock.acquire(), dropped).await;
             dropped += 1;
@@ -195,7 +193,7 @@ async fn an_acquire_that_is_dropped_anywhere_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_session_that_ended_is_no_end_of_the_lock_and_a_closed_connection_is() {
+async fn the_lock_works_after_session_expiry_but_not_after_close() {
     let quorum = MemoryQuorum::new();
     let (conn, lock) = worker(&quorum);
     let first = lock.acquire().await.unwrap();
@@ -212,7 +210,7 @@ async fn a_session_that_ended_is_no_end_of_the_lock_and_a_closed_connection_is()
     assert!(!second.is_valid());
 }
 
-/// A connection that answers no `sync`, and sets no watch on the node of a member.
+/// A connection that never replies to `sync`, and sets no watch on the node of a member.
 fn silent(quorum: &MemoryQuorum) -> Arc<Intercept<MemoryConn>> {
     Intercept::new(Arc::new(quorum.connect())).on(|request| {
         let is_member = request.path.name().starts_with("node-")
@@ -284,7 +282,7 @@ async fn an_abandoned_join_is_not_sent() {
     assert!(asked.now_or_never().is_none(), "no worker waits");
 }
 
-/// The access list of the group may forbid to create nodes in it.
+/// The ACL of the group may forbid creating nodes in it.
 #[tokio::test]
 async fn a_refused_ack_delays_no_release() {
     let quorum = MemoryQuorum::new();

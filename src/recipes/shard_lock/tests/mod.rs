@@ -3,7 +3,7 @@
 mod foreign_nodes;
 mod leaving;
 mod limits;
-mod original;
+mod nodejs;
 mod races;
 mod run;
 mod unknown_outcomes;
@@ -27,14 +27,14 @@ use crate::testing::Intercept;
 const WAIT: Duration = Duration::from_millis(20);
 const BASE: &str = "/sys";
 
-/// A worker of its own session.
+/// A worker with its own session.
 fn worker(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, ShardLock) {
     let conn = Arc::new(quorum.connect());
     (conn.clone(), ShardLock::new(conn, BASE).with_wait_time(WAIT))
 }
 
-/// A worker that ends with its session, as in a crash.
-async fn mortal(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, ShardLock) {
+/// A worker that cannot open a new session, so that an expiry acts like a crash.
+async fn crashable_worker(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, ShardLock) {
     let conn = Arc::new(quorum.connect());
     let bound = BoundConn::new(conn.clone(), &conn.session("/").await.unwrap());
     (conn, ShardLock::new(bound, BASE).with_wait_time(WAIT))
@@ -71,7 +71,7 @@ async fn names(conn: &MemoryConn, path: &str) -> Vec<String> {
     conn.children(path).await.unwrap().names
 }
 
-/// Waits until `done` returns `true`: some work goes on in the background.
+/// Waits until `done` returns `true`: some work continues in the background.
 async fn until(mut done: impl AsyncFnMut() -> bool) {
     let wait = async {
         while !done().await {

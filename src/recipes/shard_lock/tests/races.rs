@@ -21,7 +21,7 @@ async fn a_member_too_late_for_the_list_joins_the_next_group() {
     let mut acquiring = Box::pin(lock.acquire());
     assert!(acquiring.as_mut().now_or_never().is_none());
     let group = conn.get("/sys/group-0000000000").await.unwrap();
-    assert_eq!(group.stat.version, 1, "an original leader's look is made void");
+    assert_eq!(group.stat.version, 1, "the join invalidates a Node.js leader's read");
     let at = Version::Exact(1);
     conn.set("/sys/group-0000000000", [0; 4], at).await.unwrap();
     assert!(for_a_while(&mut acquiring).await.is_none(), "beside the holder");
@@ -34,7 +34,7 @@ async fn a_member_too_late_for_the_list_joins_the_next_group() {
 
 #[tokio::test]
 async fn no_worker_joins_a_published_group() {
-    // It is published between the look at it and the attempt to join.
+    // It is published between the read and the attempt to join.
     let group = "/sys/group-0000000000";
     let met = Arc::new(AtomicUsize::new(0));
     let counted = met.clone();
@@ -61,7 +61,7 @@ async fn no_worker_joins_a_published_group() {
 
 #[tokio::test]
 async fn every_member_is_in_the_list() {
-    // A worker joins as an original does, after the list was read and before the publication.
+    // A worker joins as a Node.js worker does, after the list was read and before the publication.
     let late = Arc::new(AtomicUsize::new(0));
     let counted = late.clone();
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
@@ -106,13 +106,14 @@ async fn a_member_that_joins_after_a_departure_is_listed() {
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
         let acquired = for_a_while(lock.acquire()).await;
         let list = conn.get("/sys/group-0000000000").await.unwrap().data;
-        match stays.starts_with("node-") {
-            true => assert_eq!(acquired.unwrap().unwrap().count(), 2, "{list:?}"),
+        if stays.starts_with("node-") {
+            assert_eq!(acquired.unwrap().unwrap().count(), 2, "{list:?}")
+        } else {
             // The other member leads: its name sorts first.
-            false => assert!(acquired.is_none() && list.is_empty(), "{list:?}"),
+            assert!(acquired.is_none() && list.is_empty(), "{list:?}")
         }
         let tries = 1 + usize::from(stays.starts_with("node-"));
-        assert_eq!(late.load(Ordering::SeqCst), tries, "published on the ground of a new list");
+        assert_eq!(late.load(Ordering::SeqCst), tries, "published after a new listing");
         let left = conn.children("/sys/group-0000000000").await.unwrap().names;
         assert!(left.iter().all(|name| name.contains("node-")), "{left:?}");
     }
@@ -146,13 +147,13 @@ async fn only_one_group_is_published_at_a_time() {
     conn.delete("/sys/group-0000000001/node-0000000000", Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
     assert!(shard.is_valid());
-    // It did not publish, so it need not give way.
+    // It did not publish, so it need not back off.
     assert_eq!(shard.node().parent().unwrap().as_str(), "/sys/group-0000000000");
 }
 
 #[tokio::test]
-async fn a_worker_that_finds_another_held_group_gives_way() {
-    // An original publishes without a read of the path, and holds its range.
+async fn a_worker_that_finds_another_held_group_backs_off() {
+    // A Node.js worker publishes without a read of the path, and holds its range.
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
         if let Op::Multi(ops) = &request.op
             && publishes(ops)
@@ -193,7 +194,7 @@ async fn one_of_many_concurrent_workers_creates_the_group() {
     }
 }
 
-/// An original leader of the earlier group no longer reads other groups: two generations would be held.
+/// A Node.js leader of the earlier group no longer reads other groups: two generations would be held.
 #[tokio::test]
 async fn the_leader_of_a_later_group_joins_the_earlier_one() {
     let quorum = MemoryQuorum::new();
@@ -218,7 +219,7 @@ async fn the_leader_of_a_later_group_joins_the_earlier_one() {
     until(async || names(&conn, BASE).await == ["group-0000000000"]).await;
 }
 
-/// Under an original leader, only the data version protects joins, whatever its value.
+/// Under a Node.js leader, only the data version protects joins, whatever its value.
 #[tokio::test]
 async fn a_group_is_joined_whatever_version_it_has() {
     for leader in ["", "{}"] {
@@ -236,7 +237,7 @@ async fn a_group_is_joined_whatever_version_it_has() {
         assert_eq!(names(&conn, group).await.len(), 2, "it waits for {leader:?}");
         let seen = conn.get(group).await.unwrap().stat.version;
         let raised = i32::from(leader.is_empty());
-        assert_eq!(seen, 5 + raised, "an original leader's look is made void, and no other's");
+        assert_eq!(seen, 5 + raised, "only a Node.js leader's read is invalidated");
         let list: Vec<u8> = [0, 1_i32].into_iter().flat_map(i32::to_le_bytes).collect();
         conn.set(group, list, Version::Exact(seen)).await.unwrap();
         assert_eq!(acquiring.await.unwrap().index(), 1);
@@ -245,7 +246,7 @@ async fn a_group_is_joined_whatever_version_it_has() {
 
 #[tokio::test]
 async fn a_group_deleted_after_its_listing_is_ignored() {
-    // The original assumes that all members have left, and creates another group.
+    // The Node.js package assumes that all members have left, and creates another group.
     let gone = "/sys/group-0000000000";
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
         if matches!(request.op, Op::ReadMany(_)) {
@@ -278,8 +279,7 @@ fn stays_away(conn: &Arc<MemoryConn>) -> Arc<Intercept<MemoryConn>> {
     })
 }
 
-/// The set in the join can no longer be distinguished from that of another client, but this worker's node
-/// can.
+/// The set in the join can no longer be distinguished from another client's, but this worker's node can.
 #[tokio::test]
 async fn a_member_listed_before_its_join_returns_gets_its_range() {
     let quorum = MemoryQuorum::new();

@@ -39,7 +39,7 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
     assert!(!newcomer.check().await.unwrap(), "the work was done, and its range acknowledged");
 }
 
-/// After the work, the run checks for a reshard, as the original asks its users to do.
+/// After the work, the run checks for a reshard, as the Node.js package asks its users to do.
 #[tokio::test]
 async fn a_run_ends_when_no_part_is_left() {
     let quorum = MemoryQuorum::new();
@@ -76,7 +76,7 @@ async fn a_run_ends_when_no_part_is_left() {
     assert_eq!(crashed.unwrap_err().kind(), ErrorKind::Closed);
     let done = done.lock();
     assert!(done.iter().all(|times| *times > 0), "{done:?}");
-    assert_eq!(stayed.unwrap(), 1, "the answer is that of the last range");
+    assert_eq!(stayed.unwrap(), 1, "the result comes from the last range");
 }
 
 /// The work may have left rows when it was asked to stop.
@@ -104,7 +104,7 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
     });
     run.await.unwrap();
     let turns = turns.lock();
-    assert_eq!(turns.len(), 2, "its part was taken for done");
+    assert_eq!(turns.len(), 2, "its part was considered done");
     assert_eq!(turns[0], turns[1], "no range has changed");
 }
 
@@ -136,7 +136,7 @@ async fn interrupted_work_is_not_acknowledged() {
     dies.abort();
     drop(newcomer);
     until(async || names(&conn, BASE).await == [group.name()]).await;
-    assert!(stays.check().await.unwrap(), "its part was taken for done");
+    assert!(stays.check().await.unwrap(), "its part was considered done");
 }
 
 #[tokio::test]
@@ -210,7 +210,7 @@ async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
         drop(stop.take());
         async move {
             shard.stopped().await;
-            assert!(shard.is_valid(), "an interrupt is no loss");
+            assert!(shard.is_valid(), "stopping must not lose the range");
             ended.fetch_add(1, Ordering::SeqCst);
             ControlFlow::Continue(())
         }
@@ -243,9 +243,10 @@ async fn a_stopped_run_is_not_done_if_its_work_saw_the_signal() {
         let (ran, stays) =
             tokio::task::unconstrained(futures::future::join(run, second.acquire())).await;
         assert_eq!(stays.unwrap().check().await.unwrap(), knows);
-        match knows {
-            true => assert_eq!(ran.unwrap_err().kind(), ErrorKind::Cancelled),
-            false => assert_eq!(ran.unwrap(), 7),
+        if knows {
+            assert_eq!(ran.unwrap_err().kind(), ErrorKind::Cancelled)
+        } else {
+            assert_eq!(ran.unwrap(), 7)
         }
     }
 }
@@ -295,5 +296,5 @@ async fn a_run_ends_with_the_session_that_its_connection_is_bound_to() {
         }
     });
     let ended = tokio::time::timeout(Duration::from_secs(20), run).await;
-    assert_eq!(ended.expect("it tries for good").unwrap_err().kind(), ErrorKind::SessionExpired);
+    assert_eq!(ended.expect("it retries forever").unwrap_err().kind(), ErrorKind::SessionExpired);
 }

@@ -1,11 +1,11 @@
-//! Own nodes that exist although the request for them failed.
+//! Member nodes that exist although the request to create them failed.
 
 use super::*;
 use crate::conn::Pending;
 use crate::model::{MultiOp, Op};
 
-/// A connection that applies the first transaction with a worker's node, and answers it with an error.
-/// Also returns how many such transactions are left.
+/// A connection that applies the first transaction with a worker's node, and replies with an error. Also
+/// returns how many such transactions are left.
 fn refused_but_applied(
     quorum: &MemoryQuorum,
     kind: ErrorKind,

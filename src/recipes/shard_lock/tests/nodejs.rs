@@ -1,9 +1,9 @@
-//! The behavior of the original: its tree, its ranges and its requests to reshard.
+//! Behavior shared with the Node.js package: the tree, the ranges and reshard requests.
 
 use super::*;
 
 #[tokio::test]
-async fn the_tree_is_the_original_s() {
+async fn the_tree_matches_the_nodejs_package() {
     let quorum = MemoryQuorum::new();
     let (conn, lock) = worker(&quorum);
     let shard = lock.acquire().await.unwrap();
@@ -120,7 +120,7 @@ async fn a_lone_worker_makes_few_requests() {
 async fn the_next_member_leads_when_the_leader_dies() {
     let quorum = MemoryQuorum::new();
     let long = Duration::from_secs(600);
-    let (conn, leader) = mortal(&quorum).await;
+    let (conn, leader) = crashable_worker(&quorum).await;
     let leader = leader.with_wait_time(long);
     let mut leads = Box::pin(leader.acquire());
     assert!(leads.as_mut().now_or_never().is_none());
