@@ -53,7 +53,7 @@ impl Address {
 ///
 /// Entries that are whole ensembles are rejected, because the user probably meant `replicas`.
 fn join_servers(servers: Vec<ConfigValue>) -> Result<String, String> {
-    let expected = "expected the servers of one quorum: [\"host:port\", \"host:port\"]";
+    let expected = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
     let mut found = Vec::with_capacity(servers.len());
     for (index, server) in servers.into_iter().enumerate() {
         let number = index + 1;
@@ -63,7 +63,7 @@ fn join_servers(servers: Vec<ConfigValue>) -> Result<String, String> {
         if text.contains(',') || text.trim().starts_with("memory:") {
             let text = without_credentials(&text);
             return Err(format!(
-                "server {number}: {text:?} is a whole quorum, but a list has single servers; for a \
+                "server {number}: {text:?} is a whole ensemble, but a list has single servers; for a \
                  replicated cell write {{\"replicas\": [\"a1:2181,a2:2181\", \"b1:2181\"]}}"
             ));
         }

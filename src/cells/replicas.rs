@@ -41,7 +41,7 @@ pub struct Replicas {
     pub reads: Reads,
 }
 
-const EXPECTED: &str = "expected the quorums, the primary first: \
+const EXPECTED: &str = "expected the ensembles, the primary first: \
                         [\"a1:2181,a2:2181\", \"b1:2181,b2:2181\"]";
 
 impl Replicas {
@@ -51,10 +51,10 @@ impl Replicas {
         for (index, item) in items.into_iter().enumerate() {
             let number = index + 1;
             let address = Address::read(item, directory);
-            let address = address.map_err(|why| format!("quorum {number}: {why}"))?;
+            let address = address.map_err(|why| format!("ensemble {number}: {why}"))?;
             // Each `memory:` address is a separate ensemble, so it may be repeated.
             if !matches!(address, Address::Memory(_)) && quorums.contains(&address) {
-                return Err(format!("quorum {number}: {address} is listed twice; {EXPECTED}"));
+                return Err(format!("ensemble {number}: {address} is listed twice; {EXPECTED}"));
             }
             quorums.push(address);
         }

@@ -112,13 +112,13 @@ pub enum ErrorKind {
     StaleToken,
     /// The identity of an ensemble is missing, older, or belongs to another replicated cell. Nothing was
     /// written there.
-    #[error("wrong quorum")]
+    #[error("wrong ensemble")]
     WrongQuorum,
     /// The primary of a replicated cell has the write, but too few replicas confirmed it.
     #[error("written, but not on enough replicas")]
     NotReplicated,
     /// The ensembles of a replicated cell have different contents.
-    #[error("quorums differ")]
+    #[error("ensembles differ")]
     Diverged,
     /// Other clients changed the node during every attempt.
     #[error("keeps changing")]
@@ -127,7 +127,7 @@ pub enum ErrorKind {
     #[error("cannot be used")]
     Input,
     /// The server sent a reply that this crate does not know.
-    #[error("unexpected answer")]
+    #[error("unexpected reply")]
     Unexpected,
 }
 

@@ -88,7 +88,7 @@ impl Request {
         // A `read_many` is split as needed.
         if size > largest && !matches!(self.op, Op::ReadMany(_)) {
             return Err(self.error(ErrorKind::TooLarge).with_detail(format!(
-                "the request has {size} bytes and servers take {largest}; store less in one node, or \
+                "the request has {size} bytes and servers accept {largest}; store less in one node, or \
                  raise their jute.maxbuffer and \"max_request\" of the cell"
             )));
         }
@@ -106,7 +106,7 @@ impl Request {
         let longest = (1 << 40) - 1;
         match options.mode.ttl().map(|ttl| ttl.as_millis()) {
             Some(ttl) if ttl == 0 || ttl > longest => {
-                let detail = format!("a time to live is 1 to {longest} ms");
+                let detail = format!("the TTL must be 1 to {longest} ms");
                 Err(Error::new(op, path, ErrorKind::BadArguments).with_detail(detail))
             }
             _ => Ok(()),

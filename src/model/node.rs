@@ -331,7 +331,7 @@ impl FromStr for Acl {
         let why = match parse() {
             None => "expected SCHEME:ID:PERMISSIONS with letters of cdrwa, such as world:anyone:r",
             Some(entry) if entry.is_hidden() => {
-                "x is no hash; servers show it to clients without `a`"
+                "x is not a hash; servers show it to clients without `a`"
             }
             Some(entry) => {
                 let Some((user, hash)) = entry.unusual_hash() else { return Ok(entry) };

@@ -164,7 +164,7 @@ fn why_not_a_path(text: &str) -> Option<String> {
     }
     text.chars()
         .find(|c| is_forbidden(*c))
-        .map(|c| format!("ZooKeeper refuses the character U+{:04X}", u32::from(c)))
+        .map(|c| format!("ZooKeeper does not allow the character U+{:04X}", u32::from(c)))
 }
 
 fn is_forbidden(c: char) -> bool {
@@ -453,7 +453,7 @@ mod tests {
         assert_eq!(line("/zk/nyc/"), "path /zk/nyc/: bad path: it must not end with /");
         assert_eq!(
             line("/a\u{7}"),
-            "path /a\\u{7}: bad path: ZooKeeper refuses the character U+0007"
+            "path /a\\u{7}: bad path: ZooKeeper does not allow the character U+0007"
         );
     }
 

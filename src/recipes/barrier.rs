@@ -291,7 +291,7 @@ impl Barrier {
             };
             limit.set_timeout_error(match closed {
                 Some(_) => limit.error(ErrorKind::Timeout).with_detail(format!(
-                    "it was closed at the last answer; since then {}",
+                    "it was closed at the last read; since then {}",
                     describe_error(&err)
                 )),
                 None => err.clone().with_op(limit.op),

@@ -223,7 +223,7 @@ impl Fence {
         let exclusive: Option<Token> = self.exclusive.as_deref().map(str::parse).transpose()?;
         if let Some(newest) = newest.as_ref().filter(|newest| newest.cell() != token.cell()) {
             return Err(refusal(ErrorKind::BadArguments).with_detail(format!(
-                "{token} is of another cell than earlier ones, {}; reset the register to accept it",
+                "{token} is not from the cell of earlier tokens, {}; reset the register to accept it",
                 newest.cell()
             )));
         }

@@ -486,12 +486,12 @@ async fn a_timeout_names_a_persistent_node_that_blocks_the_lock() {
     let err = lock.read().within(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
     let why = err.detail().unwrap();
-    assert!(why.contains(left) && why.contains("which no session ends"), "{err}");
+    assert!(why.contains(left) && why.contains("which is not ephemeral"), "{err}");
     // For an ephemeral node, the error does not say so.
     conn.delete(format!("/lock/{left}"), Version::Any).await.unwrap();
     let _writes = lock.write().await.unwrap();
     let err = lock.read().within(Duration::from_millis(50)).await.unwrap_err();
-    assert!(!err.detail().unwrap().contains("which no session ends"), "{err}");
+    assert!(!err.detail().unwrap().contains("which is not ephemeral"), "{err}");
 }
 
 mod real_time {

@@ -73,11 +73,11 @@ fn bad_values_are_errors() {
                   replicas, require and reads instead of addrs";
     let address = "expected \"host:port,host:port\", perhaps with /chroot after it, or \
                    \"memory:\" or \"memory:tree.json\"";
-    let servers = "expected the servers of one quorum: [\"host:port\", \"host:port\"]";
-    let whole = "is a whole quorum, but a list has single servers; for a replicated cell write \
+    let servers = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
+    let whole = "is a whole ensemble, but a list has single servers; for a replicated cell write \
                  {\"replicas\": [\"a1:2181,a2:2181\", \"b1:2181\"]}";
     let list =
-        "expected the quorums, the primary first: [\"a1:2181,a2:2181\", \"b1:2181,b2:2181\"]";
+        "expected the ensembles, the primary first: [\"a1:2181,a2:2181\", \"b1:2181,b2:2181\"]";
     let maxbuffer = "expected the jute.maxbuffer of the servers in bytes, such as 4194304";
     let missing = "No such file or directory (os error 2)";
     let object = |rest: &str| format!("{{\"addrs\": \"a:1\", {rest}}}");
@@ -99,11 +99,11 @@ fn bad_values_are_errors() {
         ("{\"replicas\": []}".into(), format!("replicas: the list is empty; {list}")),
         (
             "{\"replicas\": [\"a:1\", 2]}".into(),
-            format!("replicas: quorum 2: found the number 2; {address}"),
+            format!("replicas: ensemble 2: found the number 2; {address}"),
         ),
         (
             "{\"replicas\": [\"a:1\", \"a:1\"]}".into(),
-            format!("replicas: quorum 2: a:1 is listed twice; {list}"),
+            format!("replicas: ensemble 2: a:1 is listed twice; {list}"),
         ),
         (
             object("\"replicas\": [\"b:1\"]"),

@@ -50,7 +50,7 @@ pub(crate) async fn take_over(
             if !waiter.limit.may_wait {
                 return Ok(false);
             }
-            let what = format!("it waits {delay:?}, as the last holder did not release");
+            let what = format!("waiting {delay:?} because the last holder did not release");
             waiter.limit.set_wait_reason(what);
             waiter.pause(delay).await?;
             waited_for = last;

@@ -162,7 +162,7 @@ impl Waiter {
                 let advice = if stat.is_ephemeral() {
                     ""
                 } else {
-                    ", which no session ends: delete it if it is not in use"
+                    ", which is not ephemeral: delete it if it is not in use"
                 };
                 self.limit.set_wait_reason(format!("{ahead}{advice}"));
                 watch.await;

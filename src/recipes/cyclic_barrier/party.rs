@@ -277,7 +277,7 @@ impl Party {
     /// node of the newest party.
     async fn watch(&self, state: &CyclicState, position: usize) -> Result<Option<Arrival>, Error> {
         let CyclicBarrier { conn, parties, tolerant, .. } = &self.barrier;
-        self.limit.set_wait_reason(format!("of {parties} parties, {position} had come before it"));
+        self.limit.set_wait_reason(format!("{position} of {parties} parties had arrived earlier"));
         if let Some(before) =
             position.checked_sub(1).and_then(|position| state.arrived.get(position))
         {

@@ -117,7 +117,7 @@ impl<'a> Entrant<'a> {
                         let node = conn.get(own).await;
                         let owner = node.ok().and_then(|node| Owner::parse(&node.data));
                         return Err(match owner {
-                            Some(owner) => err.with_detail(format!("it is that of {owner}")),
+                            Some(owner) => err.with_detail(format!("it belongs to {owner}")),
                             None => err,
                         });
                     }
@@ -272,7 +272,7 @@ impl<'a> Entrant<'a> {
     /// Returns what to do next, and creates `ready` if all members are there.
     async fn decide(&mut self, view: &EntryView) -> Result<EntryStep, Error> {
         let count = view.children.names.iter().filter(|name| *name != READY).count();
-        let what = format!("of {} parties, {count} were there", self.barrier.parties);
+        let what = format!("{count} of {} parties had arrived", self.barrier.parties);
         self.waiter.limit.set_wait_reason(what);
         let own = self.waiter.stat.czxid;
         match &view.ready {
@@ -446,7 +446,7 @@ impl<'a> Entrant<'a> {
     }
 
     fn surplus_error(&self) -> Error {
-        let why = format!("{} parties are there already", self.barrier.parties);
+        let why = format!("{} parties have already arrived", self.barrier.parties);
         self.waiter.limit.error(ErrorKind::Disagreement).with_detail(why)
     }
 

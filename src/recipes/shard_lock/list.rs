@@ -23,8 +23,8 @@ pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>, Err
     // Read as int32, digits and commas give numbers of at least 741092396, which no group reaches.
     if data.iter().all(|byte| byte.is_ascii_digit() || *byte == b',') {
         return Err(bad(
-            "its data is text, as of shard-lock 1.x; expected 4 bytes for each member, \
-             as of 2.x"
+            "the data has the text format of shard-lock 1.x; expected 4 bytes for each member, \
+             as in 2.x"
                 .into(),
         ));
     }
@@ -74,8 +74,8 @@ mod tests {
     fn invalid_data_is_an_error_that_names_the_group() {
         for (bytes, why) in [
             (&b"abcde"[..], "has 5 bytes"),
-            (b"0,1,2", "is text"),
-            (b"0,10", "is text"),
+            (b"0,1,2", "text format"),
+            (b"0,10", "text format"),
             (b"\xff\xff\xff\xff", "used up"),
             (b"\0\0\0\0\0\0\0\0", "a member twice"),
         ] {

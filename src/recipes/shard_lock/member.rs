@@ -257,7 +257,7 @@ impl GroupMember<'_> {
             if self.older_ranges_ended && !self.has_waited {
                 let wait = self.lock.wait_time;
                 if !wait.is_zero() {
-                    let what = format!("it leads, and waits {wait:?} for others to join");
+                    let what = format!("the group leader waits {wait:?} for others to join");
                     self.waiter.limit.set_wait_reason(what);
                     self.waiter.pause(wait).await?;
                 }
@@ -385,5 +385,5 @@ impl GroupMember<'_> {
 /// The error for a member node that is not ephemeral, as in a copied tree. It would block the lock forever.
 fn no_session_error(member: &ZkPath) -> Error {
     Error::new(OP, member, ErrorKind::Unexpected)
-        .with_detail("it belongs to no session, so it never ends by itself; delete it")
+        .with_detail("the node is not ephemeral, so it never expires; delete it")
 }

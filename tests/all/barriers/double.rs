@@ -94,7 +94,7 @@ async fn a_cancelled_enter_has_not_entered(b: Backend) {
     // The party must count the others in this time, also on a busy machine.
     let err = two.enter().within(Duration::from_secs(2)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
-    assert!(err.to_string().contains("of 3 parties, "), "{err}");
+    assert!(err.to_string().contains(" of 3 parties had arrived"), "{err}");
     stop.send(()).unwrap();
     assert_eq!(end("the cancelled one", one).await.unwrap_err(), ErrorKind::Cancelled);
     until_children(&conn, &path, <[String]>::is_empty).await;

@@ -382,5 +382,5 @@ async fn a_timeout_reports_the_last_known_state() {
     let err = barrier.wait().within(Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout, "{err}");
     let why = err.detail().unwrap();
-    assert!(why.starts_with("it was closed at the last answer; since then "), "{err}");
+    assert!(why.starts_with("it was closed at the last read; since then "), "{err}");
 }

@@ -33,7 +33,7 @@ async fn bad_group_data_is_an_error_that_names_the_node() {
     let (_other, second) = worker(&quorum);
     let err = second.acquire().await.unwrap_err();
     assert_eq!((err.kind(), err.path()), (ErrorKind::Unexpected, group.as_str()));
-    assert!(err.to_string().contains("its data is text"), "{err}");
+    assert!(err.to_string().contains("text format"), "{err}");
     let err = second.contenders().await.unwrap_err();
     assert_eq!(err.op(), "contenders");
 }

@@ -68,7 +68,7 @@ async fn a_leader_that_times_out_says_what_it_waited_for() {
     let lock = lock.with_wait_time(Duration::from_secs(7));
     for limit in [25 * WAIT, Duration::ZERO] {
         let err = lock.acquire().within(limit).await.unwrap_err();
-        let why = "it leads, and waits 7s for others to join";
+        let why = "the group leader waits 7s for others to join";
         assert_eq!(err.to_string(), format!("acquire /sys: timed out: {why}"));
     }
     until(async || names(&conn, BASE).await.is_empty()).await;
