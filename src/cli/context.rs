@@ -15,10 +15,10 @@ use crate::model::{
 };
 
 use super::args::Args;
-use super::names::is_cell_list;
-use super::output::{Output, OutputFormat, Stop, print_error, print_error_as_typed};
-use super::progress::Progress;
-use super::signals::SignalOwner;
+use super::child::signals::SignalOwner;
+use super::term::names::is_cell_list;
+use super::term::output::{Output, OutputFormat, Stop, print_error, print_error_as_typed};
+use super::term::progress::Progress;
 
 /// How many reads one request contains.
 const READS_PER_REQUEST: usize = 250;
@@ -286,7 +286,7 @@ impl Context {
 
     /// Performs many small reads in a few round trips. `extract` extracts the value from each reply.
     ///
-    /// For the data of nodes use [`ReadAhead`](super::read_ahead::ReadAhead).
+    /// For the data of nodes use [`ReadAhead`](super::input::read_ahead::ReadAhead).
     pub(super) async fn read_all<T>(
         &self,
         reads: Vec<Read>,

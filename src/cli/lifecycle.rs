@@ -17,13 +17,13 @@ use crate::conn::meta::{MetaConn, dialer};
 use crate::conn::timeout::WithTimeout;
 use crate::model::{CellName, Deadline, Error, ErrorKind, Hosts, UNNAMED_CELL};
 
-use super::acl;
 use super::args::{Args, Verb};
+use super::child::signals::{self, Owner, SignalOwner, Signals};
+use super::child::supervise;
+use super::commands::acl;
 use super::context::{Context, FAILED, LOST};
 use super::dispatch;
-use super::signals::{self, Owner, SignalOwner, Signals};
-use super::supervise;
-use super::warnings::{self, Warnings};
+use super::term::warnings::{self, Warnings};
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
@@ -39,9 +39,9 @@ const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) fn run(args: Args) -> Result<u8, Error> {
     match args.verb {
         Verb::Supervise(args) => return Ok(supervise::run(args)),
-        Verb::Completion(args) => return super::completion::run(&args).map(|()| 0),
-        Verb::Man(args) => return super::man::run(&args).map(|()| 0),
-        _ => super::names::set(&args),
+        Verb::Completion(args) => return super::commands::completion::run(&args).map(|()| 0),
+        Verb::Man(args) => return super::commands::man::run(&args).map(|()| 0),
+        _ => super::term::names::set(&args),
     }
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -52,7 +52,7 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
         warnings::install(Warnings::All);
         let root = args.only_server().map(|_| CellName::local());
         if let Verb::Serve(serve) = args.verb {
-            return runtime.block_on(super::serve::run(*serve, cells, root));
+            return runtime.block_on(super::commands::serve::run(*serve, cells, root));
         }
     }
     let cells = cells(&args)?;
@@ -148,7 +148,7 @@ async fn run_verb(args: Args, cells: Cells) -> Result<u8, Error> {
         // Scripts test for missing nodes, and should not wait for hints.
         if let Some(path) = context.first_missing.get().filter(|_| std::io::stderr().is_terminal())
         {
-            super::suggest::print(&context, path).await;
+            super::term::suggest::print(&context, path).await;
         }
         code
     });

@@ -16,69 +16,22 @@
 //! | 126, 127 | the command for `zk lock` or `zk elect` cannot be run, or was not found; all other codes of that command are passed on |
 //! | 129, 130, 143 | ended by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |
 
-mod acl;
-mod address;
 mod args;
-mod backup;
-mod barrier;
-mod cat;
-mod cells;
-mod command;
-mod completion;
+mod child;
+mod commands;
 mod context;
-mod cp;
-mod create;
-mod describe;
-mod diff;
-mod dns;
-mod edit;
-mod elect;
-mod elock;
-mod endpoint;
-mod global;
-mod group;
+mod input;
 mod lifecycle;
-mod load;
-mod location;
-mod lock;
-mod ls;
-mod man;
-mod multi;
-mod names;
-mod new_file;
-mod observed;
-mod output;
-mod pdns;
-mod progress;
-mod prompt;
-mod qlock;
-mod quota;
-mod read_ahead;
-mod rm;
-mod search;
-#[cfg(feature = "serve")]
-mod serve;
-mod set;
-mod shards;
-mod signals;
-mod stat;
-mod suggest;
-mod supervise;
-mod sync;
-mod target;
-mod touch;
+mod term;
 mod usage;
-mod wait;
-mod warnings;
-mod watch;
-mod who;
-mod zip;
 
 use std::process::ExitCode;
 
 use args::Verb;
+use commands::*;
 use context::Context;
-use output::Stop;
+use input::search;
+use term::output::{self, Stop};
 
 /// Runs the command with the arguments of this process.
 ///
@@ -168,7 +121,7 @@ mod tests {
         });
         let args = Args::try_parse_from(line.split(' ')).unwrap();
         let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build().unwrap();
-        let owner = signals::SignalOwner::default();
+        let owner = child::signals::SignalOwner::default();
         let mut context = Context::new(Arc::new(spy), cells, Duration::from_secs(10), owner, &args);
         dispatch(&mut context, args.verb).await.unwrap();
         context.exit_code()

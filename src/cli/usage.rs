@@ -7,8 +7,8 @@ use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
 
-use super::address;
 use super::args::Args;
+use super::input::address;
 
 /// The titles and verbs of `zk --help`. All other verbs come last.
 const GROUPS: [(&str, &str); 6] = [

@@ -13,7 +13,7 @@ use clap::{Parser, Subcommand};
 
 use crate::model::{Auth, Error, ErrorKind, Secret, Tls};
 
-use super::output::OutputFormat;
+use super::term::output::OutputFormat;
 
 pub(super) use locks::{Elect, Elock, Lock, Qlock, Run, Supervise};
 
@@ -183,78 +183,78 @@ pub(super) enum Verb {
     /// Print the metadata and access lists of nodes
     Stat(Stat),
     #[command(flatten)]
-    Search(super::search::Verb),
+    Search(super::input::search::Verb),
     /// Create empty nodes, or update the modification time of nodes
     Touch(Touch),
     /// Show and change access lists
     Acl(Acl),
     /// Add and remove permissions in access lists
-    Chmod(super::acl::chmod::Chmod),
+    Chmod(super::commands::acl::chmod::Chmod),
     /// Show and change the limits of subtrees
     #[command(subcommand)]
-    Quota(super::quota::Quota),
+    Quota(super::commands::quota::Quota),
     /// Create a node: plain, sequential, ephemeral, container or with TTL
-    Create(super::create::Create),
+    Create(super::commands::create::Create),
     /// Change the data of a node in an editor
-    Edit(super::edit::Edit),
+    Edit(super::commands::edit::Edit),
     /// Apply several writes together or not at all
-    Multi(super::multi::Multi),
+    Multi(super::commands::multi::Multi),
     /// Write data to an existing node
     Set(Set),
     /// Copy data between nodes and files
-    Cp(super::cp::Cp),
+    Cp(super::commands::cp::Cp),
     /// Delete nodes
     Rm(Rm),
     /// Save subtrees to a file
-    Backup(super::backup::Backup),
+    Backup(super::commands::backup::Backup),
     /// Make a subtree equal to a backup
-    Restore(super::sync::Restore),
+    Restore(super::commands::sync::Restore),
     /// Make a subtree equal to another one, also in another quorum
-    Sync(super::sync::SyncTrees),
+    Sync(super::commands::sync::SyncTrees),
     /// Compare subtrees and backups
-    Diff(super::diff::Diff),
+    Diff(super::commands::diff::Diff),
     /// Save the data of subtrees to a zip archive, as Vitess does
-    Zip(super::zip::Zip),
+    Zip(super::commands::zip::Zip),
     /// Write the files of a zip archive to nodes
-    Unzip(super::zip::Unzip),
+    Unzip(super::commands::zip::Unzip),
     /// Run a command while holding a lock
     Lock(Lock),
     /// Run a command while this process is the leader
     Elect(Elect),
     /// Show who holds a lock, who leads, and who waits
-    Who(super::who::Who),
+    Who(super::commands::who::Who),
     /// Hold an ephemeral node until this process gets a signal
     Elock(Elock),
     /// Wait until a node is the first in its queue
     Qlock(Qlock),
     /// Print nodes and their changes, or run a command after changes
-    Watch(super::watch::Watch),
+    Watch(super::commands::watch::Watch),
     /// Wait until a node exists, is gone, has a value, or changes
-    Wait(super::wait::WaitFor),
+    Wait(super::commands::wait::WaitFor),
     /// Close a barrier, open it, or wait until it is open
-    Barrier(super::barrier::Barrier),
+    Barrier(super::commands::barrier::Barrier),
     /// Run a gateway to all cells, or an in-memory server for tests
     #[cfg(feature = "serve")]
-    Serve(Box<super::serve::Serve>),
+    Serve(Box<super::commands::serve::Serve>),
     /// Generate load, and measure throughput and latency
-    Load(super::load::Load),
+    Load(super::commands::load::Load),
     /// Show and change the DNS records of services
     #[command(subcommand)]
-    Dns(super::dns::Dns),
+    Dns(super::commands::dns::Dns),
     /// Answer PowerDNS queries for the names of services
-    Pdns(super::pdns::Pdns),
+    Pdns(super::commands::pdns::Pdns),
     /// Print the script that completes verbs, flags and paths in a shell
-    Completion(super::completion::Completion),
+    Completion(super::commands::completion::Completion),
     /// Write manual pages
-    Man(super::man::Man),
+    Man(super::commands::man::Man),
     /// Supervise the command of `lock` or `elect` (internal)
     #[command(hide = true)]
     Supervise(Supervise),
     /// Show the ranges of a shard lock and their holders
-    Shards(super::shards::Shards),
+    Shards(super::commands::shards::Shards),
     /// Set up, check and repair a cell replicated on several quorums
     #[command(subcommand)]
-    Global(super::global::Global),
+    Global(super::commands::global::Global),
 }
 
 /// How long an interactive command waits for a cell that refuses connections. This is long enough for a
@@ -329,7 +329,8 @@ impl Verb {
             Verb::Diff(args) => vec![&args.source, &args.target],
             _ => Vec::new(),
         };
-        !trees.is_empty() && !trees.iter().any(|text| super::names::is_node(text) || *text == "/")
+        !trees.is_empty()
+            && !trees.iter().any(|text| super::term::names::is_node(text) || *text == "/")
     }
 
     /// Returns the output format of the verb under `--json`.

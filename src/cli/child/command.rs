@@ -1,0 +1,213 @@
+//! Runs the child command of `zk lock` and `zk elect` while the lock or leadership is held.
+//!
+//! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The module
+//! `group` starts and signals the processes.
+
+use std::io::IsTerminal as _;
+use std::pin::pin;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::group::{Group, Scope};
+use super::signals::{Owner, Signals};
+use crate::cli::args::Run;
+use crate::cli::commands::who;
+use crate::cli::context::{Context, LOST};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Stop, print_message};
+use crate::model::{Deadline, Error, ErrorKind, Loss, ZkPath};
+use crate::recipes::{Guard, Released};
+
+/// How long before the end of an unrenewed lease the command gets TERM, unless the session timeout is short.
+const MAX_GRACE: Duration = Duration::from_secs(2);
+
+/// How long a command may continue after servers have reported the loss.
+const GRACE_AFTER_LOSS: Duration = Duration::from_secs(1);
+
+/// How long before the deadline the supervisor starts to return the terminal and kill the group.
+const SUPERVISOR_MARGIN: Duration = Duration::from_millis(200);
+
+/// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
+const MAX_TICK: Duration = Duration::from_millis(250);
+/// The shortest time between two checks of the clock.
+const MIN_TICK: Duration = Duration::from_millis(10);
+
+/// How long to wait before the holder is shown on the terminal.
+const SHOW_HOLDER_AFTER: Duration = Duration::from_millis(500);
+
+/// Waits for `acquire`, the lock or leadership at `path`, and runs the command of `args` while it is held.
+///
+/// The guard is released when the whole process group has ended.
+pub(crate) async fn run(
+    context: &mut Context,
+    path: &ZkPath,
+    args: &Run,
+    acquire: impl Future<Output = Result<Guard, Error>>,
+) -> Result<(), Stop> {
+    let guard = match wait_showing_holder(context, path, acquire).await {
+        // With a timeout of zero, the error does not name the holder.
+        Err(err) if err.kind() == ErrorKind::Timeout && err.detail().is_none() => {
+            let holder = who::holder(&*context.conn, path).await;
+            return Err(holder.map_or(err.clone(), |holder| err.with_detail(holder)).into());
+        }
+        acquired => acquired?,
+    };
+    let start_error = |err| {
+        let err = Error::new("", path, ErrorKind::Unexpected).with_cause(err);
+        err.with_detail("the command cannot be started")
+    };
+    let mut signals = Signals::new().map_err(start_error)?;
+    if !context.signal_owner.claim(Owner::Verb) {
+        // The process is already ending, and drops this future.
+        std::future::pending().await
+    }
+    let environment = [
+        ("ZK_TOKEN", guard.token().to_string()),
+        ("ZK_TOKEN_ZXID", guard.token().zxid().to_string()),
+        ("ZK_LOCK_PATH", display_name(path)),
+    ];
+    let lease_end = guard.valid_until();
+    let group = Group::start(&args.command, &environment, lease_end, args.kill_after)
+        .map_err(start_error)?;
+    let kill_at = Deadline::after(Duration::MAX);
+    let mut monitor =
+        Monitor { context, path, guard: &guard, group, lease_end, kill_at, lost: None };
+    monitor.supervise(&mut signals, args.kill_after).await;
+    // The lock may have been lost at the moment at which the command ended.
+    if monitor.lost.is_none() && !guard.is_valid() {
+        monitor.handle_loss(guard.lost().await);
+    }
+    let Monitor { group, lost, .. } = monitor;
+    // Daemons that left the group may continue, unless the lock is lost.
+    let scope = if lost.is_some() { Scope::AllDescendants } else { Scope::Group };
+    let (code, has_ended) = group.end(scope).await;
+    if !has_ended {
+        let err = Error::new("", path, ErrorKind::Unexpected);
+        context.print(err.with_detail("not all processes of the command could be ended"));
+    }
+    let session = guard.session().clone();
+    let released = guard.release().await;
+    if lost.is_some() {
+        context.exit_with(LOST);
+    } else if released == Released::Released {
+        context.exit_with(code);
+    } else if released == Released::Unconfirmed {
+        print_message(format_args!(
+            "{} {}: warning: no server confirmed the release; others wait until the session expires",
+            context.verb(),
+            display_name(path)
+        ));
+        context.exit_with(code);
+    } else {
+        let loss = if session.state().is_over() { Loss::SessionEnded } else { Loss::Deleted };
+        context.print(lost_error(path, loss, "the command had already ended"));
+        context.exit_with(LOST);
+    }
+    Ok(())
+}
+
+/// Waits for `acquire`. If that takes long, the current holder is shown on the terminal.
+async fn wait_showing_holder<T>(
+    context: &Context,
+    path: &ZkPath,
+    acquire: impl Future<Output = T>,
+) -> T {
+    let mut acquire = pin!(acquire);
+    let holder = async {
+        match std::io::stderr().is_terminal() {
+            true => sleep(SHOW_HOLDER_AFTER).await,
+            false => std::future::pending().await,
+        }
+        who::holder(&*context.conn, path).await
+    };
+    tokio::select! {
+        biased;
+        acquired = &mut acquire => return acquired,
+        holder = holder => if let Some(holder) = holder {
+            print_message(format_args!("{} {}: waiting, {holder}", context.verb(), display_name(path)));
+        }
+    }
+    acquire.await
+}
+
+/// Monitors the command's process group against the lease of `guard`.
+struct Monitor<'a> {
+    context: &'a Context,
+    path: &'a ZkPath,
+    guard: &'a Guard,
+    group: Group,
+    /// The end of the last confirmed lease.
+    lease_end: Deadline,
+    /// When the group gets KILL; in the far future until a signal arrives or the lock is lost.
+    kill_at: Deadline,
+    lost: Option<Loss>,
+}
+
+impl Monitor<'_> {
+    /// Waits until the group has ended, and ends it if the lock is lost or a signal arrives.
+    async fn supervise(&mut self, signals: &mut Signals, kill_after: Duration) {
+        // If servers do not confirm the lease, the loss is assumed. Servers may still report its real cause.
+        let mut is_reported = false;
+        loop {
+            // A reconnect may shorten the session timeout.
+            let grace = MAX_GRACE.min(self.guard.session().timeout() / 6);
+            let margin = SUPERVISOR_MARGIN.min(grace / 2);
+            let lease_end = self.guard.valid_until();
+            if self.lost.is_none() && self.guard.is_valid() {
+                self.lease_end = lease_end;
+                if lease_end.remaining() <= grace {
+                    self.handle_loss(Loss::Unproven);
+                }
+            }
+            self.group.set_deadline(self.lease_end.min(self.kill_at).minus(margin));
+            let left = self.kill_at.remaining();
+            if left.is_zero() {
+                self.group.kill();
+            }
+            let next = match self.lost {
+                None => left.min(self.lease_end.remaining().saturating_sub(grace)),
+                Some(_) => left,
+            };
+            tokio::select! {
+                biased;
+                () = self.group.ended() => return,
+                loss = self.guard.lost(), if !is_reported => {
+                    is_reported = true;
+                    self.handle_loss(loss);
+                }
+                received = signals.recv() => {
+                    self.group.signal(received);
+                    self.kill_at = self.kill_at.min(Deadline::after(kill_after));
+                }
+                () = sleep(next.clamp(MIN_TICK, MAX_TICK)) => {}
+            }
+        }
+    }
+
+    /// Reports the loss, sends TERM to the group and sets the time of KILL.
+    fn handle_loss(&mut self, loss: Loss) {
+        self.kill_at = self.kill_at.min(match loss {
+            Loss::Unproven => self.lease_end,
+            Loss::Deleted | Loss::SessionEnded | Loss::Released => {
+                self.lease_end.min(Deadline::after(GRACE_AFTER_LOSS))
+            }
+        });
+        if self.lost.is_none() {
+            self.lost = Some(loss);
+            self.group.signal(Signal::TERM);
+            self.context.print(lost_error(self.path, loss, "ending the command"));
+        }
+    }
+}
+
+/// Returns the error for a lost lock or node. `consequence` ends its message.
+pub(crate) fn lost_error(path: &ZkPath, loss: Loss, consequence: &str) -> Error {
+    let (kind, why) = match loss {
+        Loss::Deleted | Loss::Released => (ErrorKind::Revoked, ""),
+        Loss::SessionEnded => (ErrorKind::SessionExpired, ""),
+        Loss::Unproven => (ErrorKind::SessionExpired, "no server confirms the session; "),
+    };
+    Error::new("", path, kind).with_detail(format!("{why}{consequence}"))
+}

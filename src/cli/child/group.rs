@@ -1,0 +1,225 @@
+//! Starts a command in its own process group, which ends together with this process.
+//!
+//! ```text
+//! zk ──── pipe: deadline ────▶ zk supervise ──▶ the command ──▶ its child processes
+//!                              └──────────── process group ───────────────┘
+//! ```
+//!
+//! The first process of the group is `zk supervise`. It gets the deadline of the group through a pipe, and
+//! kills the group at that time, or when the pipe is closed. So no process works without the lock if
+//! this process is killed or stopped. This process also signals the group directly, in case the
+//! supervisor does not respond.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _, PipeReader};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpgrp, getpid, kill_process,
+    kill_process_group, set_child_subreaper, test_kill_process_group, waitid, waitpgid, waitpid,
+};
+use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use tokio::net::unix::pipe;
+use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::time::sleep;
+
+use crate::cli::context::FAILED;
+use crate::model::Deadline;
+
+/// How long to wait for processes to end after KILL. One that hangs in the kernel may take longer.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A process group. Dropping it kills all its processes.
+#[derive(Debug)]
+pub(crate) struct Group {
+    /// The first process, the supervisor.
+    leader: Pid,
+    /// Sends the deadline of the group to the supervisor.
+    feed: pipe::Sender,
+    /// Keeps the pipe open until the supervisor has opened it.
+    _feed_reader: PipeReader,
+    /// Receives SIGCHLD.
+    children: unix::Signal,
+    reaped: bool,
+    /// Children that this process inherited through `exec`. They are not the command's, so they are spared.
+    earlier_children: Vec<Pid>,
+}
+
+/// Which processes to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The processes in the group.
+    Group,
+    /// All descendants of the command, also those that left the group.
+    AllDescendants,
+}
+
+/// Returns the exit code of a process, as shells do: 128 plus the number of the signal that has ended it.
+pub(crate) fn exit_code(status: WaitStatus) -> Option<u8> {
+    let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
+    u8::try_from(code?).ok()
+}
+
+impl Group {
+    /// Starts `command` with additional environment variables.
+    ///
+    /// The group may run until `until`, which can be extended. Processes that the command leaves behind get
+    /// TERM, and KILL after `kill_after`.
+    pub(crate) fn start(
+        command: &[OsString],
+        environment: &[(&str, String)],
+        until: Deadline,
+        kill_after: Duration,
+    ) -> io::Result<Group> {
+        // If the supervisor is killed, its descendants become our children, so that we can end them.
+        set_child_subreaper(Some(getpid()))?;
+        let children = signal(SignalKind::child())?;
+        let earlier_children = self::children();
+        let (feed_reader, feed) = io::pipe()?;
+        let feed = pipe::Sender::from_owned_fd(OwnedFd::from(feed))?;
+        let terminal = foreground();
+        let mut supervisor = Command::new("/proc/self/exe");
+        supervisor.arg0("zk").arg("supervise").process_group(0);
+        supervisor.arg(format!("--parent={}", getpid().as_raw_nonzero()));
+        supervisor.arg(format!("--feed={}", feed_reader.as_raw_fd()));
+        supervisor.arg(format!("--kill-after={}ns", kill_after.as_nanos()));
+        if let Some(group) = terminal {
+            supervisor.arg(format!("--terminal={}", group.as_raw_nonzero()));
+        }
+        supervisor
+            .arg("--")
+            .args(command)
+            .envs(environment.iter().map(|(key, value)| (key, value)));
+        let leader = Pid::from_child(&supervisor.spawn()?);
+        let group = Group {
+            leader,
+            feed,
+            _feed_reader: feed_reader,
+            children,
+            reaped: false,
+            earlier_children,
+        };
+        if terminal.is_some() {
+            // Fails only if the terminal is gone, and then it is not needed.
+            let _ = tcsetpgrp(io::stdin(), leader);
+        }
+        // The supervisor waits for this message before it starts the command.
+        group.set_deadline(until);
+        Ok(group)
+    }
+
+    /// Lets the group run until `until`.
+    pub(crate) fn set_deadline(&self, until: Deadline) {
+        let (now, left) = (Deadline::since_boot(), until.remaining());
+        let nanos = now.saturating_add(left).as_nanos().try_into().unwrap_or(u64::MAX);
+        // Fails if a stopped supervisor has not read the pipe. It gets the next message.
+        let _ = self.feed.try_write(&u64::to_le_bytes(nanos));
+    }
+
+    /// Sends a signal to all processes of the group, and resumes stopped ones.
+    pub(crate) fn signal(&self, signal: Signal) {
+        for signal in [signal, Signal::CONT] {
+            // Fails if the group has ended.
+            let _ = kill_process_group(self.leader, signal);
+        }
+    }
+
+    /// Kills the group.
+    pub(crate) fn kill(&self) {
+        if !self.reaped {
+            // Fails if the group has ended.
+            let _ = kill_process_group(self.leader, Signal::KILL);
+        }
+    }
+
+    /// Waits until the supervisor has ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect. Another call continues to wait.
+    pub(crate) async fn ended(&mut self) {
+        while !self.has_ended() {
+            if self.children.recv().await.is_none() {
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+
+    fn has_ended(&self) -> bool {
+        // Without NOWAIT, the pid would be free, and another group could get it.
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        !matches!(waitid(WaitId::Pid(self.leader), options), Ok(None))
+    }
+
+    /// Kills the remaining processes, waits until they have ended, and returns the exit code.
+    ///
+    /// The second value is `false` if some processes could not be ended. Call this after
+    /// [`ended`](Self::ended).
+    pub(crate) async fn end(mut self, scope: Scope) -> (u8, bool) {
+        self.kill();
+        let mut code = None;
+        let deadline = Deadline::after(KILL_TIMEOUT);
+        loop {
+            while let Ok(Some((pid, status))) = waitpgid(self.leader, WaitOptions::NOHANG) {
+                if pid == self.leader {
+                    self.reaped = true;
+                    code = exit_code(status);
+                }
+            }
+            let escaped = if scope == Scope::AllDescendants { self.kill_escaped() } else { 0 };
+            let has_ended = escaped == 0 && test_kill_process_group(self.leader).is_err();
+            if has_ended || deadline.is_past() {
+                return (code.unwrap_or(FAILED), has_ended);
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Kills descendants that left the group, and returns their number.
+    ///
+    /// They became our children when the supervisor ended.
+    fn kill_escaped(&self) -> usize {
+        let children = self::children().into_iter();
+        let escaped = children.filter(|child| !self.earlier_children.contains(child));
+        let killed = escaped.map(|child| {
+            // Fails without permission. The caller then reports that a process is left.
+            let _ = kill_process(child, Signal::KILL);
+            let _ = waitpid(Some(child), WaitOptions::NOHANG);
+        });
+        killed.count()
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// The process group of `zk`, if it may give the terminal to the command.
+///
+/// It may if it is in the foreground, and standard input and output are both a terminal. In a pipeline,
+/// another program such as `less` may need the terminal.
+fn foreground() -> Option<Pid> {
+    let terminal = io::stdin();
+    if !terminal.is_terminal() || !io::stdout().is_terminal() {
+        return None;
+    }
+    let own = getpgrp();
+    (tcgetpgrp(&terminal).ok()? == own).then_some(own)
+}
+
+/// The children of this process.
+pub(crate) fn children() -> Vec<Pid> {
+    let mut children = Vec::new();
+    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    for thread in threads {
+        let list = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        let pids = list.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?));
+        children.extend(pids);
+    }
+    children
+}

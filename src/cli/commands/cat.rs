@@ -1,0 +1,41 @@
+//! `zk cat`: prints the data of nodes.
+
+use crate::cli::args::Cat;
+use crate::cli::context::Context;
+use crate::cli::input::read_ahead::ReadAhead;
+use crate::cli::input::target;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::Stop;
+use crate::decode;
+use crate::inspect::item::Item;
+
+pub(crate) async fn run(context: &mut Context, args: Cat) -> Result<(), Stop> {
+    let targets = target::resolve(context, &args.nodes).await;
+    let paths = targets.iter().map(|target| target.path.clone());
+    let mut ahead = ReadAhead::new(context.conn.clone(), paths);
+    let is_interactive = context.out.is_terminal() && !context.out.is_json();
+    let decodes = args.decode || (is_interactive && !args.raw);
+    for target in &targets {
+        // There is a reply for each path.
+        let Some(reply) = ahead.next().await else { break };
+        let Some(node) = context.check(target.missing, reply) else { continue };
+        let out = &mut context.out;
+        let text = decodes.then(|| decode::text(&target.path, &node.data));
+        out.item(|| {
+            Item::new(&target.path)
+                .with_data(&node.data)
+                .with("text", &text)
+                .with("stat", node.stat)
+        })?;
+        if args.long {
+            out.line(format_args!("{}:", display_name(&target.path)))?;
+        }
+        let data = text.as_ref().map_or(&*node.data, String::as_bytes);
+        out.data(data)?;
+        // On a terminal, the prompt should start on its own line. Otherwise the data is not changed.
+        if (args.long || out.is_terminal()) && !data.ends_with(b"\n") {
+            out.line("")?;
+        }
+    }
+    Ok(())
+}

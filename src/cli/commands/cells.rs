@@ -1,0 +1,136 @@
+//! `zk cells`: shows the configured cells and their state.
+
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+
+use crate::cells::{Address, CellConfig, Cells};
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{CellName, Error, ErrorKind, Session};
+
+use crate::cli::args;
+use crate::cli::context::Context;
+use crate::cli::term::output::{Stop, print_error, table_with_header, with_causes};
+use crate::inspect::item::Item;
+
+/// The result of a check of a reachable cell.
+struct Probe {
+    session: Session,
+    latency: Duration,
+    version: Option<String>,
+}
+
+pub(crate) async fn run(context: &mut Context, args: args::Cells) -> Result<(), Stop> {
+    let cells = context.cells.clone();
+    let local = match cells.cell(&CellName::local()) {
+        Ok(cell) => Some(cell.name),
+        Err(err) => {
+            // Only a warning: the list is complete without the mark.
+            print_error(&err);
+            None
+        }
+    };
+    let known: Vec<CellConfig> =
+        cells.known().iter().filter_map(|name| cells.cell(name).ok()).collect();
+    let states: Vec<Option<Result<Probe, Error>>> = if args.offline {
+        known.iter().map(|_| None).collect()
+    } else {
+        // At the same time, so that several dead cells cost one timeout together.
+        let checks = known.iter().map(|cell| probe_cell(&*context.conn, cell, context.timeout));
+        join_all(checks).await.into_iter().map(Some).collect()
+    };
+    let mut rows = Vec::new();
+    for (cell, state) in known.iter().zip(states) {
+        match &state {
+            Some(Err(_)) => context.count_unavailable(),
+            _ => context.count_success(),
+        }
+        let is_local = local.as_ref() == Some(&cell.name);
+        let read_server = cells.read_server_of(&cell.name).ok().flatten();
+        context.out.item(|| item(cell, is_local, read_server, state.as_ref()))?;
+        rows.push(row(cell, is_local, state));
+    }
+    let header: &[_] = if args.offline {
+        &["NAME", "ADDRESS"]
+    } else {
+        &["NAME", "STATE", "LATENCY", "SESSION", "TIMEOUT", "VERSION", "ADDRESS"]
+    };
+    table_with_header(&mut context.out, header, &rows)
+}
+
+/// Probes a cell: opens a session and times one `sync`, within `wait`.
+async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Result<Probe, Error> {
+    let (path, start) = (Cells::path_of(&cell.name), Instant::now());
+    let session = conn.session(&path).await?;
+    let (left, sent) = (wait.saturating_sub(start.elapsed()), Instant::now());
+    let Ok(synced) = tokio::time::timeout(left, conn.sync(&path)).await else {
+        let err = Error::new("sync", &path, ErrorKind::Timeout);
+        return Err(err.with_detail("a server opened a session, but the quorum did not answer"));
+    };
+    synced?;
+    let latency = sent.elapsed();
+    let version = match &cell.address {
+        Address::Memory(_) => Some("memory".to_string()),
+        _ => session.server_version().await,
+    };
+    Ok(Probe { session, latency, version })
+}
+
+/// Returns the text of an error without operation and path.
+fn error_reason(err: &Error) -> String {
+    with_causes(&err.clone().with_op("").at("")).trim_start_matches(": ").to_string()
+}
+
+fn item(
+    cell: &CellConfig,
+    is_local: bool,
+    read_server: Option<&str>,
+    state: Option<&Result<Probe, Error>>,
+) -> Item {
+    let item = Item::default()
+        .with("name", cell.name.as_str())
+        .with("address", cell.address.to_string())
+        .with("local", is_local)
+        .with("global", cell.name.is_global())
+        .with("root", cell.root.as_ref().map(|root| root.as_str()))
+        .with("read_server", read_server)
+        .with("session_timeout_ms", cell.session_timeout.map(|wait| wait.as_millis()));
+    match state {
+        None => item,
+        Some(Ok(probe)) => item
+            .with("state", "connected")
+            .with("latency_ms", (probe.latency.as_secs_f64() * 1e6).round() / 1e3)
+            .with("session", format!("{:#x}", probe.session.id()))
+            .with("granted_timeout_ms", probe.session.timeout().as_millis())
+            .with("server_version", &probe.version),
+        Some(Err(err)) => item.with("state", "down").with("why", error_reason(err)),
+    }
+}
+
+/// Returns the columns of one line.
+fn row(cell: &CellConfig, is_local: bool, state: Option<Result<Probe, Error>>) -> Vec<String> {
+    let mut last = cell.address.to_string();
+    if let Some(root) = &cell.root {
+        last.push_str(&format!("  root {root}"));
+    }
+    if is_local {
+        last.push_str("  local");
+    }
+    let mut row = vec![cell.name.to_string()];
+    match state {
+        None => {}
+        Some(Ok(probe)) => row.extend([
+            "connected".to_string(),
+            format!("{:>7}", format!("{:.1}ms", probe.latency.as_secs_f64() * 1e3)),
+            format!("{:#x}", probe.session.id()),
+            humantime::format_duration(probe.session.timeout()).to_string(),
+            probe.version.unwrap_or_else(|| "-".to_string()),
+        ]),
+        Some(Err(err)) => {
+            row.extend(["down", "      -", "-", "-", "-"].map(String::from));
+            last.push_str(&format!("  {}", error_reason(&err)));
+        }
+    }
+    row.push(last);
+    row
+}

@@ -1,0 +1,135 @@
+//! `zk diff`: compares subtrees and backups.
+
+use std::time::Duration;
+
+use futures::stream::StreamExt as _;
+use similar::TextDiff;
+
+use crate::decode;
+use crate::inspect::item::Item;
+use crate::model::{Acl, ErrorKind, null};
+use crate::tree::{self, Aspects, Entry, Pair};
+
+use crate::cli::context::Context;
+use crate::cli::input::location::{Filter, Location};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Colour, Output, Stop};
+use crate::cli::term::progress::Progress;
+
+/// The arguments of `zk diff`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  zk diff /zk/nyc/app /zk/sjc/app
+  zk diff app.zst /zk/nyc/app           what has changed since the backup
+  zk diff zk://old:2181/ zk://new:2181/
+
+  - PATH    only in A
+  + PATH    only in B
+  ~ PATH    different data or access list, or a lower sequence counter in B
+
+Ephemeral nodes, versions and times are not compared. The exit code is 0 if the
+trees are equal, and 3 if they differ or a subtree cannot be read.")]
+pub(crate) struct Diff {
+    /// Print only one line for each node
+    #[arg(short = 'q', long)]
+    brief: bool,
+    #[command(flatten)]
+    filter: Filter,
+    /// A node, zk://HOST:PORT/PATH, or a backup; with --server, the file /PATH is file:/PATH
+    #[arg(value_name = "A")]
+    pub(crate) source: String,
+    /// A node, zk://HOST:PORT/PATH, or a backup
+    #[arg(value_name = "B")]
+    pub(crate) target: String,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
+    let mut source = Location::open(context, &args.source)?;
+    let target = Location::open(context, &args.target)?;
+    let aspects = args.filter.apply(&mut source)?;
+    let progress = Progress::new("nodes compared");
+    progress.add_total(source.node_count().max(target.node_count()));
+    let mut pairs = tree::pairs(&source, &target, aspects);
+    while let Some(pair) = pairs.next().await {
+        progress.add(1);
+        match pair.map(|pair| pair.into_difference(aspects)) {
+            Ok(None) => {}
+            Ok(Some(pair)) => {
+                context.count_difference();
+                context.out.item(|| item(&pair, aspects))?;
+                print_line(&mut context.out, &pair, aspects)?;
+                if !args.brief {
+                    print_details(&mut context.out, &pair, aspects)?;
+                }
+            }
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                context.count_difference();
+                context.print(err);
+            }
+            Err(err) => return Err(err.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Returns a label for each way in which the two nodes of `pair` differ.
+pub(crate) fn kinds(pair: &Pair, aspects: Aspects) -> Vec<&'static str> {
+    let kinds = [
+        ("missing", pair.target.is_none()),
+        ("extra", pair.source.is_none()),
+        ("data", pair.data_differs()),
+        ("acl", pair.acl_differs()),
+        ("counter", aspects.counters && pair.target.is_some() && pair.counter_lag() > 0),
+    ];
+    kinds.into_iter().filter_map(|(kind, differs)| differs.then_some(kind)).collect()
+}
+
+pub(crate) fn item(pair: &Pair, aspects: Aspects) -> Item {
+    Item::new(&pair.path).with("differences", kinds(pair, aspects))
+}
+
+fn print_line(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
+    let path = display_name(&pair.path);
+    out.line(match (&pair.source, &pair.target) {
+        (Some(source), None) => out.paint(Colour::Red, format!("- {}", display_name(&source.path))),
+        (None, _) => out.paint(Colour::Green, format!("+ {path}")),
+        _ => out.paint(Colour::Yellow, format!("~ {path}: {}", kinds(pair, aspects).join(", "))),
+    })
+}
+
+fn print_details(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
+    let (Some(source), Some(target), false) = (&pair.source, &pair.target, out.is_json()) else {
+        return Ok(());
+    };
+    for kind in kinds(pair, aspects) {
+        let [old, new] = [source, target].map(|entry| match kind {
+            "data" => text(entry),
+            "acl" => {
+                entry.acl.iter().map(Acl::notation).map(|it| decode::escaped(&it) + "\n").collect()
+            }
+            _ => format!("next sequence number {}\n", entry.stat.next_sequence()),
+        });
+        if old == new {
+            out.line("    the same content in another encoding")?;
+        }
+        let lines = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
+        let lines = lines.unified_diff().missing_newline_hint(false).to_string();
+        for line in lines.lines().skip(1) {
+            out.line(match line.chars().next() {
+                Some('-') => out.paint(Colour::Red, format!("    {line}")),
+                Some('+') => out.paint(Colour::Green, format!("    {line}")),
+                _ => format!("    {line}"),
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn text(entry: &Entry) -> String {
+    match &entry.data[..] {
+        data if null::is_null(data) => "(null)".into(),
+        [] => "(empty)".into(),
+        data => decode::text(&entry.path, data),
+    }
+}

@@ -1,0 +1,221 @@
+//! `zk dns`: lists, edits, resolves and registers the service names of the module `naming`.
+
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt as _;
+
+use clap::{Args, Subcommand};
+use rustix::process::{Pid, kill_process};
+use tokio::process::Command;
+
+use crate::conn::ConnExt as _;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Version, ZkPath};
+use crate::naming::{self, Entry, Service};
+
+use crate::cli::args::Nodes;
+use crate::cli::child::signals::{Owner, Signals};
+use crate::cli::child::supervise::report_spawn_error;
+use crate::cli::context::{Context, FAILED, Missing};
+use crate::cli::input::target;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Stop, table, table_with_header};
+
+/// The verbs of `zk dns`.
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Each DNS name is a node, whose data lists its entries. In a zone at /zk/nyc/zkns,
+the name api.web is the node /zk/nyc/zkns/web/api.
+
+An ENTRY is a host or an address, with ports and other properties after commas:
+
+  10.0.0.1
+  web1.example,_http=8080,_admin=9090
+  web2.example,_http=8080,priority=1,weight=5,ttl=60,txt=spare
+
+`zk serve --dns` and `zk pdns` answer DNS queries for these names.")]
+pub(crate) enum Dns {
+    /// Print the names below nodes, with their entries
+    Ls(Nodes),
+    /// Print the entries of names
+    Get(Nodes),
+    /// Replace the entries of a name; it is created if it is missing
+    Set {
+        /// The node of the name
+        #[arg(value_name = "PATH")]
+        path: String,
+        /// The new entries
+        #[arg(value_name = "ENTRY", required = true, value_parser = parse_entry)]
+        entries: Vec<Entry>,
+    },
+    /// Delete names
+    Rm(Nodes),
+    /// Print the addresses of a service, in the order in which a client tries them
+    Lookup {
+        /// The node of the name, and after a colon the name of a port: /zk/nyc/zkns/api:_http
+        #[arg(value_name = "PATH[:_PORT]")]
+        path: String,
+    },
+    /// Add an entry to a name while a command runs
+    Register(Register),
+}
+
+/// The arguments of `zk dns register`.
+#[derive(Debug, Args)]
+pub(crate) struct Register {
+    /// The node of the name
+    path: String,
+    /// The entry
+    #[arg(value_parser = parse_entry)]
+    entry: Entry,
+    /// The command and its arguments
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+/// Parses an ENTRY argument. The values are validated later, when the entry is written.
+fn parse_entry(text: &str) -> Result<Entry, String> {
+    let mut parts = text.split(',');
+    let host = parts.next().unwrap_or_default();
+    let mut entry = match host.parse() {
+        Ok(ip) => Entry::address(ip),
+        Err(_) => Entry::host(host),
+    };
+    for part in parts {
+        let (key, value) = part.split_once('=').ok_or("expected NAME=VALUE after the comma")?;
+        let number =
+            || value.parse::<u16>().map_err(|_| format!("{key}: expected a number up to 65535"));
+        match key {
+            "priority" => entry.priority = number()?,
+            "weight" => entry.weight = number()?,
+            "ttl" => entry.ttl = Some(value.parse().map_err(|_| "ttl: expected seconds")?),
+            "txt" => entry.txt.push(value.into()),
+            port if port.starts_with('_') => drop(entry.ports.insert(port.into(), number()?)),
+            _ => {
+                return Err(format!("unknown property {key:?}; ports begin with _, such as _http"));
+            }
+        }
+    }
+    Ok(entry)
+}
+
+pub(crate) async fn run(context: &mut Context, verb: Dns) -> Result<(), Stop> {
+    match verb {
+        Dns::Ls(nodes) => {
+            for target in target::resolve(context, &nodes).await {
+                let below = crate::tree::walk(&*context.conn, &target.path).await;
+                let Some(below) = context.check(target.missing, below) else { continue };
+                for path in below.into_iter().skip(1) {
+                    print_entries(context, &path, true).await?;
+                }
+            }
+            Ok(())
+        }
+        Dns::Get(nodes) => {
+            for target in target::resolve(context, &nodes).await {
+                print_entries(context, &target.path, false).await?;
+            }
+            Ok(())
+        }
+        Dns::Set { path, entries } => {
+            let path = target::literal(&path)?;
+            Ok(naming::write(&*context.conn, &path, &entries.into(), Version::Any).await?)
+        }
+        Dns::Rm(nodes) => {
+            for target in target::resolve(context, &nodes).await {
+                let deleted = context.conn.delete(&target.path, Version::Any).await;
+                context.check(target.missing, deleted);
+            }
+            Ok(())
+        }
+        Dns::Lookup { path } => {
+            let targets = naming::lookup(&*context.conn, &path).await?;
+            let mut rows = Vec::new();
+            for target in targets {
+                context.out.item(|| {
+                    let port = (target.port > 0).then_some(target.port);
+                    Item::default()
+                        .with("host", &target.host)
+                        .with("port", port)
+                        .with("priority", target.priority)
+                        .with("weight", target.weight)
+                })?;
+                let port =
+                    if target.port > 0 { format!(":{}", target.port) } else { String::new() };
+                rows.push(vec![format!("{}{port}", target.host)]);
+            }
+            table(&mut context.out, &rows)
+        }
+        Dns::Register(args) => register(context, args).await,
+    }
+}
+
+/// Prints the entries of a name. With `shows_path`, each row starts with `path`.
+async fn print_entries(context: &mut Context, path: &ZkPath, shows_path: bool) -> Result<(), Stop> {
+    let read = context.conn.get(path).await;
+    let Some(node) = context.check(Missing::Report, read) else { return Ok(()) };
+    let (service, bad) = Service::parse(&node.data);
+    for why in bad {
+        context.report(Error::new("", path, ErrorKind::Input).with_detail(why));
+    }
+    let mut rows = Vec::new();
+    for entry in &service.entries {
+        let host = Some(&entry.host).filter(|host| !host.is_empty());
+        context.out.item(|| {
+            Item::new(path)
+                .with("host", host)
+                .with("ipv4", entry.ipv4)
+                .with("ipv6", entry.ipv6)
+                .with("ports", &entry.ports)
+                .with("priority", entry.priority)
+                .with("weight", entry.weight)
+                .with("ttl", entry.ttl)
+                .with("txt", &entry.txt)
+        })?;
+        let addresses = [
+            host.cloned(),
+            entry.ipv4.map(|ip| ip.to_string()),
+            entry.ipv6.map(|ip| ip.to_string()),
+        ];
+        let addresses: Vec<String> = addresses.into_iter().flatten().collect();
+        let ports = entry.ports.iter().map(|(name, port)| format!("{name}={port}"));
+        let mut row = if shows_path { vec![display_name(path)] } else { Vec::new() };
+        row.extend([addresses.join(" "), ports.collect::<Vec<_>>().join(" ")]);
+        rows.push(row);
+    }
+    let header: &[_] =
+        if shows_path { &["PATH", "ADDRESSES", "PORTS"] } else { &["ADDRESSES", "PORTS"] };
+    table_with_header(&mut context.out, header, &rows)
+}
+
+async fn register(context: &mut Context, args: Register) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    let guard = naming::register(context.conn.clone(), &path, args.entry).await?;
+    let failed = |err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err);
+    let mut signals = Signals::new().map_err(failed)?;
+    if !context.signal_owner.claim(Owner::Verb) {
+        // The process is already ending, and drops this future.
+        std::future::pending::<()>().await;
+    }
+    // Invariant: clap requires at least one value.
+    let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
+    let code = match Command::new(program).args(arguments).spawn() {
+        Err(err) => report_spawn_error(program, err),
+        Ok(mut child) => loop {
+            let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+            tokio::select! {
+                status = child.wait() => {
+                    // As in shells, a signal gives 128 plus its number.
+                    let code = status.ok().and_then(|it| it.code().or(Some(128 + it.signal()?)));
+                    break code.map_or(FAILED, |code| code as u8);
+                }
+                signal = signals.recv() => if let Some(id) = id {
+                    // Fails if the command has just ended.
+                    let _ = kill_process(id, signal);
+                }
+            }
+        },
+    };
+    guard.release().await;
+    context.exit_with(code);
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! `zk edit`: changes the data of a node in an editor. Edits that were not written stay in a file.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use similar::TextDiff;
+use tokio::process::Command;
+
+use crate::conn::{Conn, ConnExt as _};
+use crate::decode::{self, Compression, MAX_UNPACKED};
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Node, Stat, Version, ZkPath};
+
+use crate::cli::child::signals::{self, Owner, Signals};
+use crate::cli::context::{Context, Missing};
+use crate::cli::input::endpoint::Endpoint;
+use crate::cli::input::target;
+use crate::cli::term::output::{Stop, print_message};
+
+/// How often the write is tried if other clients change the version but not the data.
+const MAX_ATTEMPTS: usize = 10;
+
+/// The arguments of `zk edit`.
+#[derive(Debug, clap::Args)]
+#[command(
+    args_override_self = true,
+    after_help = "\
+zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. Data in gzip,
+zlib or zstd is unpacked for the editor and packed again. If text had no final
+line end, the one that the editor adds is removed.
+
+If another client changes the data meanwhile, nothing is written. zk shows that
+change, keeps your edits in a file, and says how to continue with them.
+
+Examples:
+  zk edit /zk/nyc/app/config
+  EDITOR='sed -i s/db1/db2/' zk edit /zk/nyc/app/config"
+)]
+pub(crate) struct Edit {
+    /// Ignore a missing node
+    #[arg(short)]
+    force: bool,
+    /// Allow data that is not text
+    #[arg(long)]
+    binary: bool,
+    /// Start with the content of this file instead of the node's data
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    /// Start only if the node has this version
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    version: Option<i32>,
+    /// An existing node, without wildcards
+    path: String,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Edit) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    let missing = if args.force { Missing::Ignore } else { Missing::Report };
+    let node = context.conn.get(&path).await;
+    let Some(node) = context.check(missing, node) else { return Ok(()) };
+    let mut draft = Draft::open(path, node, &args).await?;
+    let mut signals = Signals::new().map_err(|err| file_error(&draft.file, err))?;
+    if !context.signal_owner.claim(Owner::Verb) {
+        // The process is already ending.
+        return Ok(());
+    }
+    let ended = match run_editor(&draft.file, &mut signals).await {
+        Ok(None) => tokio::select! {
+            saved = draft.save(&*context.conn) => Ok(saved),
+            signal = signals.recv() => Err(signal),
+        },
+        Ok(Some(signal)) => Err(signal),
+        Err(err) => Ok(Err(err.at(&draft.path))),
+    };
+    match ended {
+        Ok(Ok(written)) => {
+            draft.is_saved = true;
+            let item = Item::new(&draft.path).with("changed", written.is_some());
+            context.out.item(|| item.with("stat", written))?;
+        }
+        // Printed here, so that it precedes the hint that dropping `draft` prints.
+        Ok(Err(err)) => {
+            context.print(err);
+            context.exit_with(crate::cli::context::FAILED);
+        }
+        Err(signal) => context.exit_with(signals::exit_code(signal)),
+    }
+    Ok(())
+}
+
+/// Runs the editor on `file`. Returns the signal if HUP or TERM arrives before the editor exits.
+async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>, Error> {
+    let from_env = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
+    let editor = from_env("VISUAL").or_else(|| from_env("EDITOR")).unwrap_or("vi".into());
+    let failed = |why: String| {
+        let why = format!("the editor `{editor}` failed ({why}), so nothing was written");
+        Error::from(ErrorKind::Cancelled).with_detail(why)
+    };
+    // Ctrl-C reaches the shell and this process too, but it is meant for the editor.
+    let script = format!("trap : INT; {editor} \"$1\"");
+    let child = Command::new("/bin/sh").args(["-c", &script, "sh"]).arg(file).spawn();
+    let mut child = child.map_err(|err| failed(err.to_string()))?;
+    let status = loop {
+        tokio::select! {
+            biased;
+            signal = signals.recv() => if signal != Signal::INT {
+                return Ok(Some(signal));
+            },
+            status = child.wait() => break status.map_err(|err| failed(err.to_string()))?,
+        }
+    };
+    if status.success() { Ok(None) } else { Err(failed(status.to_string())) }
+}
+
+/// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.
+struct Draft {
+    file: PathBuf,
+    path: ZkPath,
+    /// The node at the start, with the `stat` of the last change that the user has seen.
+    node: Node,
+    compression: Option<Compression>,
+    /// The unpacked data at the start.
+    content: Vec<u8>,
+    is_binary: bool,
+    is_saved: bool,
+}
+
+impl Draft {
+    async fn open(path: ZkPath, node: Node, args: &Edit) -> Result<Self, Error> {
+        let version = node.stat.version;
+        if args.version.is_some_and(|expected| expected != version) {
+            let why = format!("it has version {version} now; zk cat shows its data");
+            return Err(Error::new("", &path, ErrorKind::BadVersion).with_detail(why));
+        }
+        let (compression, content) = Compression::unpack(&node.data).unzip();
+        let content = content.unwrap_or_else(|| node.data.to_vec());
+        let is_binary_char = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
+        if !args.binary
+            && !str::from_utf8(&content).is_ok_and(|text| !text.contains(is_binary_char))
+        {
+            let why = "its data is not text, and an editor may damage it; --binary allows that";
+            return Err(Error::new("", &path, ErrorKind::BadArguments).with_detail(why));
+        }
+        let initial = match &args.from {
+            Some(file) => Endpoint::File(file.clone()).read(MAX_UNPACKED).await?,
+            None => content.clone().into(),
+        };
+        // The file name ends with the node's name, because editors choose the syntax by extension.
+        let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
+        let name: String = path.name().chars().filter(is_plain).take(100).collect();
+        let file = std::env::temp_dir().join(format!("zk-edit-{:08x}-{name}", fastrand::u32(..)));
+        let created = File::options().write(true).create_new(true).mode(0o600).open(&file);
+        created.and_then(|mut to| to.write_all(&initial)).map_err(|err| file_error(&file, err))?;
+        Ok(Draft {
+            file,
+            path,
+            node,
+            compression,
+            content,
+            is_binary: args.binary,
+            is_saved: false,
+        })
+    }
+
+    /// Writes the file to the node. Returns `None` if there is nothing to change.
+    async fn save(&mut self, conn: &dyn Conn) -> Result<Option<Stat>, Error> {
+        let edited = Endpoint::File(self.file.clone()).read(MAX_UNPACKED).await?;
+        let edited = match self.is_binary || self.content.ends_with(b"\n") {
+            true => &edited,
+            false => edited.strip_suffix(b"\r\n").or(edited.strip_suffix(b"\n")).unwrap_or(&edited),
+        };
+        if edited == self.content {
+            return Ok(None);
+        }
+        let data = match self.compression {
+            Some(format) => format.pack(edited).map_err(|err| file_error(&self.file, err))?,
+            None => edited.to_vec(),
+        };
+        for _ in 0..MAX_ATTEMPTS {
+            // Versions are not enough: a node that was created again may have the same one.
+            conn.sync(&self.path).await?;
+            let current = conn.get(&self.path).await?;
+            if current.data != self.node.data {
+                return Err(self.report_conflict(&current));
+            }
+            match conn.set(&self.path, &data, Version::Exact(current.stat.version)).await {
+                Err(err) if err.kind() == ErrorKind::BadVersion => {}
+                written => return written.map(Some),
+            }
+        }
+        Err(Error::new("", &self.path, ErrorKind::Contended))
+    }
+
+    /// Shows the change of another client, and returns the error for it.
+    fn report_conflict(&mut self, current: &Node) -> Error {
+        let [old, new] = [&self.node, current].map(|node| decode::text(&self.path, &node.data));
+        let [from, to] = [&self.node, current].map(|node| format!("version {}", node.stat.version));
+        let diff = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
+        let diff = diff.unified_diff().missing_newline_hint(false).header(&from, &to).to_string();
+        // If stderr is closed, there is no place for the change.
+        let _ = io::stderr().write_all(diff.as_bytes());
+        self.node.stat = current.stat;
+        let why = "another client has changed the data, so nothing was written";
+        Error::new("", &self.path, ErrorKind::BadVersion).with_detail(why)
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let Ok(file) = fs::metadata(&self.file) else { return };
+        let is_unchanged = file.len() == self.content.len() as u64
+            && fs::read(&self.file).is_ok_and(|content| content == self.content);
+        if self.is_saved || is_unchanged {
+            // If this fails, the file only stays in the temporary directory.
+            let _ = fs::remove_file(&self.file);
+            return;
+        }
+        let file = self.file.to_string_lossy();
+        print_message(format_args!(
+            "edit: your edits are kept; to continue, repeat the command with --version {} --from {}",
+            self.node.stat.version,
+            shlex::try_quote(&file).unwrap_or_default(),
+        ));
+    }
+}
+
+fn file_error(file: &Path, err: io::Error) -> Error {
+    Error::new("", file.display().to_string(), ErrorKind::Input).with_cause(err)
+}

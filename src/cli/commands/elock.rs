@@ -1,0 +1,110 @@
+//! `zk elock`: holds an ephemeral node until this process gets a signal.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::conn::bound::BoundConn;
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{Deadline, Error, ErrorKind, Lease, Loss, Mode, Version, ZkPath};
+use crate::recipes::{Json, Owner};
+use crate::runtime::background::sleep;
+
+use crate::cli::args;
+use crate::cli::child::command::lost_error;
+use crate::cli::child::signals::{self, Signals};
+use crate::cli::context::{Context, LOST};
+use crate::cli::input::target;
+use crate::cli::term::names::{display_name, with_parent_hint};
+use crate::cli::term::output::{Stop, print_message};
+
+pub(crate) async fn run(context: &mut Context, args: args::Elock) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    let (conn, lease) = create(context, &path, args.timeout).await?;
+    let mut signals = Signals::new()
+        .map_err(|err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err))?;
+    if !context.signal_owner.claim(signals::Owner::Verb) {
+        // The process is already ending, and drops this future.
+        std::future::pending::<()>().await;
+    }
+    context.out.line(format_args!("elock: locked {}", display_name(&path)))?;
+    context.out.flush()?;
+    let loss = tokio::select! {
+        biased;
+        _ = signals.recv() => match conn.delete(&path, Version::Any).await {
+            Err(err) if err.kind() == ErrorKind::NoNode => Loss::Deleted,
+            deleted => {
+                deleted?;
+                return context.out.line(format_args!("elock: released {}", display_name(&path)));
+            }
+        },
+        loss = lease.lost() => loss,
+    };
+    context.print(lost_error(&path, loss, "the node is no longer held"));
+    context.exit_with(LOST);
+    Ok(())
+}
+
+/// Creates the node. If another process holds it, waits up to `wait`.
+///
+/// If that process ran on this host and has ended, waits up to two session timeouts instead. Servers delete
+/// the node when the old session expires, so a restarted service succeeds.
+///
+/// # Errors
+///
+/// `NodeExists` if another process still holds the node.
+async fn create(
+    context: &Context,
+    path: &ZkPath,
+    wait: Option<Duration>,
+) -> Result<(BoundConn<Arc<dyn Conn>>, Lease), Error> {
+    let deadline = Deadline::after(wait.unwrap_or_default());
+    let mut old_session_deadline = None;
+    let data = Owner::here("").to_json();
+    let mut is_reported = false;
+    loop {
+        let session = context.conn.session(path).await?;
+        // After an expiry, a node at this path could belong to another process.
+        let conn = BoundConn::new(context.conn.clone(), &session);
+        let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
+            Ok((_, stat)) => {
+                let lease = conn.lease_seen(path, &stat).await?;
+                return Ok((conn, lease));
+            }
+            Err(err) if err.kind() == ErrorKind::NodeExists => err,
+            Err(err) => return Err(with_parent_hint(err, path)),
+        };
+        let (node, changed) = match conn.get_watch(path).await {
+            Err(err) if err.kind() == ErrorKind::NoNode => continue,
+            found => found?,
+        };
+        let owner = Owner::parse(&node.data);
+        let has_ended =
+            node.stat.is_ephemeral() && owner.as_ref().and_then(Owner::is_running) == Some(false);
+        let (deadline, what) = match has_ended {
+            true => {
+                let end =
+                    old_session_deadline.get_or_insert(Deadline::after(session.timeout() * 2));
+                (*end, "servers end the session of an old process")
+            }
+            false => (deadline, "the node is deleted"),
+        };
+        if deadline.is_past() {
+            return Err(match owner {
+                Some(Owner { pid, hostname, .. }) => {
+                    exists_error.with_detail(format!("held by process {pid} on {hostname}"))
+                }
+                None if wait.is_none() => {
+                    exists_error.with_detail("use --timeout to wait until it is deleted")
+                }
+                None => exists_error,
+            });
+        }
+        if !std::mem::replace(&mut is_reported, true) {
+            print_message(format_args!("elock {}: waiting until {what}", display_name(path)));
+        }
+        tokio::select! {
+            _ = changed => {}
+            () = sleep(deadline.remaining()) => {}
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! `zk find`: prints the nodes that meet all given conditions.
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use regex::bytes::RegexBuilder;
+
+use super::grep;
+use crate::cli::args::Nodes;
+use crate::cli::context::Context;
+use crate::cli::input::search::{Search, Visit, usage_error};
+use crate::cli::input::target;
+use crate::cli::term::describe::{coloured, long_line};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::Stop;
+use crate::decode::Decoded;
+use crate::inspect::item::Item;
+use crate::model::{Stat, wall_clock};
+use crate::wildcard::Pattern;
+
+/// The arguments of `zk find`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A node must meet all conditions. Ages compare the clock of this host with that
+of the server. Unreadable subtrees are named on stderr, and the exit code is 3.
+
+Examples:
+  zk find /zk --size +500k -l
+  zk find '/zk/*/app' --name 'lock-*' --ephemeral
+  zk find '/zk/nyc/jobs/*' --persistent --leaf --older 30d -0 | xargs -0r zk rm")]
+pub(in crate::cli) struct Find {
+    /// The name matches these wildcards
+    #[arg(long, value_name = "PATTERN")]
+    name: Option<String>,
+    /// The data size is above (+10k), below (-1M) or exactly (0) this; may be repeated
+    #[arg(long, allow_hyphen_values = true, value_parser = parse_size)]
+    size: Vec<(Ordering, i64)>,
+    /// The data was last written longer ago than this
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    older: Option<Duration>,
+    /// The data was written within this time
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    newer: Option<Duration>,
+    /// The node is ephemeral
+    #[arg(long)]
+    ephemeral: bool,
+    /// The node is not ephemeral
+    #[arg(long, conflicts_with_all = ["ephemeral", "owner"])]
+    persistent: bool,
+    /// The node belongs to this session, as `zk sessions` prints it
+    #[arg(long, value_name = "SESSION", value_parser = parse_session)]
+    owner: Option<i64>,
+    /// The decoded data matches this regular expression
+    #[arg(long, value_name = "REGEX")]
+    data: Option<String>,
+    /// The node has no children
+    #[arg(long, alias = "no-children")]
+    leaf: bool,
+    /// The node is at least N levels below PATH
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    min_depth: usize,
+    /// Go at most N levels down
+    #[arg(short = 'd', long, value_name = "N")]
+    max_depth: Option<usize>,
+    /// Also print kind, size and modification time
+    #[arg(short)]
+    long: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Find) -> Result<(), Stop> {
+    let name = args.name.as_deref().map(name_pattern).transpose()?;
+    let regex = args.data.as_deref().map(|text| grep::compile(text, &mut RegexBuilder::new(text)));
+    let regex = regex.transpose()?;
+    let (conn, now) = (context.conn.clone(), wall_clock());
+    let mut search = Search::start(context, &*conn, &args.nodes, args.max_depth).await;
+    while let Some(Visit { path, depth, entry }) = search.next(context).await? {
+        if let Some(entry) = entry
+            && depth >= args.min_depth
+            && args.accepts(&entry.stat, now)
+            && name.as_ref().is_none_or(|name| name.matches_name(0, path.name()))
+            && regex
+                .as_ref()
+                .is_none_or(|it| it.is_match(&Decoded::new(&path, &entry.data).content))
+        {
+            let out = &mut context.out;
+            out.item(|| Item::new(&path).with("stat", entry.stat))?;
+            let path = coloured(out, &entry.stat, &display_name(&path));
+            out.line(if args.long { long_line(&entry.stat, &path) } else { path })?;
+        }
+    }
+    Ok(())
+}
+
+impl Find {
+    fn accepts(&self, stat: &Stat, now: Duration) -> bool {
+        let age = now.saturating_sub(Duration::from_millis(stat.mtime.try_into().unwrap_or(0)));
+        self.size.iter().all(|(order, bytes)| i64::from(stat.data_length).cmp(bytes) == *order)
+            && self.older.is_none_or(|older| age >= older)
+            && self.newer.is_none_or(|newer| age < newer)
+            && self.owner.is_none_or(|owner| stat.ephemeral_owner == owner)
+            && (!self.ephemeral || stat.is_ephemeral())
+            && (!self.persistent || !stat.is_ephemeral())
+            && (!self.leaf || stat.num_children == 0)
+    }
+}
+
+fn name_pattern(text: &str) -> Result<Pattern, Stop> {
+    if text.is_empty() || text.contains('/') {
+        return Err(usage_error(
+            text,
+            "--name takes one name without /; PATH may have wildcards too",
+        ));
+    }
+    target::pattern(&format!("/{text}")).map_err(Stop::Usage)
+}
+
+fn parse_size(text: &str) -> Result<(Ordering, i64), &'static str> {
+    let (order, text) = match text.split_at_checked(1) {
+        Some(("+", rest)) => (Ordering::Greater, rest),
+        Some(("-", rest)) => (Ordering::Less, rest),
+        _ => (Ordering::Equal, text),
+    };
+    let units = [(['k', 'K'], 1 << 10), (['m', 'M'], 1 << 20)];
+    let scaled =
+        units.into_iter().find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, bytes)));
+    let (number, unit) = scaled.unwrap_or((text, 1));
+    let number: u32 = number.parse().map_err(|_| "expected bytes, such as +10k, -1M or 0")?;
+    Ok((order, i64::from(number) * unit))
+}
+
+fn parse_session(text: &str) -> Result<i64, &'static str> {
+    let id = match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).map(u64::cast_signed),
+        None => text.parse(),
+    };
+    id.map_err(|_| "expected a session, such as 0x100a2b3c4d50001")
+}

@@ -1,0 +1,278 @@
+//! `zk global`: sets up, checks and changes a replicated cell.
+
+use std::sync::Arc;
+
+use crate::cells::{Address, CellConfig, Cells};
+use crate::conn::ConnExt as _;
+use crate::conn::global::{Existing, GlobalConn, Promotion, Replicate, Role};
+use crate::conn::meta::dialer;
+use crate::inspect::item::Item;
+use crate::model::{CellName, Error, Rebase};
+use crate::tree::{Aspects, Pair};
+
+use super::diff;
+use crate::cli::context::{Context, Missing};
+use crate::cli::input::target;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Stop, print_message, table};
+
+/// The verbs of `zk global`.
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "\
+A replicated cell has `replicas` in the configuration: several quorums with the
+same tree. One is the primary, and the others follow it.
+
+Run `init` first, and again after a change of `replicas` or `require` (how many
+replicas must confirm a write).")]
+pub(crate) enum Global {
+    /// Set up a replicated cell, or apply changes of its configuration
+    #[command(
+        after_help = "In a new cell, the first quorum is the primary. Its tree is copied to the others."
+    )]
+    Init {
+        #[command(flatten)]
+        cell: Cell,
+        /// Overwrite replicas that have other nodes, were restored, or were the primary
+        #[arg(long)]
+        take_over: bool,
+    },
+    /// Show the role, the lag and the problems of each quorum
+    #[command(after_help = "\
+Each replica is compared with the primary, which reads both trees and needs
+permission to read all nodes. If nodes differ, CHANGES is at least their number.
+The exit code is 3 if a quorum has a problem.")]
+    Status(Cell),
+    /// Copy changes to the replicas until this process gets a signal
+    #[command(after_help = "\
+Without this command, one of the running zkcells clients copies the changes. Run
+it if only other tools write, or with --auth if clients lack access to some nodes.")]
+    Follow(Cell),
+    /// Make a replica the primary
+    #[command(after_help = "\
+Clients switch automatically, in new sessions: locks and elections start again.
+A working primary becomes a replica. After an interruption, repeat the command.
+
+If the primary works, both trees are compared and repaired, ACLs included. That
+needs permission to read all nodes. Writes are refused during the last comparison.
+
+If the primary is lost, the replica has the writes of other tools only as far as
+a replicator has copied them. If none is running, --accept-loss is needed.")]
+    Promote {
+        /// The cell, such as global or /zk/global
+        cell: String,
+        /// The new primary, by its number in `zk global status` [default: the replica with the newest writes]
+        quorum: Option<usize>,
+        /// Confirm that no client reaches the old primary, if it does not answer
+        #[arg(long, alias = "old-first-is-gone")]
+        old_primary_is_off: bool,
+        /// Continue although writes may be lost
+        #[arg(long)]
+        accept_loss: bool,
+    },
+    /// List the nodes at which replicas differ from the primary; exit code 3 if there are any
+    Diff(Trees),
+    /// Correct replicas now; replicators also do that from time to time
+    Repair {
+        /// Write to the replicas, instead of listing the differences
+        #[arg(long, visible_alias = "yes")]
+        apply: bool,
+        #[command(flatten)]
+        trees: Trees,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Cell {
+    /// The cell, such as global or /zk/global
+    #[arg(default_value = "global")]
+    cell: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Trees {
+    /// Subtrees, without wildcards
+    #[arg(default_value = "/zk/global", value_name = "PATH")]
+    paths: Vec<String>,
+}
+
+pub(crate) async fn run(context: &mut Context, verb: Global) -> Result<(), Stop> {
+    match verb {
+        Global::Init { cell: Cell { cell }, take_over } => {
+            let (conn, config) = connect(context.named("global init"), &cell, Replicate::IfNeeded)?;
+            conn.init_with(if take_over { Existing::Overwrite } else { Existing::Refuse }).await?;
+            print_status(context, &conn, &config).await
+        }
+        Global::Status(Cell { cell }) => {
+            let (conn, config) = connect(context.named("global status"), &cell, Replicate::Never)?;
+            print_status(context, &conn, &config).await
+        }
+        Global::Follow(Cell { cell }) => {
+            let (conn, _) = connect(context.named("global follow"), &cell, Replicate::Preferred)?;
+            // The first call starts replication in the background, which retries unreachable quorums.
+            drop(conn.session("/"));
+            let mut last_problems = None;
+            loop {
+                let problems: Vec<_> = conn
+                    .recorded_status()
+                    .await
+                    .iter()
+                    .filter_map(|it| it.problem.as_ref().map(problem_text))
+                    .collect();
+                if last_problems.replace(problems.clone()).as_ref() != Some(&problems) {
+                    print_message(if problems.is_empty() {
+                        "all quorums are ok".into()
+                    } else {
+                        problems.join("; ")
+                    });
+                }
+                tokio::time::sleep(context.timeout).await;
+            }
+        }
+        Global::Promote { cell, quorum, old_primary_is_off, accept_loss } => {
+            let (conn, _) = connect(context.named("global promote"), &cell, Replicate::IfNeeded)?;
+            let number =
+                conn.promote(Promotion { quorum, old_primary_is_off, accept_loss }).await?;
+            context.out.item(|| Item::default().with("primary", number))?;
+            context.out.line(format!("quorum {number} is the primary"))
+        }
+        Global::Diff(trees) => compare(context.named("global diff"), trees, Replicate::Never).await,
+        Global::Repair { apply, trees } => {
+            let replicate = if apply { Replicate::IfNeeded } else { Replicate::Never };
+            compare(context.named("global repair"), trees, replicate).await
+        }
+    }
+}
+
+/// Connects to the cell that `text` names, by its name or a path in it.
+fn connect(
+    context: &mut Context,
+    text: &str,
+    replicate: Replicate,
+) -> Result<(Arc<GlobalConn>, CellConfig), Error> {
+    let name = if text.starts_with('/') {
+        Cells::cell_of(&target::literal(text)?)?
+    } else {
+        CellName::new(text)?
+    };
+    let config = context.cells.cell(&name)?;
+    let (conn, _) = dialer::replicated(&config, context.give_up_after, |it| {
+        (it.replicate, it.wait) = (replicate, context.timeout)
+    })?;
+    let conn = Arc::new(conn);
+    context.close_at_end(text, conn.clone());
+    Ok((conn, config))
+}
+
+fn problem_text(err: &Error) -> String {
+    err.detail().unwrap_or_default().into()
+}
+
+async fn print_status(
+    context: &mut Context,
+    conn: &GlobalConn,
+    config: &CellConfig,
+) -> Result<(), Stop> {
+    let Address::Replicated(replicas) = &config.address else { return Ok(()) };
+    let mut rows = vec![
+        ["QUORUM", "ADDRESS", "ROLE", "EPOCH", "LAG", "CHANGES", "REPLICATOR", "STATE"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    let all = conn.status().await;
+    if all.iter().filter_map(|it| it.role).map(|(role, _)| role == Role::Primary).max()
+        == Some(false)
+    {
+        print_message(format!(
+            "no primary answers; if it is lost, run zk global promote {}",
+            config.name
+        ));
+    }
+    for ((number, status), address) in (1_usize..).zip(all).zip(&replicas.quorums) {
+        let (role, epoch) = status.role.unzip();
+        let role = role.map(|role| if role == Role::Primary { "primary" } else { "replica" });
+        let (seconds, changes) =
+            status.lag.map(|lag| (lag.time.as_secs_f64(), lag.changes)).unzip();
+        let problem = status
+            .problem
+            .as_ref()
+            .map(problem_text)
+            .or((!status.is_complete).then(|| "its copy is not complete yet".into()))
+            .inspect(|_| context.count_difference());
+        let item = Item::default().with("quorum", number).with("address", address.to_string());
+        let item = item
+            .with("role", role)
+            .with("epoch", epoch)
+            .with("lag_seconds", seconds)
+            .with("lag_changes", changes);
+        context
+            .out
+            .item(|| item.with("replicator", &status.replicator).with("problem", &problem))?;
+        let columns = [
+            role.map(String::from),
+            epoch.map(|it| it.to_string()),
+            seconds.map(|it| format!("{it:.1}s")),
+            changes.map(|it| it.to_string()),
+            status.replicator,
+        ];
+        let columns = columns.map(|text| text.unwrap_or("-".into()));
+        rows.push(
+            [
+                &[number.to_string(), address.to_string()][..],
+                &columns,
+                &[problem.unwrap_or("ok".into())],
+            ]
+            .concat(),
+        );
+    }
+    table(&mut context.out, &rows)
+}
+
+/// Lists differences, and also repairs them unless `replicate` is `Never`.
+async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> Result<(), Stop> {
+    for text in trees.paths {
+        let path = target::literal(&text)?;
+        let (conn, config) = connect(context, &text, replicate)?;
+        let mount =
+            Rebase::new(Cells::path_of(&Cells::cell_of(&path)?), config.mount().to().clone());
+        let (path, unmount) = (mount.apply(&path).unwrap_or(path), mount.inverse());
+        for (number, status) in (1..).zip(conn.recorded_status().await) {
+            if matches!(status.role, Some((Role::Primary, _))) && status.problem.is_none() {
+                continue;
+            }
+            if let (None, Some(err)) = (status.role, status.problem) {
+                context.report(err);
+                continue;
+            }
+            let (mut printed, mut count) = (Ok(()), 0);
+            let print = |mut pair: Pair| {
+                count += 1;
+                pair.path = unmount.apply(&pair.path).unwrap_or(pair.path);
+                if replicate == Replicate::Never {
+                    context.count_difference();
+                }
+                let kinds = diff::kinds(&pair, Aspects::default()).join(",");
+                let line =
+                    context.out.line(format!("{kinds:8} {number}  {}", display_name(&pair.path)));
+                printed = line.and(
+                    context
+                        .out
+                        .item(|| diff::item(&pair, Aspects::default()).with("quorum", number)),
+                );
+            };
+            let compared = match replicate {
+                Replicate::Never => conn.diff(number, &path, print).await,
+                _ => conn.repair(number, &path, print).await,
+            };
+            printed?;
+            if context.check(Missing::Report, compared).is_some() && count > 0 {
+                print_message(match replicate {
+                    Replicate::Never => format!(
+                        "quorum {number}: {count} different; zk global repair --apply corrects them"
+                    ),
+                    _ => format!("quorum {number}: {count} corrected"),
+                });
+            }
+        }
+    }
+    Ok(())
+}

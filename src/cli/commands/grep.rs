@@ -1,0 +1,133 @@
+//! `zk grep`: prints the lines of decoded data that match a regular expression.
+
+use std::borrow::Cow;
+
+use regex::bytes::{Regex, RegexBuilder};
+
+use crate::cli::args::Nodes;
+use crate::cli::context::Context;
+use crate::cli::input::search::{Search, Visit, usage_error};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Colour, Output, Stop};
+use crate::decode::{Decoded, escaped};
+use crate::inspect::item::Item;
+use crate::model::ZkPath;
+
+/// How many characters a terminal shows on each side of a match. JSON is often one long line.
+const CONTEXT_CHARS: usize = 60;
+
+/// The arguments of `zk grep`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+All descendants are searched. Data is decoded as by `zk cat --decode`, but JSON
+is not indented. A terminal shows only the text around the matches of long lines.
+
+The exit code is 0 also without a match. Unreadable subtrees are named on stderr,
+and the exit code is 3.
+
+Examples:
+  zk grep -F db1.example.com /zk
+  zk grep -il 'offline|error' /zk/nyc/pinot/EXTERNALVIEW")]
+pub(in crate::cli) struct Grep {
+    /// Ignore the case of letters
+    #[arg(short, long)]
+    ignore_case: bool,
+    /// REGEX is plain text
+    #[arg(short = 'F', long)]
+    fixed_strings: bool,
+    /// Print only the paths
+    #[arg(short = 'l', long)]
+    paths_only: bool,
+    /// Search the stored bytes, without decoding; (?-u)\xff matches a byte
+    #[arg(long)]
+    raw: bool,
+    /// Go at most N levels down
+    #[arg(short = 'd', long, value_name = "N")]
+    max_depth: Option<usize>,
+    #[command(flatten)]
+    _recursive: crate::cli::args::AlwaysRecursive,
+    /// A regular expression
+    regex: String,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Grep) -> Result<(), Stop> {
+    let text = if args.fixed_strings { regex::escape(&args.regex) } else { args.regex.clone() };
+    let regex = compile(&args.regex, RegexBuilder::new(&text).case_insensitive(args.ignore_case))?;
+    let conn = context.conn.clone();
+    let mut search = Search::start(context, &*conn, &args.nodes, args.max_depth).await;
+    while let Some(Visit { path, entry, .. }) = search.next(context).await? {
+        let Some(entry) = entry else { continue };
+        let decoded = match args.raw {
+            true => Decoded { formats: Vec::new(), content: Cow::Borrowed(&entry.data) },
+            false => Decoded::new(&path, &entry.data),
+        };
+        show(&mut context.out, &args, &regex, &path, &decoded)?;
+    }
+    Ok(())
+}
+
+/// Builds the regular expression that was typed as `text`.
+pub(crate) fn compile(text: &str, builder: &mut RegexBuilder) -> Result<Regex, Stop> {
+    builder.multi_line(true).crlf(true).build().map_err(|err| {
+        // The lines before the last one draw the place of the error.
+        let lines = err.to_string();
+        let why = lines.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        usage_error(text, format!("{why}; put \\ before special characters that are plain text"))
+    })
+}
+
+/// Prints the matches of one node.
+fn show(
+    out: &mut Output,
+    args: &Grep,
+    regex: &Regex,
+    path: &ZkPath,
+    decoded: &Decoded<'_>,
+) -> Result<(), Stop> {
+    let name = |out: &Output| out.paint(Colour::Magenta, display_name(path));
+    let Some(text) = decoded.as_str() else {
+        if regex.is_match(&decoded.content) {
+            out.item(|| Item::new(path).with("binary", true))?;
+            out.line(name(out) + if args.paths_only { "" } else { ": binary data matches" })?;
+        }
+        return Ok(());
+    };
+    for (line, number) in text.lines().zip(1..).filter(|(line, _)| regex.is_match(line.as_bytes()))
+    {
+        if args.paths_only {
+            out.item(|| Item::new(path))?;
+            return out.line(name(out));
+        }
+        out.item(|| Item::new(path).with("line", number).with("text", line))?;
+        let line =
+            if out.is_terminal() { highlight_matches(out, regex, line) } else { escaped(line) };
+        out.line(format_args!("{}:{line}", name(out)))?;
+    }
+    Ok(())
+}
+
+/// Colours the matches in `line`, and shortens the text between them.
+fn highlight_matches(out: &Output, regex: &Regex, line: &str) -> String {
+    let (mut text, mut end) = (String::new(), 0);
+    for found in regex.find_iter(line.as_bytes()).filter(|found| !found.is_empty()) {
+        // A pattern for bytes can match a part of a character.
+        if let (Some(before), Some(matched)) =
+            (line.get(end..found.start()), line.get(found.range()))
+        {
+            text.extend([elide_middle(before), out.paint(Colour::Red, escaped(matched))]);
+            end = found.end();
+        }
+    }
+    text + &elide_middle(line.split_at(end).1)
+}
+
+/// Escapes `text`, and replaces all but `CONTEXT_CHARS` characters at each end by an ellipsis.
+fn elide_middle(text: &str) -> String {
+    let mut offsets = text.char_indices().map(|(at, _)| at);
+    match (offsets.nth(CONTEXT_CHARS), offsets.nth_back(CONTEXT_CHARS - 1)) {
+        (Some(from), Some(to)) => escaped(&[text.split_at(from).0, text.split_at(to).1].join("…")),
+        _ => escaped(text),
+    }
+}

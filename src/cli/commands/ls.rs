@@ -1,0 +1,180 @@
+//! `zk ls`: lists the children of nodes, the nodes themselves, or all descendants.
+
+use futures::stream::{self, StreamExt as _};
+
+use crate::cells::Cells;
+use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
+use crate::tree::{self, Walked};
+
+use crate::cli::args::Ls;
+use crate::cli::context::Context;
+use crate::cli::input::read_ahead::ReadAhead;
+use crate::cli::input::target::{self, Target};
+use crate::cli::term::describe::{coloured, long_line, missing_line, preview};
+use crate::cli::term::names::{display_name, is_cell_list};
+use crate::cli::term::observed::ObservedConn;
+use crate::cli::term::output::Stop;
+use crate::inspect::item::Item;
+
+/// How many subtrees are listed at the same time. Several dead cells then cost one timeout together.
+const MAX_CONCURRENT_WALKS: usize = 16;
+
+/// Nodes that are printed together.
+struct List {
+    /// The parent, if the nodes are printed as its children, without their full paths.
+    parent: Option<ZkPath>,
+    nodes: Vec<Target>,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
+    let targets = target::resolve(context, &args.nodes).await;
+    let several = targets.len() > 1;
+    let lists = if args.itself {
+        vec![List { parent: None, nodes: targets }]
+    } else if args.recursive {
+        vec![List { parent: None, nodes: descendants(context, targets).await }]
+    } else {
+        children(context, targets).await
+    };
+    let unknown = lists.iter().flat_map(|list| &list.nodes).filter(|node| needs_stat(&args, node));
+    let reads = unknown.map(|node| Read::Exists(node.path.clone())).collect();
+    let mut stats = context.read_all(reads, stat).await.into_iter();
+    let is_interactive = context.out.is_terminal() && !context.out.is_json();
+    let decodes = args.long && (args.decode || is_interactive);
+    let has_preview = |stat: &Result<Option<Stat>, Error>| {
+        decodes && matches!(stat, Ok(Some(stat)) if stat.data_length > 0)
+    };
+    // With -l, each node has a stat.
+    let all = lists.iter().flat_map(|list| &list.nodes).zip(stats.as_slice());
+    let paths = all.filter(|(_, stat)| has_preview(stat)).map(|(node, _)| node.path.clone());
+    let mut ahead = ReadAhead::new(context.conn.clone(), paths);
+    for List { parent, nodes } in lists {
+        // The reader of `-0` is a program, which needs full paths.
+        let parent = parent.filter(|_| !context.out.is_null_terminated());
+        context.out.block()?;
+        if let Some(parent) = &parent {
+            if several {
+                context.out.line(format_args!("{}:", display_name(parent)))?;
+            }
+            if args.long {
+                context.out.line(format_args!("total: {}", nodes.len()))?;
+            }
+        }
+        for node in nodes {
+            let stat = if needs_stat(&args, &node) { stats.next() } else { None };
+            let name = if parent.is_some() { node.path.name() } else { node.path.as_str() };
+            let read =
+                if stat.as_ref().is_some_and(has_preview) { ahead.next().await } else { None };
+            let text = read.map(|read| match read {
+                Ok(read) => preview(&node.path, &read.data),
+                Err(err) => format!("({})", err.kind()),
+            });
+            show(context, &args, &node, &display_name(name), stat, text)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the node must be read: for `-l`, and if it may be missing.
+fn needs_stat(args: &Ls, node: &Target) -> bool {
+    args.long || !node.is_found
+}
+
+/// Lists the children of each node. With several nodes, those without children are listed themselves.
+async fn children(context: &mut Context, targets: Vec<Target>) -> Vec<List> {
+    let several = targets.len() > 1;
+    let reads = targets.iter().map(|target| Read::Children(target.path.clone())).collect();
+    let replies = context.read_all(reads, names).await;
+    let mut lists: Vec<List> = Vec::new();
+    for (target, reply) in targets.into_iter().zip(replies) {
+        let Some(names) = context.check(target.missing, reply) else { continue };
+        let parent = target.path;
+        if !several || !names.is_empty() {
+            let nodes = names.iter().map(|name| Target::found(parent.child(name))).collect();
+            lists.push(List { parent: Some(parent), nodes });
+        } else if let Some(List { parent: None, nodes }) = lists.last_mut() {
+            nodes.push(Target::found(parent));
+        } else {
+            lists.push(List { parent: None, nodes: vec![Target::found(parent)] });
+        }
+    }
+    lists
+}
+
+/// Lists all descendants of the nodes.
+async fn descendants(context: &mut Context, targets: Vec<Target>) -> Vec<Target> {
+    // Each cell is listed on its own, so that one that fails does not affect the others.
+    let mut tops = Vec::new();
+    for target in targets {
+        if is_cell_list(&target.path) {
+            let cells = context.cells.known();
+            tops.extend(cells.iter().map(|cell| (Target::found(Cells::path_of(cell)), true)));
+        } else {
+            tops.push((target, false));
+        }
+    }
+    let conn = ObservedConn::listing(context.conn.clone());
+    let walks: Vec<_> = tops.iter().map(|(top, _)| tree::walk_partial(&conn, &top.path)).collect();
+    let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_WALKS).collect().await;
+    let mut nodes = Vec::new();
+    for ((top, is_cell), walked) in tops.into_iter().zip(walks) {
+        let walked = match walked {
+            // The cell's own node does not exist yet, so the cell is empty.
+            Err(err) if is_cell && err.kind() == ErrorKind::NoNode => Ok(Walked::default()),
+            walked => walked,
+        };
+        let Some(walked) = context.check(top.missing, walked) else { continue };
+        for err in walked.failed {
+            context.report_unless(top.missing, err);
+        }
+        nodes.extend(is_cell.then_some(top));
+        nodes.extend(walked.paths.into_iter().map(Target::found));
+    }
+    nodes
+}
+
+/// Prints a node, unless it is missing. `stat` is the reply if the node was read.
+fn show(
+    context: &mut Context,
+    args: &Ls,
+    node: &Target,
+    name: &str,
+    stat: Option<Result<Option<Stat>, Error>>,
+    preview: Option<String>,
+) -> Result<(), Stop> {
+    let path = &node.path;
+    let stat = match stat {
+        None => None,
+        Some(reply) => {
+            let missing = || Error::new("", path, ErrorKind::NoNode);
+            let stat = reply.and_then(|stat| stat.ok_or_else(missing));
+            let stat = context.check(node.missing, stat);
+            // Cells come from the configuration. They are listed even if they do not answer or are empty.
+            let is_cell = path.parent().is_some_and(|above| is_cell_list(&above));
+            if stat.is_none() && !(is_cell && node.is_found) {
+                return Ok(());
+            }
+            stat
+        }
+    };
+    context.count_success();
+    let stat = stat.filter(|_| args.long);
+    context.out.item(|| Item::new(path).with("stat", stat).with("preview", &preview))?;
+    let preview = preview.map(|text| format!("  {text}")).unwrap_or_default();
+    match stat {
+        Some(stat) => {
+            let name = coloured(&context.out, &stat, name);
+            context.out.line(long_line(&stat, &name) + &preview)
+        }
+        None if args.long => context.out.line(missing_line(name)),
+        None => context.out.line(name),
+    }
+}
+
+fn names(reply: ReadReply) -> Option<Vec<String>> {
+    if let ReadReply::Children(names) = reply { Some(names) } else { None }
+}
+
+fn stat(reply: ReadReply) -> Option<Option<Stat>> {
+    if let ReadReply::Exists(stat) = reply { Some(stat) } else { None }
+}

@@ -1,0 +1,56 @@
+//! `zk man`: writes the help texts as manual pages.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use clap::{Command, CommandFactory as _};
+
+use crate::model::{Error, ErrorKind};
+
+use crate::cli::args::Args;
+use crate::cli::usage;
+
+/// The arguments of `zk man`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  zk man ~/.local/share/man/man1 && man zk-ls")]
+pub(crate) struct Man {
+    /// Where to write the pages; it is created if it is missing
+    directory: PathBuf,
+}
+
+pub(crate) fn run(Man { directory }: &Man) -> Result<(), Error> {
+    let mut command = Args::command().name(usage::program()).disable_help_subcommand(true);
+    command.build();
+    std::fs::create_dir_all(directory).and_then(|()| write(&command, directory)).map_err(|err| {
+        Error::new("man", directory.display().to_string(), ErrorKind::Input).with_cause(err)
+    })
+}
+
+/// Writes the pages of `command` and of its verbs.
+fn write(command: &Command, directory: &Path) -> io::Result<()> {
+    let program = usage::program();
+    let is_verb = command.get_name() != program;
+    let own = command.clone().after_help(None::<&str>);
+    let own = own.mut_args(|arg| if is_verb && arg.is_global_set() { arg.hide(true) } else { arg });
+    let man = clap_mangen::Man::new(own).source(concat!("zkcells ", env!("CARGO_PKG_VERSION")));
+    let mut page = Vec::new();
+    man.render(&mut page)?;
+    // The generator would join the lines of tables and examples.
+    if let Some(notes) = command.get_after_help() {
+        writeln!(page, ".SH NOTES\n.nf")?;
+        for line in notes.to_string().lines() {
+            let line = line.replace('\\', r"\e").replace('-', r"\-").replace('\'', r"\(aq");
+            writeln!(page, r"\&{line}")?;
+        }
+        writeln!(page, ".fi")?;
+    }
+    if is_verb {
+        writeln!(page, ".SH SEE ALSO\n.BR {program} (1)\nhas the global options and exit codes.")?;
+    }
+    let name = directory.join(man.get_filename());
+    std::fs::write(name, page)?;
+    let mut verbs = command.get_subcommands().filter(|verb| !verb.is_hide_set());
+    verbs.try_for_each(|verb| write(verb, directory))
+}

@@ -1,0 +1,236 @@
+//! `zk pdns`: a PowerDNS pipe backend for service names.
+//!
+//! It reads DNS queries from stdin, one per line, and writes the answers of `naming::Zone` to stdout.
+
+use std::io::{self, BufRead, Read as _, Write as _};
+
+use clap::Args;
+
+use crate::naming::{Answer, Kind, RecordData, Zone, ZoneOptions};
+
+use crate::cli::context::Context;
+use crate::cli::term::output::Stop;
+
+/// The maximum length of an input line in bytes. PowerDNS sends shorter ones.
+const MAX_LINE: u64 = 4096;
+
+/// The arguments of `zk pdns`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+PowerDNS starts this command as its pipe backend. In pdns.conf:
+
+  launch=pipe
+  pipe-command=/usr/local/bin/zk pdns --zone zk.example=/zk/*/zkns
+  zone-cache-refresh-interval=0
+
+etc/pdns.conf has all settings. `zk serve --dns` needs no PowerDNS.")]
+pub(crate) struct Pdns {
+    /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
+    #[arg(long, value_name = "DOMAIN=PATH", required = true, value_parser = parse_zone)]
+    zone: Vec<(String, String)>,
+}
+
+/// Splits `DOMAIN=PATH`.
+pub(crate) fn parse_zone(text: &str) -> Result<(String, String), String> {
+    let (domain, path) = text.split_once('=').ok_or("expected DOMAIN=PATH")?;
+    Ok((domain.to_string(), path.to_string()))
+}
+
+pub(crate) async fn run(context: &mut Context, args: Pdns) -> Result<(), Stop> {
+    let zones = args.zone.iter().map(|(domain, root)| {
+        Zone::new(context.conn.clone(), &context.cells, domain, root, ZoneOptions::default())
+    });
+    let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
+    let answering = tokio::task::spawn_blocking(move || serve_stdin(&zones));
+    let ended = answering.await.unwrap_or_else(|err| Err(io::Error::other(err)));
+    ended.map_err(Stop::Output)
+}
+
+/// Answers each line until the end of the input.
+fn serve_stdin(zones: &[Zone]) -> io::Result<()> {
+    let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
+    let (mut version, mut line) = (None, Vec::new());
+    loop {
+        line.clear();
+        if input.by_ref().take(MAX_LINE).read_until(b'\n', &mut line)? == 0 {
+            return Ok(());
+        }
+        let reply = if line.len() as u64 == MAX_LINE && !line.ends_with(b"\n") {
+            input.skip_until(b'\n')?;
+            "FAIL\n".to_string()
+        } else {
+            reply(
+                zones,
+                &mut version,
+                String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n']),
+            )
+        };
+        output.write_all(reply.as_bytes())?;
+        output.flush()?;
+    }
+}
+
+/// Returns the reply to one input line. The first line sets the protocol `version`.
+fn reply(zones: &[Zone], version: &mut Option<u8>, line: &str) -> String {
+    let fields: Vec<&str> = line.split('\t').collect();
+    match (&fields[..], *version) {
+        (["HELO", number], _) => match number.parse() {
+            Ok(number @ 1..=3) => {
+                *version = Some(number);
+                "OK\tzk pdns\n".into()
+            }
+            _ => "FAIL\n".into(),
+        },
+        (["PING"], Some(_)) => "END\n".into(),
+        (["Q", name, _class, kind, _id, _remote, ..], Some(version)) => {
+            answer(zones, version, name, kind)
+        }
+        _ => "FAIL\n".into(),
+    }
+}
+
+fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
+    let kind = match kind {
+        "A" => Kind::A,
+        "AAAA" => Kind::Aaaa,
+        "ANY" => Kind::Any,
+        "CNAME" => Kind::Cname,
+        "NS" => Kind::Ns,
+        "SOA" => Kind::Soa,
+        "SRV" => Kind::Srv,
+        "TXT" => Kind::Txt,
+        _ => Kind::Other,
+    };
+    let answers = zones.iter().map(|zone| (zone, zone.answer(name, kind)));
+    let responsible = answers.filter(|(_, answer)| *answer != Answer::OtherZone);
+    let records = match responsible.max_by_key(|(zone, _)| zone.domain().len()) {
+        Some((_, Answer::Records(records))) => records,
+        // SOA queries never fail: PowerDNS would treat that as a failure of the whole backend.
+        Some((_, Answer::Unknown)) if kind != Kind::Soa => return "FAIL\n".into(),
+        _ => return "END\n".into(),
+    };
+    let scope = if version >= 3 { "0\t1\t" } else { "" };
+    let mut reply = String::new();
+    for record in records {
+        let (kind, content) = match record.data {
+            RecordData::A(ip) => ("A", ip.to_string()),
+            RecordData::Aaaa(ip) => ("AAAA", ip.to_string()),
+            RecordData::Cname(target) => ("CNAME", target),
+            RecordData::Ns(server) => ("NS", server),
+            RecordData::Soa { server, contact, serial, negative_ttl } => {
+                ("SOA", format!("{server} {contact} {serial} 1800 600 3600 {negative_ttl}"))
+            }
+            RecordData::Srv { priority, weight, port, target } => {
+                ("SRV", format!("{priority}\t{weight} {port} {target}"))
+            }
+            RecordData::Txt(text) => ("TXT", quoted(&text)),
+        };
+        reply += &format!("DATA\t{scope}{name}\tIN\t{kind}\t{}\t1\t{content}\n", record.ttl);
+    }
+    reply + "END\n"
+}
+
+/// Quotes `text` in the syntax of DNS zone files.
+fn quoted(text: &str) -> String {
+    let bytes = text.bytes().map(|byte| match byte {
+        b'"' | b'\\' => format!("\\{}", char::from(byte)),
+        b' '..=b'~' => char::from(byte).to_string(),
+        _ => format!("\\{byte:03}"),
+    });
+    format!("\"{}\"", bytes.collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use fastrand::Rng;
+
+    use super::*;
+    use crate::cells::Cells;
+    use crate::conn::ConnExt as _;
+    use crate::conn::meta::MetaConn;
+    use crate::model::Mode;
+
+    /// Pieces of contents and questions: what can be in them, and what could break a line.
+    const PIECES: [&str; 24] = [
+        "{\"entries\":[{",
+        "\"host\":\"",
+        "\"ipv4\":\"10.0.0.1\"",
+        "\"named_port_map\":{\"_http\":80}",
+        "\"txt\":\"",
+        "\",",
+        "\"}]}",
+        "}]}",
+        "a.zk.example",
+        "\\n",
+        "\\t",
+        "\\u0000",
+        "é",
+        "\n",
+        "\t",
+        "\0",
+        "_http.",
+        "DATA",
+        "\"",
+        "\\",
+        ".",
+        "n1",
+        "*",
+        "\u{7f}",
+    ];
+
+    fn some(random: &mut Rng, most: usize) -> String {
+        (0..random.usize(..=most)).map(|_| PIECES[random.usize(..PIECES.len())]).collect()
+    }
+
+    #[tokio::test]
+    async fn no_content_and_no_question_breaks_a_reply() {
+        let seed = fastrand::u64(..);
+        println!("seed {seed}");
+        let mut random = Rng::with_seed(seed);
+        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+        let conn = Arc::new(MetaConn::new(cells.clone()));
+        conn.create("/zk/nyc/ns", "", Mode::Persistent).await.unwrap();
+        for n in 0..300 {
+            let content = match random.bool() {
+                true => some(&mut random, 9),
+                false => {
+                    let text = some(&mut random, 3).replace(['"', '\\', '\n', '\t', '\0'], "");
+                    format!(
+                        "{{\"entries\":[{{\"host\":\"h\",\"txt\":\"{text}\"}},{{\"host\":\"{text}\"}}]}}"
+                    )
+                }
+            };
+            conn.create(format!("/zk/nyc/ns/n{n}"), content, Mode::Persistent).await.unwrap();
+        }
+        let options = ZoneOptions::default();
+        let zones = [Zone::new(conn, &cells, "zk.example", "/zk/*/ns", options).unwrap()];
+        zones[0].ready().await;
+        let mut data = 0;
+        for _ in 0..30_000 {
+            let name = match random.u8(..4) {
+                0 => some(&mut random, 4),
+                1 => format!("_http.n{}.zk.example", random.u16(..310)),
+                _ => format!("N{}.zk.example", random.u16(..310)),
+            };
+            let kind = ["ANY", "A", "SRV", "TXT", "SOA", "?"][random.usize(..6)];
+            let line = format!("Q\t{name}\tIN\t{kind}\t-1\t127.0.0.1");
+            let reply = reply(&zones, &mut Some(1), &line);
+            let mut lines: Vec<&str> = reply.strip_suffix('\n').unwrap().split('\n').collect();
+            let last = lines.pop().unwrap();
+            assert!(last == "END" || last == "FAIL" && lines.is_empty(), "{line:?}: {reply:?}");
+            for one in lines {
+                let fields: Vec<&str> = one.split('\t').collect();
+                let is_whole = fields.len() == if fields[3] == "SRV" { 8 } else { 7 };
+                let is_plain = !one.replace('\t', "").contains(char::is_control) && one.is_ascii();
+                assert!(
+                    fields[..3] == ["DATA", &name, "IN"] && is_whole && is_plain,
+                    "{line:?}: {one:?}"
+                );
+                data += 1;
+            }
+        }
+        assert!(data > 1000, "{data}");
+    }
+}

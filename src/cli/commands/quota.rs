@@ -1,0 +1,289 @@
+//! `zk quota`: shows and changes the limits of subtrees.
+//!
+//! The quota of `/app` is two nodes below `/zookeeper/quota/app`, outside every chroot. Clients
+//! write `zookeeper_limits`. Servers count the subtree when `zookeeper_stats` is created, and
+//! then keep that node up to date.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+
+use crate::cells::Cells;
+use crate::conn::meta::dialer;
+use crate::conn::timeout::WithTimeout;
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{CellName, Error, ErrorKind, Mode, Multi, Rebase, Version, ZkPath, if_exists};
+use crate::tree;
+
+use crate::cli::args::Nodes;
+use crate::cli::context::Context;
+use crate::cli::input::target;
+use crate::cli::term::names::{self, display_name};
+use crate::cli::term::output::{Stop, table};
+
+const LIMITS_NODE: &str = "zookeeper_limits";
+const STATS_NODE: &str = "zookeeper_stats";
+/// The number that servers store for no limit.
+const NO_LIMIT: i64 = -1;
+/// How many quotas are read at the same time.
+const MAX_CONCURRENT_READS: usize = 64;
+
+/// The actions of `zk quota`.
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "\
+A quota counts a node and its descendants, and the bytes of their data. Quotas
+cannot be nested. Servers refuse writes only from ZooKeeper 3.7 on, and only with
+enforceQuota=true. One transaction can exceed a limit. Cells in memory store
+limits, but count nothing.
+
+Examples:
+  zk quota set --nodes 10000 --warn-bytes 50M /zk/nyc/app
+  zk quota set --nodes none /zk/nyc/app
+  zk quota get '/zk/*'")]
+pub(crate) enum Quota {
+    /// Print usage and limits of the quotas at, above and below nodes
+    Get(Nodes),
+    /// Change limits; the other limits stay
+    Set {
+        #[command(flatten)]
+        limits: Limits,
+        #[command(flatten)]
+        nodes: Nodes,
+    },
+    /// Remove quotas
+    Remove(Nodes),
+}
+
+/// The limits to change.
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct Limits {
+    /// The hard limit of nodes: a number, or none
+    #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
+    nodes: Option<i64>,
+    /// The hard limit of data: bytes, with K, M or G for powers of 1024, or none
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
+    bytes: Option<i64>,
+    /// The number of nodes above which servers log a warning
+    #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
+    warn_nodes: Option<i64>,
+    /// The size of data above which servers log a warning
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
+    warn_bytes: Option<i64>,
+}
+
+const UNITS: &[(char, i64)] = &[('K', 1 << 10), ('M', 1 << 20), ('G', 1 << 30)];
+
+fn parse_limit(text: &str, units: &[(char, i64)]) -> Result<i64, &'static str> {
+    let text = text.to_ascii_uppercase();
+    let scaled = units.iter().find_map(|(unit, size)| Some((text.strip_suffix(*unit)?, *size)));
+    let (digits, size) = scaled.unwrap_or((&text, 1));
+    // ZooKeeper 3.6 reads counts as 32 bits.
+    match digits.parse::<i32>() {
+        Ok(number @ 0..) => Ok(i64::from(number) * size),
+        _ if text == "NONE" => Ok(NO_LIMIT),
+        _ => Err("expected a number from 0 to 2147483647, or none"),
+    }
+}
+
+/// The fields of a node with limits or usage, such as `count=2,bytes=3`.
+struct Fields(HashMap<String, i64>);
+
+impl Fields {
+    fn parse(data: &[u8]) -> Self {
+        let field = |text: &str| {
+            let (name, value) = text.trim_end_matches('=').split_once('=')?;
+            Some((name.to_string(), value.parse().ok().filter(|value| *value >= 0)?))
+        };
+        Fields(String::from_utf8_lossy(data).split([',', ';']).filter_map(field).collect())
+    }
+
+    fn get(&self, name: &str) -> Option<i64> {
+        self.0.get(name).copied()
+    }
+
+    /// Returns these limits after `change`, as zkCli writes them.
+    fn changed(&self, change: &Limits) -> String {
+        let field = |name, new: Option<i64>| {
+            format!("{name}={}", new.or(self.get(name)).unwrap_or(NO_LIMIT))
+        };
+        // Servers without hard limits stop reading at the extra `=`.
+        format!(
+            "{},{}=;{};{}",
+            field("count", change.warn_nodes),
+            field("bytes", change.warn_bytes),
+            field("byteHardLimit", change.bytes),
+            field("countHardLimit", change.nodes),
+        )
+    }
+}
+
+pub(crate) async fn run(context: &mut Context, action: Quota) -> Result<(), Stop> {
+    let (Quota::Get(nodes) | Quota::Set { nodes, .. } | Quota::Remove(nodes)) = &action;
+    let mut quorums = HashMap::new();
+    let mut found = Vec::new();
+    for target in target::resolve(context, nodes).await {
+        let done = apply(context, &mut quorums, &action, &target.path).await;
+        found.extend(context.check(target.missing, done.map_err(|err| err.at(&target.path))));
+    }
+    // A session that cannot be closed expires.
+    futures::future::join_all(quorums.values().map(|quorum| quorum.conn.close())).await;
+    let mut found: Vec<Row> = found.into_iter().flatten().collect();
+    found.dedup_by(|one, other| one.0 == other.0);
+    let titles = COLUMNS.iter().chain(&["path"]).map(|title| title.replace('_', " "));
+    let mut rows = vec![titles.collect()];
+    for (path, numbers) in found {
+        let fields = COLUMNS.iter().zip(numbers);
+        context.out.item(|| fields.fold(Item::new(&path), |item, (name, n)| item.with(name, n)))?;
+        let numbers = numbers.map(|number| number.map_or("-".into(), |number| number.to_string()));
+        rows.push(numbers.into_iter().chain([display_name(&path)]).collect());
+    }
+    if matches!(action, Quota::Get(_)) && rows.len() > 1 {
+        table(&mut context.out, &rows)?;
+    }
+    Ok(())
+}
+
+const COLUMNS: [&str; 6] = ["nodes", "warn_nodes", "max_nodes", "bytes", "warn_bytes", "max_bytes"];
+
+/// A node with a quota, and its `COLUMNS`.
+type Row = (ZkPath, [Option<i64>; 6]);
+
+async fn apply(
+    context: &Context,
+    quorums: &mut HashMap<CellName, Quorum>,
+    action: &Quota,
+    path: &ZkPath,
+) -> Result<Vec<Row>, Error> {
+    let name = if names::cell_depth() == 0 { CellName::local() } else { Cells::cell_of(path)? };
+    let quorum = match quorums.entry(name.clone()) {
+        Entry::Occupied(known) => known.into_mut(),
+        Entry::Vacant(new) => new.insert(Quorum::open(context, &name)?),
+    };
+    let quota_dir = quorum.to_quota_dir.apply(path).ok_or(ErrorKind::BadPath)?;
+    let exists = async || context.conn.exists(path).await?.ok_or(Error::from(ErrorKind::NoNode));
+    match action {
+        Quota::Get(_) => {
+            let quota_dirs = quorum.related(&quota_dir).await?;
+            // A quota outlives its node.
+            if quota_dirs.is_empty() && path != quorum.to_quota_dir.from() {
+                exists().await?;
+            }
+            let rows: Vec<_> = quota_dirs.iter().map(|quota_dir| quorum.row(quota_dir)).collect();
+            stream::iter(rows).buffered(MAX_CONCURRENT_READS).try_collect().await
+        }
+        Quota::Set { limits, .. } => {
+            exists().await?;
+            quorum.set(&quota_dir, limits).await?;
+            Ok(vec![quorum.row(&quota_dir).await?])
+        }
+        Quota::Remove(_) => {
+            quorum.remove(&quota_dir).await.map(|()| vec![(path.clone(), [None; 6])])
+        }
+    }
+}
+
+/// Access to the quotas of a cell, through a connection without a chroot.
+struct Quorum {
+    conn: WithTimeout<Arc<dyn Conn>>,
+    /// Maps a path as typed to its quota directory: the parent of its limits node and its stats node.
+    to_quota_dir: Rebase,
+}
+
+fn quota_root() -> ZkPath {
+    ZkPath::root().child("zookeeper").child("quota")
+}
+
+impl Quorum {
+    fn open(context: &Context, name: &CellName) -> Result<Self, Error> {
+        let (conn, top) = dialer::whole_quorum(&context.cells.cell(name)?, context.give_up_after)?;
+        let typed = if names::cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(name) };
+        let quota_dir =
+            top.components().fold(quota_root(), |quota_dir, name| quota_dir.child(name));
+        Ok(Quorum {
+            conn: WithTimeout::new(conn, context.timeout),
+            to_quota_dir: Rebase::new(typed, quota_dir),
+        })
+    }
+
+    /// Returns the node whose quota is in `quota_dir`. A quota above the cell maps to the top of the cell.
+    fn node(&self, quota_dir: &ZkPath) -> ZkPath {
+        self.to_quota_dir
+            .inverse()
+            .apply(quota_dir)
+            .unwrap_or_else(|| self.to_quota_dir.from().clone())
+    }
+
+    /// Returns the directories of the quotas at, above and below `quota_dir`.
+    async fn related(&self, quota_dir: &ZkPath) -> Result<Vec<ZkPath>, Error> {
+        let nodes = if_exists(tree::walk(&self.conn, quota_root()).await)?.unwrap_or_default();
+        let quota_dirs =
+            nodes.iter().filter(|node| node.name() == LIMITS_NODE).filter_map(ZkPath::parent);
+        Ok(quota_dirs.filter(|other| other.is_in(quota_dir) || quota_dir.is_in(other)).collect())
+    }
+
+    async fn row(&self, quota_dir: &ZkPath) -> Result<Row, Error> {
+        let [limits, usage] =
+            [LIMITS_NODE, STATS_NODE].map(|name| self.conn.get(quota_dir.child(name)));
+        let limits = Fields::parse(&if_exists(limits.await)?.unwrap_or_default().data);
+        let usage = Fields::parse(&if_exists(usage.await)?.unwrap_or_default().data);
+        let numbers = [
+            usage.get("count"),
+            limits.get("count"),
+            limits.get("countHardLimit"),
+            usage.get("bytes"),
+            limits.get("bytes"),
+            limits.get("byteHardLimit"),
+        ];
+        Ok((self.node(quota_dir), numbers))
+    }
+
+    async fn set(&self, quota_dir: &ZkPath, change: &Limits) -> Result<(), Error> {
+        let refused = |why: &str| Err(Error::from(ErrorKind::BadArguments).with_detail(why));
+        let is_reserved =
+            quota_dir.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));
+        if is_reserved || matches!(quota_dir.components().nth(2), None | Some("zookeeper")) {
+            return refused("servers allow no quota on their root and their own nodes");
+        }
+        let limits = quota_dir.child(LIMITS_NODE);
+        if let Some(old) = if_exists(self.conn.get(&limits).await)? {
+            let new = Fields::parse(&old.data).changed(change);
+            return self.conn.set(limits, new, Version::Exact(old.stat.version)).await.map(drop);
+        }
+        if let Some(other) = self.related(quota_dir).await?.first() {
+            let other = display_name(self.node(other));
+            return refused(&format!("quotas cannot be nested; remove that of {other} first"));
+        }
+        match tree::create_all(&self.conn, quota_dir, "", Mode::Persistent).await {
+            Err(err) if err.kind() != ErrorKind::NodeExists => return Err(err),
+            _ => {}
+        }
+        let multi = Multi::new()
+            .create(limits, Fields::parse(b"").changed(change), Mode::Persistent)
+            .create(quota_dir.child(STATS_NODE), "count=0,bytes=0", Mode::Persistent);
+        self.conn.multi(multi).await.map(drop).map_err(|err| err.at_index(None))
+    }
+
+    async fn remove(&self, quota_dir: &ZkPath) -> Result<(), Error> {
+        let names = if_exists(self.conn.children(quota_dir).await)?.unwrap_or_default().into_iter();
+        let own = names.filter(|name| [LIMITS_NODE, STATS_NODE].contains(&name.as_str()));
+        let multi = own
+            .fold(Multi::new(), |multi, name| multi.delete(quota_dir.child(&name), Version::Any));
+        if multi.is_empty() {
+            let why = "it has no quota of its own; zk quota get lists those above and below it";
+            return Err(Error::from(ErrorKind::NoNode).with_detail(why));
+        }
+        self.conn.multi(multi).await.map_err(|err| err.at_index(None))?;
+        let ancestors = std::iter::successors(Some(quota_dir.clone()), ZkPath::parent);
+        for node in ancestors.take_while(|node| *node != quota_root()) {
+            // Other quotas may need the node, and an empty one does no harm.
+            if self.conn.delete(node, Version::Any).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,434 @@
+//! `zk serve`: a ZooKeeper server in memory, or a gateway to all cells.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, BufReader, Write as _};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use clap::Args;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use rustix::process::{Resource, Rlimit, getppid, getrlimit, setrlimit};
+use sd_notify::NotifyState;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::cells::Cells;
+use crate::cli::child::supervise::report_spawn_error;
+use crate::cli::context::FAILED;
+use crate::cli::term::output::print_error;
+use crate::conn::cached::CacheOptions;
+use crate::model::{CellName, Error, ErrorKind, Secret};
+#[cfg(feature = "dns")]
+use crate::naming::{Zone, ZoneOptions};
+#[cfg(feature = "dns")]
+use crate::serve::Dns;
+use crate::serve::{Gateway, GatewayOptions, Limits, Server, ServerOptions};
+use crate::wire::frame;
+
+/// How often `--exit-with-parent` checks that the parent process is alive.
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+// The headings of the option groups in `zk serve --help`.
+const MEMORY_HEADING: &str = "In-memory server";
+const GATEWAY_HEADING: &str = "Gateway";
+const LIMITS_HEADING: &str = "Limits";
+
+/// The arguments of `zk serve`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Without --memory, any ZooKeeper client at this address sees all cells: /zk/nyc/…, /zk/sjc/…
+Clients that only read share one session with each cell, and a cache. A client that writes,
+authenticates or sets a persistent watch gets its own session there, so raise maxClientCnxns.
+A port given as CELL=PORT relays each client's session unchanged, without the cache.
+
+Run any number of gateways, and list several in the connect string. If one is killed or updated,
+its clients resume their sessions at another, or at its replacement. On SIGTERM, the gateway
+disconnects each client when it has no request in flight, or after 5 s. On SIGHUP, it reloads
+the configuration. etc/docs/gateway.md lists the differences from ZooKeeper.
+
+The first line of the output ends in the address: `listening on 127.0.0.1:2181`.
+With --control, the second line ends in the address of the control API:
+
+  curl -X POST http://127.0.0.1:PORT/reset            restore the initial tree
+  curl -X POST http://127.0.0.1:PORT/expire?session=0x1234
+  curl -X POST http://127.0.0.1:PORT/drop             close all connections once
+  curl -X POST http://127.0.0.1:PORT/delay?ms=100     delay each reply
+
+With a COMMAND, zk starts the server, runs the command, and stops the server when the command
+exits. The command gets the address in $ZK_SERVER, and that of --control in $ZK_CONTROL.
+
+Examples:
+  zk serve --port 2181 --port nyc=2182      all cells, and nyc alone with / as its root
+  zk serve --memory --port 0 --exit-with-parent --tree tree.json
+  zk serve --memory -- make test")]
+pub(crate) struct Serve {
+    /// Serve a tree in memory instead of the cells. The tree is lost on exit
+    #[arg(long, help_heading = MEMORY_HEADING)]
+    memory: bool,
+    /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
+    #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
+    port: Vec<Port>,
+    /// The IP address to listen on. Traffic is not encrypted, so expose it only to trusted networks
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
+    address: IpAddr,
+    /// Start with these nodes: a JSON object such as {"/app/motd": "hello"}
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "FILE", requires = "memory")]
+    tree: Option<PathBuf>,
+    /// Serve the control API for tests at this address; see below
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "IP:PORT", requires = "memory")]
+    control: Option<SocketAddr>,
+    /// Answer --http and --control under this host name too, as behind an ingress; may be repeated.
+    /// IP addresses, localhost and this machine's name are always allowed
+    #[arg(long, value_name = "NAME", value_parser = parse_host_name)]
+    allow_host: Vec<String>,
+    /// Exit when the parent process exits
+    #[arg(long)]
+    exit_with_parent: bool,
+    /// The tickTime of ZooKeeper: session timeouts are between 2 and 20 ticks
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
+    tick: Duration,
+    /// The version of ZooKeeper to report, and with --memory to imitate
+    #[arg(long, value_name = "VERSION", default_value = "3.9.5", value_parser = parse_version)]
+    version_as: [u32; 3],
+    /// The digest identity of the superuser, such as super:D/InIHSb7yEEbrWz8b9l71RjZJU=
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "USER:HASH", requires = "memory")]
+    super_digest: Option<String>,
+    /// Users who may sign in by SASL with DIGEST-MD5: a file with lines such as alice:password
+    #[arg(long, help_heading = MEMORY_HEADING, value_name = "FILE", requires = "memory")]
+    sasl_users: Option<PathBuf>,
+    /// Serve HTTP at this address: a web page, nodes as JSON (/v1/zk/nyc/path), and /metrics
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", conflicts_with = "memory")]
+    http: Option<SocketAddr>,
+    /// Allow writes through --http, for anyone who can connect to it
+    #[arg(long, help_heading = GATEWAY_HEADING, requires = "http")]
+    write: bool,
+    /// Answer DNS queries at this address, over UDP and TCP
+    #[cfg(feature = "dns")]
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", requires = "dns_zone", conflicts_with = "memory")]
+    dns: Option<SocketAddr>,
+    /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
+    #[cfg(feature = "dns")]
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DOMAIN=PATH", requires = "dns",
+          value_parser = super::pdns::parse_zone)]
+    dns_zone: Vec<(String, String)>,
+    /// How long reads are answered from the cache while a cell is unreachable
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "10m",
+          conflicts_with = "memory", value_parser = humantime::parse_duration)]
+    max_stale: Duration,
+    /// The maximum time until a changed ACL applies to cached reads
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "5s",
+          conflicts_with = "memory", value_parser = humantime::parse_duration)]
+    acl_bound: Duration,
+    /// The maximum size of the cache, for all cells together
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "BYTES", default_value_t = 64 << 20,
+          conflicts_with = "memory")]
+    cache_bytes: u64,
+    /// Do not run --check in the background after the start. Its findings are logged as warnings
+    #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
+    no_acl_check: bool,
+    /// The maximum size of a request, like jute.maxbuffer [default: 1048575; 1024 more for a gateway]
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES")]
+    max_frame: Option<usize>,
+    /// The maximum number of client connections
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 100_000)]
+    max_connections: usize,
+    /// The maximum number of connections from one IP address to a gateway
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 20_000,
+          conflicts_with = "memory")]
+    max_per_address: usize,
+    /// The maximum size of unread replies per client; above it, the client's requests wait
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 1 << 20)]
+    max_unsent: usize,
+    /// The maximum number of watched paths per client
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 1_000_000)]
+    max_watches: usize,
+    /// With --memory: the maximum total size of all paths and data
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 4 << 30,
+          requires = "memory")]
+    max_bytes: usize,
+    /// Check the configuration, the servers and the directory of session records; list the nodes that
+    /// grant permissions to this machine's address or certificate, and so to all clients; and exit
+    #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
+    check: bool,
+    /// A command to run against the server
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+/// A port for all cells, or for one.
+#[derive(Clone, Debug)]
+struct Port {
+    cell: Option<CellName>,
+    number: u16,
+}
+
+fn parse_port(text: &str) -> Result<Port, String> {
+    let (cell, number) = match text.split_once('=') {
+        None => (None, text),
+        Some((cell, number)) => (Some(CellName::new(cell).map_err(|err| err.to_string())?), number),
+    };
+    let number = number.parse().map_err(|_| "expected a port, or a cell and a port: nyc=2182")?;
+    Ok(Port { cell, number })
+}
+
+impl Serve {
+    /// Whether this process runs the gateway. With a COMMAND, a child process runs the server instead.
+    pub(crate) fn is_gateway(&self) -> bool {
+        !self.memory && self.command.is_empty()
+    }
+
+    fn limits(&self) -> Limits {
+        let default = if self.memory { Limits::default().frame } else { frame::FROM_CLIENT };
+        let frame = self.max_frame.unwrap_or(default);
+        Limits { frame, connections: self.max_connections, unsent: self.max_unsent }
+    }
+}
+
+fn parse_host_name(text: &str) -> Result<String, String> {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    if text.is_empty() || !text.chars().all(is_valid) {
+        return Err("expected one host name without scheme or port, such as zk.example".into());
+    }
+    Ok(text.into())
+}
+
+fn parse_version(text: &str) -> Result<[u32; 3], String> {
+    let numbers: Option<Vec<u32>> = text.split('.').map(|number| number.parse().ok()).collect();
+    let numbers = numbers.and_then(|numbers| numbers.try_into().ok());
+    numbers.ok_or_else(|| "expected three numbers, such as 3.8.0".into())
+}
+
+/// Reads the `user:password` lines of `--sasl-users`.
+fn read_sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
+    let text = Secret::from_file(file)?;
+    let lines = text.expose().lines().enumerate();
+    let users = lines.map(|(index, line)| match line.contains(':') && line.is_ascii() {
+        true => Ok(Secret::new(line)),
+        false => {
+            Err(format!("{}, line {}: expected user:password in ASCII", file.display(), index + 1))
+        }
+    });
+    users.collect()
+}
+
+/// Starts the server as a child process, then calls `exec` on `program`. Returns only on failure.
+fn exec_with_server(program: &OsString, args: &Serve) -> io::Result<u8> {
+    let mut server = Command::new(std::env::current_exe()?);
+    server.args(std::env::args_os().skip(1).take_while(|argument| argument != "--"));
+    if !args.exit_with_parent {
+        server.arg("--exit-with-parent");
+    }
+    let mut server = server.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+    let mut command = Command::new(program);
+    command.args(args.command.iter().skip(1));
+    let mut lines = server.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines);
+    for (name, is_wanted) in [("ZK_SERVER", true), ("ZK_CONTROL", args.control.is_some())] {
+        if is_wanted {
+            let Some(line) = lines.next().transpose()? else {
+                // The server has printed why.
+                return Ok(FAILED);
+            };
+            command.env(name, line.rsplit(' ').next().unwrap_or_default());
+        }
+    }
+    Ok(report_spawn_error(program, command.exec()))
+}
+
+/// Serves until a signal ends this process. Without `cells`, it serves a tree in memory.
+///
+/// `root` is the only cell, if there is no configuration.
+pub(crate) async fn run(
+    args: Serve,
+    cells: Option<Cells>,
+    root: Option<CellName>,
+) -> Result<u8, Error> {
+    if let Some(program) = args.command.first() {
+        return exec_with_server(program, &args)
+            .map_err(|err| Error::new("serve", "", ErrorKind::Unexpected).with_cause(err));
+    }
+    // Before anything else: the parent may end at any time.
+    let parent = getppid();
+    let parent_exited = async {
+        while !args.exit_with_parent || getppid() == parent {
+            tokio::time::sleep(PARENT_POLL_INTERVAL).await;
+        }
+    };
+    // Process 1 of a container ignores signals that have no handler.
+    let mut stop =
+        StopSignals(listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
+    // Each client is a file, and the soft limit is often 1,024. If it stays, the gateway says so when it is hit.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let served = async {
+        match cells {
+            Some(cells) => run_gateway(&args, cells, root, &mut stop).await,
+            None => run_memory(&args, &mut stop).await,
+        }
+    };
+    tokio::select! {
+        served = served => served.map_err(|err: Error| err.with_op("serve")),
+        () = parent_exited => Ok(0),
+    }
+}
+
+fn listen_for(kind: SignalKind) -> Result<Signal, Error> {
+    signal(kind).map_err(|err| Error::new("signal", "", ErrorKind::Unexpected).with_cause(err))
+}
+
+/// SIGTERM and SIGINT.
+struct StopSignals(Signal, Signal);
+
+impl StopSignals {
+    async fn recv(&mut self) {
+        tokio::select! { _ = self.0.recv() => {}, _ = self.1.recv() => {} }
+    }
+}
+
+fn print(lines: &str) -> Result<(), Error> {
+    let written = std::io::stdout().write_all(lines.as_bytes());
+    written.map_err(|err| Error::new("write", "standard output", ErrorKind::Input).with_cause(err))
+}
+
+async fn run_gateway(
+    args: &Serve,
+    cells: Cells,
+    root: Option<CellName>,
+    stop: &mut StopSignals,
+) -> Result<u8, Error> {
+    // Connections create their metrics once, so the recorder comes first.
+    let metrics = args.http.and_then(|_| PrometheusBuilder::new().install_recorder().ok());
+    let cache = CacheOptions::default()
+        .with_max_bytes(args.cache_bytes)
+        .with_max_stale(args.max_stale)
+        .with_acl_bound(args.acl_bound);
+    #[cfg(feature = "dns")]
+    let is_single_quorum = root.is_some();
+    let options = Gateway::to(cells.clone())
+        .with_cache(cache)
+        .with_version(args.version_as)
+        .with_tick(args.tick)
+        .with_limits(args.limits())
+        .with_max_per_address(args.max_per_address)
+        .with_max_watches(args.max_watches);
+    let options = root.into_iter().fold(options, GatewayOptions::with_root);
+    let options = args.allow_host.iter().fold(options, GatewayOptions::with_allowed_host);
+    let options = if args.write { options.with_http_writes() } else { options };
+    if args.check {
+        let cells = options.cells().known().len();
+        let errors = tokio::select! {
+            errors = options.check() => errors,
+            () = stop.recv() => return Ok(FAILED),
+        };
+        errors.iter().for_each(|err| print_error(&err.clone().with_op("serve")));
+        if !errors.is_empty() {
+            return Ok(FAILED);
+        }
+        print(&format!("{cells} cells can be served\n"))?;
+        return Ok(0);
+    }
+    let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
+    let main_port = main_ports.next().map_or(2181, |port| port.number);
+    if main_ports.next().is_some() {
+        let err = Error::new("serve", "--port", ErrorKind::Input);
+        return Err(
+            err.with_detail("there is one port for all cells; others need a cell: nyc=2182")
+        );
+    }
+    let mut gateway = options.clone().bind((args.address, main_port)).await?;
+    let mut lines = format!("listening on {}\n", gateway.address());
+    for port in &args.port {
+        if let Some(cell) = &port.cell {
+            let address = gateway.bind_cell(cell, (args.address, port.number)).await?;
+            lines += &format!("{cell} on {address}\n");
+        }
+    }
+    if let Some(address) = args.http {
+        let render = move || metrics.as_ref().map(PrometheusHandle::render).unwrap_or_default();
+        lines += &format!("http on {}\n", gateway.http(address, render).await?);
+    }
+    #[cfg(feature = "dns")]
+    let _dns = match args.dns {
+        None => None,
+        Some(address) => {
+            let conn = crate::cli::lifecycle::connect(cells.clone(), is_single_quorum, None)?;
+            let zones = args.dns_zone.iter().map(|(domain, path)| {
+                Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
+            });
+            let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
+            let dns = Dns::bind(address, zones).await?;
+            lines += &format!("dns on {}\n", dns.address());
+            Some(dns)
+        }
+    };
+    let mut hangups = listen_for(SignalKind::hangup())?;
+    print(&lines)?;
+    notify_systemd(NotifyState::Ready);
+    // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
+    let mut check = std::pin::pin!(async {
+        if !args.no_acl_check {
+            let problems = options.check().await;
+            problems.into_iter().for_each(|err| print_error(&err.with_op("serve")));
+        }
+        std::future::pending().await
+    });
+    loop {
+        tokio::select! {
+            () = &mut check => {}
+            _ = hangups.recv() => {
+                if let Err(err) = gateway.reload() {
+                    print_error(&err);
+                }
+            }
+            () = stop.recv() => break,
+        }
+    }
+    notify_systemd(NotifyState::Stopping);
+    gateway.shutdown().await;
+    Ok(0)
+}
+
+/// Sends `state` to systemd. Does nothing if systemd did not start this process.
+fn notify_systemd(state: NotifyState<'_>) {
+    if let Err(err) = sd_notify::notify(&[state]) {
+        print_error(&Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err));
+    }
+}
+
+async fn run_memory(args: &Serve, stop: &mut StopSignals) -> Result<u8, Error> {
+    let tree = match &args.tree {
+        None => "{}".to_string(),
+        Some(file) => std::fs::read_to_string(file).map_err(|err| {
+            Error::new("serve", file.display().to_string(), ErrorKind::Input).with_cause(err)
+        })?,
+    };
+    let options =
+        Server::memory().with_tree(tree)?.with_version(args.version_as).with_tick(args.tick);
+    let options = args.super_digest.iter().fold(options, ServerOptions::with_super_digest);
+    let options = args.allow_host.iter().fold(options, ServerOptions::with_allowed_host);
+    let users = args.sasl_users.as_deref().map(read_sasl_users).transpose();
+    let users = users
+        .map_err(|why| Error::new("serve", "--sasl-users", ErrorKind::Input).with_detail(why))?;
+    let port = match &args.port[..] {
+        [Port { cell: None, number }] => *number,
+        _ => {
+            let err = Error::new("serve", "--port", ErrorKind::Input);
+            return Err(err.with_detail("a tree in memory has one port, and no cells"));
+        }
+    };
+    let options = users.into_iter().flatten().fold(options, ServerOptions::with_sasl_user);
+    let mut server = options
+        .with_limits(args.limits())
+        .with_max_watches(args.max_watches)
+        .with_max_bytes(args.max_bytes)
+        .bind((args.address, port))
+        .await?;
+    let mut lines = format!("listening on {}\n", server.address());
+    if let Some(address) = args.control {
+        lines += &format!("control on {}\n", server.control(address).await?);
+    }
+    print(&lines)?;
+    stop.recv().await;
+    Ok(0)
+}

@@ -1,0 +1,63 @@
+//! `zk sessions`: groups ephemeral nodes by their sessions.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+use crate::cli::args::Nodes;
+use crate::cli::context::Context;
+use crate::cli::input::search::{Search, Visit};
+use crate::cli::term::describe::time;
+use crate::cli::term::names::{cell_depth, display_name};
+use crate::cli::term::output::{Colour, Stop};
+use crate::inspect::item::{Item, session};
+use crate::model::ZkPath;
+
+/// The arguments of `zk sessions`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Columns: session, number of its ephemeral nodes, creation time of the oldest one,
+first path. The session with the most nodes comes first. Sessions without nodes
+below PATH are not listed. Unreadable subtrees are named on stderr, and the exit
+code is 3.
+
+Examples:
+  zk sessions /zk
+  zk sessions -l /zk/nyc/app")]
+pub(in crate::cli) struct Sessions {
+    /// Print a line for each node, with its own creation time
+    #[arg(short)]
+    long: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Sessions) -> Result<(), Stop> {
+    let conn = context.conn.clone();
+    let mut search = Search::start(context, &*conn, &args.nodes, None).await;
+    // The creation times of nodes, by cell and session. Two cells may use the same session id.
+    let mut sessions: HashMap<(String, String), BTreeMap<ZkPath, i64>> = HashMap::new();
+    while let Some(Visit { path, entry, .. }) = search.next(context).await? {
+        if let Some(entry) = entry.filter(|entry| entry.stat.is_ephemeral()) {
+            let key = (path.components().take(cell_depth()).collect(), session(&entry.stat));
+            sessions.entry(key).or_default().insert(path, entry.stat.ctime);
+        }
+    }
+    drop(search);
+    let mut sessions: Vec<_> = sessions.into_iter().collect();
+    sessions.sort_by_key(|(_, nodes)| (Reverse(nodes.len()), nodes.keys().next().cloned()));
+    let out = &mut context.out;
+    for ((_, id), nodes) in sessions {
+        let (count, oldest) = (nodes.len(), nodes.values().copied().min().unwrap_or_default());
+        out.item(|| {
+            let paths: Vec<&str> = nodes.keys().map(ZkPath::as_str).collect();
+            Item::default().with("session", &id).with("ctime", oldest).with("paths", paths)
+        })?;
+        out.header_once(format_args!("{:18} {:>6}  {:19}  PATH", "SESSION", "NODES", "CREATED"))?;
+        let id = out.paint(Colour::Yellow, format!("{id:18}"));
+        for (path, created) in nodes.into_iter().take(if args.long { count } else { 1 }) {
+            let since = time(if args.long { created } else { oldest }, "%F %T");
+            out.line(format_args!("{id} {count:>6}  {since}  {}", display_name(path)))?;
+        }
+    }
+    Ok(())
+}

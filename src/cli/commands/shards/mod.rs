@@ -1,0 +1,205 @@
+//! `zk shards`: shows the ranges of a shard lock and their holders.
+
+mod bar;
+mod changes;
+
+use std::pin::pin;
+use std::time::Duration;
+
+use clap::Args;
+use futures::stream::{StreamExt as _, select_all};
+
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::who::shards_item;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::recipes::{ShardContender, shard_contenders};
+
+use self::bar::bar;
+use self::changes::changes;
+use crate::cli::args::Nodes;
+use crate::cli::context::Context;
+use crate::cli::input::target::{self, Target};
+use crate::cli::term::describe::owner_columns;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Stop, reader_gone, table_with_header};
+
+/// Changes within this time are shown together.
+const REDRAW_DEBOUNCE: Duration = Duration::from_millis(50);
+
+/// The arguments of `zk shards`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A shard lock divides the range from 0 to 1 among its workers. The bar shows it:
+  =  held
+  .  free
+  +  both, if there are too many ranges to show each one
+
+Columns: number, range, host, process and node of the holder. A free range is
+assigned again when all others have been released. Waiting workers come last.")]
+pub(crate) struct Shards {
+    /// Print the state again after each change, until interrupted
+    #[arg(short, long)]
+    watch: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Shards) -> Result<(), Stop> {
+    let targets = target::resolve(context, &args.nodes).await;
+    if args.watch {
+        return watch(context, &targets).await;
+    }
+    let conn = context.conn.clone();
+    for target in &targets {
+        let workers = read_workers(&*conn, &target.path).await;
+        draw(context, target, workers, targets.len() > 1)?;
+    }
+    Ok(())
+}
+
+/// Returns the workers at `path`, or `NoNode` if `path` does not exist.
+async fn read_workers(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<ShardContender>, Error> {
+    let workers = shard_contenders(conn, path).await?;
+    match workers.is_empty() && conn.exists(path).await?.is_none() {
+        true => Err(Error::new("", path, ErrorKind::NoNode)),
+        false => Ok(workers),
+    }
+}
+
+/// Prints the locks after each change, while at least one of them can be watched.
+///
+/// The watches are set before the first read, so no change is missed.
+async fn watch(context: &mut Context, targets: &[Target]) -> Result<(), Stop> {
+    let conn = context.conn.clone();
+    let each = targets.iter().enumerate().map(|(number, target)| {
+        changes(conn.clone(), target.path.clone()).map(move |answer| (number, answer)).boxed()
+    });
+    let mut changes = select_all(each);
+    // The newest state of each target's watch; `None` until its cell answers or fails.
+    let mut answers: Vec<Option<Result<(), Error>>> = vec![None; targets.len()];
+    let mut is_first = true;
+    let mut reader_gone = pin!(reader_gone());
+    loop {
+        let change = tokio::select! {
+            biased;
+            // Without this, the process would run until the next change.
+            () = &mut reader_gone => return Ok(()),
+            change = changes.next() => match change {
+                Some(change) => change,
+                None => return Ok(()),
+            },
+        };
+        let mut batch = vec![change];
+        let mut end = pin!(tokio::time::sleep(REDRAW_DEBOUNCE));
+        loop {
+            tokio::select! {
+                () = &mut end => break,
+                Some(more) = changes.next() => batch.push(more),
+            }
+        }
+        let mut is_changed = false;
+        for (number, answer) in batch {
+            // Invariant: `number` is an index of `targets`, and so of `answers`.
+            let before = answers[number].replace(answer);
+            // A second failure changes nothing.
+            is_changed |= !matches!((before, &answers[number]), (Some(Err(_)), Some(Err(_))));
+        }
+        let all_failed = answers.iter().all(|answer| matches!(answer, Some(Err(_))));
+        let none_works = !answers.iter().any(|answer| matches!(answer, Some(Ok(()))));
+        if !is_changed || (is_first && none_works && !all_failed) {
+            continue;
+        }
+        context.out.clear()?;
+        for (target, answer) in targets.iter().zip(&answers) {
+            let workers = match answer {
+                Some(Ok(())) => shard_contenders(&*conn, &target.path).await,
+                Some(Err(err)) => Err(err.clone()),
+                None => continue,
+            };
+            draw(context, target, workers, targets.len() > 1)?;
+        }
+        context.out.flush_line()?;
+        if is_first && all_failed {
+            return Ok(());
+        }
+        is_first = false;
+    }
+}
+
+/// Prints one shard lock, with its path if there are `several`.
+fn draw(
+    context: &mut Context,
+    target: &Target,
+    workers: Result<Vec<ShardContender>, Error>,
+    several: bool,
+) -> Result<(), Stop> {
+    let Some(workers) = context.check(target.missing, workers) else { return Ok(()) };
+    let out = &mut context.out;
+    out.item(|| shards_item(&target.path, &workers))?;
+    out.block()?;
+    if several {
+        out.line(format_args!("{}:", display_name(&target.path)))?;
+    }
+    let (holders, waiters): (Vec<_>, Vec<_>) = workers.iter().partition(|one| one.holds());
+    // Workers that use the Node.js package `shard-lock` may cause a second generation at the same time.
+    let generations = holders.chunk_by(|one, next| one.group == next.group);
+    let mut parts: Vec<(String, Vec<Vec<String>>)> = generations.map(generation).collect();
+    if parts.is_empty() {
+        parts.push(generation(&[]));
+    }
+    if let Some((_, rows)) = parts.last_mut() {
+        rows.extend(waiters.into_iter().map(row));
+    }
+    for (bar, rows) in &parts {
+        out.line(bar)?;
+        table_with_header(out, &["SHARD", "RANGE", "HOST", "PID", "NODE"], rows)?;
+    }
+    if workers.is_empty() { out.line("no workers") } else { Ok(()) }
+}
+
+/// Returns the bar and one row per range of a generation: the workers that divide [0, 1) at one time.
+fn generation(holders: &[&ShardContender]) -> (String, Vec<Vec<String>>) {
+    let range_count = holders.iter().find_map(|one| one.of).unwrap_or(0);
+    let mut rows = Vec::new();
+    for index in 0..range_count {
+        let held = rows.len();
+        rows.extend(holders.iter().filter(|one| one.index == Some(index)).map(|one| row(one)));
+        if rows.len() == held {
+            let (number, range) = (index.to_string(), range(index, range_count));
+            rows.push(vec![number, range, "-".into(), "-".into(), "free".into()]);
+        }
+    }
+    let held: Vec<usize> = holders.iter().filter_map(|one| one.index).collect();
+    (bar(range_count, &held), rows)
+}
+
+fn row(one: &ShardContender) -> Vec<String> {
+    let [host, pid] = owner_columns(one.owner.as_ref());
+    let (number, range) = match (one.index, one.of) {
+        (Some(index), Some(range_count)) => (index.to_string(), range(index, range_count)),
+        _ => ("-".into(), "waits".into()),
+    };
+    let node = format!("{}/{}", display_name(one.group.name()), display_name(one.path.name()));
+    vec![number, range, host, pid, node]
+}
+
+fn range(index: usize, range_count: usize) -> String {
+    let edge = |number: usize| format_bound(number as f64 / range_count as f64);
+    format!("[{}, {})", edge(index), edge(index + 1))
+}
+
+/// Formats a number without trailing zeros.
+fn format_bound(edge: f64) -> String {
+    let text = format!("{edge:.4}");
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_have_no_trailing_zeros() {
+        assert_eq!([0.0, 0.5, 1.0 / 3.0, 1.0].map(format_bound), ["0", "0.5", "0.3333", "1"]);
+    }
+}

@@ -1,0 +1,118 @@
+//! `zk touch`: creates nodes, or updates the modification time of existing ones.
+
+use std::collections::HashMap;
+
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{Error, ErrorKind, Mode, Stat, Version, ZkPath};
+use crate::tree;
+
+use crate::cli::args::Touch;
+use crate::cli::context::{Context, Missing};
+use crate::cli::input::target;
+use crate::cli::term::names::with_parent_hint;
+use crate::cli::term::output::Stop;
+use crate::inspect::item::Item;
+
+pub(crate) async fn run(context: &mut Context, args: Touch) -> Result<(), Stop> {
+    // In order, because parents come before children. A dead cell costs one timeout, not one per path.
+    let mut unavailable: HashMap<String, Error> = HashMap::new();
+    for text in &args.paths {
+        let path = match target::literal(text) {
+            Ok(path) => path,
+            Err(err) => {
+                context.report(err);
+                continue;
+            }
+        };
+        let cell = path.components().nth(1).filter(|_| !context.is_single_quorum);
+        let cell = cell.unwrap_or_default().to_string();
+        let done = match unavailable.get(&cell) {
+            Some(err) => Err(err.clone().at(&path)),
+            None => touch(&*context.conn, &path, &args).await,
+        };
+        if let Err(err) = &done
+            && err.is_unavailable()
+        {
+            unavailable.insert(cell, err.clone());
+        }
+        if let Some(stat) = context.check(Missing::Report, done) {
+            context.out.item(|| Item::new(&path).with("stat", stat))?;
+        }
+    }
+    Ok(())
+}
+
+async fn touch(conn: &dyn Conn, path: &ZkPath, args: &Touch) -> Result<Stat, Error> {
+    let written = match conn.get(path).await {
+        // The version check protects what another client has written meanwhile.
+        Ok(node) => conn.set(path, node.data, Version::Exact(node.stat.version)).await,
+        Err(err) => Err(err),
+    };
+    let written = match written {
+        Err(err) if err.kind() == ErrorKind::NoNode && !args.only_existing => {
+            create(conn, path, args.parents).await
+        }
+        written => written,
+    };
+    match written {
+        // Another client has just written or created the node. That updates its time, too.
+        Err(err) if matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NodeExists) => {
+            conn.exists(path).await?.ok_or(err)
+        }
+        written => written,
+    }
+}
+
+async fn create(conn: &dyn Conn, path: &ZkPath, parents: bool) -> Result<Stat, Error> {
+    let created = match parents {
+        true => tree::create_all(conn, path, "", Mode::Persistent).await,
+        false => conn.create(path, "", Mode::Persistent).await,
+    };
+    created.map(|(_, stat)| stat).map_err(|err| with_parent_hint(err, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::Op;
+    use crate::spy::Spy;
+
+    fn args(parents: bool) -> Touch {
+        Touch { parents, only_existing: false, paths: Vec::new() }
+    }
+
+    /// Touches `/n`. Another client meddles right before the write. Returns version and data afterwards.
+    async fn touched(meddle: fn(&MemoryConn)) -> (i32, Vec<u8>) {
+        let conn = MemoryConn::new();
+        conn.create("/n", "old", Mode::Persistent).await.unwrap();
+        let spy = Spy::meddling(conn, move |request, other| {
+            if matches!(request.op, Op::Set { .. }) {
+                meddle(other);
+            }
+            None
+        });
+        let stat = touch(&spy, &ZkPath::new("/n").unwrap(), &args(false)).await.unwrap();
+        (stat.version, spy.get("/n").await.unwrap().data.to_vec())
+    }
+
+    #[tokio::test]
+    async fn data_written_by_another_client_is_kept() {
+        assert_eq!(touched(|_| {}).await, (1, b"old".to_vec()));
+        assert_eq!(
+            touched(|other| drop(other.set("/n", "theirs", Version::Any))).await,
+            (1, b"theirs".to_vec())
+        );
+        assert_eq!(touched(|other| drop(other.delete("/n", Version::Any))).await, (0, Vec::new()));
+    }
+
+    #[tokio::test]
+    async fn a_missing_parent_is_named_or_created() {
+        let conn = MemoryConn::new();
+        let path = ZkPath::new("/none/x").unwrap();
+        let err = touch(&conn, &path, &args(false)).await.unwrap_err();
+        let why = "its parent /none is missing; zk touch -p /none creates it";
+        assert_eq!(err.detail(), Some(why));
+        assert_eq!(touch(&conn, &path, &args(true)).await.unwrap().version, 0);
+    }
+}

@@ -1,0 +1,72 @@
+//! `zk tree`: draws subtrees.
+
+use crate::cli::args::Nodes;
+use crate::cli::context::Context;
+use crate::cli::input::search::{Search, Visit};
+use crate::cli::term::describe::{coloured, preview};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Colour, Stop};
+use crate::inspect::item::Item;
+use crate::tree::Entry;
+
+/// The arguments of `zk tree`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+With -0, full paths take the place of the drawing. Unreadable subtrees are named
+on stderr, and the exit code is 3.
+
+Examples:
+  zk tree -d 2 /zk                  all cells and their top nodes
+  zk tree -l '/zk/*/app'            with data")]
+pub(in crate::cli) struct Tree {
+    /// Go at most N levels down; +3 marks a node with 3 hidden children
+    #[arg(short = 'd', short_alias = 'L', long, value_name = "N")]
+    max_depth: Option<usize>,
+    /// Also print the start of the decoded data
+    #[arg(short)]
+    long: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Tree) -> Result<(), Stop> {
+    let conn = context.conn.clone();
+    let mut search = Search::start(context, &*conn, &args.nodes, args.max_depth).await;
+    // For each ancestor, the number of its children that are not drawn yet.
+    let mut undrawn: Vec<i32> = Vec::new();
+    while let Some(Visit { path, depth, entry }) = search.next(context).await? {
+        let out = &mut context.out;
+        undrawn.truncate(depth);
+        let mut line = branches(&mut undrawn);
+        let name = display_name(if depth == 0 { path.as_str() } else { path.name() });
+        let Some(Entry { data, stat, .. }) = entry else {
+            if !out.is_null_terminated() {
+                out.line(format_args!("{line}{} (unreadable)", out.paint(Colour::Red, name)))?;
+            }
+            continue;
+        };
+        undrawn.push(stat.num_children);
+        let text = (args.long && !data.is_empty()).then(|| preview(&path, &data));
+        out.item(|| {
+            Item::new(&path).with("depth", depth).with("stat", stat).with("preview", &text)
+        })?;
+        line += &coloured(out, &stat, &name);
+        if stat.is_ephemeral() {
+            line += " (ephemeral)";
+        }
+        if args.max_depth == Some(depth) && stat.num_children > 0 {
+            line += &format!(" +{}", stat.num_children);
+        }
+        line.extend(text.map(|text| format!("  {text}")));
+        out.line(if out.is_null_terminated() { display_name(&path) } else { line })?;
+    }
+    Ok(())
+}
+
+/// Counts a child of the last ancestor, and returns the box-drawing prefix of its name.
+fn branches(undrawn: &mut [i32]) -> String {
+    let Some((siblings, above)) = undrawn.split_last_mut() else { return String::new() };
+    *siblings = siblings.saturating_sub(1);
+    let above = above.iter().map(|undrawn| if *undrawn > 0 { "│   " } else { "    " });
+    above.chain([if *siblings > 0 { "├── " } else { "└── " }]).collect()
+}

@@ -1,0 +1,92 @@
+//! `zk wait`: waits until a node exists, is gone, has a value, or changes.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::lock::with_timeout;
+use crate::cli::context::Context;
+use crate::cli::input::target;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::Stop;
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, EventKind, Node, ZkPath, if_exists};
+use crate::recipes::wait_for;
+
+/// The arguments of `zk wait`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Exit codes: 0 the condition is met; 5 it was not met within --timeout; 1 an error.
+
+Examples:
+  zk wait --children /zk/local/app/jobs
+  zk wait --timeout 60s /zk/local/app/ready && ./start")]
+pub(crate) struct WaitFor {
+    /// Until the node exists; this is the default
+    #[arg(short, long, group = "state")]
+    exists: bool,
+    /// Until the node does not exist
+    #[arg(long, group = "state")]
+    gone: bool,
+    /// Until the data of the node is exactly VALUE
+    #[arg(long, group = "state", value_name = "VALUE")]
+    value: Option<String>,
+    /// Until the node is next created, written or deleted; prints the change
+    #[arg(long, group = "state")]
+    change: bool,
+    /// Until the node or one of its children is next created or deleted; prints the change
+    #[arg(long, group = "state")]
+    children: bool,
+    /// How long to wait; 0s checks once [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
+    /// A node, without wildcards
+    #[arg(value_name = "PATH")]
+    path: String,
+}
+
+pub(crate) async fn run(context: &mut Context, args: WaitFor) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    if args.change || args.children {
+        let change = next_change(&*context.conn, &path, &args).await?;
+        context.out.item(|| Item::new(&path).with("change", change))?;
+        return context.out.line(format_args!("{change} {}", display_name(&path)));
+    }
+    let is_met = |node: Option<&Node>| match (&args.value, node) {
+        (Some(value), node) => node.is_some_and(|node| node.data == value.as_bytes()),
+        (None, node) => node.is_some() != args.gone,
+    };
+    with_timeout(wait_for(context.conn.clone(), path, is_met), args.timeout).await?;
+    Ok(())
+}
+
+/// Waits for one event of the node, and returns its name.
+async fn next_change(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    args: &WaitFor,
+) -> Result<&'static str, Error> {
+    let event = async {
+        let (stat, mut watch) = conn.exists_watch(path).await?;
+        // If the node has just been deleted, the first watch reports that.
+        if args.children
+            && stat.is_some()
+            && let Some((_, children)) = if_exists(conn.children_watch(path).await)?
+        {
+            watch = children;
+        }
+        Ok::<_, Error>(watch.await.kind)
+    };
+    let failed = |kind, why| Error::new("", path, kind).with_detail(why);
+    let event = tokio::time::timeout(args.timeout.unwrap_or(Duration::MAX), event).await;
+    match event.map_err(|_| failed(ErrorKind::Timeout, "no change was seen"))?? {
+        EventKind::Created => Ok("created"),
+        EventKind::Deleted => Ok("deleted"),
+        EventKind::DataChanged => Ok("updated"),
+        EventKind::ChildrenChanged => Ok("children"),
+        EventKind::SessionEnded => {
+            Err(failed(ErrorKind::SessionExpired, "the node may have changed; read it again"))
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! `zk watch`: prints nodes and each change of them, or runs a command after changes.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::fmt::Write as _;
+use std::future::ready;
+use std::pin::pin;
+use std::process::Stdio;
+use std::time::Duration;
+
+use clap::Args;
+use futures::Stream;
+use futures::future::FutureExt as _;
+use futures::stream::{BoxStream, StreamExt as _, select_all};
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+use tokio::time::{Instant, timeout_at};
+
+use crate::cli::child::supervise::report_spawn_error;
+use crate::cli::context::Context;
+use crate::cli::input::target;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Stop, print_message, reader_gone};
+use crate::inspect::item::Item;
+use crate::model::{Error, Node, ZkPath};
+use crate::view::{self, Change, State, ViewOptions};
+
+/// If changes do not stop, the command runs after this many times `--debounce`.
+const MAX_DEBOUNCE_FACTOR: u32 = 10;
+
+/// The arguments of `zk watch`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each line has a change and a path:
+  exists    the node was there at the start
+  created, updated, deleted
+  live      all nodes at and below this path are printed; changes follow
+  away      no server of this cell answers; its nodes may have changed. After 2 s,
+            the reason goes to standard error
+  reset     forget the nodes at and below this path; those that exist follow
+With --json, each line is an object, with the data of the node.
+
+With a COMMAND, zk prints nothing. It runs the command when the nodes of a cell are
+read, and again after changes. $ZK_CHANGE and $ZK_PATH contain the last change, and
+standard input contains all lines since the last run.
+
+Examples:
+  zk watch '/zk/*/vt/tablets/*'
+  zk watch /zk/local/app/config -- systemctl reload app")]
+pub(crate) struct Watch {
+    /// Run the command when nothing has changed for this long, or after 10 times as long if changes
+    /// do not stop
+    #[arg(
+        long, value_name = "DURATION", default_value = "100ms", requires = "command",
+        value_parser = humantime::parse_duration
+    )]
+    debounce: Duration,
+    /// Print the data of each node below its line
+    #[arg(long, conflicts_with = "command")]
+    data: bool,
+    /// Nodes to watch; wildcards are allowed
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<String>,
+    /// The command to run after changes
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+pub(crate) async fn run(context: &mut Context, args: Watch) -> Result<(), Stop> {
+    let mut changes = Vec::new();
+    for text in &args.paths {
+        let pattern = target::pattern(target::trimmed(text)).map_err(Stop::Usage)?;
+        let mut subtrees = HashMap::new();
+        let is_one_cell = pattern.is_literal()
+            || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
+        let each = view::watch(context.conn.clone(), pattern, ViewOptions::default())?;
+        let each = if is_one_cell { until_refused(each).boxed() } else { each.boxed() };
+        changes.push(each.filter_map(move |change| ready(line(&mut subtrees, change))).boxed());
+    }
+    let changes = select_all(changes).boxed();
+    match args.command.is_empty() {
+        true => print(context, changes, &args).await,
+        false => run_after_changes(context, changes, &args).await,
+    }
+}
+
+/// Ends `changes` if the cell refuses the credentials before it was ever read. Later refusals may pass.
+fn until_refused(changes: impl Stream<Item = Change> + Unpin) -> impl Stream<Item = Change> {
+    futures::stream::unfold(Some((changes, false)), |state| async move {
+        let (mut changes, was_live) = state?;
+        let change = changes.next().await?;
+        let is_live = matches!(change, Change::State(_, State::Live));
+        let has_failed = matches!(&change, Change::State(_, state) if state.failure().is_some());
+        let goes_on = was_live || !has_failed;
+        Some((change, goes_on.then_some((changes, was_live || is_live))))
+    })
+}
+
+/// The stream of output lines. An error means that one subtree is not watched, for now or for good.
+type Lines = BoxStream<'static, Result<Line, Error>>;
+
+/// One change, as `zk watch` prints it or passes it to the command.
+struct Line {
+    change: &'static str,
+    path: ZkPath,
+    node: Option<Node>,
+    /// Whether the command must run.
+    triggers_command: bool,
+}
+
+/// Returns the line of a change, if it needs one.
+///
+/// `subtrees` maps the root of each known subtree to whether its nodes are still loading.
+fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<Line, Error>> {
+    if let Change::State(_, state) = &change
+        && let Some(err) = state.failure()
+    {
+        return Some(Err(err.clone()));
+    }
+    let path = change.path().clone();
+    let (change, node, triggers_command) = match change {
+        Change::Reset(root) => match subtrees.insert(root, true) {
+            None => return None,
+            Some(_) => ("reset", None, false),
+        },
+        Change::Created(_, node) => {
+            let is_new = !subtrees.iter().any(|(root, is_loading)| *is_loading && path.is_in(root));
+            (if is_new { "created" } else { "exists" }, Some(node), is_new)
+        }
+        Change::Updated(_, node) => ("updated", Some(node), true),
+        Change::Deleted(_) => ("deleted", None, true),
+        Change::State(root, State::Live) => {
+            ("live", None, subtrees.insert(root, false) != Some(false))
+        }
+        Change::State(_, State::Away(_)) => ("away", None, false),
+        Change::State(_, State::Reading | State::Ended(_)) => return None,
+    };
+    Some(Ok(Line { change, path, node, triggers_command }))
+}
+
+impl Line {
+    fn text(&self) -> String {
+        format!("{:8}{}", self.change, display_name(&self.path))
+    }
+
+    fn item(&self) -> Item {
+        let item = Item::new(&self.path).with("change", self.change);
+        match &self.node {
+            Some(node) => item.with_data(&node.data).with("stat", node.stat),
+            None => item,
+        }
+    }
+}
+
+async fn print(context: &mut Context, mut lines: Lines, args: &Watch) -> Result<(), Stop> {
+    let mut reader_gone = pin!(reader_gone());
+    loop {
+        let line = match lines.next().now_or_never() {
+            Some(line) => line,
+            None => {
+                context.out.flush()?;
+                tokio::select! {
+                    // Without this, the process would run until the next change.
+                    () = &mut reader_gone => return Ok(()),
+                    line = lines.next() => line,
+                }
+            }
+        };
+        match line {
+            Some(Ok(line)) => {
+                context.out.item(|| line.item())?;
+                context.out.line(line.text())?;
+                if let Some(node) = line.node.filter(|_| args.data) {
+                    for text in crate::decode::text(&line.path, &node.data).lines() {
+                        context.out.line(format_args!("  {text}"))?;
+                    }
+                }
+            }
+            Some(Err(err)) => context.report(err),
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Runs the command after changes. Changes wait while it runs.
+async fn run_after_changes(
+    context: &mut Context,
+    mut lines: Lines,
+    args: &Watch,
+) -> Result<(), Stop> {
+    // Invariant: the caller has checked that there is a command.
+    let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
+    loop {
+        let (mut input, mut last) = (String::new(), None);
+        // The command runs at `run_at`. Each change postpones that time, but not beyond `deadline`.
+        let (mut run_at, mut deadline) = (None, None);
+        loop {
+            let next = match run_at {
+                Some(run_at) => match timeout_at(run_at, lines.next()).await {
+                    Ok(next) => next,
+                    Err(_) => break,
+                },
+                None => lines.next().await,
+            };
+            let line = match next {
+                Some(Ok(line)) => line,
+                Some(Err(err)) => {
+                    context.report(err);
+                    continue;
+                }
+                None if last.is_some() => break,
+                None => return Ok(()),
+            };
+            match context.out.is_json() {
+                true => writeln!(input, "{}", line.item()),
+                false => writeln!(input, "{}", line.text()),
+            }
+            .map_err(|_| Stop::Output(std::io::ErrorKind::OutOfMemory.into()))?;
+            if line.triggers_command {
+                let now = Instant::now();
+                let deadline = *deadline.get_or_insert(now + args.debounce * MAX_DEBOUNCE_FACTOR);
+                run_at = Some(deadline.min(now + args.debounce));
+                last = Some(line);
+            }
+        }
+        let Some(last) = last else { continue };
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::piped());
+        command.env("ZK_PATH", last.path.as_str()).env("ZK_CHANGE", last.change);
+        let mut child = match command.spawn() {
+            Ok(child) => child,
+            Err(err) => {
+                context.exit_with(report_spawn_error(program, err));
+                return Ok(());
+            }
+        };
+        let stdin = child.stdin.take();
+        let write = async move {
+            if let Some(mut stdin) = stdin {
+                // A command need not read its input.
+                let _ = stdin.write_all(input.as_bytes()).await;
+            }
+        };
+        let (status, ()) = tokio::join!(child.wait(), write);
+        match status {
+            Ok(status) if status.success() => {}
+            Ok(status) => print_message(format_args!("watch: {}: {status}", program.display())),
+            Err(err) => print_message(format_args!("watch: {}: {err}", program.display())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::{ConnExt as _, MemoryConn};
+
+    #[tokio::test]
+    async fn the_command_does_not_run_for_a_part_of_the_first_state() {
+        let (root, node) = (ZkPath::root(), MemoryConn::new().get("/").await.unwrap());
+        let mut subtrees = HashMap::from([(root.clone(), true)]);
+        let created = Change::Created(root.child("a"), node);
+        let triggers = [created.clone(), Change::State(root, State::Live), created]
+            .map(|change| line(&mut subtrees, change).unwrap().unwrap().triggers_command);
+        assert_eq!(triggers, [false, true, true]);
+    }
+}

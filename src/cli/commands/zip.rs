@@ -1,0 +1,247 @@
+//! `zk zip` and `zk unzip`: the archives of Vitess, with one file for each node, named by its path.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
+use std::path::PathBuf;
+
+use futures::future::join_all;
+use futures::stream::StreamExt as _;
+use zip::write::FullFileOptions;
+use zip::{ZipArchive, ZipWriter};
+
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Mode, ZkPath};
+use crate::tree::openness::is_open;
+use crate::tree::{
+    self, Entry, ScanOptions, Scope, Source as _, check_root_identity, root_identity,
+    scope_without_keeper,
+};
+
+use super::sync::{RERUN, advice_after};
+use crate::cli::args::Nodes;
+use crate::cli::context::{Context, FAILED};
+use crate::cli::input::location::Location;
+use crate::cli::input::new_file::{NewFile, file_error};
+use crate::cli::input::{address, target};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Stop, print_message};
+use crate::cli::term::progress::Progress;
+
+/// `unzip` writes when it has read this many bytes of paths and data.
+const MAX_BATCH_BYTES: usize = 256 << 10;
+
+/// The Unix modes of the files of open and of protected nodes.
+const OPEN_MODE: u32 = 0o644;
+const PROTECTED_MODE: u32 = 0o600;
+/// The comment that marks the file of a protected node. Other programs use the mode 600 for any file.
+const PROTECTED_COMMENT: &str = "zkcells: protected node";
+
+/// The arguments of `zk zip`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  zk zip /zk/nyc/vt vt.zip
+
+Saves the data of all persistent nodes below each PATH. Access lists, sequence
+counters, null data and the data of PATH itself are lost; zk backup keeps them.
+Protected nodes get the mode 600, and a comment that zk unzip checks.
+
+An existing file is replaced only by a complete archive. If a subtree cannot be
+read, the exit code is 3, and if FILE exists, the rest goes to FILE.partial.")]
+pub(crate) struct Zip {
+    #[command(flatten)]
+    _recursive: crate::cli::args::AlwaysRecursive,
+    /// Paths of nodes; wildcards are allowed
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<String>,
+    /// The file to write; its name ends with .zip
+    #[arg(value_parser = parse_zip_name)]
+    file: PathBuf,
+}
+
+/// The arguments of `zk unzip`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  zk unzip vt.zip /               write to the original paths
+  zk unzip vt.zip /zk/sjc/old     write /zk/nyc/vt/a to /zk/sjc/old/zk/nyc/vt/a
+
+Existing data is overwritten, and nothing is deleted. An archive has no ACLs, so
+one in which zk zip has marked protected nodes is refused without --no-acl.")]
+pub(crate) struct Unzip {
+    /// Only show which nodes would be written
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Also write protected nodes; new ones get the default ACL of their cell
+    #[arg(long)]
+    no_acl: bool,
+    /// A zip archive
+    file: PathBuf,
+    /// The prefix for the full paths in the archive; / restores the original paths
+    path: String,
+}
+
+fn parse_zip_name(name: &str) -> Result<PathBuf, &'static str> {
+    // An address fails later, because the parser's error would print its password.
+    let is_accepted = name.ends_with(".zip") || address::is_address(name);
+    is_accepted.then(|| name.into()).ok_or("the name must end with .zip")
+}
+
+pub(crate) async fn zip(context: &mut Context, args: Zip) -> Result<(), Stop> {
+    let found = target::resolve(context, &Nodes { force: false, paths: args.paths }).await;
+    if context.exit_code() == FAILED {
+        return Ok(());
+    }
+    let source = Location::nodes(context, found.into_iter().map(|target| target.path).collect());
+    let Scope { roots, excluded } = scope_without_keeper(&source).await;
+    let identities = join_all(roots.iter().map(|root| root_identity(&source, root))).await;
+    let options = ScanOptions { acl: true, excluded, ..ScanOptions::default() };
+    let mut entries = source.entries(roots.clone(), options);
+    let output = NewFile::create(&args.file)?;
+    let progress = Progress::new("nodes saved");
+    let mut archive = ZipWriter::new(BufWriter::new(&output.file));
+    while let Some(entry) = entries.next().await {
+        match entry {
+            Ok(entry) if entry.stat.is_ephemeral() || roots.contains(&entry.path) => {}
+            Ok(entry) => {
+                let options = FullFileOptions::default()
+                    .last_modified_time(modified(&entry).unwrap_or_default());
+                let options = if is_open(&entry.acl) {
+                    options.unix_permissions(OPEN_MODE)
+                } else {
+                    options.unix_permissions(PROTECTED_MODE).with_file_comment(PROTECTED_COMMENT)
+                };
+                let started =
+                    archive.start_file(entry.path.as_str(), options).map_err(io::Error::from);
+                started
+                    .and_then(|()| archive.write_all(&entry.data))
+                    .map_err(|err| output.error(err))?;
+                progress.add(1);
+            }
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                context.count_difference();
+                context.print(err);
+            }
+            Err(err) => return Err(err.into()),
+        }
+    }
+    let finished = archive.finish().map_err(io::Error::from).and_then(|mut file| file.flush());
+    finished.map_err(|err| output.error(err))?;
+    for (root, before) in roots.iter().zip(identities) {
+        check_root_identity(&source, root, before?).await?;
+    }
+    if progress.count() == 0 {
+        let why =
+            "no node below PATH could be read, so it was not written; zk backup also saves PATH";
+        return Err(output.error(io::Error::other(why)).into());
+    }
+    if context.exit_code() == 0 {
+        output.finish()?
+    } else {
+        output.finish_partial("archive")?
+    }
+    context.out.item(|| Item::default().with("nodes", progress.count()))
+}
+
+fn modified(entry: &Entry) -> Option<zip::DateTime> {
+    let time = jiff::Timestamp::from_millisecond(entry.stat.mtime).ok()?;
+    jiff::tz::Offset::UTC.to_datetime(time).try_into().ok()
+}
+
+pub(crate) async fn unzip(context: &mut Context, args: Unzip) -> Result<(), Stop> {
+    let (top, max_bytes) = (target::literal(&args.path)?, context.max_node_size());
+    let failed = |err| file_error(&args.file, err);
+    let file = BufReader::new(File::open(&args.file).map_err(failed)?);
+    let mut archive = ZipArchive::new(file).map_err(|err| failed(err.into()))?;
+    let count = archive.len();
+    // Reads the whole archive first, so that nothing is written if it is damaged.
+    for index in 0..count {
+        let Some((path, _)) = read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
+        else {
+            continue;
+        };
+        let file = archive.by_index(index).map_err(|err| failed(err.into()))?;
+        if !args.no_acl && file.comment() == PROTECTED_COMMENT {
+            let why = "it is protected, but the archive lacks its ACL; use zk backup and zk restore, \
+                       or allow the default ACL with --no-acl";
+            return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why).into());
+        }
+        if args.dry_run {
+            context.out.line(display_name(&path))?;
+            context.out.item(|| Item::new(&path))?;
+        }
+    }
+    if args.dry_run {
+        return Ok(());
+    }
+    let mut written = UnzipProgress {
+        progress: Progress::new("nodes written"),
+        is_finished: false,
+        advice: RERUN,
+    };
+    written.progress.add_total(count);
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for index in 0..count {
+        if let Some((path, data)) =
+            read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
+        {
+            bytes += path.as_str().len() + data.len();
+            batch.push((path, data));
+        }
+        if bytes >= MAX_BATCH_BYTES || index + 1 == count {
+            let put = tree::put_many(&*context.conn, batch.clone(), Mode::Persistent).await;
+            put.inspect_err(|err| written.advice = advice_after(err))?;
+            written.progress.add(batch.len());
+            batch.drain(..).try_for_each(|(path, _)| context.out.item(|| Item::new(&path)))?;
+            bytes = 0;
+        }
+    }
+    written.finish();
+    Ok(())
+}
+
+/// Returns the path and the data of a file in `archive`, or `None` for a directory.
+fn read_entry(
+    archive: &mut ZipArchive<BufReader<File>>,
+    index: usize,
+    top: &ZkPath,
+    max_bytes: usize,
+) -> io::Result<Option<(ZkPath, Vec<u8>)>> {
+    let file = archive.by_index(index)?;
+    if file.name_raw().ends_with(b"/") {
+        return Ok(None);
+    }
+    // Old versions of Go wrote UTF-8 without the flag that says so.
+    let name = std::str::from_utf8(file.name_raw()).map_err(io::Error::other)?;
+    let path = top.join(name.trim_start_matches('/')).map_err(io::Error::other)?;
+    let mut data = Vec::new();
+    if file.take(max_bytes as u64 + 1).read_to_end(&mut data)? > max_bytes {
+        return Err(io::Error::other(format!(
+            "{path} is too large: a node holds less than {max_bytes} bytes"
+        )));
+    }
+    Ok(Some((path, data)))
+}
+
+/// Prints the number of written nodes on drop, unless `unzip` has finished.
+struct UnzipProgress {
+    progress: Progress,
+    is_finished: bool,
+    /// What to do if `unzip` has not finished.
+    advice: &'static str,
+}
+
+impl UnzipProgress {
+    fn finish(&mut self) {
+        self.is_finished = true;
+    }
+}
+
+impl Drop for UnzipProgress {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            let count = self.progress.count();
+            print_message(format!("stopped: at least {count} written{}", self.advice));
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Addresses of nodes, `zk://SERVERS/PATH`, which need no configuration.
+//!
+//! Verbs with PATH arguments work on one ensemble, so the servers of these addresses replace `--server`,
+//! and the verbs get plain paths. `cp`, `sync`, `diff` and `restore` connect to each side themselves.
+
+use std::convert::Infallible;
+
+use clap::{ArgMatches, Command};
+
+use crate::model::{Error, ErrorKind, Hosts, without_credentials};
+
+/// The ids of the PATH arguments of all verbs.
+const PATH_IDS: [&str; 2] = ["path", "paths"];
+
+pub(crate) fn is_address(text: &str) -> bool {
+    text.starts_with(Hosts::SCHEME)
+}
+
+/// Returns a file name for a message. An address in place of a file may contain a password.
+pub(crate) fn safe_file_name(name: &str) -> String {
+    if is_address(name) { without_credentials(name) } else { name.into() }
+}
+
+pub(crate) fn join(servers: &str, path: &str) -> String {
+    format!("{}{servers}{path}", Hosts::SCHEME)
+}
+
+/// Returns the servers and the path of an address, or `None` for other text.
+pub(crate) fn split(text: &str) -> Result<Option<(&str, &str)>, Error> {
+    let Some((servers, path)) = parts(text) else { return Ok(None) };
+    if !servers.starts_with("memory:") && Hosts::parse(servers).is_err() {
+        // A password may contain a slash, so only the error about the whole text is sure to hide it.
+        text.parse::<Hosts>()?;
+    }
+    Ok(Some((servers, path)))
+}
+
+/// Returns the path of an address, and other text unchanged.
+pub(crate) fn path(text: &str) -> &str {
+    parts(text).map_or(text, |(_, path)| path)
+}
+
+fn parts(text: &str) -> Option<(&str, &str)> {
+    let rest = text.strip_prefix(Hosts::SCHEME)?;
+    Some(rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash)))
+}
+
+/// Returns the servers that all of `texts` name, or `None` if none of them is an address.
+pub(crate) fn common_servers<'a>(
+    texts: impl IntoIterator<Item = &'a str>,
+) -> Result<Option<&'a str>, Error> {
+    let mut all = Vec::new();
+    for text in texts {
+        all.push(split(text)?.map(|(servers, _)| servers));
+    }
+    all.dedup();
+    match all[..] {
+        [] => Ok(None),
+        [servers] => Ok(servers),
+        _ => Err(Error::new("address", "", ErrorKind::BadArguments).with_detail(
+            "all paths must begin with the same zk://SERVERS; run one command for each",
+        )),
+    }
+}
+
+/// Lets the PATH arguments of `command` and its verbs accept addresses, of which they keep the paths.
+pub(crate) fn accept_in_paths(command: Command) -> Command {
+    command.mut_subcommands(accept_in_paths).mut_args(|arg| {
+        if !PATH_IDS.contains(&arg.get_id().as_str()) {
+            return arg;
+        }
+        arg.value_parser(|text: &str| Ok::<_, Infallible>(path(text).to_string()))
+    })
+}
+
+/// Returns the servers of the PATH arguments in `matches`, if they are addresses.
+pub(crate) fn servers_of_paths(matches: &ArgMatches) -> Result<Option<String>, Error> {
+    if let Some((_, verb)) = matches.subcommand() {
+        return servers_of_paths(verb);
+    }
+    let typed = PATH_IDS.iter().filter_map(|id| matches.try_get_raw(id).ok()?).flatten();
+    Ok(common_servers(typed.filter_map(|text| text.to_str()))?.map(String::from))
+}

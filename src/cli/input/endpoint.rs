@@ -1,0 +1,137 @@
+//! `Endpoint`: a node, a file or a standard stream, as a source or destination of data.
+//!
+//! `zk cp` copies between endpoints. `create`, `set`, `edit` and `multi` read their input through them.
+
+use std::io;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use tokio::fs::File;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+use crate::model::{Error, ErrorKind, ZkPath};
+
+use super::{address, target};
+use crate::cli::term::names::{display_name, is_node};
+
+/// A source or destination of data.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Endpoint {
+    Node(ZkPath),
+    File(PathBuf),
+    /// Standard input or output.
+    Stream,
+}
+
+impl Endpoint {
+    /// Parses a command-line argument. Wildcards are not expanded, and servers are left to the caller.
+    pub(crate) fn new(text: &str) -> Result<Endpoint, Error> {
+        if let Some((_, path)) = address::split(text)? {
+            return Ok(Endpoint::Node(target::literal(path)?));
+        }
+        Ok(match text {
+            "-" => Endpoint::Stream,
+            text if is_node(text) => Endpoint::Node(target::literal(text)?),
+            // With --server, a name with a slash at its start is a node.
+            text => Endpoint::File(text.strip_prefix("file:").unwrap_or(text).into()),
+        })
+    }
+
+    /// The path of a node; `None` for files and streams.
+    pub(crate) fn path(&self) -> Option<&ZkPath> {
+        if let Endpoint::Node(path) = self { Some(path) } else { None }
+    }
+
+    /// The name in messages.
+    pub(crate) fn display_name(&self) -> String {
+        self.path().map_or_else(|| self.to_string(), display_name)
+    }
+
+    /// Returns where `from` is copied to if this is a directory.
+    pub(crate) fn child_for(&self, from: &Endpoint) -> Result<Endpoint, Error> {
+        let name = match from {
+            Endpoint::Node(path) => path.name().to_string(),
+            Endpoint::File(file) => {
+                file.file_name().unwrap_or_default().to_string_lossy().into_owned()
+            }
+            Endpoint::Stream => String::new(),
+        };
+        if name.is_empty() {
+            let why = format!(
+                "the source has no name; add one to the destination, such as {}/NAME",
+                self.display_name()
+            );
+            let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
+            return Err(err.with_detail(why));
+        }
+        Ok(match self {
+            Endpoint::Node(path) => Endpoint::Node(path.join(name)?),
+            Endpoint::File(file) => Endpoint::File(file.join(name)),
+            Endpoint::Stream => Endpoint::Stream,
+        })
+    }
+
+    /// Reads a file or standard input, up to `max_bytes` bytes.
+    ///
+    /// # Errors
+    ///
+    /// `TooLarge` for more than `max_bytes` bytes.
+    pub(crate) async fn read(&self, max_bytes: usize) -> Result<Bytes, Error> {
+        match self {
+            // Nodes are read through `ReadAhead`.
+            Endpoint::Node(path) => Err(Error::unexpected_reply("get", path)),
+            Endpoint::File(file) => {
+                read(&self.to_string(), File::open(file).await, max_bytes).await
+            }
+            Endpoint::Stream => read("standard input", Ok(tokio::io::stdin()), max_bytes).await,
+        }
+    }
+}
+
+impl std::fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Endpoint::Node(path) => write!(f, "{path}"),
+            Endpoint::File(file) => write!(f, "{}", file.display()),
+            Endpoint::Stream => f.write_str("-"),
+        }
+    }
+}
+
+async fn read<R: AsyncRead + Unpin>(
+    name: &str,
+    from: io::Result<R>,
+    max_bytes: usize,
+) -> Result<Bytes, Error> {
+    let failed = |err| io_error(name, err);
+    let mut data = Vec::new();
+    from.map_err(failed)?
+        .take(max_bytes as u64 + 1)
+        .read_to_end(&mut data)
+        .await
+        .map_err(failed)?;
+    if data.len() > max_bytes {
+        let err = Error::new("", name, ErrorKind::TooLarge);
+        return Err(err.with_detail(format!("a node holds less than {max_bytes} bytes")));
+    }
+    Ok(data.into())
+}
+
+fn io_error(name: &str, err: io::Error) -> Error {
+    Error::new("", address::safe_file_name(name), ErrorKind::Input).with_cause(err)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::term::names::is_node;
+
+    #[test]
+    fn paths_below_zk_are_nodes() {
+        for node in ["/zk", "/zk/", "/zk/nyc/x"] {
+            assert!(is_node(node), "{node}");
+        }
+        for file in ["/zkfoo", "zk/nyc", "./zk/nyc", "-", "/"] {
+            assert!(!is_node(file), "{file}");
+        }
+    }
+}

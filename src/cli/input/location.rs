@@ -1,0 +1,151 @@
+//! `Location`: a tree named on the command line of `zk backup`, `restore`, `sync` or `diff`.
+//!
+//! The argument is a node path, `zk://SERVERS/PATH`, or a backup file.
+
+use std::sync::Arc;
+
+use crate::archive::Archive;
+use crate::cells::Cells;
+use crate::conn::Conn;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::tree::{Aspects, Entries, ScanOptions, Scope, Source, Subtree, scan_all};
+
+use super::{address, target};
+use crate::cli::context::Context;
+use crate::cli::term::names;
+use crate::cli::term::output::Stop;
+
+/// The options that leave subtrees or properties out of a comparison.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Filter {
+    /// Leave out this subtree on both sides; a relative path, without wildcards
+    #[arg(long, value_name = "SUBPATH")]
+    exclude: Vec<String>,
+    /// Ignore access lists, which is faster
+    #[arg(long)]
+    no_acl: bool,
+    /// Ignore sequence counters
+    #[arg(long)]
+    no_counters: bool,
+    #[command(flatten)]
+    _recursive: crate::cli::args::AlwaysRecursive,
+}
+
+impl Filter {
+    /// Removes the excluded subtrees from `source`, and returns the properties to compare.
+    pub(crate) fn apply(&self, source: &mut Location) -> Result<Aspects, Stop> {
+        source.exclude(&self.exclude)?;
+        Ok(Aspects { acl: !self.no_acl, counters: !self.no_counters })
+    }
+}
+
+/// A source or destination: subtrees in a cell, in a quorum given by address, or in a backup file.
+pub(crate) struct Location {
+    scope: Scope,
+    store: Store,
+}
+
+/// The storage of a `Location`: live servers or a backup file.
+enum Store {
+    Nodes(Arc<dyn Conn>),
+    File(Archive),
+}
+
+impl Location {
+    /// Opens a path, `zk://SERVERS/PATH`, or a file.
+    pub(crate) fn open(context: &mut Context, text: &str) -> Result<Location, Error> {
+        if let Some((servers, path)) = address::split(text)? {
+            return Location::on_servers(context, servers, target::literal(path)?);
+        }
+        match names::is_node(text) || text == "/" {
+            true => Ok(Location::nodes(context, vec![target::literal(text)?])),
+            false => Location::file(text, None),
+        }
+    }
+
+    /// Selects the live subtree at `root` on `servers`.
+    pub(crate) fn on_servers(
+        context: &mut Context,
+        servers: &str,
+        root: ZkPath,
+    ) -> Result<Location, Error> {
+        let store = Store::Nodes(context.connect_quorum(servers)?);
+        Ok(Location { scope: Scope::new([root]), store })
+    }
+
+    /// Selects the live subtrees at `roots`, on the connection of `context`.
+    pub(crate) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Location {
+        let mut scope = Scope::new(roots);
+        // A cell with the root `/` exposes the quorum's reserved nodes, which must be left out.
+        for name in context.cells.known().into_iter().chain([crate::model::CellName::local()]) {
+            let top = Cells::path_of(&name);
+            let is_whole = context.cells.cell(&name).is_ok_and(|cell| cell.mount().to().is_root());
+            if is_whole && names::cell_depth() > 0 && scope.roots.iter().any(|root| top.is_in(root))
+            {
+                scope.excluded.extend(Scope::reserved(&top));
+            }
+        }
+        Location { scope, store: Store::Nodes(context.conn.clone()) }
+    }
+
+    /// Opens a backup, or only its `subtree`.
+    pub(crate) fn file(name: &str, subtree: Option<&str>) -> Result<Location, Error> {
+        if address::split(name)?.is_some() {
+            let why = "a backup must be a file; use zk sync to copy from servers";
+            return Err(Error::new("", name, ErrorKind::BadArguments).with_detail(why));
+        }
+        let name =
+            if name == "-" { "/dev/stdin" } else { name.strip_prefix("file:").unwrap_or(name) };
+        let mut archive = Archive::open(name)?;
+        if let Some(path) = subtree {
+            archive = archive.subtree(target::literal(path)?)?;
+        }
+        Ok(Location { scope: archive.scope().clone(), store: Store::File(archive) })
+    }
+
+    /// Leaves out the relative `paths` below each root.
+    pub(crate) fn exclude(&mut self, paths: &[String]) -> Result<(), Stop> {
+        for path in paths {
+            let is_plain = target::pattern(target::trimmed(&format!("/{path}")))
+                .is_ok_and(|it| it.is_literal());
+            if path.is_empty() || path.starts_with('/') || !is_plain {
+                let err = Error::new("", &**path, ErrorKind::BadArguments);
+                return Err(Stop::Usage(err.with_detail(
+                    "--exclude takes a relative path without wildcards, such as locks/old",
+                )));
+            }
+            let path = target::literal(&format!("/{path}"))?;
+            let below =
+                |root: &ZkPath| path.components().fold(root.clone(), |at, name| at.child(name));
+            self.scope.excluded.extend(self.scope.roots.iter().map(below));
+        }
+        Ok(())
+    }
+
+    /// Returns the number of nodes in a backup file, or 0 for live nodes, whose number is unknown.
+    pub(crate) fn node_count(&self) -> usize {
+        if let Store::File(archive) = &self.store { archive.nodes() } else { 0 }
+    }
+
+    /// Returns the live subtree, or `None` for a backup file.
+    pub(crate) fn subtree(&self) -> Option<Subtree<'_>> {
+        Some(Subtree { conn: self.conn()?, scope: self.scope.clone() })
+    }
+}
+
+impl Source for Location {
+    fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+        match &self.store {
+            Store::Nodes(conn) => scan_all(&**conn, roots, options),
+            Store::File(archive) => archive.entries(roots, options),
+        }
+    }
+
+    fn conn(&self) -> Option<&dyn Conn> {
+        if let Store::Nodes(conn) = &self.store { Some(&**conn) } else { None }
+    }
+}

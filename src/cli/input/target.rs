@@ -1,0 +1,172 @@
+//! Expands the PATH arguments of `zk`, which may contain wildcards, into one `Target` per node.
+
+use std::collections::HashSet;
+
+use futures::stream::{self, StreamExt as _};
+
+use crate::conn::Conn;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::wildcard::{self, IntoPattern as _, Pattern};
+
+use crate::cli::args::Nodes;
+use crate::cli::context::{Context, Missing};
+use crate::cli::term::names;
+
+/// How many patterns are resolved at the same time.
+const MAX_CONCURRENT_PATTERNS: usize = 16;
+
+/// A node that the command line names or matches.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    pub(crate) path: ZkPath,
+    /// Whether the node is known to exist, because a pattern matched it.
+    pub(crate) is_found: bool,
+    /// Whether it is an error if the node is missing.
+    pub(crate) missing: Missing,
+}
+
+impl Target {
+    /// A node that a request has just found. If it is deleted meanwhile, that is no error.
+    pub(crate) fn found(path: ZkPath) -> Self {
+        Target { path, is_found: true, missing: Missing::Ignore }
+    }
+}
+
+/// Removes slashes at the end of a path.
+pub(crate) fn trimmed(text: &str) -> &str {
+    match text.trim_end_matches('/') {
+        "" if !text.is_empty() => "/",
+        trimmed => trimmed,
+    }
+}
+
+/// The number of names in a path or pattern. Wildcards never match a `/`, so all matches have this depth.
+pub(crate) fn depth(text: &str) -> usize {
+    text.split('/').filter(|component| !component.is_empty()).count()
+}
+
+/// Returns the path that `text` names, for verbs without wildcards. The node need not exist.
+///
+/// Escapes are accepted as `zk` prints them. All other characters stand for themselves.
+pub(crate) fn literal(text: &str) -> Result<ZkPath, Error> {
+    let text = trimmed(text);
+    let unescaped = match names::are_literal() || escapes_a_letter(text) {
+        true => None,
+        false => Pattern::new(text).ok().and_then(|pattern| pattern.literal_path()),
+    };
+    match unescaped {
+        Some(path) => Ok(path),
+        None => ZkPath::new(text).map_err(|err| err.at(text.escape_debug().to_string())),
+    }
+}
+
+/// Whether `text` has a backslash before a letter, as in `DOMAIN\user`. `zk` prints no such escape.
+fn escapes_a_letter(text: &str) -> bool {
+    let mut rest = text.chars();
+    while let Some(c) = rest.next() {
+        if c == '\\' && rest.next().is_some_and(char::is_alphanumeric) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Parses a pattern. Without wildcards, the error is about a bad path, not a bad pattern.
+pub(crate) fn pattern(text: &str) -> Result<Pattern, Error> {
+    if names::are_literal() {
+        return ZkPath::new(text)?.into_pattern();
+    }
+    Pattern::new(text).map_err(|err| match text.contains(['*', '?', '[', '{', '\\']) {
+        true => err,
+        false => ZkPath::new(text).err().unwrap_or(err),
+    })
+}
+
+/// Returns the nodes that `nodes` name or match, in that order.
+///
+/// Reports bad paths, patterns without a match, and cells that did not answer.
+pub(crate) async fn resolve(context: &mut Context, nodes: &Nodes) -> Vec<Target> {
+    let conn = context.conn.clone();
+    resolve_on(context, &*conn, nodes).await
+}
+
+/// As [`resolve`], on another connection than the usual one.
+pub(crate) async fn resolve_on(
+    context: &mut Context,
+    conn: &dyn Conn,
+    nodes: &Nodes,
+) -> Vec<Target> {
+    let missing = if nodes.force { Missing::Ignore } else { Missing::Report };
+    let mut patterns = Vec::new();
+    for text in &nodes.paths {
+        match pattern(trimmed(text)) {
+            Ok(pattern) => patterns.push(pattern),
+            Err(err) => context.report_as_typed(err),
+        }
+    }
+    let searches: Vec<_> =
+        patterns.iter().map(|pattern| wildcard::resolve(conn, [pattern])).collect();
+    let results: Vec<_> = stream::iter(searches).buffered(MAX_CONCURRENT_PATTERNS).collect().await;
+
+    let mut targets = Vec::new();
+    let mut reported = HashSet::new();
+    for (pattern, result) in patterns.iter().zip(results) {
+        let found = match result {
+            Ok(found) => found,
+            Err(err) => {
+                context.report_as_typed(err);
+                continue;
+            }
+        };
+        if found.paths.is_empty() && found.failed.is_empty() && missing == Missing::Report {
+            let err = Error::new("", pattern.as_str(), ErrorKind::NoNode);
+            context.report_as_typed(err.with_detail(nothing_matches(pattern)));
+        }
+        if found.searched > 0 {
+            context.count_success();
+        }
+        for failed in found.failed {
+            // An unreachable cell fails for every pattern, but is reported only once.
+            if reported.insert(failed.prefix.clone()) {
+                context.report(failed.error.at(&failed.prefix));
+            }
+        }
+        targets.extend(found.paths.into_iter().map(|path| match pattern.is_literal() {
+            true => Target { path, is_found: false, missing },
+            false => Target::found(path),
+        }));
+    }
+    targets
+}
+
+/// The message for a pattern without a match. Brackets and braces may have been meant as plain text.
+fn nothing_matches(pattern: &Pattern) -> &'static str {
+    match pattern.as_str().contains(['[', '{', '\\']) {
+        true => "nothing matches; use --literal if [ { \\ are part of the name",
+        false => "nothing matches",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slashes_at_the_end_are_ignored() {
+        for (given, expected) in
+            [("/zk/nyc/", "/zk/nyc"), ("/zk//", "/zk"), ("/", "/"), ("//", "/"), ("", "")]
+        {
+            assert_eq!(trimmed(given), expected);
+        }
+    }
+
+    #[test]
+    fn literal_accepts_names_as_they_are_and_as_they_are_printed() {
+        let names = ["a*", "a?b", "[::1]:2181", "{id}", r"DOMAIN\user", "it's a", "a", "[a]"];
+        for node in names.map(|name| format!("/zk/nyc/{name}")) {
+            assert_eq!(literal(&node).unwrap(), *node);
+            assert_eq!(literal(&names::display_name(&node)).unwrap(), *node);
+        }
+        assert_eq!(literal(r"/zk/nyc/a\*/").unwrap(), "/zk/nyc/a*");
+    }
+}

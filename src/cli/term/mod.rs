@@ -1,0 +1,10 @@
+//! The terminal side of `zk`: output, formatting, progress, warnings and prompts.
+
+pub(crate) mod describe;
+pub(crate) mod names;
+pub(crate) mod observed;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod prompt;
+pub(crate) mod suggest;
+pub(crate) mod warnings;

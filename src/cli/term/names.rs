@@ -1,0 +1,105 @@
+//! How `zk` prints and recognizes node paths, depending on `--literal` and `--server`.
+//!
+//! `display_name` escapes wildcard characters, so that a printed path can be passed back to `zk`. `is_node`
+//! distinguishes node paths from file names.
+
+use std::sync::OnceLock;
+
+use crate::cells::Cells;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::wildcard;
+
+use crate::cli::args::Args;
+use crate::cli::input::address;
+
+/// The options of the command line that affect names. They apply to the whole process.
+static NAMES: OnceLock<Names> = OnceLock::new();
+
+#[derive(Debug)]
+struct Names {
+    literal: bool,
+    one_quorum: bool,
+    /// The servers of `zk://` paths. Printed paths need them to lead to the same nodes.
+    servers: Option<String>,
+}
+
+/// Sets whether names are plain text, and whether the tree is one quorum instead of all cells.
+///
+/// Only the first call counts.
+pub(crate) fn set(args: &Args) {
+    let (one_quorum, servers) = (args.only_server().is_some(), args.path_servers.clone());
+    NAMES.get_or_init(|| Names { literal: args.literal, one_quorum, servers });
+}
+
+fn names() -> &'static Names {
+    NAMES.get().unwrap_or(&Names { literal: false, one_quorum: false, servers: None })
+}
+
+/// Whether names are plain text, on the command line and in the output.
+pub(crate) fn are_literal() -> bool {
+    names().literal
+}
+
+/// The depth of the top node of a cell: 2 for `/zk/nyc`, 0 if the tree is one quorum.
+pub(crate) fn cell_depth() -> usize {
+    if names().one_quorum { 0 } else { 2 }
+}
+
+/// Whether `path` is `/zk`, the list of all cells.
+pub(crate) fn is_cell_list(path: &ZkPath) -> bool {
+    !names().one_quorum && path.as_str() == Cells::PREFIX
+}
+
+/// Whether `text` names a node and not a file.
+///
+/// Nodes begin with `/zk/`, or with `/` if the tree is one quorum.
+pub(crate) fn is_node(text: &str) -> bool {
+    match names().one_quorum {
+        true => text.starts_with('/'),
+        false => text
+            .strip_prefix(Cells::PREFIX)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+    }
+}
+
+/// Returns a path or a name as the command line accepts it.
+pub(crate) fn display_name(name: impl AsRef<str>) -> String {
+    let text = match are_literal() {
+        // Valid names have no control characters. A line end would break the output.
+        true => name.as_ref().replace(char::is_control, "\u{fffd}"),
+        false => wildcard::escape(name),
+    };
+    match &names().servers {
+        Some(servers) if text.starts_with('/') => address::join(servers, &text),
+        _ => text,
+    }
+}
+
+/// Returns a path quoted for a shell, for commands in messages.
+pub(crate) fn shell_quoted(path: impl AsRef<str>) -> String {
+    let text = display_name(path);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.,:@%+=".contains(c);
+    match text.chars().all(is_plain) {
+        true => text,
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Adds a `zk touch -p` hint to `err` if creating `path` failed because its parent is missing.
+pub(crate) fn with_parent_hint(err: Error, path: &ZkPath) -> Error {
+    // The error of a missing chroot has a better detail.
+    let is_parent = err.detail().is_none_or(|why| why.starts_with("its parent "));
+    match path.parent() {
+        Some(parent) if err.kind() == ErrorKind::NoNode && is_parent => err.with_detail(format!(
+            "its parent {} is missing; zk touch -p {} creates it",
+            display_name(&parent),
+            shell_quoted(&parent)
+        )),
+        _ => err,
+    }
+}
+
+/// Returns the names that can follow `/zk/`.
+pub(crate) fn cell_names(cells: &Cells) -> Vec<String> {
+    cells.known().iter().map(ToString::to_string).chain(["local".into()]).collect()
+}

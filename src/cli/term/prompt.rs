@@ -1,0 +1,43 @@
+//! The confirmation prompt of `zk rm` and `zk multi` before they delete many nodes.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use crate::model::{Error, ErrorKind};
+
+use super::progress;
+
+/// How many nodes may be deleted without confirmation.
+const MAX_UNCONFIRMED_DELETES: usize = 100;
+
+/// Whether a user can see a question and answer it.
+pub(crate) fn is_possible() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks on a terminal before more than 100 deletes. Callers skip this with `--yes`.
+///
+/// # Errors
+///
+/// `Cancelled` unless the answer is yes.
+pub(crate) async fn confirm_deletes(count: usize) -> Result<(), Error> {
+    if count <= MAX_UNCONFIRMED_DELETES
+        || !is_possible()
+        || ask(&format!("delete {count} nodes?")).await
+    {
+        return Ok(());
+    }
+    Err(Error::from(ErrorKind::Cancelled).with_detail("nothing was deleted"))
+}
+
+/// Returns whether the user answers `question` with yes.
+pub(crate) async fn ask(question: &str) -> bool {
+    let was_taken = std::mem::replace(&mut progress::hide().is_taken, true);
+    let question = format!("zk: {question} [y/N] ");
+    let answer = tokio::task::spawn_blocking(move || {
+        io::stderr().write_all(question.as_bytes()).ok()?;
+        io::stdin().lines().next()?.ok()
+    });
+    let answer = answer.await.ok().flatten().unwrap_or_default();
+    progress::hide().is_taken = was_taken;
+    matches!(&*answer.trim().to_lowercase(), "y" | "yes")
+}
