@@ -7,18 +7,18 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 
+use super::child::signals::SignalOwner;
+use super::connect;
+use super::exit::{FAILED, NOT_ACQUIRED, PARTIAL, Stop, USAGE};
+use super::term::names::is_cell_list;
+use super::term::output::{Output, OutputFormat, print_error, print_error_as_typed};
+use super::term::progress::Progress;
 use crate::cells::Cells;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     CellName, Error, ErrorKind, MAX_REQUEST, Read, ReadReply, ZkPath, largest_request,
 };
-
-use super::args::Args;
-use super::child::signals::SignalOwner;
-use super::term::names::is_cell_list;
-use super::term::output::{Output, OutputFormat, Stop, print_error, print_error_as_typed};
-use super::term::progress::Progress;
 
 /// How many reads one request contains.
 const READS_PER_REQUEST: usize = 250;
@@ -30,6 +30,18 @@ const MAX_IN_FLIGHT: usize = 16;
 pub(super) enum Missing {
     Report,
     Ignore,
+}
+
+/// The settings of a run that follow from the command line.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunMode {
+    pub(super) format: OutputFormat,
+    /// How long a cell that has never responded may refuse connections; `None` for the whole timeout.
+    pub(super) give_up_after: Option<Duration>,
+    /// Whether there is only one ensemble, and no configuration.
+    pub(super) is_single_ensemble: bool,
+    /// Whether `--timeout` limits a wait, such as for a lock.
+    pub(super) waits: bool,
 }
 
 /// The state that is passed to every verb.
@@ -46,9 +58,9 @@ pub(super) struct Context {
     /// The path of the first error about a missing node or cell.
     pub(super) first_missing: OnceLock<ZkPath>,
     /// Whether there is only one quorum, and no configuration.
-    pub(super) is_single_quorum: bool,
+    pub(super) is_single_ensemble: bool,
     /// The verb, for errors.
-    verb: &'static str,
+    subcommand: &'static str,
     /// Whether the verb waits, as for a lock. A timeout then gives the exit code `NOT_ACQUIRED`.
     waits: bool,
     tally: Tally,
@@ -57,17 +69,6 @@ pub(super) struct Context {
     /// Overrides the exit code that follows from `tally`.
     code: Option<u8>,
 }
-
-/// The exit code after an error.
-pub(super) const FAILED: u8 = 1;
-/// The exit code after wrong usage.
-const USAGE: u8 = 2;
-/// The exit code after a partial answer.
-const PARTIAL: u8 = 3;
-/// The exit code after a lock, a leadership or a node was lost.
-pub(super) const LOST: u8 = 4;
-/// The exit code if a lock, a leadership or a node was not acquired in time.
-const NOT_ACQUIRED: u8 = 5;
 
 /// Counts results for the exit code.
 #[derive(Debug, Default)]
@@ -86,23 +87,19 @@ impl Context {
         cells: Cells,
         timeout: Duration,
         signal_owner: SignalOwner,
-        args: &Args,
+        mode: RunMode,
     ) -> Self {
         Context {
             conn,
             cells,
-            out: Output::new(match (args.json, args.print0) {
-                (true, _) => args.verb.json_format(),
-                (false, true) => OutputFormat::NullTerminated,
-                (false, false) => OutputFormat::Text,
-            }),
+            out: Output::new(mode.format),
             timeout,
-            give_up_after: args.give_up_after(),
+            give_up_after: mode.give_up_after,
             signal_owner,
-            is_single_quorum: args.only_server().is_some(),
+            is_single_ensemble: mode.is_single_ensemble,
             first_missing: OnceLock::new(),
-            verb: "",
-            waits: args.verb.waits(),
+            subcommand: "",
+            waits: mode.waits,
             tally: Tally::default(),
             extra_conns: Arc::default(),
             code: None,
@@ -111,26 +108,18 @@ impl Context {
 
     /// Returns a new connection like `conn`, with separate sessions.
     pub(super) fn new_conn(&self) -> Result<Arc<dyn Conn>, Error> {
-        let tree = super::lifecycle::connect(
-            self.cells.clone(),
-            self.is_single_quorum,
-            self.give_up_after,
-        )?;
+        let tree = connect::open(self.cells.clone(), self.is_single_ensemble, self.give_up_after)?;
         Ok(Arc::new(WithTimeout::new(tree, self.timeout)))
     }
 
     /// Returns a connection to `servers`, with the credentials of the command line.
-    pub(super) fn connect_quorum(&mut self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
-        let cells =
-            super::lifecycle::with_single_quorum(self.cells.settings(), servers)?.build()?;
+    pub(super) fn connect_ensemble(&mut self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
+        let cells = connect::with_single_ensemble(self.cells.settings(), servers)?.build()?;
         let address = |cells: &Cells| cells.cell(&CellName::local()).map(|cell| cell.address).ok();
-        if self.is_single_quorum && address(&cells) == address(&self.cells) {
+        if self.is_single_ensemble && address(&cells) == address(&self.cells) {
             return Ok(self.conn.clone());
         }
-        let conn = WithTimeout::new(
-            super::lifecycle::connect(cells, true, self.give_up_after)?,
-            self.timeout,
-        );
+        let conn = WithTimeout::new(connect::open(cells, true, self.give_up_after)?, self.timeout);
         Ok(self.close_at_end(servers, Arc::new(conn)))
     }
 
@@ -143,14 +132,14 @@ impl Context {
     }
 
     /// Sets the name of the verb in errors.
-    pub(super) fn named(&mut self, verb: &'static str) -> &mut Self {
-        self.verb = verb;
+    pub(super) fn named(&mut self, subcommand: &'static str) -> &mut Self {
+        self.subcommand = subcommand;
         self
     }
 
     /// The name of the verb.
-    pub(super) fn verb(&self) -> &'static str {
-        self.verb
+    pub(super) fn subcommand(&self) -> &'static str {
+        self.subcommand
     }
 
     /// Sets the exit code, whatever else is reported.
@@ -178,7 +167,7 @@ impl Context {
     /// Prints an error of the verb without counting it.
     pub(super) fn print(&self, err: Error) {
         self.note_missing(&err);
-        print_error(&err.with_op(self.verb));
+        print_error(&err.with_op(self.subcommand));
     }
 
     fn note_missing(&self, err: &Error) {
@@ -208,7 +197,7 @@ impl Context {
     pub(super) fn report_as_typed(&mut self, err: Error) {
         self.tally.failed += 1;
         self.note_missing(&err);
-        print_error_as_typed(&err.with_op(self.verb));
+        print_error_as_typed(&err.with_op(self.subcommand));
     }
 
     /// As [`report`](Self::report), but a missing node counts as a success if `missing` ignores it.

@@ -26,7 +26,7 @@ use tokio::net::unix::pipe;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::cli::context::FAILED;
+use crate::cli::exit::FAILED;
 use crate::model::Deadline;
 
 /// How long to wait for processes to end after KILL. One that hangs in the kernel may take longer.
@@ -34,7 +34,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A process group. Dropping it kills all its processes.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct ProcessGroup {
     /// The first process, the supervisor.
     leader: Pid,
     /// Sends the deadline of the group to the supervisor.
@@ -50,7 +50,7 @@ pub(crate) struct Group {
 
 /// Which processes to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum KillScope {
     /// The processes in the group.
     Group,
     /// All descendants of the command, also those that left the group.
@@ -63,7 +63,7 @@ pub(crate) fn exit_code(status: WaitStatus) -> Option<u8> {
     u8::try_from(code?).ok()
 }
 
-impl Group {
+impl ProcessGroup {
     /// Starts `command` with additional environment variables.
     ///
     /// The group may run until `until`, which can be extended. Processes that the command leaves behind get
@@ -73,7 +73,7 @@ impl Group {
         environment: &[(&str, String)],
         until: Deadline,
         kill_after: Duration,
-    ) -> io::Result<Group> {
+    ) -> io::Result<ProcessGroup> {
         // If the supervisor is killed, its descendants become our children, so that we can end them.
         set_child_subreaper(Some(getpid()))?;
         let children = signal(SignalKind::child())?;
@@ -94,7 +94,7 @@ impl Group {
             .args(command)
             .envs(environment.iter().map(|(key, value)| (key, value)));
         let leader = Pid::from_child(&supervisor.spawn()?);
-        let group = Group {
+        let group = ProcessGroup {
             leader,
             feed,
             _feed_reader: feed_reader,
@@ -158,7 +158,7 @@ impl Group {
     ///
     /// The second value is `false` if some processes could not be ended. Call this after
     /// [`ended`](Self::ended).
-    pub(crate) async fn end(mut self, scope: Scope) -> (u8, bool) {
+    pub(crate) async fn end(mut self, scope: KillScope) -> (u8, bool) {
         self.kill();
         let mut code = None;
         let deadline = Deadline::after(KILL_TIMEOUT);
@@ -169,7 +169,7 @@ impl Group {
                     code = exit_code(status);
                 }
             }
-            let escaped = if scope == Scope::AllDescendants { self.kill_escaped() } else { 0 };
+            let escaped = if scope == KillScope::AllDescendants { self.kill_escaped() } else { 0 };
             let has_ended = escaped == 0 && test_kill_process_group(self.leader).is_err();
             if has_ended || deadline.is_past() {
                 return (code.unwrap_or(FAILED), has_ended);
@@ -193,7 +193,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         self.kill();
     }

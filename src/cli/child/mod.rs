@@ -1,6 +1,6 @@
 //! Child processes and signals: runs a command under a lock, in a supervised process group.
 
-pub(crate) mod command;
-pub(crate) mod group;
+mod group;
+pub(crate) mod guarded;
 pub(crate) mod signals;
-pub(crate) mod supervise;
+pub(crate) mod supervisor;

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-use crate::cli::context::FAILED;
+use crate::cli::exit::FAILED;
 
 /// The exit code after `signal`, as in shells: 128 plus its number.
 pub(crate) fn exit_code(signal: Signal) -> u8 {
@@ -68,18 +68,18 @@ fn is_ignored(kind: SignalKind) -> bool {
 
 /// Records whether the verb handles signals or the process exits on them. The first claim wins.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SignalOwner(Arc<OnceLock<Owner>>);
+pub(crate) struct SignalOwner(Arc<OnceLock<SignalHandler>>);
 
 /// The part of the program that handles signals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Owner {
-    Verb,
+pub(crate) enum SignalHandler {
+    Subcommand,
     Process,
 }
 
 impl SignalOwner {
     /// Lets `owner` handle signals. Returns `false` if the other owner has claimed them first.
-    pub(crate) fn claim(&self, owner: Owner) -> bool {
+    pub(crate) fn claim(&self, owner: SignalHandler) -> bool {
         *self.0.get_or_init(|| owner) == owner
     }
 }
@@ -90,7 +90,10 @@ mod tests {
 
     #[test]
     fn the_first_claim_on_signals_wins() {
-        for (first, second) in [(Owner::Verb, Owner::Process), (Owner::Process, Owner::Verb)] {
+        for (first, second) in [
+            (SignalHandler::Subcommand, SignalHandler::Process),
+            (SignalHandler::Process, SignalHandler::Subcommand),
+        ] {
             let owner = SignalOwner::default();
             assert!(owner.claim(first) && !owner.claim(second) && owner.claim(first));
         }

@@ -4,16 +4,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::archive::{self, BackupOptions, Format};
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind};
-
-use crate::cli::args::Nodes;
-use crate::cli::context::{Context, FAILED};
+use crate::cli::context::Context;
+use crate::cli::exit::{FAILED, Stop};
+use crate::cli::input::args::PathArgs;
 use crate::cli::input::location::Location;
 use crate::cli::input::new_file::NewFile;
 use crate::cli::input::target;
-use crate::cli::term::output::{Stop, print_message};
+use crate::cli::term::output::print_message;
 use crate::cli::term::progress::Progress;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind};
 
 /// The arguments of `zk backup`.
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ nodes; see zk restore --container.
 An existing file is replaced only by a complete backup. If a subtree cannot be
 read, it is named on stderr, and the exit code is 3. If FILE exists, such a
 partial backup is written to FILE.partial.")]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// The file to write, or - for standard output
     #[arg(short, long, value_name = "FILE")]
     output: PathBuf,
@@ -51,7 +51,7 @@ pub(crate) struct Backup {
     paths: Vec<String>,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), Stop> {
     let is_binary_on_terminal = context.out.is_terminal() && args.format != Format::Jsonl;
     if args.output == Path::new("-") && (context.out.is_json() || is_binary_on_terminal) {
         let err = Error::new("", "-", ErrorKind::BadArguments);
@@ -59,7 +59,7 @@ pub(crate) async fn run(context: &mut Context, args: Backup) -> Result<(), Stop>
             err.with_detail("name a file, or use --format jsonl without --json"),
         ));
     }
-    let found = target::resolve(context, &Nodes { force: false, paths: args.paths }).await;
+    let found = target::resolve(context, &PathArgs { force: false, paths: args.paths }).await;
     // A backup can mark unreadable subtrees, but not the unknown matches of a pattern.
     if context.exit_code() != 0 {
         context.exit_with(FAILED);

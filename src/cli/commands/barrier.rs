@@ -2,32 +2,29 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::with_timeout;
+use crate::cli::input::target;
 use crate::model::ErrorKind;
 use crate::recipes;
 
-use super::lock::with_timeout;
-use crate::cli::context::Context;
-use crate::cli::input::target;
-use crate::cli::term::output::Stop;
-
 /// The arguments of `zk barrier`.
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A barrier is closed while its node exists. It stays closed after zk has ended.
 Any client may create or delete the node, and its data does not matter.
 
 Exit codes of `wait`: 0 the barrier is open; 5 it was not open within --timeout;
 1 no server answered, or another error.")]
-pub(crate) struct Barrier {
+pub(crate) struct BarrierArgs {
     #[command(subcommand)]
-    action: Action,
+    action: BarrierCommand,
 }
 
 /// The verbs of `zk barrier`.
-#[derive(Debug, Subcommand)]
-enum Action {
+#[derive(Debug, clap::Subcommand)]
+enum BarrierCommand {
     /// Close the barrier; it is an error if it is already closed
     Set(BarrierPath),
     /// Open the barrier; it is an error if it is already open
@@ -42,43 +39,45 @@ enum Action {
     },
 }
 
-impl Action {
+impl BarrierCommand {
     /// The name in errors.
-    fn verb(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         match self {
-            Action::Set(_) => "barrier set",
-            Action::Unset(_) => "barrier unset",
-            Action::Wait { .. } => "barrier wait",
+            BarrierCommand::Set(_) => "barrier set",
+            BarrierCommand::Unset(_) => "barrier unset",
+            BarrierCommand::Wait { .. } => "barrier wait",
         }
     }
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 struct BarrierPath {
     /// The node of the barrier, without wildcards
     #[arg(value_name = "PATH")]
     path: String,
 }
 
-impl Barrier {
+impl BarrierArgs {
     /// Whether `--timeout` limits the wait for the barrier.
-    pub(crate) fn waits(&self) -> bool {
-        matches!(self.action, Action::Wait { .. })
+    pub(super) fn waits(&self) -> bool {
+        matches!(self.action, BarrierCommand::Wait { .. })
     }
 }
 
-pub(crate) async fn run(context: &mut Context, args: Barrier) -> Result<(), Stop> {
-    context.named(args.action.verb());
-    let (Action::Set(node) | Action::Unset(node) | Action::Wait { node, .. }) = &args.action;
+pub(super) async fn run(context: &mut Context, args: BarrierArgs) -> Result<(), Stop> {
+    context.named(args.action.name());
+    let (BarrierCommand::Set(node)
+    | BarrierCommand::Unset(node)
+    | BarrierCommand::Wait { node, .. }) = &args.action;
     let barrier = recipes::Barrier::new(context.conn.clone(), target::literal(&node.path)?);
     let done = match &args.action {
-        Action::Set(_) => barrier.set().await,
-        Action::Unset(_) => barrier.unset().await,
-        Action::Wait { timeout, .. } => with_timeout(barrier.wait(), *timeout).await,
+        BarrierCommand::Set(_) => barrier.set().await,
+        BarrierCommand::Unset(_) => barrier.unset().await,
+        BarrierCommand::Wait { timeout, .. } => with_timeout(barrier.wait(), *timeout).await,
     };
     done.map_err(|err| match (&args.action, err.kind()) {
-        (Action::Set(_), ErrorKind::NodeExists) => err.with_detail("it is already closed"),
-        (Action::Unset(_), ErrorKind::NoNode) => err.with_detail("it is already open"),
+        (BarrierCommand::Set(_), ErrorKind::NodeExists) => err.with_detail("it is already closed"),
+        (BarrierCommand::Unset(_), ErrorKind::NoNode) => err.with_detail("it is already open"),
         _ => err,
     })?;
     Ok(())

@@ -1,15 +1,39 @@
 //! `zk cat`: prints the data of nodes.
 
-use crate::cli::args::Cat;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
 use crate::cli::input::read_ahead::ReadAhead;
 use crate::cli::input::target;
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::Stop;
 use crate::decode;
 use crate::inspect::item::Item;
 
-pub(crate) async fn run(context: &mut Context, args: Cat) -> Result<(), Stop> {
+/// The arguments of `zk cat`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Pipes and files get the exact bytes. A terminal gets text: gzip, zlib and zstd
+are unpacked, JSON is indented, and the binary data of Java, HBase, Hadoop,
+Flink, NiFi, Pulsar and Vitess is decoded. Other binary data is hexadecimal.
+
+Examples:
+  zk cat /zk/nyc/hbase/master
+  zk cat --decode /zk/nyc/pinot/IDEALSTATES/events | jq .id")]
+pub(crate) struct CatArgs {
+    /// Decode the data even if the output is not a terminal; with --json, add the field `text`
+    #[arg(short = 'p', long, conflicts_with = "raw")]
+    decode: bool,
+    /// Do not decode the data for a terminal; only escape control characters
+    #[arg(long)]
+    raw: bool,
+    /// Print each path before its data
+    #[arg(short)]
+    long: bool,
+    #[command(flatten)]
+    nodes: PathArgs,
+}
+
+pub(super) async fn run(context: &mut Context, args: CatArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let paths = targets.iter().map(|target| target.path.clone());
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);

@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 
 use crate::cells::{Address, CellConfig, Cells};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CellName, Error, ErrorKind, Session};
-
-use crate::cli::args;
 use crate::cli::context::Context;
-use crate::cli::term::output::{Stop, print_error, table_with_header, with_causes};
+use crate::cli::exit::Stop;
+use crate::cli::term::output::{print_error, table_with_header, with_causes};
+use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
+use crate::model::{CellName, Error, ErrorKind, Session};
 
 /// The result of a check of a reachable cell.
 struct Probe {
@@ -20,7 +19,21 @@ struct Probe {
     version: Option<String>,
 }
 
-pub(crate) async fn run(context: &mut Context, args: args::Cells) -> Result<(), Stop> {
+/// The arguments of `zk cells`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Columns: name, state, time of a `sync`, session, session timeout, version of the
+server, address. For a cell that is down, the reason follows.
+
+All cells are asked at the same time. If servers are still starting, --timeout
+60s waits for them.")]
+pub(crate) struct CellsArgs {
+    /// Print names and addresses only, without connecting
+    #[arg(short = 'n', long)]
+    offline: bool,
+}
+
+pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), Stop> {
     let cells = context.cells.clone();
     let local = match cells.cell(&CellName::local()) {
         Ok(cell) => Some(cell.name),

@@ -5,16 +5,16 @@ use std::time::Duration;
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
 
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::location::{FilterArgs, Location};
+use crate::cli::term::describe::{difference_item, difference_kinds};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{Colour, Output};
+use crate::cli::term::progress::Progress;
 use crate::decode;
-use crate::inspect::item::Item;
 use crate::model::{Acl, ErrorKind, null};
 use crate::tree::{self, Aspects, Entry, Pair};
-
-use crate::cli::context::Context;
-use crate::cli::input::location::{Filter, Location};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output, Stop};
-use crate::cli::term::progress::Progress;
 
 /// The arguments of `zk diff`.
 #[derive(Debug, clap::Args)]
@@ -30,21 +30,21 @@ Examples:
 
 Ephemeral nodes, versions and times are not compared. The exit code is 0 if the
 trees are equal, and 3 if they differ or a subtree cannot be read.")]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     /// Print only one line for each node
     #[arg(short = 'q', long)]
     brief: bool,
     #[command(flatten)]
-    filter: Filter,
+    filter: FilterArgs,
     /// A node, zk://HOST:PORT/PATH, or a backup; with --server, the file /PATH is file:/PATH
     #[arg(value_name = "A")]
-    pub(crate) source: String,
+    pub(super) source: String,
     /// A node, zk://HOST:PORT/PATH, or a backup
     #[arg(value_name = "B")]
-    pub(crate) target: String,
+    pub(super) target: String,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Stop> {
     let mut source = Location::open(context, &args.source)?;
     let target = Location::open(context, &args.target)?;
     let aspects = args.filter.apply(&mut source)?;
@@ -57,7 +57,7 @@ pub(crate) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
             Ok(None) => {}
             Ok(Some(pair)) => {
                 context.count_difference();
-                context.out.item(|| item(&pair, aspects))?;
+                context.out.item(|| difference_item(&pair, aspects))?;
                 print_line(&mut context.out, &pair, aspects)?;
                 if !args.brief {
                     print_details(&mut context.out, &pair, aspects)?;
@@ -73,28 +73,15 @@ pub(crate) async fn run(context: &mut Context, args: Diff) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Returns a label for each way in which the two nodes of `pair` differ.
-pub(crate) fn kinds(pair: &Pair, aspects: Aspects) -> Vec<&'static str> {
-    let kinds = [
-        ("missing", pair.target.is_none()),
-        ("extra", pair.source.is_none()),
-        ("data", pair.data_differs()),
-        ("acl", pair.acl_differs()),
-        ("counter", aspects.counters && pair.target.is_some() && pair.counter_lag() > 0),
-    ];
-    kinds.into_iter().filter_map(|(kind, differs)| differs.then_some(kind)).collect()
-}
-
-pub(crate) fn item(pair: &Pair, aspects: Aspects) -> Item {
-    Item::new(&pair.path).with("differences", kinds(pair, aspects))
-}
-
 fn print_line(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
     let path = display_name(&pair.path);
     out.line(match (&pair.source, &pair.target) {
         (Some(source), None) => out.paint(Colour::Red, format!("- {}", display_name(&source.path))),
         (None, _) => out.paint(Colour::Green, format!("+ {path}")),
-        _ => out.paint(Colour::Yellow, format!("~ {path}: {}", kinds(pair, aspects).join(", "))),
+        _ => out.paint(
+            Colour::Yellow,
+            format!("~ {path}: {}", difference_kinds(pair, aspects).join(", ")),
+        ),
     })
 }
 
@@ -102,7 +89,7 @@ fn print_details(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), 
     let (Some(source), Some(target), false) = (&pair.source, &pair.target, out.is_json()) else {
         return Ok(());
     };
-    for kind in kinds(pair, aspects) {
+    for kind in difference_kinds(pair, aspects) {
         let [old, new] = [source, target].map(|entry| match kind {
             "data" => text(entry),
             "acl" => {

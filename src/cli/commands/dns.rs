@@ -3,25 +3,24 @@
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
 
-use clap::{Args, Subcommand};
 use rustix::process::{Pid, kill_process};
 use tokio::process::Command;
 
+use crate::cli::child::signals::{SignalHandler, Signals};
+use crate::cli::child::supervisor::report_spawn_error;
+use crate::cli::context::{Context, Missing};
+use crate::cli::exit::{FAILED, Stop};
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::target;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{table, table_with_header};
 use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Version, ZkPath};
 use crate::naming::{self, Entry, Service};
 
-use crate::cli::args::Nodes;
-use crate::cli::child::signals::{Owner, Signals};
-use crate::cli::child::supervise::report_spawn_error;
-use crate::cli::context::{Context, FAILED, Missing};
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Stop, table, table_with_header};
-
 /// The verbs of `zk dns`.
-#[derive(Debug, Subcommand)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
 Each DNS name is a node, whose data lists its entries. In a zone at /zk/nyc/zkns,
 the name api.web is the node /zk/nyc/zkns/web/api.
@@ -33,11 +32,11 @@ An ENTRY is a host or an address, with ports and other properties after commas:
   web2.example,_http=8080,priority=1,weight=5,ttl=60,txt=spare
 
 `zk serve --dns` and `zk pdns` answer DNS queries for these names.")]
-pub(crate) enum Dns {
+pub(crate) enum DnsCommand {
     /// Print the names below nodes, with their entries
-    Ls(Nodes),
+    Ls(PathArgs),
     /// Print the entries of names
-    Get(Nodes),
+    Get(PathArgs),
     /// Replace the entries of a name; it is created if it is missing
     Set {
         /// The node of the name
@@ -48,7 +47,7 @@ pub(crate) enum Dns {
         entries: Vec<Entry>,
     },
     /// Delete names
-    Rm(Nodes),
+    Rm(PathArgs),
     /// Print the addresses of a service, in the order in which a client tries them
     Lookup {
         /// The node of the name, and after a colon the name of a port: /zk/nyc/zkns/api:_http
@@ -56,12 +55,12 @@ pub(crate) enum Dns {
         path: String,
     },
     /// Add an entry to a name while a command runs
-    Register(Register),
+    Register(RegisterArgs),
 }
 
 /// The arguments of `zk dns register`.
-#[derive(Debug, Args)]
-pub(crate) struct Register {
+#[derive(Debug, clap::Args)]
+pub(crate) struct RegisterArgs {
     /// The node of the name
     path: String,
     /// The entry
@@ -98,9 +97,9 @@ fn parse_entry(text: &str) -> Result<Entry, String> {
     Ok(entry)
 }
 
-pub(crate) async fn run(context: &mut Context, verb: Dns) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, verb: DnsCommand) -> Result<(), Stop> {
     match verb {
-        Dns::Ls(nodes) => {
+        DnsCommand::Ls(nodes) => {
             for target in target::resolve(context, &nodes).await {
                 let below = crate::tree::walk(&*context.conn, &target.path).await;
                 let Some(below) = context.check(target.missing, below) else { continue };
@@ -110,24 +109,24 @@ pub(crate) async fn run(context: &mut Context, verb: Dns) -> Result<(), Stop> {
             }
             Ok(())
         }
-        Dns::Get(nodes) => {
+        DnsCommand::Get(nodes) => {
             for target in target::resolve(context, &nodes).await {
                 print_entries(context, &target.path, false).await?;
             }
             Ok(())
         }
-        Dns::Set { path, entries } => {
+        DnsCommand::Set { path, entries } => {
             let path = target::literal(&path)?;
             Ok(naming::write(&*context.conn, &path, &entries.into(), Version::Any).await?)
         }
-        Dns::Rm(nodes) => {
+        DnsCommand::Rm(nodes) => {
             for target in target::resolve(context, &nodes).await {
                 let deleted = context.conn.delete(&target.path, Version::Any).await;
                 context.check(target.missing, deleted);
             }
             Ok(())
         }
-        Dns::Lookup { path } => {
+        DnsCommand::Lookup { path } => {
             let targets = naming::lookup(&*context.conn, &path).await?;
             let mut rows = Vec::new();
             for target in targets {
@@ -145,7 +144,7 @@ pub(crate) async fn run(context: &mut Context, verb: Dns) -> Result<(), Stop> {
             }
             table(&mut context.out, &rows)
         }
-        Dns::Register(args) => register(context, args).await,
+        DnsCommand::Register(args) => register(context, args).await,
     }
 }
 
@@ -187,12 +186,12 @@ async fn print_entries(context: &mut Context, path: &ZkPath, shows_path: bool) -
     table_with_header(&mut context.out, header, &rows)
 }
 
-async fn register(context: &mut Context, args: Register) -> Result<(), Stop> {
+async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let guard = naming::register(context.conn.clone(), &path, args.entry).await?;
     let failed = |err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err);
     let mut signals = Signals::new().map_err(failed)?;
-    if !context.signal_owner.claim(Owner::Verb) {
+    if !context.signal_owner.claim(SignalHandler::Subcommand) {
         // The process is already ending, and drops this future.
         std::future::pending::<()>().await;
     }

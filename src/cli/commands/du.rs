@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use indicatif::HumanBytes;
 
-use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::input::search::{Search, Visit};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::search::{SubtreeSearch, Visit};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output, Stop};
+use crate::cli::term::output::{Colour, Output};
 use crate::inspect::item::Item;
 use crate::model::ZkPath;
 
@@ -24,7 +25,7 @@ and the exit code is 3.
 Examples:
   zk du /zk                               the sizes of all cells
   zk du -a -n 10 --sort children /zk/nyc  the ten longest lists of children")]
-pub(in crate::cli) struct Du {
+pub(crate) struct DuArgs {
     /// Print subtrees down to N levels below PATH; deeper nodes are still counted
     #[arg(short = 'd', long, value_name = "N", default_value_t = 1)]
     max_depth: usize,
@@ -36,13 +37,13 @@ pub(in crate::cli) struct Du {
     top: Option<usize>,
     /// The column that decides the order; `none` prints each subtree as soon as it is counted
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "bytes")]
-    sort: Order,
+    sort: SortColumn,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Order {
+enum SortColumn {
     Bytes,
     Nodes,
     Children,
@@ -59,7 +60,7 @@ struct Usage {
 
 /// The running totals of `zk du` during its depth-first scan.
 struct Sums<'a> {
-    args: &'a Du,
+    args: &'a DuArgs,
     /// The last node and its ancestors, whose sums still grow.
     open: Vec<(ZkPath, Usage)>,
     sorted: BTreeMap<(Reverse<u64>, ZkPath), Usage>,
@@ -67,9 +68,9 @@ struct Sums<'a> {
     lines_left: usize,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Du) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: DuArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
-    let mut search = Search::start(context, &*conn, &args.nodes, None).await;
+    let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, None).await;
     let lines_left = args.top.unwrap_or(usize::MAX);
     let mut sums = Sums { args: &args, open: Vec::new(), sorted: BTreeMap::new(), lines_left };
     while let Some(Visit { path, depth, entry }) = search.next(context).await? {
@@ -98,10 +99,10 @@ impl Sums<'_> {
                 continue;
             }
             let size = match self.args.sort {
-                Order::Bytes => usage.bytes,
-                Order::Nodes => usage.nodes,
-                Order::Children => usage.children,
-                Order::None => {
+                SortColumn::Bytes => usage.bytes,
+                SortColumn::Nodes => usage.nodes,
+                SortColumn::Children => usage.children,
+                SortColumn::None => {
                     self.lines_left -= 1;
                     show(out, &path, &usage)?;
                     continue;

@@ -10,16 +10,16 @@ use rustix::process::Signal;
 use similar::TextDiff;
 use tokio::process::Command;
 
+use crate::cli::child::signals::{self, SignalHandler, Signals};
+use crate::cli::context::{Context, Missing};
+use crate::cli::exit::{FAILED, Stop};
+use crate::cli::input::endpoint::Endpoint;
+use crate::cli::input::target;
+use crate::cli::term::output::print_message;
 use crate::conn::{Conn, ConnExt as _};
 use crate::decode::{self, Compression, MAX_UNPACKED};
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Node, Stat, Version, ZkPath};
-
-use crate::cli::child::signals::{self, Owner, Signals};
-use crate::cli::context::{Context, Missing};
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::target;
-use crate::cli::term::output::{Stop, print_message};
 
 /// How often the write is tried if other clients change the version but not the data.
 const MAX_ATTEMPTS: usize = 10;
@@ -40,7 +40,7 @@ Examples:
   zk edit /zk/nyc/app/config
   EDITOR='sed -i s/db1/db2/' zk edit /zk/nyc/app/config"
 )]
-pub(crate) struct Edit {
+pub(crate) struct EditArgs {
     /// Ignore a missing node
     #[arg(short)]
     force: bool,
@@ -57,14 +57,14 @@ pub(crate) struct Edit {
     path: String,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Edit) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
     let node = context.conn.get(&path).await;
     let Some(node) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
     let mut signals = Signals::new().map_err(|err| file_error(&draft.file, err))?;
-    if !context.signal_owner.claim(Owner::Verb) {
+    if !context.signal_owner.claim(SignalHandler::Subcommand) {
         // The process is already ending.
         return Ok(());
     }
@@ -85,7 +85,7 @@ pub(crate) async fn run(context: &mut Context, args: Edit) -> Result<(), Stop> {
         // Printed here, so that it precedes the hint that dropping `draft` prints.
         Ok(Err(err)) => {
             context.print(err);
-            context.exit_with(crate::cli::context::FAILED);
+            context.exit_with(FAILED);
         }
         Err(signal) => context.exit_with(signals::exit_code(signal)),
     }
@@ -130,7 +130,7 @@ struct Draft {
 }
 
 impl Draft {
-    async fn open(path: ZkPath, node: Node, args: &Edit) -> Result<Self, Error> {
+    async fn open(path: ZkPath, node: Node, args: &EditArgs) -> Result<Self, Error> {
         let version = node.stat.version;
         if args.version.is_some_and(|expected| expected != version) {
             let why = format!("it has version {version} now; zk cat shows its data");

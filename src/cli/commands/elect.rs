@@ -1,16 +1,44 @@
 //! `zk elect`: runs a command while this process is the leader.
 
-use crate::recipes::Election;
+use std::time::Duration;
 
-use super::lock::with_timeout;
-use crate::cli::args;
-use crate::cli::child::command;
+use crate::cli::child::guarded;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
 use crate::cli::input::target;
-use crate::cli::term::output::Stop;
+use crate::recipes::{Election, LockNames};
 
-pub(crate) async fn run(context: &mut Context, args: args::Elect) -> Result<(), Stop> {
-    let args::Elect { run, timeout, info, names } = args;
+/// The arguments of `zk elect`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  zk elect --info 10.0.0.7:8080 /zk/global/scheduler -- ./scheduler
+
+The command runs once, as with `zk lock`: same environment, same signals, same
+exit codes. If the leadership is lost, the command is ended and the exit code is
+4. Let a service manager restart zk to take part again.
+
+PATH/leader describes the leader as JSON, with the text of --info. With --names
+other than vitess there is no such node: the children of PATH are the candidates.
+zk refuses to lead beside candidates in the other layout. It cannot detect those
+that come later, so always give --names for a path that other libraries share.")]
+pub(crate) struct ElectArgs {
+    #[command(flatten)]
+    run: RunArgs,
+    /// How long to wait for the leadership; 0s tries once [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    /// Text to publish while this process leads, such as its address
+    #[arg(long, value_name = "TEXT")]
+    info: Option<String>,
+    /// Name the nodes as SYSTEM does, to take part in elections with its clients [default: vitess]
+    #[arg(long, value_enum, value_name = "SYSTEM")]
+    names: Option<LockNames>,
+}
+
+pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), Stop> {
+    let ElectArgs { run, timeout, info, names } = args;
     let path = target::literal(&run.path)?;
     let mut election = Election::new(context.conn.clone(), &path);
     if let Some(info) = info {
@@ -19,5 +47,5 @@ pub(crate) async fn run(context: &mut Context, args: args::Elect) -> Result<(), 
     if let Some(names) = names {
         election = election.with_names(names);
     }
-    command::run(context, &path, &run, with_timeout(election.campaign(), timeout)).await
+    guarded::run(context, &path, &run, with_timeout(election.campaign(), timeout)).await
 }

@@ -3,26 +3,44 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cli::child::signals::{SignalHandler, Signals};
+use crate::cli::context::Context;
+use crate::cli::exit::{LOST, Stop, lost_error};
+use crate::cli::input::args::parse_timeout;
+use crate::cli::input::target;
+use crate::cli::term::names::{display_name, with_parent_hint};
+use crate::cli::term::output::print_message;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Deadline, Error, ErrorKind, Lease, Loss, Mode, Version, ZkPath};
-use crate::recipes::{Json, Owner};
+use crate::recipes::{Json as _, Owner};
 use crate::runtime::background::sleep;
 
-use crate::cli::args;
-use crate::cli::child::command::lost_error;
-use crate::cli::child::signals::{self, Signals};
-use crate::cli::context::{Context, LOST};
-use crate::cli::input::target;
-use crate::cli::term::names::{display_name, with_parent_hint};
-use crate::cli::term::output::{Stop, print_message};
+/// The arguments of `zk elock`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+zk creates the node and keeps it. On HUP, INT or TERM it deletes the node and
+exits with 0.
 
-pub(crate) async fn run(context: &mut Context, args: args::Elock) -> Result<(), Stop> {
+If the node belongs to a process on this host that has ended, zk waits for the
+servers to delete it, for up to two session timeouts and regardless of --timeout.
+
+Exit codes: 4 if the node or the session was lost; 5 if another process still
+held the node after --timeout.")]
+pub(crate) struct ElockArgs {
+    /// How long to wait while another process has the node [default: 0s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    /// The node to create, without wildcards; its parent must exist
+    path: String,
+}
+
+pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let (conn, lease) = create(context, &path, args.timeout).await?;
     let mut signals = Signals::new()
         .map_err(|err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err))?;
-    if !context.signal_owner.claim(signals::Owner::Verb) {
+    if !context.signal_owner.claim(SignalHandler::Subcommand) {
         // The process is already ending, and drops this future.
         std::future::pending::<()>().await;
     }

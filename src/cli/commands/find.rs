@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use regex::bytes::RegexBuilder;
 
-use super::grep;
-use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::input::search::{Search, Visit, usage_error};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::search::{SubtreeSearch, Visit, compile_regex, usage_error};
 use crate::cli::input::target;
 use crate::cli::term::describe::{coloured, long_line};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::Stop;
 use crate::decode::Decoded;
 use crate::inspect::item::Item;
 use crate::model::{Stat, wall_clock};
@@ -28,7 +27,7 @@ Examples:
   zk find /zk --size +500k -l
   zk find '/zk/*/app' --name 'lock-*' --ephemeral
   zk find '/zk/nyc/jobs/*' --persistent --leaf --older 30d -0 | xargs -0r zk rm")]
-pub(in crate::cli) struct Find {
+pub(crate) struct FindArgs {
     /// The name matches these wildcards
     #[arg(long, value_name = "PATTERN")]
     name: Option<String>,
@@ -66,15 +65,15 @@ pub(in crate::cli) struct Find {
     #[arg(short)]
     long: bool,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Find) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: FindArgs) -> Result<(), Stop> {
     let name = args.name.as_deref().map(name_pattern).transpose()?;
-    let regex = args.data.as_deref().map(|text| grep::compile(text, &mut RegexBuilder::new(text)));
+    let regex = args.data.as_deref().map(|text| compile_regex(text, &mut RegexBuilder::new(text)));
     let regex = regex.transpose()?;
     let (conn, now) = (context.conn.clone(), wall_clock());
-    let mut search = Search::start(context, &*conn, &args.nodes, args.max_depth).await;
+    let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, args.max_depth).await;
     while let Some(Visit { path, depth, entry }) = search.next(context).await? {
         if let Some(entry) = entry
             && depth >= args.min_depth
@@ -93,7 +92,7 @@ pub(crate) async fn run(context: &mut Context, args: Find) -> Result<(), Stop> {
     Ok(())
 }
 
-impl Find {
+impl FindArgs {
     fn accepts(&self, stat: &Stat, now: Duration) -> bool {
         let age = now.saturating_sub(Duration::from_millis(stat.mtime.try_into().unwrap_or(0)));
         self.size.iter().all(|(order, bytes)| i64::from(stat.data_length).cmp(bytes) == *order)

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use crate::cells::{Address, CellConfig, Cells};
+use crate::cli::context::{Context, Missing};
+use crate::cli::exit::Stop;
+use crate::cli::input::target;
+use crate::cli::term::describe::{difference_item, difference_kinds};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{print_message, table};
 use crate::conn::ConnExt as _;
 use crate::conn::global::{Existing, GlobalConn, Promotion, Replicate, Role};
 use crate::conn::meta::dialer;
 use crate::inspect::item::Item;
 use crate::model::{CellName, Error, Rebase};
 use crate::tree::{Aspects, Pair};
-
-use super::diff;
-use crate::cli::context::{Context, Missing};
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Stop, print_message, table};
 
 /// The verbs of `zk global`.
 #[derive(Debug, clap::Subcommand)]
@@ -24,14 +24,14 @@ same tree. One is the primary, and the others follow it.
 
 Run `init` first, and again after a change of `replicas` or `require` (how many
 replicas must confirm a write).")]
-pub(crate) enum Global {
+pub(crate) enum GlobalCommand {
     /// Set up a replicated cell, or apply changes of its configuration
     #[command(
         after_help = "In a new cell, the first quorum is the primary. Its tree is copied to the others."
     )]
     Init {
         #[command(flatten)]
-        cell: Cell,
+        cell: CellArg,
         /// Overwrite replicas that have other nodes, were restored, or were the primary
         #[arg(long)]
         take_over: bool,
@@ -41,12 +41,12 @@ pub(crate) enum Global {
 Each replica is compared with the primary, which reads both trees and needs
 permission to read all nodes. If nodes differ, CHANGES is at least their number.
 The exit code is 3 if a quorum has a problem.")]
-    Status(Cell),
+    Status(CellArg),
     /// Copy changes to the replicas until this process gets a signal
     #[command(after_help = "\
 Without this command, one of the running zkcells clients copies the changes. Run
 it if only other tools write, or with --auth if clients lack access to some nodes.")]
-    Follow(Cell),
+    Follow(CellArg),
     /// Make a replica the primary
     #[command(after_help = "\
 Clients switch automatically, in new sessions: locks and elections start again.
@@ -70,43 +70,43 @@ a replicator has copied them. If none is running, --accept-loss is needed.")]
         accept_loss: bool,
     },
     /// List the nodes at which replicas differ from the primary; exit code 3 if there are any
-    Diff(Trees),
+    Diff(SubtreeArgs),
     /// Correct replicas now; replicators also do that from time to time
     Repair {
         /// Write to the replicas, instead of listing the differences
         #[arg(long, visible_alias = "yes")]
         apply: bool,
         #[command(flatten)]
-        trees: Trees,
+        trees: SubtreeArgs,
     },
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Cell {
+pub(crate) struct CellArg {
     /// The cell, such as global or /zk/global
     #[arg(default_value = "global")]
     cell: String,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Trees {
+pub(crate) struct SubtreeArgs {
     /// Subtrees, without wildcards
     #[arg(default_value = "/zk/global", value_name = "PATH")]
     paths: Vec<String>,
 }
 
-pub(crate) async fn run(context: &mut Context, verb: Global) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, verb: GlobalCommand) -> Result<(), Stop> {
     match verb {
-        Global::Init { cell: Cell { cell }, take_over } => {
+        GlobalCommand::Init { cell: CellArg { cell }, take_over } => {
             let (conn, config) = connect(context.named("global init"), &cell, Replicate::IfNeeded)?;
             conn.init_with(if take_over { Existing::Overwrite } else { Existing::Refuse }).await?;
             print_status(context, &conn, &config).await
         }
-        Global::Status(Cell { cell }) => {
+        GlobalCommand::Status(CellArg { cell }) => {
             let (conn, config) = connect(context.named("global status"), &cell, Replicate::Never)?;
             print_status(context, &conn, &config).await
         }
-        Global::Follow(Cell { cell }) => {
+        GlobalCommand::Follow(CellArg { cell }) => {
             let (conn, _) = connect(context.named("global follow"), &cell, Replicate::Preferred)?;
             // The first call starts replication in the background, which retries unreachable quorums.
             drop(conn.session("/"));
@@ -128,15 +128,17 @@ pub(crate) async fn run(context: &mut Context, verb: Global) -> Result<(), Stop>
                 tokio::time::sleep(context.timeout).await;
             }
         }
-        Global::Promote { cell, quorum, old_primary_is_off, accept_loss } => {
+        GlobalCommand::Promote { cell, quorum, old_primary_is_off, accept_loss } => {
             let (conn, _) = connect(context.named("global promote"), &cell, Replicate::IfNeeded)?;
             let number =
                 conn.promote(Promotion { quorum, old_primary_is_off, accept_loss }).await?;
             context.out.item(|| Item::default().with("primary", number))?;
             context.out.line(format!("quorum {number} is the primary"))
         }
-        Global::Diff(trees) => compare(context.named("global diff"), trees, Replicate::Never).await,
-        Global::Repair { apply, trees } => {
+        GlobalCommand::Diff(trees) => {
+            compare(context.named("global diff"), trees, Replicate::Never).await
+        }
+        GlobalCommand::Repair { apply, trees } => {
             let replicate = if apply { Replicate::IfNeeded } else { Replicate::Never };
             compare(context.named("global repair"), trees, replicate).await
         }
@@ -228,7 +230,11 @@ async fn print_status(
 }
 
 /// Lists differences, and also repairs them unless `replicate` is `Never`.
-async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> Result<(), Stop> {
+async fn compare(
+    context: &mut Context,
+    trees: SubtreeArgs,
+    replicate: Replicate,
+) -> Result<(), Stop> {
     for text in trees.paths {
         let path = target::literal(&text)?;
         let (conn, config) = connect(context, &text, replicate)?;
@@ -250,14 +256,13 @@ async fn compare(context: &mut Context, trees: Trees, replicate: Replicate) -> R
                 if replicate == Replicate::Never {
                     context.count_difference();
                 }
-                let kinds = diff::kinds(&pair, Aspects::default()).join(",");
+                let kinds = difference_kinds(&pair, Aspects::default()).join(",");
                 let line =
                     context.out.line(format!("{kinds:8} {number}  {}", display_name(&pair.path)));
-                printed = line.and(
-                    context
-                        .out
-                        .item(|| diff::item(&pair, Aspects::default()).with("quorum", number)),
-                );
+                printed =
+                    line.and(context.out.item(|| {
+                        difference_item(&pair, Aspects::default()).with("quorum", number)
+                    }));
             };
             let compared = match replicate {
                 Replicate::Never => conn.diff(number, &path, print).await,

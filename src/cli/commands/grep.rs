@@ -4,11 +4,12 @@ use std::borrow::Cow;
 
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::input::search::{Search, Visit, usage_error};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::{AlwaysRecursive, PathArgs};
+use crate::cli::input::search::{SubtreeSearch, Visit, compile_regex};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output, Stop};
+use crate::cli::term::output::{Colour, Output};
 use crate::decode::{Decoded, escaped};
 use crate::inspect::item::Item;
 use crate::model::ZkPath;
@@ -28,7 +29,7 @@ and the exit code is 3.
 Examples:
   zk grep -F db1.example.com /zk
   zk grep -il 'offline|error' /zk/nyc/pinot/EXTERNALVIEW")]
-pub(in crate::cli) struct Grep {
+pub(crate) struct GrepArgs {
     /// Ignore the case of letters
     #[arg(short, long)]
     ignore_case: bool,
@@ -45,18 +46,19 @@ pub(in crate::cli) struct Grep {
     #[arg(short = 'd', long, value_name = "N")]
     max_depth: Option<usize>,
     #[command(flatten)]
-    _recursive: crate::cli::args::AlwaysRecursive,
+    _recursive: AlwaysRecursive,
     /// A regular expression
     regex: String,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Grep) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: GrepArgs) -> Result<(), Stop> {
     let text = if args.fixed_strings { regex::escape(&args.regex) } else { args.regex.clone() };
-    let regex = compile(&args.regex, RegexBuilder::new(&text).case_insensitive(args.ignore_case))?;
+    let regex =
+        compile_regex(&args.regex, RegexBuilder::new(&text).case_insensitive(args.ignore_case))?;
     let conn = context.conn.clone();
-    let mut search = Search::start(context, &*conn, &args.nodes, args.max_depth).await;
+    let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, args.max_depth).await;
     while let Some(Visit { path, entry, .. }) = search.next(context).await? {
         let Some(entry) = entry else { continue };
         let decoded = match args.raw {
@@ -68,20 +70,10 @@ pub(crate) async fn run(context: &mut Context, args: Grep) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Builds the regular expression that was typed as `text`.
-pub(crate) fn compile(text: &str, builder: &mut RegexBuilder) -> Result<Regex, Stop> {
-    builder.multi_line(true).crlf(true).build().map_err(|err| {
-        // The lines before the last one draw the place of the error.
-        let lines = err.to_string();
-        let why = lines.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        usage_error(text, format!("{why}; put \\ before special characters that are plain text"))
-    })
-}
-
 /// Prints the matches of one node.
 fn show(
     out: &mut Output,
-    args: &Grep,
+    args: &GrepArgs,
     regex: &Regex,
     path: &ZkPath,
     decoded: &Decoded<'_>,

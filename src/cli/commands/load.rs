@@ -5,25 +5,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use clap::Args;
 use futures::future::{join_all, try_join_all};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
+use crate::cli::context::{Context, Missing};
+use crate::cli::exit::{FAILED, Stop};
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::target;
+use crate::cli::term::output::table_with_header;
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{Error, Mode, Version, ZkPath};
-
-use crate::cli::args::Nodes;
-use crate::cli::context::{Context, FAILED, Missing};
-use crate::cli::input::target;
-use crate::cli::term::output::{Stop, table_with_header};
 
 /// The upper bound of the latency histogram: one hour. Longer latencies are recorded as this value.
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 
 /// The arguments of `zk load`.
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Columns: operation, requests per second, latency (median, p99, maximum), errors.
 Latency is measured from call to reply, so a larger --window increases it.
@@ -31,7 +30,7 @@ Latency is measured from call to reply, so a larger --window increases it.
 Examples:
   zk load /zk/nyc/vt/vschema                                  reads of one node
   zk --server gateway:2181 load --sets 10 '/zk/*/vt/*'        through a gateway, 10 % writes")]
-pub(crate) struct Load {
+pub(crate) struct LoadArgs {
     /// The number of sessions
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
@@ -49,7 +48,7 @@ pub(crate) struct Load {
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     size: usize,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
 /// The latencies and error counts of one kind of request.
@@ -96,7 +95,7 @@ async fn run_client(
     conn: Arc<dyn Conn>,
     paths: Arc<[ZkPath]>,
     write_path: Option<ZkPath>,
-    args: Arc<Load>,
+    args: Arc<LoadArgs>,
     is_over: Arc<AtomicBool>,
 ) -> [Stats; 2] {
     let (gets, sets, number) = (Stats::new(), Stats::new(), AtomicUsize::new(0));
@@ -123,7 +122,7 @@ async fn run_client(
     [gets, sets].map(|stats| stats.into_inner())
 }
 
-pub(crate) async fn run(context: &mut Context, args: Load) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let paths: Arc<[ZkPath]> = targets.into_iter().map(|target| target.path).collect();
     let Some(first) = paths.first().cloned() else { return Ok(()) };

@@ -3,23 +3,78 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cli::child::guarded;
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
+use crate::cli::input::target;
 use crate::conn::Conn;
 use crate::model::{Error, ZkPath};
-use crate::recipes::{Guard, Lock, RwLock, Wait};
+use crate::recipes::{Guard, Lock, LockNames, RwLock};
 
-use crate::cli::args;
-use crate::cli::child::command;
-use crate::cli::context::Context;
-use crate::cli::input::target;
-use crate::cli::term::output::Stop;
+/// The arguments of `zk lock`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  zk lock --timeout 1m /zk/nyc/jobs/backup -- ./backup.sh
 
-pub(crate) async fn run(context: &mut Context, args: args::Lock) -> Result<(), Stop> {
-    let path = target::literal(&args.run.path)?;
-    let acquire = acquire(context.conn.clone(), &path, &args);
-    command::run(context, &path, &args.run, acquire).await
+Environment of the command:
+  ZK_LOCK_PATH     the path of the lock
+  ZK_TOKEN         the fencing token of this grant
+  ZK_TOKEN_ZXID    the zxid in that token. It grows with each grant, but may go
+                   back when a replica is promoted or the quorum is restored
+
+If the lock is lost, zk ends the command and all its child processes:
+  no server answers           TERM 2s (at most 1/6 of the session timeout) before
+                              another client can get the lock; KILL by that time
+  node or session is deleted  TERM at once, and KILL within a second
+  zk is killed or stopped     KILL, before another client can get the lock
+
+When the command has ended, child processes that still run get TERM after half a
+second, and KILL after --kill-after. Then the lock is released. A daemon that
+leaves the process group is not affected, unless the lock is lost. If no server
+confirms the release, zk warns, and still exits with the code of the command.
+
+HUP, INT and TERM are passed on to the command, and KILL follows after
+--kill-after. If standard input and output are a terminal, the command can use
+it; Ctrl-Z has no effect.
+
+Kazoo and Curator ignore nodes whose names they do not know, and then hold the
+lock at the same time. Without --names, zk adopts the names of the contenders
+that it finds, or refuses if no name suits all of them. A free lock does not show
+who else uses it, so always give --names for a path that other libraries share.
+
+Exit codes:
+  the command's own, or 128 plus the number of the signal that ended it
+  4    the lock was lost
+  5    the lock was not acquired within --timeout
+  126  the command cannot be run
+  127  the command was not found")]
+pub(crate) struct LockArgs {
+    #[command(flatten)]
+    run: RunArgs,
+    /// How long to wait for the lock; 0s tries once [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    /// Take the read side of a read-write lock, which several clients can hold together
+    #[arg(long, conflicts_with = "write")]
+    shared: bool,
+    /// Take the write side of a read-write lock
+    #[arg(long)]
+    write: bool,
+    /// Name the nodes as SYSTEM does, to share the lock with its clients [default: the names of
+    /// the other contenders, or else vitess; for read-write locks zksync]
+    #[arg(long, value_enum, value_name = "SYSTEM")]
+    names: Option<LockNames>,
 }
 
-async fn acquire(conn: Arc<dyn Conn>, path: &ZkPath, args: &args::Lock) -> Result<Guard, Error> {
+pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Stop> {
+    let path = target::literal(&args.run.path)?;
+    let acquire = acquire(context.conn.clone(), &path, &args);
+    guarded::run(context, &path, &args.run, acquire).await
+}
+
+async fn acquire(conn: Arc<dyn Conn>, path: &ZkPath, args: &LockArgs) -> Result<Guard, Error> {
     if !args.shared && !args.write {
         let lock = args.names.into_iter().fold(Lock::new(conn, path), Lock::with_names);
         return with_timeout(lock.acquire(), args.timeout).await;
@@ -28,16 +83,5 @@ async fn acquire(conn: Arc<dyn Conn>, path: &ZkPath, args: &args::Lock) -> Resul
     match args.shared {
         true => with_timeout(lock.read(), args.timeout).await,
         false => with_timeout(lock.write(), args.timeout).await.map(Guard::from),
-    }
-}
-
-/// Limits `wait` to the time of `--timeout`, if it was given.
-pub(crate) fn with_timeout<'a, T: Send + 'a>(
-    wait: Wait<'a, T>,
-    limit: Option<Duration>,
-) -> Wait<'a, T> {
-    match limit {
-        Some(limit) => wait.within(limit),
-        None => wait,
     }
 }

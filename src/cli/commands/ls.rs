@@ -3,36 +3,62 @@
 use futures::stream::{self, StreamExt as _};
 
 use crate::cells::Cells;
-use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
-use crate::tree::{self, Walked};
-
-use crate::cli::args::Ls;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
 use crate::cli::input::read_ahead::ReadAhead;
-use crate::cli::input::target::{self, Target};
+use crate::cli::input::target::{self, NodeTarget};
 use crate::cli::term::describe::{coloured, long_line, missing_line, preview};
 use crate::cli::term::names::{display_name, is_cell_list};
 use crate::cli::term::observed::ObservedConn;
-use crate::cli::term::output::Stop;
 use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
+use crate::tree::{self, Walked};
 
 /// How many subtrees are listed at the same time. Several dead cells then cost one timeout together.
 const MAX_CONCURRENT_WALKS: usize = 16;
 
 /// Nodes that are printed together.
-struct List {
+struct Listing {
     /// The parent, if the nodes are printed as its children, without their full paths.
     parent: Option<ZkPath>,
-    nodes: Vec<Target>,
+    nodes: Vec<NodeTarget>,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
+/// The arguments of `zk ls`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Kinds in -l: - data only, d children only, n both, e ephemeral. For permissions,
+see zk acl get.
+
+Examples:
+  zk ls /zk/nyc/vt                  names of the children
+  zk ls -l /zk/nyc/vt               with kind, size and modification time
+  zk ls -d '/zk/*/vt/tablets/*'     full paths of the tablets in all cells")]
+pub(crate) struct LsArgs {
+    /// Also print kind, size and modification time; on a terminal, the start of the data too
+    #[arg(short)]
+    long: bool,
+    /// With -l: print the start of the decoded data even if the output is not a terminal
+    #[arg(long, requires = "long")]
+    decode: bool,
+    /// List the nodes themselves instead of their children, one full path per line
+    #[arg(short = 'd', conflicts_with = "recursive")]
+    itself: bool,
+    /// List all descendants, one full path per line
+    #[arg(short = 'R', visible_short_alias = 'r', long)]
+    recursive: bool,
+    #[command(flatten)]
+    nodes: PathArgs,
+}
+
+pub(super) async fn run(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let several = targets.len() > 1;
     let lists = if args.itself {
-        vec![List { parent: None, nodes: targets }]
+        vec![Listing { parent: None, nodes: targets }]
     } else if args.recursive {
-        vec![List { parent: None, nodes: descendants(context, targets).await }]
+        vec![Listing { parent: None, nodes: descendants(context, targets).await }]
     } else {
         children(context, targets).await
     };
@@ -48,7 +74,7 @@ pub(crate) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
     let all = lists.iter().flat_map(|list| &list.nodes).zip(stats.as_slice());
     let paths = all.filter(|(_, stat)| has_preview(stat)).map(|(node, _)| node.path.clone());
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);
-    for List { parent, nodes } in lists {
+    for Listing { parent, nodes } in lists {
         // The reader of `-0` is a program, which needs full paths.
         let parent = parent.filter(|_| !context.out.is_null_terminated());
         context.out.block()?;
@@ -76,39 +102,39 @@ pub(crate) async fn run(context: &mut Context, args: Ls) -> Result<(), Stop> {
 }
 
 /// Whether the node must be read: for `-l`, and if it may be missing.
-fn needs_stat(args: &Ls, node: &Target) -> bool {
+fn needs_stat(args: &LsArgs, node: &NodeTarget) -> bool {
     args.long || !node.is_found
 }
 
 /// Lists the children of each node. With several nodes, those without children are listed themselves.
-async fn children(context: &mut Context, targets: Vec<Target>) -> Vec<List> {
+async fn children(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Listing> {
     let several = targets.len() > 1;
     let reads = targets.iter().map(|target| Read::Children(target.path.clone())).collect();
     let replies = context.read_all(reads, names).await;
-    let mut lists: Vec<List> = Vec::new();
+    let mut lists: Vec<Listing> = Vec::new();
     for (target, reply) in targets.into_iter().zip(replies) {
         let Some(names) = context.check(target.missing, reply) else { continue };
         let parent = target.path;
         if !several || !names.is_empty() {
-            let nodes = names.iter().map(|name| Target::found(parent.child(name))).collect();
-            lists.push(List { parent: Some(parent), nodes });
-        } else if let Some(List { parent: None, nodes }) = lists.last_mut() {
-            nodes.push(Target::found(parent));
+            let nodes = names.iter().map(|name| NodeTarget::found(parent.child(name))).collect();
+            lists.push(Listing { parent: Some(parent), nodes });
+        } else if let Some(Listing { parent: None, nodes }) = lists.last_mut() {
+            nodes.push(NodeTarget::found(parent));
         } else {
-            lists.push(List { parent: None, nodes: vec![Target::found(parent)] });
+            lists.push(Listing { parent: None, nodes: vec![NodeTarget::found(parent)] });
         }
     }
     lists
 }
 
 /// Lists all descendants of the nodes.
-async fn descendants(context: &mut Context, targets: Vec<Target>) -> Vec<Target> {
+async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<NodeTarget> {
     // Each cell is listed on its own, so that one that fails does not affect the others.
     let mut tops = Vec::new();
     for target in targets {
         if is_cell_list(&target.path) {
             let cells = context.cells.known();
-            tops.extend(cells.iter().map(|cell| (Target::found(Cells::path_of(cell)), true)));
+            tops.extend(cells.iter().map(|cell| (NodeTarget::found(Cells::path_of(cell)), true)));
         } else {
             tops.push((target, false));
         }
@@ -128,7 +154,7 @@ async fn descendants(context: &mut Context, targets: Vec<Target>) -> Vec<Target>
             context.report_unless(top.missing, err);
         }
         nodes.extend(is_cell.then_some(top));
-        nodes.extend(walked.paths.into_iter().map(Target::found));
+        nodes.extend(walked.paths.into_iter().map(NodeTarget::found));
     }
     nodes
 }
@@ -136,8 +162,8 @@ async fn descendants(context: &mut Context, targets: Vec<Target>) -> Vec<Target>
 /// Prints a node, unless it is missing. `stat` is the reply if the node was read.
 fn show(
     context: &mut Context,
-    args: &Ls,
-    node: &Target,
+    args: &LsArgs,
+    node: &NodeTarget,
     name: &str,
     stat: Option<Result<Option<Stat>, Error>>,
     preview: Option<String>,

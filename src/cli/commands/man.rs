@@ -3,25 +3,23 @@
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use clap::{Command, CommandFactory as _};
+use clap::Command;
 
+use crate::cli::options;
 use crate::model::{Error, ErrorKind};
-
-use crate::cli::args::Args;
-use crate::cli::usage;
 
 /// The arguments of `zk man`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
   zk man ~/.local/share/man/man1 && man zk-ls")]
-pub(crate) struct Man {
+pub(crate) struct ManArgs {
     /// Where to write the pages; it is created if it is missing
     directory: PathBuf,
 }
 
-pub(crate) fn run(Man { directory }: &Man) -> Result<(), Error> {
-    let mut command = Args::command().name(usage::program()).disable_help_subcommand(true);
+pub(crate) fn run(ManArgs { directory }: &ManArgs, command: Command) -> Result<(), Error> {
+    let mut command = command.name(options::program()).disable_help_subcommand(true);
     command.build();
     std::fs::create_dir_all(directory).and_then(|()| write(&command, directory)).map_err(|err| {
         Error::new("man", directory.display().to_string(), ErrorKind::Input).with_cause(err)
@@ -30,7 +28,7 @@ pub(crate) fn run(Man { directory }: &Man) -> Result<(), Error> {
 
 /// Writes the pages of `command` and of its verbs.
 fn write(command: &Command, directory: &Path) -> io::Result<()> {
-    let program = usage::program();
+    let program = options::program();
     let is_verb = command.get_name() != program;
     let own = command.clone().after_help(None::<&str>);
     let own = own.mut_args(|arg| if is_verb && arg.is_global_set() { arg.hide(true) } else { arg });

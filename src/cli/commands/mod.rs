@@ -1,42 +1,270 @@
-//! The subcommands of `zk`.
+//! The subcommands of `zk`: their list, and one module for each subcommand or family.
+//!
+//! A module holds the clap arguments, whose doc comments are the `--help` text, and a function `run`.
+//! Subcommands never call each other.
 
-pub(crate) mod acl;
-pub(crate) mod backup;
-pub(crate) mod barrier;
-pub(crate) mod cat;
-pub(crate) mod cells;
-pub(crate) mod completion;
-pub(crate) mod cp;
-pub(crate) mod create;
-pub(crate) mod diff;
-pub(crate) mod dns;
-pub(crate) mod du;
-pub(crate) mod edit;
-pub(crate) mod elect;
-pub(crate) mod elock;
-pub(crate) mod find;
-pub(crate) mod global;
-pub(crate) mod grep;
-pub(crate) mod load;
-pub(crate) mod lock;
-pub(crate) mod ls;
-pub(crate) mod man;
-pub(crate) mod multi;
-pub(crate) mod orphans;
-pub(crate) mod pdns;
-pub(crate) mod qlock;
-pub(crate) mod quota;
-pub(crate) mod rm;
+mod acl;
+mod backup;
+mod barrier;
+mod cat;
+mod cells;
+pub(super) mod completion;
+mod cp;
+mod create;
+mod diff;
+mod dns;
+mod du;
+mod edit;
+mod elect;
+mod elock;
+mod find;
+mod global;
+mod grep;
+mod load;
+mod lock;
+mod ls;
+pub(super) mod man;
+mod multi;
+mod orphans;
+mod pdns;
+mod qlock;
+mod quota;
+mod rm;
 #[cfg(feature = "serve")]
-pub(crate) mod serve;
-pub(crate) mod sessions;
-pub(crate) mod set;
-pub(crate) mod shards;
-pub(crate) mod stat;
-pub(crate) mod sync;
-pub(crate) mod touch;
-pub(crate) mod tree;
-pub(crate) mod wait;
-pub(crate) mod watch;
-pub(crate) mod who;
-pub(crate) mod zip;
+pub(super) mod serve;
+mod sessions;
+mod set;
+mod shards;
+mod stat;
+mod sync;
+mod touch;
+mod tree;
+mod wait;
+mod watch;
+mod who;
+mod zip;
+
+use futures::future::{self, BoxFuture, FutureExt as _};
+
+use super::child::supervisor;
+use super::context::Context;
+use super::exit::Stop;
+use super::options::GlobalOptions;
+use super::term::names::is_node;
+use super::term::output::OutputFormat;
+
+/// The verbs.
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Subcommand {
+    /// Show all cells: state, latency, server version and address
+    Cells(cells::CellsArgs),
+    /// List the children of nodes
+    Ls(ls::LsArgs),
+    /// Print the data of nodes
+    Cat(cat::CatArgs),
+    /// Print the metadata and access lists of nodes
+    Stat(stat::StatArgs),
+    /// Draw subtrees
+    Tree(tree::TreeArgs),
+    /// Find nodes by name, size, age, session or data
+    Find(find::FindArgs),
+    /// Print the lines of data that match a regular expression
+    Grep(grep::GrepArgs),
+    /// Count the bytes and nodes of subtrees, the biggest first
+    Du(du::DuArgs),
+    /// List the sessions that own ephemeral nodes
+    Sessions(sessions::SessionsArgs),
+    /// Find nodes that Kafka, Pulsar, ClickHouse, Helix, Flink or locks have left over
+    Orphans(orphans::OrphansArgs),
+    /// Create empty nodes, or update the modification time of nodes
+    Touch(touch::TouchArgs),
+    /// Show and change access lists
+    Acl(acl::AclArgs),
+    /// Add and remove permissions in access lists
+    Chmod(acl::ChmodArgs),
+    /// Show and change the limits of subtrees
+    #[command(subcommand)]
+    Quota(quota::QuotaCommand),
+    /// Create a node: plain, sequential, ephemeral, container or with TTL
+    Create(create::CreateArgs),
+    /// Change the data of a node in an editor
+    Edit(edit::EditArgs),
+    /// Apply several writes together or not at all
+    Multi(multi::MultiArgs),
+    /// Write data to an existing node
+    Set(set::SetArgs),
+    /// Copy data between nodes and files
+    Cp(cp::CpArgs),
+    /// Delete nodes
+    Rm(rm::RmArgs),
+    /// Save subtrees to a file
+    Backup(backup::BackupArgs),
+    /// Make a subtree equal to a backup
+    Restore(sync::RestoreArgs),
+    /// Make a subtree equal to another one, also in another quorum
+    Sync(sync::SyncArgs),
+    /// Compare subtrees and backups
+    Diff(diff::DiffArgs),
+    /// Save the data of subtrees to a zip archive, as Vitess does
+    Zip(zip::ZipArgs),
+    /// Write the files of a zip archive to nodes
+    Unzip(zip::UnzipArgs),
+    /// Run a command while holding a lock
+    Lock(lock::LockArgs),
+    /// Run a command while this process is the leader
+    Elect(elect::ElectArgs),
+    /// Show who holds a lock, who leads, and who waits
+    Who(who::WhoArgs),
+    /// Hold an ephemeral node until this process gets a signal
+    Elock(elock::ElockArgs),
+    /// Wait until a node is the first in its queue
+    Qlock(qlock::QlockArgs),
+    /// Print nodes and their changes, or run a command after changes
+    Watch(watch::WatchArgs),
+    /// Wait until a node exists, is gone, has a value, or changes
+    Wait(wait::WaitArgs),
+    /// Close a barrier, open it, or wait until it is open
+    Barrier(barrier::BarrierArgs),
+    /// Run a gateway to all cells, or an in-memory server for tests
+    #[cfg(feature = "serve")]
+    Serve(Box<serve::ServeArgs>),
+    /// Generate load, and measure throughput and latency
+    Load(load::LoadArgs),
+    /// Show and change the DNS records of services
+    #[command(subcommand)]
+    Dns(dns::DnsCommand),
+    /// Answer PowerDNS queries for the names of services
+    Pdns(pdns::PdnsArgs),
+    /// Print the script that completes verbs, flags and paths in a shell
+    Completion(completion::CompletionArgs),
+    /// Write manual pages
+    Man(man::ManArgs),
+    /// Supervise the command of `lock` or `elect` (internal)
+    #[command(hide = true)]
+    Supervise(supervisor::SuperviseArgs),
+    /// Show the ranges of a shard lock and their holders
+    Shards(shards::ShardsArgs),
+    /// Set up, check and repair a cell replicated on several quorums
+    #[command(subcommand)]
+    Global(global::GlobalCommand),
+}
+
+impl Subcommand {
+    /// Whether `--timeout` limits the wait for a lock, a leadership, a node, a turn or a barrier.
+    pub(super) fn waits(&self) -> bool {
+        match self {
+            Self::Lock(_) | Self::Elect(_) | Self::Elock(_) | Self::Qlock(_) | Self::Wait(_) => {
+                true
+            }
+            Self::Barrier(args) => args.waits(),
+            _ => false,
+        }
+    }
+
+    /// Whether the verb only reads, so that closing its session has no ephemeral nodes or writes to wait for.
+    pub(super) fn only_reads(&self) -> bool {
+        matches!(
+            self,
+            Self::Ls(_)
+                | Self::Cat(_)
+                | Self::Stat(_)
+                | Self::Tree(_)
+                | Self::Find(_)
+                | Self::Grep(_)
+                | Self::Du(_)
+                | Self::Sessions(_)
+                | Self::Orphans(_)
+                | Self::Who(_)
+                | Self::Watch(_)
+                | Self::Wait(_)
+        )
+    }
+
+    /// Whether the verb needs no configuration, because each of its trees is a file or a `zk://` address.
+    pub(super) fn needs_no_cells(&self) -> bool {
+        let trees = match self {
+            Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),
+            Self::Restore(args) => args.target.iter().collect(),
+            Self::Sync(args) => vec![&args.source, &args.target],
+            Self::Diff(args) => vec![&args.source, &args.target],
+            _ => Vec::new(),
+        };
+        !trees.is_empty() && !trees.iter().any(|text| is_node(text) || *text == "/")
+    }
+
+    /// Whether the verb must distinguish null data from empty data.
+    pub(super) fn needs_null_data(&self, options: &GlobalOptions) -> bool {
+        match self {
+            Self::Cp(_)
+            | Self::Backup(_)
+            | Self::Restore(_)
+            | Self::Sync(_)
+            | Self::Diff(_)
+            | Self::Touch(_) => true,
+            Self::Cat(_) | Self::Watch(_) | Self::Who(_) => options.json,
+            _ => false,
+        }
+    }
+
+    /// Returns the output format of the verb under `--json`.
+    pub(super) fn json_format(&self) -> OutputFormat {
+        match self {
+            Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
+            Self::Create(args) if args.ephemeral => OutputFormat::Objects,
+            Self::Barrier(_) => OutputFormat::Text,
+            verb if verb.waits() => OutputFormat::Text,
+            _ => OutputFormat::Array,
+        }
+    }
+
+    /// Runs the verb. An error ends the run; errors of single paths are reported to `context` instead.
+    ///
+    /// Each future is boxed, because one future for all subcommands is large and slow to compile.
+    pub(super) fn run(self, context: &mut Context) -> BoxFuture<'_, Result<(), Stop>> {
+        match self {
+            Self::Cells(args) => cells::run(context.named("cells"), args).boxed(),
+            Self::Ls(args) => ls::run(context.named("ls"), args).boxed(),
+            Self::Cat(args) => cat::run(context.named("cat"), args).boxed(),
+            Self::Stat(args) => stat::run(context.named("stat"), args).boxed(),
+            Self::Tree(args) => tree::run(context.named("tree"), args).boxed(),
+            Self::Find(args) => find::run(context.named("find"), args).boxed(),
+            Self::Grep(args) => grep::run(context.named("grep"), args).boxed(),
+            Self::Du(args) => du::run(context.named("du"), args).boxed(),
+            Self::Sessions(args) => sessions::run(context.named("sessions"), args).boxed(),
+            Self::Orphans(args) => orphans::run(context.named("orphans"), args).boxed(),
+            Self::Touch(args) => touch::run(context.named("touch"), args).boxed(),
+            Self::Acl(args) => acl::run(context.named("acl"), args).boxed(),
+            Self::Chmod(args) => acl::chmod(context.named("chmod"), args).boxed(),
+            Self::Quota(args) => quota::run(context.named("quota"), args).boxed(),
+            Self::Create(args) => create::run(context.named("create"), args).boxed(),
+            Self::Edit(args) => edit::run(context.named("edit"), args).boxed(),
+            Self::Multi(args) => multi::run(context.named("multi"), args).boxed(),
+            Self::Set(args) => set::run(context.named("set"), args).boxed(),
+            Self::Cp(args) => cp::run(context.named("cp"), args).boxed(),
+            Self::Rm(args) => rm::run(context.named("rm"), args).boxed(),
+            Self::Backup(args) => backup::run(context.named("backup"), args).boxed(),
+            Self::Restore(args) => sync::restore(context.named("restore"), args).boxed(),
+            Self::Sync(args) => sync::run(context.named("sync"), args).boxed(),
+            Self::Diff(args) => diff::run(context.named("diff"), args).boxed(),
+            Self::Zip(args) => zip::zip(context.named("zip"), args).boxed(),
+            Self::Unzip(args) => zip::unzip(context.named("unzip"), args).boxed(),
+            Self::Lock(args) => lock::run(context.named("lock"), args).boxed(),
+            Self::Elect(args) => elect::run(context.named("elect"), args).boxed(),
+            Self::Who(args) => who::run(context.named("who"), args).boxed(),
+            Self::Elock(args) => elock::run(context.named("elock"), args).boxed(),
+            Self::Qlock(args) => qlock::run(context.named("qlock"), args).boxed(),
+            Self::Watch(args) => watch::run(context.named("watch"), args).boxed(),
+            Self::Wait(args) => wait::run(context.named("wait"), args).boxed(),
+            Self::Barrier(args) => barrier::run(context, args).boxed(),
+            Self::Load(args) => load::run(context.named("load"), args).boxed(),
+            Self::Dns(args) => dns::run(context.named("dns"), args).boxed(),
+            Self::Pdns(args) => pdns::run(context.named("pdns"), args).boxed(),
+            Self::Shards(args) => shards::run(context.named("shards"), args).boxed(),
+            Self::Global(args) => global::run(context, args).boxed(),
+            // `lifecycle::run` has handled these, because they need no `Context`.
+            Self::Supervise(_) | Self::Completion(_) | Self::Man(_) => future::ok(()).boxed(),
+            #[cfg(feature = "serve")]
+            Self::Serve(_) => future::ok(()).boxed(),
+        }
+    }
+}

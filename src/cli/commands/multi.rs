@@ -4,17 +4,17 @@ use std::path::PathBuf;
 
 use clap::Parser;
 
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::endpoint::Endpoint;
+use crate::cli::input::new_node::{Data, NewNode};
+use crate::cli::input::target;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::with_causes;
+use crate::cli::term::prompt;
 use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, MultiOp, MultiReply, Version};
-
-use super::create::{Data, NewNode};
-use crate::cli::context::Context;
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Stop, with_causes};
-use crate::cli::term::prompt;
 
 /// The arguments of `zk multi`.
 #[derive(Debug, clap::Args)]
@@ -32,7 +32,7 @@ Example:
   create /zk/nyc/app/done/7 'all went well'
   rm /zk/nyc/app/jobs/7
   END")]
-pub(crate) struct Multi {
+pub(crate) struct MultiArgs {
     /// Read the file and print its operations, but send nothing
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -46,7 +46,7 @@ pub(crate) struct Multi {
 /// A line of the file.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
-enum Line {
+enum ScriptLine {
     Create(NewNode),
     #[command(mut_group("Data", |data| data.required(true)))]
     Set {
@@ -67,7 +67,7 @@ struct ExistingNode {
     path: String,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Multi) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), Stop> {
     let is_stream = args.file.as_os_str() == "-";
     let file = if is_stream { Endpoint::Stream } else { Endpoint::File(args.file) };
     let (numbers, ops) = read(&file, context.max_node_size()).await?;
@@ -132,33 +132,33 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
 }
 
 /// Parses a line. Returns `None` if it is blank or a comment.
-fn parse(line: &[u8]) -> Result<Option<Line>, String> {
+fn parse(line: &[u8]) -> Result<Option<ScriptLine>, String> {
     let line = str::from_utf8(line).map_err(|_| "it is not UTF-8; use --file for binary data")?;
     let words = shlex::split(line.trim_end_matches('\r'));
     let words = words.ok_or("a quote is not closed; use --file for data with several lines")?;
     if words.is_empty() {
         return Ok(None);
     }
-    Line::try_parse_from(words).map(Some).map_err(|err| {
+    ScriptLine::try_parse_from(words).map(Some).map_err(|err| {
         let text = err.to_string();
         let why: Vec<_> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
         format!("{}; see zk multi --help", why.join(" ").trim_start_matches("error: "))
     })
 }
 
-async fn operation(line: Line, max_bytes: usize) -> Result<MultiOp, Stop> {
+async fn operation(line: ScriptLine, max_bytes: usize) -> Result<MultiOp, Stop> {
     let path = |node: &ExistingNode| target::literal(&node.path);
     let version = |node: &ExistingNode| node.version.map_or(Version::Any, Version::Exact);
     Ok(match line {
-        Line::Create(node) => {
+        ScriptLine::Create(node) => {
             let (path, options) = (node.path()?, node.options()?);
             MultiOp::Create { path, options, data: node.data.read(max_bytes).await? }
         }
-        Line::Set { node, data } => {
+        ScriptLine::Set { node, data } => {
             let data = data.read(max_bytes).await?;
             MultiOp::Set { path: path(&node)?, version: version(&node), data }
         }
-        Line::Rm(node) => MultiOp::Delete { path: path(&node)?, version: version(&node) },
-        Line::Check(node) => MultiOp::Check { path: path(&node)?, version: version(&node) },
+        ScriptLine::Rm(node) => MultiOp::Delete { path: path(&node)?, version: version(&node) },
+        ScriptLine::Check(node) => MultiOp::Check { path: path(&node)?, version: version(&node) },
     })
 }

@@ -1,10 +1,11 @@
 //! `zk orphans`: finds nodes that refer to something that no longer exists.
 
-use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::input::search::{Search, Visit, report_partial};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::search::{SubtreeSearch, Visit, report_partial};
 use crate::cli::term::names::{cell_depth, display_name};
-use crate::cli::term::output::{Colour, Output, Stop};
+use crate::cli::term::output::{Colour, Output};
 use crate::inspect::item::Item;
 use crate::model::{Read, ReadReply, ZkPath};
 use crate::recipes::ContenderName;
@@ -53,9 +54,9 @@ are named on stderr, and the exit code is 3.
 
 Example:
   zk orphans /zk/nyc/kafka")]
-pub(in crate::cli) struct Orphans {
+pub(crate) struct OrphansArgs {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
 /// A node that is an orphan if `marker` exists and `referent` does not.
@@ -66,9 +67,9 @@ struct Suspect {
     referent: ZkPath,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Orphans) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: OrphansArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
-    let mut search = Search::start(context, &*conn, &args.nodes, None).await;
+    let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, None).await;
     let mut suspects = Vec::new();
     while let Some(Visit { path, entry, .. }) = search.next(context).await? {
         if entry.is_some_and(|entry| !entry.stat.is_ephemeral()) {

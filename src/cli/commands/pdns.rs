@@ -4,18 +4,16 @@
 
 use std::io::{self, BufRead, Read as _, Write as _};
 
-use clap::Args;
-
-use crate::naming::{Answer, Kind, RecordData, Zone, ZoneOptions};
-
 use crate::cli::context::Context;
-use crate::cli::term::output::Stop;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::parse_zone;
+use crate::naming::{Answer, Kind, RecordData, Zone, ZoneOptions};
 
 /// The maximum length of an input line in bytes. PowerDNS sends shorter ones.
 const MAX_LINE: u64 = 4096;
 
 /// The arguments of `zk pdns`.
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 PowerDNS starts this command as its pipe backend. In pdns.conf:
 
@@ -24,19 +22,13 @@ PowerDNS starts this command as its pipe backend. In pdns.conf:
   zone-cache-refresh-interval=0
 
 etc/pdns.conf has all settings. `zk serve --dns` needs no PowerDNS.")]
-pub(crate) struct Pdns {
+pub(crate) struct PdnsArgs {
     /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
     #[arg(long, value_name = "DOMAIN=PATH", required = true, value_parser = parse_zone)]
     zone: Vec<(String, String)>,
 }
 
-/// Splits `DOMAIN=PATH`.
-pub(crate) fn parse_zone(text: &str) -> Result<(String, String), String> {
-    let (domain, path) = text.split_once('=').ok_or("expected DOMAIN=PATH")?;
-    Ok((domain.to_string(), path.to_string()))
-}
-
-pub(crate) async fn run(context: &mut Context, args: Pdns) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: PdnsArgs) -> Result<(), Stop> {
     let zones = args.zone.iter().map(|(domain, root)| {
         Zone::new(context.conn.clone(), &context.cells, domain, root, ZoneOptions::default())
     });

@@ -1,14 +1,33 @@
 //! `zk qlock`: waits until a node is first in its queue.
 
-use crate::recipes::QueueLock;
+use std::time::Duration;
 
-use crate::cli::args;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::parse_timeout;
 use crate::cli::input::target;
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::Stop;
+use crate::recipes::QueueLock;
 
-pub(crate) async fn run(context: &mut Context, args: args::Qlock) -> Result<(), Stop> {
+/// The arguments of `zk qlock`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The nodes of a queue take turns in the order of their names. zk waits and exits;
+it does not create or delete the node. The turn ends when the node is deleted.
+
+The queue's parent node stores whose turn it is. A node that is added later
+waits, even if its name sorts first. Vitess clients go by the names alone.
+
+Exit codes: 0 it is the node's turn; 5 its turn did not come within --timeout.")]
+pub(crate) struct QlockArgs {
+    /// How long to wait; 0s checks once [default: 0s]
+    #[arg(long, alias = "lock-wait-timeout", value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    /// An existing node of the queue, without wildcards
+    path: String,
+}
+
+pub(super) async fn run(context: &mut Context, args: QlockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let queue = QueueLock::new(context.conn.clone(), &path);
     queue.turn().within(args.timeout.unwrap_or_default()).await?;

@@ -11,18 +11,18 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::cells::Cells;
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::target;
+use crate::cli::term::names::{self, display_name};
+use crate::cli::term::output::table;
 use crate::conn::meta::dialer;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{CellName, Error, ErrorKind, Mode, Multi, Rebase, Version, ZkPath, if_exists};
 use crate::tree;
-
-use crate::cli::args::Nodes;
-use crate::cli::context::Context;
-use crate::cli::input::target;
-use crate::cli::term::names::{self, display_name};
-use crate::cli::term::output::{Stop, table};
 
 const LIMITS_NODE: &str = "zookeeper_limits";
 const STATS_NODE: &str = "zookeeper_stats";
@@ -43,24 +43,24 @@ Examples:
   zk quota set --nodes 10000 --warn-bytes 50M /zk/nyc/app
   zk quota set --nodes none /zk/nyc/app
   zk quota get '/zk/*'")]
-pub(crate) enum Quota {
+pub(crate) enum QuotaCommand {
     /// Print usage and limits of the quotas at, above and below nodes
-    Get(Nodes),
+    Get(PathArgs),
     /// Change limits; the other limits stay
     Set {
         #[command(flatten)]
-        limits: Limits,
+        limits: LimitArgs,
         #[command(flatten)]
-        nodes: Nodes,
+        nodes: PathArgs,
     },
     /// Remove quotas
-    Remove(Nodes),
+    Remove(PathArgs),
 }
 
 /// The limits to change.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
-pub(crate) struct Limits {
+pub(crate) struct LimitArgs {
     /// The hard limit of nodes: a number, or none
     #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
     nodes: Option<i64>,
@@ -106,7 +106,7 @@ impl Fields {
     }
 
     /// Returns these limits after `change`, as zkCli writes them.
-    fn changed(&self, change: &Limits) -> String {
+    fn changed(&self, change: &LimitArgs) -> String {
         let field = |name, new: Option<i64>| {
             format!("{name}={}", new.or(self.get(name)).unwrap_or(NO_LIMIT))
         };
@@ -121,16 +121,17 @@ impl Fields {
     }
 }
 
-pub(crate) async fn run(context: &mut Context, action: Quota) -> Result<(), Stop> {
-    let (Quota::Get(nodes) | Quota::Set { nodes, .. } | Quota::Remove(nodes)) = &action;
-    let mut quorums = HashMap::new();
+pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(), Stop> {
+    let (QuotaCommand::Get(nodes) | QuotaCommand::Set { nodes, .. } | QuotaCommand::Remove(nodes)) =
+        &action;
+    let mut trees = HashMap::new();
     let mut found = Vec::new();
     for target in target::resolve(context, nodes).await {
-        let done = apply(context, &mut quorums, &action, &target.path).await;
+        let done = apply(context, &mut trees, &action, &target.path).await;
         found.extend(context.check(target.missing, done.map_err(|err| err.at(&target.path))));
     }
     // A session that cannot be closed expires.
-    futures::future::join_all(quorums.values().map(|quorum| quorum.conn.close())).await;
+    futures::future::join_all(trees.values().map(|quotas| quotas.conn.close())).await;
     let mut found: Vec<Row> = found.into_iter().flatten().collect();
     found.dedup_by(|one, other| one.0 == other.0);
     let titles = COLUMNS.iter().chain(&["path"]).map(|title| title.replace('_', " "));
@@ -141,7 +142,7 @@ pub(crate) async fn run(context: &mut Context, action: Quota) -> Result<(), Stop
         let numbers = numbers.map(|number| number.map_or("-".into(), |number| number.to_string()));
         rows.push(numbers.into_iter().chain([display_name(&path)]).collect());
     }
-    if matches!(action, Quota::Get(_)) && rows.len() > 1 {
+    if matches!(action, QuotaCommand::Get(_)) && rows.len() > 1 {
         table(&mut context.out, &rows)?;
     }
     Ok(())
@@ -154,40 +155,40 @@ type Row = (ZkPath, [Option<i64>; 6]);
 
 async fn apply(
     context: &Context,
-    quorums: &mut HashMap<CellName, Quorum>,
-    action: &Quota,
+    trees: &mut HashMap<CellName, QuotaTree>,
+    action: &QuotaCommand,
     path: &ZkPath,
 ) -> Result<Vec<Row>, Error> {
     let name = if names::cell_depth() == 0 { CellName::local() } else { Cells::cell_of(path)? };
-    let quorum = match quorums.entry(name.clone()) {
+    let quotas = match trees.entry(name.clone()) {
         Entry::Occupied(known) => known.into_mut(),
-        Entry::Vacant(new) => new.insert(Quorum::open(context, &name)?),
+        Entry::Vacant(new) => new.insert(QuotaTree::open(context, &name)?),
     };
-    let quota_dir = quorum.to_quota_dir.apply(path).ok_or(ErrorKind::BadPath)?;
+    let quota_dir = quotas.to_quota_dir.apply(path).ok_or(ErrorKind::BadPath)?;
     let exists = async || context.conn.exists(path).await?.ok_or(Error::from(ErrorKind::NoNode));
     match action {
-        Quota::Get(_) => {
-            let quota_dirs = quorum.related(&quota_dir).await?;
+        QuotaCommand::Get(_) => {
+            let quota_dirs = quotas.related(&quota_dir).await?;
             // A quota outlives its node.
-            if quota_dirs.is_empty() && path != quorum.to_quota_dir.from() {
+            if quota_dirs.is_empty() && path != quotas.to_quota_dir.from() {
                 exists().await?;
             }
-            let rows: Vec<_> = quota_dirs.iter().map(|quota_dir| quorum.row(quota_dir)).collect();
+            let rows: Vec<_> = quota_dirs.iter().map(|quota_dir| quotas.row(quota_dir)).collect();
             stream::iter(rows).buffered(MAX_CONCURRENT_READS).try_collect().await
         }
-        Quota::Set { limits, .. } => {
+        QuotaCommand::Set { limits, .. } => {
             exists().await?;
-            quorum.set(&quota_dir, limits).await?;
-            Ok(vec![quorum.row(&quota_dir).await?])
+            quotas.set(&quota_dir, limits).await?;
+            Ok(vec![quotas.row(&quota_dir).await?])
         }
-        Quota::Remove(_) => {
-            quorum.remove(&quota_dir).await.map(|()| vec![(path.clone(), [None; 6])])
+        QuotaCommand::Remove(_) => {
+            quotas.remove(&quota_dir).await.map(|()| vec![(path.clone(), [None; 6])])
         }
     }
 }
 
 /// Access to the quotas of a cell, through a connection without a chroot.
-struct Quorum {
+struct QuotaTree {
     conn: WithTimeout<Arc<dyn Conn>>,
     /// Maps a path as typed to its quota directory: the parent of its limits node and its stats node.
     to_quota_dir: Rebase,
@@ -197,13 +198,13 @@ fn quota_root() -> ZkPath {
     ZkPath::root().child("zookeeper").child("quota")
 }
 
-impl Quorum {
+impl QuotaTree {
     fn open(context: &Context, name: &CellName) -> Result<Self, Error> {
         let (conn, top) = dialer::whole_quorum(&context.cells.cell(name)?, context.give_up_after)?;
         let typed = if names::cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(name) };
         let quota_dir =
             top.components().fold(quota_root(), |quota_dir, name| quota_dir.child(name));
-        Ok(Quorum {
+        Ok(QuotaTree {
             conn: WithTimeout::new(conn, context.timeout),
             to_quota_dir: Rebase::new(typed, quota_dir),
         })
@@ -241,7 +242,7 @@ impl Quorum {
         Ok((self.node(quota_dir), numbers))
     }
 
-    async fn set(&self, quota_dir: &ZkPath, change: &Limits) -> Result<(), Error> {
+    async fn set(&self, quota_dir: &ZkPath, change: &LimitArgs) -> Result<(), Error> {
         let refused = |why: &str| Err(Error::from(ErrorKind::BadArguments).with_detail(why));
         let is_reserved =
             quota_dir.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));

@@ -4,19 +4,19 @@ use std::collections::{HashMap, HashSet};
 
 use futures::stream::{self, StreamExt as _};
 
-use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Read, ReadReply, Reply, Version, ZkPath};
-use crate::tree;
-
-use crate::cli::args::Rm;
 use crate::cli::context::Context;
-use crate::cli::input::target::{self, Target};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::target::{self, NodeTarget};
 use crate::cli::term::describe::counted;
 use crate::cli::term::observed::{ObservedConn, count_children};
-use crate::cli::term::output::{Stop, print_message};
+use crate::cli::term::output::print_message;
 use crate::cli::term::progress::Progress;
 use crate::cli::term::{names, prompt};
+use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Read, ReadReply, Reply, Version, ZkPath};
+use crate::tree;
 
 /// How many nodes are deleted at the same time.
 const MAX_CONCURRENT_DELETES: usize = 64;
@@ -25,7 +25,37 @@ const MAX_CONCURRENT_TREES: usize = 4;
 
 const RECURSIVE_HINT: &str = "use -r to delete them, too";
 
-pub(crate) async fn run(context: &mut Context, args: Rm) -> Result<(), Stop> {
+/// The arguments of `zk rm`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+To prevent accidents, -r refuses a whole cell (/zk/nyc) and the nodes directly
+below it (/zk/nyc/vt), also if a wildcard matches them. Nothing is deleted then.
+--force-top allows it. With --server, this protects the nodes directly below /,
+and / itself is never deleted.
+
+On a terminal, rm asks before it deletes more than 100 nodes.
+
+Examples:
+  zk rm -rn /zk/nyc/app/jobs        list what would be deleted
+  zk rm -rf '/zk/*/app/jobs'        delete it in all cells")]
+pub(crate) struct RmArgs {
+    /// Print the nodes, and delete nothing
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Also delete all descendants
+    #[arg(short, visible_short_alias = 'R', long)]
+    recursive: bool,
+    /// With -r: allow whole cells and the nodes directly below them
+    #[arg(long, requires = "recursive")]
+    force_top: bool,
+    #[command(flatten)]
+    nodes: PathArgs,
+}
+
+pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop> {
     if args.recursive
         && let Some(err) = refused_top(&args.nodes.paths, args.force_top)
     {
@@ -49,7 +79,7 @@ pub(crate) async fn run(context: &mut Context, args: Rm) -> Result<(), Stop> {
 }
 
 /// Counts the nodes of subtrees. Reports and leaves out subtrees whose size is not known.
-async fn count_trees(context: &mut Context, targets: Vec<Target>) -> (Vec<Target>, usize) {
+async fn count_trees(context: &mut Context, targets: Vec<NodeTarget>) -> (Vec<NodeTarget>, usize) {
     let (mut kept, mut nodes) = (Vec::new(), HashSet::new());
     for (target, walked) in walk(context, targets).await {
         // A node that may not be listed is deleted only if it has no children.
@@ -72,8 +102,8 @@ async fn count_trees(context: &mut Context, targets: Vec<Target>) -> (Vec<Target
 
 async fn walk(
     context: &Context,
-    targets: Vec<Target>,
-) -> Vec<(Target, Result<tree::Walked, Error>)> {
+    targets: Vec<NodeTarget>,
+) -> Vec<(NodeTarget, Result<tree::Walked, Error>)> {
     let conn = ObservedConn::listing(context.conn.clone());
     let walks: Vec<_> = targets.iter().map(|top| tree::walk_partial(&conn, &top.path)).collect();
     let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_TREES).collect().await;
@@ -81,7 +111,11 @@ async fn walk(
 }
 
 /// Prints the nodes that would be deleted, children before their parents.
-async fn dry_run(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Result<(), Stop> {
+async fn dry_run(
+    context: &mut Context,
+    args: &RmArgs,
+    targets: Vec<NodeTarget>,
+) -> Result<(), Stop> {
     let mut paths = Vec::new();
     if args.recursive {
         for (target, walked) in walk(context, targets).await {
@@ -94,7 +128,7 @@ async fn dry_run(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Resu
         let stat = |reply| if let ReadReply::Exists(stat) = reply { Some(stat) } else { None };
         let stats = context.read_all(reads, stat).await;
         let mut deleted_children: HashMap<ZkPath, i32> = HashMap::new();
-        for (Target { path, missing, .. }, stat) in targets.into_iter().zip(stats) {
+        for (NodeTarget { path, missing, .. }, stat) in targets.into_iter().zip(stats) {
             let gone = deleted_children.get(&path).copied().unwrap_or(0);
             let result = stat.and_then(|stat| match stat {
                 Some(stat) if stat.num_children <= gone => Ok(()),
@@ -117,7 +151,11 @@ async fn dry_run(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Resu
     Ok(())
 }
 
-async fn delete(context: &mut Context, args: &Rm, targets: Vec<Target>) -> Result<(), Stop> {
+async fn delete(
+    context: &mut Context,
+    args: &RmArgs,
+    targets: Vec<NodeTarget>,
+) -> Result<(), Stop> {
     let progress = Progress::new("nodes deleted");
     let target_count = targets.len();
     progress.add_total(target_count);

@@ -8,15 +8,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rustix::process::{Resource, Rlimit, getppid, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::cells::Cells;
-use crate::cli::child::supervise::report_spawn_error;
-use crate::cli::context::FAILED;
+use crate::cli::child::supervisor::report_spawn_error;
+#[cfg(feature = "dns")]
+use crate::cli::connect;
+use crate::cli::exit::FAILED;
+#[cfg(feature = "dns")]
+use crate::cli::input::args::parse_zone;
 use crate::cli::term::output::print_error;
 use crate::conn::cached::CacheOptions;
 use crate::model::{CellName, Error, ErrorKind, Secret};
@@ -36,7 +39,7 @@ const GATEWAY_HEADING: &str = "Gateway";
 const LIMITS_HEADING: &str = "Limits";
 
 /// The arguments of `zk serve`.
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Without --memory, any ZooKeeper client at this address sees all cells: /zk/nyc/…, /zk/sjc/…
 Clients that only read share one session with each cell, and a cache. A client that writes,
@@ -63,13 +66,13 @@ Examples:
   zk serve --port 2181 --port nyc=2182      all cells, and nyc alone with / as its root
   zk serve --memory --port 0 --exit-with-parent --tree tree.json
   zk serve --memory -- make test")]
-pub(crate) struct Serve {
+pub(crate) struct ServeArgs {
     /// Serve a tree in memory instead of the cells. The tree is lost on exit
     #[arg(long, help_heading = MEMORY_HEADING)]
     memory: bool,
     /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
-    port: Vec<Port>,
+    port: Vec<PortArg>,
     /// The IP address to listen on. Traffic is not encrypted, so expose it only to trusted networks
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
@@ -111,7 +114,7 @@ pub(crate) struct Serve {
     /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
     #[cfg(feature = "dns")]
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DOMAIN=PATH", requires = "dns",
-          value_parser = super::pdns::parse_zone)]
+          value_parser = parse_zone)]
     dns_zone: Vec<(String, String)>,
     /// How long reads are answered from the cache while a cell is unreachable
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "10m",
@@ -159,21 +162,21 @@ pub(crate) struct Serve {
 
 /// A port for all cells, or for one.
 #[derive(Clone, Debug)]
-struct Port {
+struct PortArg {
     cell: Option<CellName>,
     number: u16,
 }
 
-fn parse_port(text: &str) -> Result<Port, String> {
+fn parse_port(text: &str) -> Result<PortArg, String> {
     let (cell, number) = match text.split_once('=') {
         None => (None, text),
         Some((cell, number)) => (Some(CellName::new(cell).map_err(|err| err.to_string())?), number),
     };
     let number = number.parse().map_err(|_| "expected a port, or a cell and a port: nyc=2182")?;
-    Ok(Port { cell, number })
+    Ok(PortArg { cell, number })
 }
 
-impl Serve {
+impl ServeArgs {
     /// Whether this process runs the gateway. With a COMMAND, a child process runs the server instead.
     pub(crate) fn is_gateway(&self) -> bool {
         !self.memory && self.command.is_empty()
@@ -214,7 +217,7 @@ fn read_sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
 }
 
 /// Starts the server as a child process, then calls `exec` on `program`. Returns only on failure.
-fn exec_with_server(program: &OsString, args: &Serve) -> io::Result<u8> {
+fn exec_with_server(program: &OsString, args: &ServeArgs) -> io::Result<u8> {
     let mut server = Command::new(std::env::current_exe()?);
     server.args(std::env::args_os().skip(1).take_while(|argument| argument != "--"));
     if !args.exit_with_parent {
@@ -240,7 +243,7 @@ fn exec_with_server(program: &OsString, args: &Serve) -> io::Result<u8> {
 ///
 /// `root` is the only cell, if there is no configuration.
 pub(crate) async fn run(
-    args: Serve,
+    args: ServeArgs,
     cells: Option<Cells>,
     root: Option<CellName>,
 ) -> Result<u8, Error> {
@@ -292,7 +295,7 @@ fn print(lines: &str) -> Result<(), Error> {
 }
 
 async fn run_gateway(
-    args: &Serve,
+    args: &ServeArgs,
     cells: Cells,
     root: Option<CellName>,
     stop: &mut StopSignals,
@@ -304,7 +307,7 @@ async fn run_gateway(
         .with_max_stale(args.max_stale)
         .with_acl_bound(args.acl_bound);
     #[cfg(feature = "dns")]
-    let is_single_quorum = root.is_some();
+    let is_single_ensemble = root.is_some();
     let options = Gateway::to(cells.clone())
         .with_cache(cache)
         .with_version(args.version_as)
@@ -352,7 +355,7 @@ async fn run_gateway(
     let _dns = match args.dns {
         None => None,
         Some(address) => {
-            let conn = crate::cli::lifecycle::connect(cells.clone(), is_single_quorum, None)?;
+            let conn = connect::open(cells.clone(), is_single_ensemble, None)?;
             let zones = args.dns_zone.iter().map(|(domain, path)| {
                 Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
             });
@@ -396,7 +399,7 @@ fn notify_systemd(state: NotifyState<'_>) {
     }
 }
 
-async fn run_memory(args: &Serve, stop: &mut StopSignals) -> Result<u8, Error> {
+async fn run_memory(args: &ServeArgs, stop: &mut StopSignals) -> Result<u8, Error> {
     let tree = match &args.tree {
         None => "{}".to_string(),
         Some(file) => std::fs::read_to_string(file).map_err(|err| {
@@ -411,7 +414,7 @@ async fn run_memory(args: &Serve, stop: &mut StopSignals) -> Result<u8, Error> {
     let users = users
         .map_err(|why| Error::new("serve", "--sasl-users", ErrorKind::Input).with_detail(why))?;
     let port = match &args.port[..] {
-        [Port { cell: None, number }] => *number,
+        [PortArg { cell: None, number }] => *number,
         _ => {
             let err = Error::new("serve", "--port", ErrorKind::Input);
             return Err(err.with_detail("a tree in memory has one port, and no cells"));

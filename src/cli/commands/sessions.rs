@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::input::search::{Search, Visit};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::search::{SubtreeSearch, Visit};
 use crate::cli::term::describe::time;
 use crate::cli::term::names::{cell_depth, display_name};
-use crate::cli::term::output::{Colour, Stop};
+use crate::cli::term::output::Colour;
 use crate::inspect::item::{Item, session};
 use crate::model::ZkPath;
 
@@ -23,17 +24,17 @@ code is 3.
 Examples:
   zk sessions /zk
   zk sessions -l /zk/nyc/app")]
-pub(in crate::cli) struct Sessions {
+pub(crate) struct SessionsArgs {
     /// Print a line for each node, with its own creation time
     #[arg(short)]
     long: bool,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Sessions) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: SessionsArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
-    let mut search = Search::start(context, &*conn, &args.nodes, None).await;
+    let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, None).await;
     // The creation times of nodes, by cell and session. Two cells may use the same session id.
     let mut sessions: HashMap<(String, String), BTreeMap<ZkPath, i64>> = HashMap::new();
     while let Some(Visit { path, entry, .. }) = search.next(context).await? {

@@ -1,17 +1,27 @@
 //! `zk set`: writes data to an existing node.
 
-use crate::conn::ConnExt as _;
-use crate::model::{ErrorKind, Version};
-
-use crate::cli::args::Set;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
 use crate::cli::input::endpoint::Endpoint;
 use crate::cli::input::target;
 use crate::cli::term::names::shell_quoted;
-use crate::cli::term::output::Stop;
+use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
+use crate::model::{ErrorKind, Version};
 
-pub(crate) async fn run(context: &mut Context, args: Set) -> Result<(), Stop> {
+/// The arguments of `zk set`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SetArgs {
+    /// Write only if the node has this version
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    version: Option<i32>,
+    /// An existing node, without wildcards
+    path: String,
+    /// The new data; - reads it from standard input
+    value: String,
+}
+
+pub(super) async fn run(context: &mut Context, args: SetArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let data = match args.value {
         value if value == "-" => Endpoint::Stream.read(context.max_node_size()).await?,

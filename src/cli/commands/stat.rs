@@ -2,21 +2,27 @@
 
 use futures::stream::{self, StreamExt as _};
 
-use crate::conn::ConnExt as _;
-use crate::model::{Acl, Stat, ZkPath};
-
-use crate::cli::args;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
 use crate::cli::input::target;
 use crate::cli::term::describe::time;
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::Stop;
+use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
+use crate::model::{Acl, Stat, ZkPath};
 
 /// How many access lists are read at the same time. ZooKeeper has no request for several.
 const MAX_CONCURRENT_READS: usize = 1024;
 
-pub(crate) async fn run(context: &mut Context, args: args::Stat) -> Result<(), Stop> {
+/// The arguments of `zk stat`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StatArgs {
+    #[command(flatten)]
+    nodes: PathArgs,
+}
+
+pub(super) async fn run(context: &mut Context, args: StatArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let conn = context.conn.clone();
     let requests = targets.into_iter().map(move |target| {

@@ -1,15 +1,14 @@
 //! `zk sync` and `zk restore`: make a subtree equal to another tree.
 
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::{self, Source as _, Step, SyncOptions};
-
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
 use crate::cli::input::address;
-use crate::cli::input::location::{Filter, Location};
+use crate::cli::input::location::{FilterArgs, Location, not_a_node};
 use crate::cli::term::names::{display_name, is_node};
-use crate::cli::term::output::{Stop, print_message};
-use crate::cli::term::progress::Progress;
+use crate::cli::term::output::print_message;
+use crate::cli::term::sync_report;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::tree::{Source as _, SyncOptions};
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]
@@ -28,13 +27,13 @@ A copy is never more open than its source. To write below protected nodes, zk
 may need credentials of any user (--auth), or else --open-temporarily.
 
 After an interruption, run the same command again.")]
-pub(crate) struct SyncTrees {
+pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
     /// A node, zk://HOST:PORT/PATH, or a backup; with --server, the file /PATH is file:/PATH
-    pub(crate) source: String,
+    pub(super) source: String,
     /// The node or zk://HOST:PORT/PATH to change
-    pub(crate) target: String,
+    pub(super) target: String,
 }
 
 /// The arguments of `zk restore`.
@@ -55,7 +54,7 @@ nodes, zk may need credentials of any user (--auth), or else --open-temporarily.
 
 The whole file is checked first. After an interruption, run the same command
 again.")]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     flags: SyncFlags,
     /// Restore only this subtree of the backup
@@ -65,7 +64,7 @@ pub(crate) struct Restore {
     file: String,
     /// A node or zk://HOST:PORT/PATH [default: the saved paths]
     #[arg(value_name = "PATH")]
-    pub(crate) target: Option<String>,
+    pub(super) target: Option<String>,
 }
 
 /// The options that `zk sync` and `zk restore` have in common.
@@ -87,16 +86,16 @@ struct SyncFlags {
     #[arg(long)]
     open_temporarily: bool,
     #[command(flatten)]
-    filter: Filter,
+    filter: FilterArgs,
 }
 
-pub(crate) async fn run(context: &mut Context, args: SyncTrees) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Stop> {
     let target = open_target(context, &args.target)?;
     let source = Location::open(context, &args.source)?;
     check_and_apply(context, source, target, args.flags).await
 }
 
-pub(crate) async fn restore(context: &mut Context, args: Restore) -> Result<(), Stop> {
+pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
     let source = Location::file(&args.file, args.only.as_deref())?;
     let target = match args.target {
         Some(path) => open_target(context, &path)?,
@@ -110,11 +109,6 @@ fn open_target(context: &mut Context, text: &str) -> Result<Location, Stop> {
         true => Ok(Location::open(context, text)?),
         false => Err(not_a_node(text)),
     }
-}
-
-fn not_a_node(text: &str) -> Stop {
-    let err = Error::new("", text, ErrorKind::BadArguments);
-    Stop::Usage(err.with_detail("the target must be a node; use zk backup to write a file"))
 }
 
 async fn check_and_apply(
@@ -140,7 +134,7 @@ async fn check_and_apply(
         open_temporarily: flags.open_temporarily,
         ..SyncOptions::default()
     };
-    if apply(context, &source, &target, &options).await? > 0 && !flags.yes {
+    if sync_report::run(context, &source, &target, &options).await? > 0 && !flags.yes {
         print_message("nothing was changed; add --yes to do it");
     }
     Ok(())
@@ -149,121 +143,4 @@ async fn check_and_apply(
 /// Whether `path` is a whole quorum, all cells, or one cell.
 fn is_top(path: &ZkPath) -> bool {
     matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
-}
-
-/// Syncs, and prints the plan or a summary. Returns the number of changes.
-pub(crate) async fn apply(
-    context: &mut Context,
-    source: &Location,
-    target: &Location,
-    options: &SyncOptions,
-) -> Result<usize, Stop> {
-    let target = target.subtree().ok_or_else(|| not_a_node(""))?;
-    let mut summary = Summary {
-        is_plan: options.dry_run,
-        is_finished: false,
-        advice: RERUN,
-        counts: Counts::default(),
-    };
-    let progress = Progress::new("nodes");
-    progress.add_total(source.node_count());
-    let mut printed = Ok(());
-    let synced = tree::sync(source, &target, options, |step| {
-        let (count, action, path) = match &step {
-            Step::Compared => return progress.add(1),
-            Step::Created(path) => (&mut summary.counts.created, "create", path),
-            Step::Set(path) => (&mut summary.counts.set, "set", path),
-            Step::AclSet(path) => (&mut summary.counts.acls, "acl", path),
-            Step::CounterRaised(path, _) => (&mut summary.counts.counters, "counter", path),
-            Step::Deleted(path) => (&mut summary.counts.deleted, "delete", path),
-            Step::Ephemeral(_) => return summary.counts.ephemerals += 1,
-            Step::Skipped(err) => {
-                context.count_difference();
-                context.print(err.clone());
-                return summary.counts.skipped += 1;
-            }
-        };
-        *count += 1;
-        let by = if let Step::CounterRaised(_, by) = step { Some(by) } else { None };
-        if printed.is_ok() {
-            printed = context.out.item(|| Item::new(path).with("action", action).with("by", by));
-        }
-        if printed.is_ok() && options.dry_run {
-            let by = by.map(|by| format!(" +{by}")).unwrap_or_default();
-            printed = context.out.line(format!("{action:8}{}{by}", display_name(path)));
-        }
-    });
-    let synced = synced.await;
-    let printed = printed.and(context.out.flush());
-    if synced.is_err() && summary.counts.changes() == 0 {
-        // Nothing has changed, so only the error is printed: an unfinished plan has no summary.
-        summary.is_plan = true;
-    }
-    synced.inspect_err(|err| summary.advice = advice_after(err))?;
-    summary.is_finished = true;
-    context.count_success();
-    printed.map(|()| summary.counts.changes())
-}
-
-/// The end of the summary of a copy that was interrupted.
-pub(crate) const RERUN: &str = "; run the command again to finish";
-
-/// Returns the end of the summary of a copy that `err` has stopped. Most errors would stop it again.
-pub(crate) fn advice_after(err: &Error) -> &'static str {
-    if err.is_unavailable() || err.kind() == ErrorKind::OutcomeUnknown { RERUN } else { "" }
-}
-
-/// The number of sync steps of each kind, for the summary line.
-#[derive(Default)]
-struct Counts {
-    created: usize,
-    set: usize,
-    acls: usize,
-    counters: usize,
-    deleted: usize,
-    ephemerals: usize,
-    skipped: usize,
-}
-
-impl Counts {
-    fn changes(&self) -> usize {
-        self.created + self.set + self.acls + self.counters + self.deleted
-    }
-}
-
-/// Prints the summary line on drop, so that an interrupted sync prints one too.
-struct Summary {
-    is_plan: bool,
-    is_finished: bool,
-    /// What to do if the sync is not finished.
-    advice: &'static str,
-    counts: Counts,
-}
-
-impl Drop for Summary {
-    fn drop(&mut self) {
-        let Counts { created, set, acls, counters, deleted, ephemerals, skipped } = self.counts;
-        let counts = [
-            ("created", created),
-            ("set", set),
-            ("with a new access list", acls),
-            ("with a raised counter", counters),
-            ("deleted", deleted),
-            ("ephemeral left out", ephemerals),
-            ("skipped", skipped),
-        ];
-        let counts = counts.into_iter().filter(|(_, count)| *count > 0);
-        let counts: Vec<_> = counts.map(|(name, count)| format!("{count} {name}")).collect();
-        let counts = if counts.is_empty() { "no changes".into() } else { counts.join(", ") };
-        let partial = if skipped > 0 { " (partial)" } else { "" };
-        match (self.is_plan, self.is_finished) {
-            (true, true) => print_message(format!("plan{partial}: {counts}")),
-            (true, false) => {}
-            (false, true) => print_message(format!("done{partial}: {counts}")),
-            (false, false) => print_message(format!(
-                "stopped: {counts}, and perhaps the last writes{}",
-                self.advice
-            )),
-        }
-    }
 }

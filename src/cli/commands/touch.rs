@@ -2,18 +2,30 @@
 
 use std::collections::HashMap;
 
+use crate::cli::context::{Context, Missing};
+use crate::cli::exit::Stop;
+use crate::cli::input::target;
+use crate::cli::term::names::with_parent_hint;
 use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Mode, Stat, Version, ZkPath};
 use crate::tree;
 
-use crate::cli::args::Touch;
-use crate::cli::context::{Context, Missing};
-use crate::cli::input::target;
-use crate::cli::term::names::with_parent_hint;
-use crate::cli::term::output::Stop;
-use crate::inspect::item::Item;
+/// The arguments of `zk touch`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TouchArgs {
+    /// Create missing parents
+    #[arg(short = 'p', conflicts_with = "only_existing")]
+    parents: bool,
+    /// Do not create nodes; a missing node is an error
+    #[arg(short = 'c')]
+    only_existing: bool,
+    /// Paths of nodes, without wildcards
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<String>,
+}
 
-pub(crate) async fn run(context: &mut Context, args: Touch) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), Stop> {
     // In order, because parents come before children. A dead cell costs one timeout, not one per path.
     let mut unavailable: HashMap<String, Error> = HashMap::new();
     for text in &args.paths {
@@ -24,7 +36,7 @@ pub(crate) async fn run(context: &mut Context, args: Touch) -> Result<(), Stop> 
                 continue;
             }
         };
-        let cell = path.components().nth(1).filter(|_| !context.is_single_quorum);
+        let cell = path.components().nth(1).filter(|_| !context.is_single_ensemble);
         let cell = cell.unwrap_or_default().to_string();
         let done = match unavailable.get(&cell) {
             Some(err) => Err(err.clone().at(&path)),
@@ -42,7 +54,7 @@ pub(crate) async fn run(context: &mut Context, args: Touch) -> Result<(), Stop> 
     Ok(())
 }
 
-async fn touch(conn: &dyn Conn, path: &ZkPath, args: &Touch) -> Result<Stat, Error> {
+async fn touch(conn: &dyn Conn, path: &ZkPath, args: &TouchArgs) -> Result<Stat, Error> {
     let written = match conn.get(path).await {
         // The version check protects what another client has written meanwhile.
         Ok(node) => conn.set(path, node.data, Version::Exact(node.stat.version)).await,
@@ -78,8 +90,8 @@ mod tests {
     use crate::model::Op;
     use crate::spy::Spy;
 
-    fn args(parents: bool) -> Touch {
-        Touch { parents, only_existing: false, paths: Vec::new() }
+    fn args(parents: bool) -> TouchArgs {
+        TouchArgs { parents, only_existing: false, paths: Vec::new() }
     }
 
     /// Touches `/n`. Another client meddles right before the write. Returns version and data afterwards.

@@ -1,11 +1,12 @@
 //! `zk tree`: draws subtrees.
 
-use crate::cli::args::Nodes;
 use crate::cli::context::Context;
-use crate::cli::input::search::{Search, Visit};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::search::{SubtreeSearch, Visit};
 use crate::cli::term::describe::{coloured, preview};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Stop};
+use crate::cli::term::output::Colour;
 use crate::inspect::item::Item;
 use crate::tree::Entry;
 
@@ -18,7 +19,7 @@ on stderr, and the exit code is 3.
 Examples:
   zk tree -d 2 /zk                  all cells and their top nodes
   zk tree -l '/zk/*/app'            with data")]
-pub(in crate::cli) struct Tree {
+pub(crate) struct TreeArgs {
     /// Go at most N levels down; +3 marks a node with 3 hidden children
     #[arg(short = 'd', short_alias = 'L', long, value_name = "N")]
     max_depth: Option<usize>,
@@ -26,12 +27,12 @@ pub(in crate::cli) struct Tree {
     #[arg(short)]
     long: bool,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Tree) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: TreeArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
-    let mut search = Search::start(context, &*conn, &args.nodes, args.max_depth).await;
+    let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, args.max_depth).await;
     // For each ancestor, the number of its children that are not drawn yet.
     let mut undrawn: Vec<i32> = Vec::new();
     while let Some(Visit { path, depth, entry }) = search.next(context).await? {

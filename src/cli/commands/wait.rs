@@ -2,27 +2,25 @@
 
 use std::time::Duration;
 
-use clap::Args;
-
-use super::lock::with_timeout;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::with_timeout;
 use crate::cli::input::target;
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::Stop;
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, EventKind, Node, ZkPath, if_exists};
 use crate::recipes::wait_for;
 
 /// The arguments of `zk wait`.
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Exit codes: 0 the condition is met; 5 it was not met within --timeout; 1 an error.
 
 Examples:
   zk wait --children /zk/local/app/jobs
   zk wait --timeout 60s /zk/local/app/ready && ./start")]
-pub(crate) struct WaitFor {
+pub(crate) struct WaitArgs {
     /// Until the node exists; this is the default
     #[arg(short, long, group = "state")]
     exists: bool,
@@ -46,7 +44,7 @@ pub(crate) struct WaitFor {
     path: String,
 }
 
-pub(crate) async fn run(context: &mut Context, args: WaitFor) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: WaitArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     if args.change || args.children {
         let change = next_change(&*context.conn, &path, &args).await?;
@@ -65,7 +63,7 @@ pub(crate) async fn run(context: &mut Context, args: WaitFor) -> Result<(), Stop
 async fn next_change(
     conn: &dyn Conn,
     path: &ZkPath,
-    args: &WaitFor,
+    args: &WaitArgs,
 ) -> Result<&'static str, Error> {
     let event = async {
         let (stat, mut watch) = conn.exists_watch(path).await?;

@@ -8,7 +8,6 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
-use clap::Args;
 use futures::Stream;
 use futures::future::FutureExt as _;
 use futures::stream::{BoxStream, StreamExt as _, select_all};
@@ -16,11 +15,12 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout_at};
 
-use crate::cli::child::supervise::report_spawn_error;
+use crate::cli::child::supervisor::report_spawn_error;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
 use crate::cli::input::target;
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Stop, print_message, reader_gone};
+use crate::cli::term::output::{print_message, reader_gone};
 use crate::inspect::item::Item;
 use crate::model::{Error, Node, ZkPath};
 use crate::view::{self, Change, State, ViewOptions};
@@ -29,7 +29,7 @@ use crate::view::{self, Change, State, ViewOptions};
 const MAX_DEBOUNCE_FACTOR: u32 = 10;
 
 /// The arguments of `zk watch`.
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Each line has a change and a path:
   exists    the node was there at the start
@@ -47,7 +47,7 @@ standard input contains all lines since the last run.
 Examples:
   zk watch '/zk/*/vt/tablets/*'
   zk watch /zk/local/app/config -- systemctl reload app")]
-pub(crate) struct Watch {
+pub(crate) struct WatchArgs {
     /// Run the command when nothing has changed for this long, or after 10 times as long if changes
     /// do not stop
     #[arg(
@@ -66,7 +66,7 @@ pub(crate) struct Watch {
     command: Vec<OsString>,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Watch) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), Stop> {
     let mut changes = Vec::new();
     for text in &args.paths {
         let pattern = target::pattern(target::trimmed(text)).map_err(Stop::Usage)?;
@@ -97,10 +97,10 @@ fn until_refused(changes: impl Stream<Item = Change> + Unpin) -> impl Stream<Ite
 }
 
 /// The stream of output lines. An error means that one subtree is not watched, for now or for good.
-type Lines = BoxStream<'static, Result<Line, Error>>;
+type ChangeLines = BoxStream<'static, Result<ChangeLine, Error>>;
 
 /// One change, as `zk watch` prints it or passes it to the command.
-struct Line {
+struct ChangeLine {
     change: &'static str,
     path: ZkPath,
     node: Option<Node>,
@@ -111,7 +111,7 @@ struct Line {
 /// Returns the line of a change, if it needs one.
 ///
 /// `subtrees` maps the root of each known subtree to whether its nodes are still loading.
-fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<Line, Error>> {
+fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<ChangeLine, Error>> {
     if let Change::State(_, state) = &change
         && let Some(err) = state.failure()
     {
@@ -135,10 +135,10 @@ fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<L
         Change::State(_, State::Away(_)) => ("away", None, false),
         Change::State(_, State::Reading | State::Ended(_)) => return None,
     };
-    Some(Ok(Line { change, path, node, triggers_command }))
+    Some(Ok(ChangeLine { change, path, node, triggers_command }))
 }
 
-impl Line {
+impl ChangeLine {
     fn text(&self) -> String {
         format!("{:8}{}", self.change, display_name(&self.path))
     }
@@ -152,7 +152,11 @@ impl Line {
     }
 }
 
-async fn print(context: &mut Context, mut lines: Lines, args: &Watch) -> Result<(), Stop> {
+async fn print(
+    context: &mut Context,
+    mut lines: ChangeLines,
+    args: &WatchArgs,
+) -> Result<(), Stop> {
     let mut reader_gone = pin!(reader_gone());
     loop {
         let line = match lines.next().now_or_never() {
@@ -185,8 +189,8 @@ async fn print(context: &mut Context, mut lines: Lines, args: &Watch) -> Result<
 /// Runs the command after changes. Changes wait while it runs.
 async fn run_after_changes(
     context: &mut Context,
-    mut lines: Lines,
-    args: &Watch,
+    mut lines: ChangeLines,
+    args: &WatchArgs,
 ) -> Result<(), Stop> {
     // Invariant: the caller has checked that there is a command.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };

@@ -9,6 +9,16 @@ use futures::stream::StreamExt as _;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
 
+use crate::cli::context::Context;
+use crate::cli::exit::{FAILED, Stop};
+use crate::cli::input::args::{AlwaysRecursive, PathArgs};
+use crate::cli::input::location::Location;
+use crate::cli::input::new_file::{NewFile, file_error};
+use crate::cli::input::{address, target};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::print_message;
+use crate::cli::term::progress::Progress;
+use crate::cli::term::sync_report::{RERUN, advice_after};
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Mode, ZkPath};
 use crate::tree::openness::is_open;
@@ -16,16 +26,6 @@ use crate::tree::{
     self, Entry, ScanOptions, Scope, Source as _, check_root_identity, root_identity,
     scope_without_keeper,
 };
-
-use super::sync::{RERUN, advice_after};
-use crate::cli::args::Nodes;
-use crate::cli::context::{Context, FAILED};
-use crate::cli::input::location::Location;
-use crate::cli::input::new_file::{NewFile, file_error};
-use crate::cli::input::{address, target};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Stop, print_message};
-use crate::cli::term::progress::Progress;
 
 /// `unzip` writes when it has read this many bytes of paths and data.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -48,9 +48,9 @@ Protected nodes get the mode 600, and a comment that zk unzip checks.
 
 An existing file is replaced only by a complete archive. If a subtree cannot be
 read, the exit code is 3, and if FILE exists, the rest goes to FILE.partial.")]
-pub(crate) struct Zip {
+pub(crate) struct ZipArgs {
     #[command(flatten)]
-    _recursive: crate::cli::args::AlwaysRecursive,
+    _recursive: AlwaysRecursive,
     /// Paths of nodes; wildcards are allowed
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
@@ -68,7 +68,7 @@ Examples:
 
 Existing data is overwritten, and nothing is deleted. An archive has no ACLs, so
 one in which zk zip has marked protected nodes is refused without --no-acl.")]
-pub(crate) struct Unzip {
+pub(crate) struct UnzipArgs {
     /// Only show which nodes would be written
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -87,8 +87,8 @@ fn parse_zip_name(name: &str) -> Result<PathBuf, &'static str> {
     is_accepted.then(|| name.into()).ok_or("the name must end with .zip")
 }
 
-pub(crate) async fn zip(context: &mut Context, args: Zip) -> Result<(), Stop> {
-    let found = target::resolve(context, &Nodes { force: false, paths: args.paths }).await;
+pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop> {
+    let found = target::resolve(context, &PathArgs { force: false, paths: args.paths }).await;
     if context.exit_code() == FAILED {
         return Ok(());
     }
@@ -148,7 +148,7 @@ fn modified(entry: &Entry) -> Option<zip::DateTime> {
     jiff::tz::Offset::UTC.to_datetime(time).try_into().ok()
 }
 
-pub(crate) async fn unzip(context: &mut Context, args: Unzip) -> Result<(), Stop> {
+pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), Stop> {
     let (top, max_bytes) = (target::literal(&args.path)?, context.max_node_size());
     let failed = |err| file_error(&args.file, err);
     let file = BufReader::new(File::open(&args.file).map_err(failed)?);

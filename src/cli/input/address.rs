@@ -21,10 +21,6 @@ pub(crate) fn safe_file_name(name: &str) -> String {
     if is_address(name) { without_credentials(name) } else { name.into() }
 }
 
-pub(crate) fn join(servers: &str, path: &str) -> String {
-    format!("{}{servers}{path}", Hosts::SCHEME)
-}
-
 /// Returns the servers and the path of an address, or `None` for other text.
 pub(crate) fn split(text: &str) -> Result<Option<(&str, &str)>, Error> {
     let Some((servers, path)) = parts(text) else { return Ok(None) };

@@ -9,10 +9,9 @@ use bytes::Bytes;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::model::{Error, ErrorKind, ZkPath};
-
 use super::{address, target};
 use crate::cli::term::names::{display_name, is_node};
+use crate::model::{Error, ErrorKind, ZkPath};
 
 /// A source or destination of data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

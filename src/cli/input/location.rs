@@ -4,20 +4,20 @@
 
 use std::sync::Arc;
 
+use super::args::AlwaysRecursive;
+use super::{address, target};
 use crate::archive::Archive;
 use crate::cells::Cells;
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::term::names;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::{Aspects, Entries, ScanOptions, Scope, Source, Subtree, scan_all};
 
-use super::{address, target};
-use crate::cli::context::Context;
-use crate::cli::term::names;
-use crate::cli::term::output::Stop;
-
 /// The options that leave subtrees or properties out of a comparison.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Filter {
+pub(crate) struct FilterArgs {
     /// Leave out this subtree on both sides; a relative path, without wildcards
     #[arg(long, value_name = "SUBPATH")]
     exclude: Vec<String>,
@@ -28,10 +28,10 @@ pub(crate) struct Filter {
     #[arg(long)]
     no_counters: bool,
     #[command(flatten)]
-    _recursive: crate::cli::args::AlwaysRecursive,
+    _recursive: AlwaysRecursive,
 }
 
-impl Filter {
+impl FilterArgs {
     /// Removes the excluded subtrees from `source`, and returns the properties to compare.
     pub(crate) fn apply(&self, source: &mut Location) -> Result<Aspects, Stop> {
         source.exclude(&self.exclude)?;
@@ -69,7 +69,7 @@ impl Location {
         servers: &str,
         root: ZkPath,
     ) -> Result<Location, Error> {
-        let store = Store::Nodes(context.connect_quorum(servers)?);
+        let store = Store::Nodes(context.connect_ensemble(servers)?);
         Ok(Location { scope: Scope::new([root]), store })
     }
 
@@ -148,4 +148,9 @@ impl Source for Location {
     fn conn(&self) -> Option<&dyn Conn> {
         if let Store::Nodes(conn) = &self.store { Some(&**conn) } else { None }
     }
+}
+
+pub(crate) fn not_a_node(text: &str) -> Stop {
+    let err = Error::new("", text, ErrorKind::BadArguments);
+    Stop::Usage(err.with_detail("the target must be a node; use zk backup to write a file"))
 }

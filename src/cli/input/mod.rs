@@ -1,9 +1,12 @@
 //! The input of subcommands: shared arguments, paths and patterns, and the nodes and files that they name.
 
+pub(crate) mod acl;
 pub(crate) mod address;
+pub(crate) mod args;
 pub(crate) mod endpoint;
 pub(crate) mod location;
 pub(crate) mod new_file;
+pub(crate) mod new_node;
 pub(crate) mod read_ahead;
 pub(crate) mod search;
 pub(crate) mod target;

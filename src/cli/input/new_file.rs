@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempPath;
 
-use crate::model::{Error, ErrorKind};
-
 use super::address;
 use crate::cli::term::output::print_message;
+use crate::model::{Error, ErrorKind};
 
 /// Another name of standard output. Opening it would truncate a file to which the shell appends.
 pub(crate) const STDOUT: &str = "/dev/stdout";

@@ -35,7 +35,7 @@ pub(crate) struct ReadAhead {
     ready: std::vec::IntoIter<Result<Node, Error>>,
     /// Paths that are not requested yet.
     paths: VecDeque<ZkPath>,
-    pending: VecDeque<(Vec<ZkPath>, Task)>,
+    pending: VecDeque<(Vec<ZkPath>, ReadTask)>,
     /// The bytes of the replies that finished tasks in `pending` hold.
     buffered: Arc<AtomicUsize>,
     /// The number and the total size of the nodes read so far.
@@ -43,9 +43,9 @@ pub(crate) struct ReadAhead {
 }
 
 /// A pending request. Its result is the replies and their size, or `None` if the buffer was full.
-struct Task(JoinHandle<Option<(Replies, usize)>>);
+struct ReadTask(JoinHandle<Option<(Replies, usize)>>);
 
-impl Drop for Task {
+impl Drop for ReadTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -105,10 +105,10 @@ impl ReadAhead {
         (fit.clamp(1, MAX_NODES_PER_REQUEST), (fit / MAX_NODES_PER_REQUEST).clamp(1, MAX_IN_FLIGHT))
     }
 
-    fn start(&self, paths: Vec<ZkPath>) -> Task {
+    fn start(&self, paths: Vec<ZkPath>) -> ReadTask {
         let replies = read(&*self.conn, paths);
         let buffered = self.buffered.clone();
-        Task(tokio::spawn(async move {
+        ReadTask(tokio::spawn(async move {
             let replies = replies.await;
             let bytes = size(&replies);
             if buffered.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_BUFFERED_BYTES {

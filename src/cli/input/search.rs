@@ -1,52 +1,23 @@
 //! Shared code of `zk tree`, `find`, `grep`, `du`, `sessions` and `orphans`.
 //!
-//! `Search` scans the subtrees named on the command line and yields one `Visit` per node.
+//! `SubtreeSearch` scans the subtrees named on the command line and yields one `Visit` per node.
 
 use futures::FutureExt as _;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
+use regex::bytes::{Regex, RegexBuilder};
 
+use super::args::PathArgs;
+use super::target::{self, NodeTarget};
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::term::progress::Progress;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::{Entries, Entry, ScanOptions, scan};
 
-use super::target::{self, Target};
-use crate::cli::args::Nodes;
-use crate::cli::commands::{du, find, grep, orphans, sessions, tree};
-use crate::cli::context::Context;
-use crate::cli::term::output::Stop;
-use crate::cli::term::progress::Progress;
-
 /// How many subtrees are started together. Several dead cells then cost one timeout.
 const MAX_CONCURRENT_SCANS: usize = 16;
-
-/// The verbs that search.
-#[derive(Debug, clap::Subcommand)]
-pub(crate) enum Verb {
-    /// Draw subtrees
-    Tree(tree::Tree),
-    /// Find nodes by name, size, age, session or data
-    Find(find::Find),
-    /// Print the lines of data that match a regular expression
-    Grep(grep::Grep),
-    /// Count the bytes and nodes of subtrees, the biggest first
-    Du(du::Du),
-    /// List the sessions that own ephemeral nodes
-    Sessions(sessions::Sessions),
-    /// Find nodes that Kafka, Pulsar, ClickHouse, Helix, Flink or locks have left over
-    Orphans(orphans::Orphans),
-}
-
-pub(crate) async fn run(context: &mut Context, verb: Verb) -> Result<(), Stop> {
-    match verb {
-        Verb::Tree(args) => tree::run(context.named("tree"), args).await,
-        Verb::Find(args) => find::run(context.named("find"), args).await,
-        Verb::Grep(args) => grep::run(context.named("grep"), args).await,
-        Verb::Du(args) => du::run(context.named("du"), args).await,
-        Verb::Sessions(args) => sessions::run(context.named("sessions"), args).await,
-        Verb::Orphans(args) => orphans::run(context.named("orphans"), args).await,
-    }
-}
 
 /// One node that a search has reached.
 pub(crate) struct Visit {
@@ -58,23 +29,23 @@ pub(crate) struct Visit {
 }
 
 /// Reads the subtrees of the command line, one after the other.
-pub(crate) struct Search<'a> {
+pub(crate) struct SubtreeSearch<'a> {
     conn: &'a dyn Conn,
     options: ScanOptions,
-    waiting: std::vec::IntoIter<Target>,
+    waiting: std::vec::IntoIter<NodeTarget>,
     /// The running scans, in reverse order: the current one is last.
-    started: Vec<(Target, Entries<'a>)>,
+    started: Vec<(NodeTarget, Entries<'a>)>,
     pub(crate) progress: Progress,
 }
 
-impl<'a> Search<'a> {
+impl<'a> SubtreeSearch<'a> {
     pub(crate) async fn start(
         context: &mut Context,
         conn: &'a dyn Conn,
-        nodes: &Nodes,
+        nodes: &PathArgs,
         max_depth: Option<usize>,
     ) -> Self {
-        Search {
+        SubtreeSearch {
             conn,
             options: ScanOptions { max_depth, ..ScanOptions::default() },
             waiting: target::resolve(context, nodes).await.into_iter(),
@@ -147,4 +118,14 @@ pub(crate) fn report_partial(context: &mut Context, err: Error) {
 /// Returns the usage error for the invalid argument `text`.
 pub(crate) fn usage_error(text: &str, why: impl Into<String>) -> Stop {
     Stop::Usage(Error::new("", format!("'{text}'"), ErrorKind::BadPattern).with_detail(why.into()))
+}
+
+/// Builds the regular expression that was typed as `text`.
+pub(crate) fn compile_regex(text: &str, builder: &mut RegexBuilder) -> Result<Regex, Stop> {
+    builder.multi_line(true).crlf(true).build().map_err(|err| {
+        // The lines before the last one draw the place of the error.
+        let lines = err.to_string();
+        let why = lines.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        usage_error(text, format!("{why}; put \\ before special characters that are plain text"))
+    })
 }

@@ -1,23 +1,22 @@
-//! Expands the PATH arguments of `zk`, which may contain wildcards, into one `Target` per node.
+//! Expands the PATH arguments of `zk`, which may contain wildcards, into one `NodeTarget` per node.
 
 use std::collections::HashSet;
 
 use futures::stream::{self, StreamExt as _};
 
+use super::args::PathArgs;
+use crate::cli::context::{Context, Missing};
+use crate::cli::term::names;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::wildcard::{self, IntoPattern as _, Pattern};
-
-use crate::cli::args::Nodes;
-use crate::cli::context::{Context, Missing};
-use crate::cli::term::names;
 
 /// How many patterns are resolved at the same time.
 const MAX_CONCURRENT_PATTERNS: usize = 16;
 
 /// A node that the command line names or matches.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct NodeTarget {
     pub(crate) path: ZkPath,
     /// Whether the node is known to exist, because a pattern matched it.
     pub(crate) is_found: bool,
@@ -25,10 +24,10 @@ pub(crate) struct Target {
     pub(crate) missing: Missing,
 }
 
-impl Target {
+impl NodeTarget {
     /// A node that a request has just found. If it is deleted meanwhile, that is no error.
     pub(crate) fn found(path: ZkPath) -> Self {
-        Target { path, is_found: true, missing: Missing::Ignore }
+        NodeTarget { path, is_found: true, missing: Missing::Ignore }
     }
 }
 
@@ -85,7 +84,7 @@ pub(crate) fn pattern(text: &str) -> Result<Pattern, Error> {
 /// Returns the nodes that `nodes` name or match, in that order.
 ///
 /// Reports bad paths, patterns without a match, and cells that did not answer.
-pub(crate) async fn resolve(context: &mut Context, nodes: &Nodes) -> Vec<Target> {
+pub(crate) async fn resolve(context: &mut Context, nodes: &PathArgs) -> Vec<NodeTarget> {
     let conn = context.conn.clone();
     resolve_on(context, &*conn, nodes).await
 }
@@ -94,8 +93,8 @@ pub(crate) async fn resolve(context: &mut Context, nodes: &Nodes) -> Vec<Target>
 pub(crate) async fn resolve_on(
     context: &mut Context,
     conn: &dyn Conn,
-    nodes: &Nodes,
-) -> Vec<Target> {
+    nodes: &PathArgs,
+) -> Vec<NodeTarget> {
     let missing = if nodes.force { Missing::Ignore } else { Missing::Report };
     let mut patterns = Vec::new();
     for text in &nodes.paths {
@@ -132,8 +131,8 @@ pub(crate) async fn resolve_on(
             }
         }
         targets.extend(found.paths.into_iter().map(|path| match pattern.is_literal() {
-            true => Target { path, is_found: false, missing },
-            false => Target::found(path),
+            true => NodeTarget { path, is_found: false, missing },
+            false => NodeTarget::found(path),
         }));
     }
     targets

@@ -5,8 +5,10 @@ use jiff::tz::TimeZone;
 
 use super::output::{Colour, Output};
 use crate::decode::Decoded;
+use crate::inspect::item::Item;
 use crate::model::{Stat, ZkPath};
 use crate::recipes::Owner;
+use crate::tree::{Aspects, Pair};
 
 /// How many characters of text from another client are printed.
 const MAX_TEXT_CHARS: usize = 60;
@@ -88,6 +90,30 @@ pub(crate) fn short_text(text: &str) -> String {
 pub(crate) fn printable(text: &str) -> String {
     let is_unprintable = |c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER;
     text.replace(is_unprintable, "?")
+}
+
+/// Describes the owner of a node in one line: host and process, or the node's data.
+pub(crate) fn owner_text(owner: Option<&Owner>, data: &[u8]) -> Option<String> {
+    match owner {
+        Some(owner) => Some(format!("{} pid {}", short_text(&owner.hostname), owner.pid)),
+        None => Some(short_text(&String::from_utf8_lossy(data))).filter(|text| text != "-"),
+    }
+}
+
+/// Returns a label for each way in which the two nodes of `pair` differ.
+pub(crate) fn difference_kinds(pair: &Pair, aspects: Aspects) -> Vec<&'static str> {
+    let kinds = [
+        ("missing", pair.target.is_none()),
+        ("extra", pair.source.is_none()),
+        ("data", pair.data_differs()),
+        ("acl", pair.acl_differs()),
+        ("counter", aspects.counters && pair.target.is_some() && pair.counter_lag() > 0),
+    ];
+    kinds.into_iter().filter_map(|(kind, differs)| differs.then_some(kind)).collect()
+}
+
+pub(crate) fn difference_item(pair: &Pair, aspects: Aspects) -> Item {
+    Item::new(&pair.path).with("differences", difference_kinds(pair, aspects))
 }
 
 #[cfg(test)]

@@ -7,4 +7,5 @@ pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod prompt;
 pub(crate) mod suggest;
+pub(crate) mod sync_report;
 pub(crate) mod warnings;

@@ -6,55 +6,50 @@
 use std::sync::OnceLock;
 
 use crate::cells::Cells;
-use crate::model::{Error, ErrorKind, ZkPath};
+use crate::model::{Error, ErrorKind, Hosts, ZkPath};
 use crate::wildcard;
 
-use crate::cli::args::Args;
-use crate::cli::input::address;
+/// The style of this process.
+static STYLE: OnceLock<NameStyle> = OnceLock::new();
 
-/// The options of the command line that affect names. They apply to the whole process.
-static NAMES: OnceLock<Names> = OnceLock::new();
-
+/// The command-line options that affect names.
 #[derive(Debug)]
-struct Names {
-    literal: bool,
-    one_quorum: bool,
+pub(crate) struct NameStyle {
+    pub(crate) literal: bool,
+    pub(crate) is_single_ensemble: bool,
     /// The servers of `zk://` paths. Printed paths need them to lead to the same nodes.
-    servers: Option<String>,
+    pub(crate) servers: Option<String>,
 }
 
-/// Sets whether names are plain text, and whether the tree is one quorum instead of all cells.
-///
-/// Only the first call counts.
-pub(crate) fn set(args: &Args) {
-    let (one_quorum, servers) = (args.only_server().is_some(), args.path_servers.clone());
-    NAMES.get_or_init(|| Names { literal: args.literal, one_quorum, servers });
+/// Sets the style for the whole process. Only the first call counts.
+pub(crate) fn set(style: NameStyle) {
+    STYLE.get_or_init(|| style);
 }
 
-fn names() -> &'static Names {
-    NAMES.get().unwrap_or(&Names { literal: false, one_quorum: false, servers: None })
+fn style() -> &'static NameStyle {
+    STYLE.get().unwrap_or(&NameStyle { literal: false, is_single_ensemble: false, servers: None })
 }
 
 /// Whether names are plain text, on the command line and in the output.
 pub(crate) fn are_literal() -> bool {
-    names().literal
+    style().literal
 }
 
 /// The depth of the top node of a cell: 2 for `/zk/nyc`, 0 if the tree is one quorum.
 pub(crate) fn cell_depth() -> usize {
-    if names().one_quorum { 0 } else { 2 }
+    if style().is_single_ensemble { 0 } else { 2 }
 }
 
 /// Whether `path` is `/zk`, the list of all cells.
 pub(crate) fn is_cell_list(path: &ZkPath) -> bool {
-    !names().one_quorum && path.as_str() == Cells::PREFIX
+    !style().is_single_ensemble && path.as_str() == Cells::PREFIX
 }
 
 /// Whether `text` names a node and not a file.
 ///
 /// Nodes begin with `/zk/`, or with `/` if the tree is one quorum.
 pub(crate) fn is_node(text: &str) -> bool {
-    match names().one_quorum {
+    match style().is_single_ensemble {
         true => text.starts_with('/'),
         false => text
             .strip_prefix(Cells::PREFIX)
@@ -69,8 +64,8 @@ pub(crate) fn display_name(name: impl AsRef<str>) -> String {
         true => name.as_ref().replace(char::is_control, "\u{fffd}"),
         false => wildcard::escape(name),
     };
-    match &names().servers {
-        Some(servers) if text.starts_with('/') => address::join(servers, &text),
+    match &style().servers {
+        Some(servers) if text.starts_with('/') => format!("{}{servers}{text}", Hosts::SCHEME),
         _ => text,
     }
 }

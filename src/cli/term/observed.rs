@@ -5,10 +5,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::progress::Progress;
 use crate::conn::{Conn, Pending};
 use crate::model::{ReadReply, Reply, Request};
-
-use super::progress::Progress;
 
 /// Calls `count` with each successful reply of `inner`.
 #[derive(Debug)]

@@ -12,28 +12,11 @@ use clap::builder::styling::AnsiColor;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use crate::model::{Error, ErrorKind};
-
 use super::names::{display_name, is_node};
 use super::progress;
+use crate::cli::exit::Stop;
 use crate::inspect::item::Item;
-
-/// Why a command ends early.
-#[derive(Debug)]
-pub(crate) enum Stop {
-    /// Standard output cannot be written, for example because its reader has ended.
-    Output(io::Error),
-    /// The command line is wrong.
-    Usage(Error),
-    /// An error that affects everything that is left to do.
-    Failed(Error),
-}
-
-impl From<Error> for Stop {
-    fn from(err: Error) -> Self {
-        Stop::Failed(err)
-    }
-}
+use crate::model::{Error, ErrorKind};
 
 /// The format of standard output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

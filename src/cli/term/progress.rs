@@ -1,7 +1,8 @@
 //! Shows the progress of long work in one line on stderr, if that is a terminal.
 
 use std::io::{self, IsTerminal as _, Write as _};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,10 +17,10 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A count of finished work. Clones share it, and the line disappears with the last of them.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress(Arc<Counts>);
+pub(crate) struct Progress(Arc<ProgressCounts>);
 
 #[derive(Debug, Default)]
-struct Counts {
+struct ProgressCounts {
     done: AtomicU64,
     /// 0 if the total is not known.
     total: AtomicU64,
@@ -28,7 +29,7 @@ struct Counts {
 impl Progress {
     /// Starts to count. `unit` follows the number, such as `nodes deleted`.
     pub(crate) fn new(unit: &'static str) -> Self {
-        let counts = Arc::new(Counts::default());
+        let counts = Arc::new(ProgressCounts::default());
         if io::stderr().is_terminal() {
             let counts = Arc::downgrade(&counts);
             // If the thread cannot start, the work runs without a progress line.
@@ -58,7 +59,7 @@ impl Progress {
     }
 }
 
-impl Drop for Counts {
+impl Drop for ProgressCounts {
     fn drop(&mut self) {
         drop(hide());
     }
@@ -89,12 +90,13 @@ pub(crate) fn hide() -> MutexGuard<'static, Screen> {
 }
 
 /// Updates the line until the work has ended.
-fn draw(counts: &Weak<Counts>, unit: &str) {
+fn draw(counts: &Weak<ProgressCounts>, unit: &str) {
     let Ok(style) = ProgressStyle::with_template("{wide_msg}") else { return };
     // Only this thread draws, under the lock. The hidden bar estimates the rate.
     let (line, estimate) = (ProgressBar::no_length().with_style(style), ProgressBar::hidden());
     let start = Instant::now();
-    let read = |counts: Arc<Counts>| (counts.done.load(Relaxed), counts.total.load(Relaxed));
+    let read =
+        |counts: Arc<ProgressCounts>| (counts.done.load(Relaxed), counts.total.load(Relaxed));
     while let Some((done, total)) = counts.upgrade().map(read) {
         estimate.set_length(total);
         estimate.set_position(done);

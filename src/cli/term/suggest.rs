@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use crate::conn::ConnExt as _;
-use crate::model::ZkPath;
-
 use super::names::{self, display_name, is_cell_list};
 use super::output::print_message;
 use crate::cli::context::Context;
+use crate::conn::ConnExt as _;
+use crate::model::ZkPath;
 
 /// How long the search may delay the end of the command.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use super::output::print_message;
 
 /// Which events are printed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Warnings {
+pub(crate) enum WarningFilter {
     /// None. Without a subscriber, connections would start a thread for events that nothing prints.
     Off,
     /// The warnings with a field `advice` or `warning`.
@@ -25,7 +25,7 @@ pub(crate) enum Warnings {
 }
 
 /// Installs the subscriber that prints `warnings`.
-pub(crate) fn install(warnings: Warnings) {
+pub(crate) fn install(warnings: WarningFilter) {
     // If the process has another subscriber, that subscriber gets the warnings.
     let _ = tracing::subscriber::set_global_default(warnings);
 }
@@ -38,28 +38,28 @@ fn is_early(metadata: &Metadata<'_>) -> bool {
     has_field(metadata, "advice") || has_field(metadata, "warning")
 }
 
-impl Subscriber for Warnings {
+impl Subscriber for WarningFilter {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let is_warning = *metadata.level() <= Level::WARN;
         let is_wanted = match self {
-            Warnings::Off => false,
-            Warnings::Early => is_warning && is_early(metadata),
-            Warnings::All => is_warning || has_field(metadata, "away_ms"),
+            WarningFilter::Off => false,
+            WarningFilter::Early => is_warning && is_early(metadata),
+            WarningFilter::All => is_warning || has_field(metadata, "away_ms"),
         };
         is_wanted && metadata.is_event() && metadata.target().starts_with("zkcells")
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(match self {
-            Warnings::Off => LevelFilter::OFF,
-            Warnings::Early => LevelFilter::WARN,
-            Warnings::All => LevelFilter::INFO,
+            WarningFilter::Off => LevelFilter::OFF,
+            WarningFilter::Early => LevelFilter::WARN,
+            WarningFilter::All => LevelFilter::INFO,
         })
     }
 
     fn event(&self, event: &Event<'_>) {
         if is_early(event.metadata()) {
-            let mut line = Line::default();
+            let mut line = EarlyWarning::default();
             event.record(&mut line);
             print_message(line.0);
         } else {
@@ -84,9 +84,9 @@ impl Subscriber for Warnings {
 
 /// The text of an early warning. Its fields are recorded in the order of the sentence.
 #[derive(Default)]
-struct Line(String);
+struct EarlyWarning(String);
 
-impl Visit for Line {
+impl Visit for EarlyWarning {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.0 += &match field.name() {
             "cell" => format!("{value}: no server reached yet"),

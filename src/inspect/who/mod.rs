@@ -1,6 +1,6 @@
 //! Detects which recipe uses a path (lock, election, barrier or shard lock) and lists its participants.
 //!
-//! `zk who` and the gateway's `/v1/who` both format a `Report`, which has a `Found` for each path in use.
+//! `zk who` and the gateway's `/v1/who` both format a `WhoReport`, which has a `Finding` for each path in use.
 
 mod barriers;
 mod foreign;
@@ -23,7 +23,7 @@ pub(crate) use self::barriers::BarrierState;
 #[cfg(feature = "cli")]
 pub(crate) use self::barriers::state_of;
 pub(crate) use self::foreign::Foreign;
-pub(crate) use self::subtree::Report;
+pub(crate) use self::subtree::WhoReport;
 pub(crate) use self::systems::Holder;
 
 /// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
@@ -32,8 +32,8 @@ const CANDIDATE_DIRS: [&str; 5] =
 
 /// The recipe found at a path, with its participants.
 #[derive(Debug)]
-pub(crate) enum Found {
-    Queue(Queue),
+pub(crate) enum Finding {
+    Queue(ContenderList),
     /// The workers of a shard lock.
     Shards(Vec<ShardContender>),
     Barrier(BarrierState),
@@ -43,7 +43,7 @@ pub(crate) enum Found {
 
 /// The contenders of a lock or an election.
 #[derive(Debug)]
-pub(crate) struct Queue {
+pub(crate) struct ContenderList {
     pub(crate) is_election: bool,
     pub(crate) contenders: Vec<Contender>,
     /// Set if one contender cannot see another one, so that `holds` may be wrong.
@@ -52,7 +52,7 @@ pub(crate) struct Queue {
     processes: HashMap<i64, String>,
 }
 
-impl Queue {
+impl ContenderList {
     async fn new(conn: &dyn Conn, contenders: Vec<Contender>) -> Self {
         let is_election = contenders.iter().any(|one| {
             let is_candidate = one.path.parent().is_some_and(|dir| dir.name() == "candidates");
@@ -64,7 +64,7 @@ impl Queue {
             Some(unnamed) => systems::processes(conn, &unnamed.path).await,
             None => HashMap::new(),
         };
-        Queue { is_election, contenders, warning, processes }
+        ContenderList { is_election, contenders, warning, processes }
     }
 
     /// Whether the contenders are the children of `dir`.
@@ -127,19 +127,19 @@ pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
 /// # Errors
 ///
 /// As [`contenders`].
-pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Found, Error> {
+pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
     find_with(conn, path, &CANDIDATE_DIRS).await
 }
 
 /// As [`find`], but leaves candidates in subdirectories to the caller.
-async fn find_exactly(conn: &dyn Conn, path: &ZkPath) -> Result<Found, Error> {
+async fn find_exactly(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
     find_with(conn, path, &[]).await
 }
 
-async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Found, Error> {
+async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Finding, Error> {
     let found = contenders(conn, path).await?;
     if !found.is_empty() {
-        return Ok(Found::Queue(Queue::new(conn, found).await));
+        return Ok(Finding::Queue(ContenderList::new(conn, found).await));
     }
     let elections: Vec<_> = dirs.iter().map(|name| candidates(conn, path, name)).collect();
     // At the same time, to save round trips. Each of them reads little.
@@ -149,18 +149,19 @@ async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Foun
         try_join_all(elections),
     );
     if let Some(barrier) = barrier? {
-        return Ok(Found::Barrier(barrier));
+        return Ok(Finding::Barrier(barrier));
     }
     // Errors such as missing permissions are ignored here; `zk shards` reports them.
     let workers = workers.unwrap_or_default();
     if !workers.is_empty() {
-        return Ok(Found::Shards(workers));
+        return Ok(Finding::Shards(workers));
     }
     match elections?.into_iter().find(|found| !found.is_empty()) {
-        Some(contenders) => {
-            Ok(Found::Queue(Queue { is_election: true, ..Queue::new(conn, contenders).await }))
-        }
-        None => Foreign::find(conn, path).await.map(Found::Other),
+        Some(contenders) => Ok(Finding::Queue(ContenderList {
+            is_election: true,
+            ..ContenderList::new(conn, contenders).await
+        })),
+        None => Foreign::find(conn, path).await.map(Finding::Other),
     }
 }
 

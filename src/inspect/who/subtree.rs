@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 
-use super::{Foreign, Found, find, find_exactly};
+use super::{Finding, Foreign, find, find_exactly};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Children, Error, ErrorKind, ZkPath};
@@ -21,22 +21,22 @@ const MAX_BARRIER_BYTES: i32 = 1024;
 
 /// The participants at and below a path.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct WhoReport {
     /// The findings, parents first. Never empty.
-    pub(crate) places: Vec<(ZkPath, Found)>,
+    pub(crate) places: Vec<(ZkPath, Finding)>,
     /// The errors of subtrees that were not searched.
     pub(crate) failed: Vec<Error>,
 }
 
-impl Report {
+impl WhoReport {
     /// The report about `top` alone.
     ///
     /// # Errors
     ///
     /// As [`find`].
     #[cfg(feature = "cli")]
-    pub(crate) async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<Report, Error> {
-        Ok(Report { places: vec![(top.clone(), find(conn, top).await?)], failed: Vec::new() })
+    pub(crate) async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<WhoReport, Error> {
+        Ok(WhoReport { places: vec![(top.clone(), find(conn, top).await?)], failed: Vec::new() })
     }
 
     /// The report about the first `max_nodes` nodes of the subtree `top`.
@@ -50,24 +50,24 @@ impl Report {
         conn: &dyn Conn,
         top: &ZkPath,
         max_nodes: usize,
-    ) -> Result<Report, Error> {
+    ) -> Result<WhoReport, Error> {
         let mut failed = Vec::new();
         let (first, mut paths) =
             tokio::join!(find(conn, top), paths_in_use(conn, top, max_nodes, &mut failed));
         let first = match first {
             // The search reports that node.
             Err(err) if err.kind() == ErrorKind::NoAuth && err.path() != top.as_str() => {
-                Found::Other(Foreign::Unknown(
+                Finding::Other(Foreign::Unknown(
                     "no known lock, election or barrier in the readable nodes",
                 ))
             }
             first => first?,
         };
         paths.remove(top);
-        if let Found::Queue(queue) = &first {
+        if let Finding::Queue(queue) = &first {
             paths.retain(|path| !queue.is_in(path));
         }
-        let wants_all = matches!(first, Found::Other(Foreign::Members(_) | Foreign::Unknown(_)));
+        let wants_all = matches!(first, Finding::Other(Foreign::Members(_) | Foreign::Unknown(_)));
         let mut places = vec![(top.clone(), first)];
         let reads = paths.into_iter().map(|path| async move {
             let found = find_exactly(conn, &path).await;
@@ -76,7 +76,7 @@ impl Report {
         let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
         while let Some((path, found)) = reads.next().await {
             match found {
-                Ok(Found::Other(other)) if !wants_all || other.nodes().is_empty() => {}
+                Ok(Finding::Other(other)) if !wants_all || other.nodes().is_empty() => {}
                 Ok(found) => places.push((path, found)),
                 // Released since the scan.
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
@@ -84,9 +84,9 @@ impl Report {
             }
         }
         if places.len() > 1 {
-            places.retain(|(_, found)| !matches!(found, Found::Other(Foreign::Unknown(_))));
+            places.retain(|(_, found)| !matches!(found, Finding::Other(Foreign::Unknown(_))));
         }
-        Ok(Report { places, failed })
+        Ok(WhoReport { places, failed })
     }
 }
 
@@ -180,7 +180,7 @@ mod tests {
             assert!(!matches!(&request.op, Op::ReadMany(reads) if reads.iter().any(is_large)));
             None
         });
-        let report = Report::below(&*conn, &ZkPath::new("/a").unwrap(), 100).await.unwrap();
+        let report = WhoReport::below(&*conn, &ZkPath::new("/a").unwrap(), 100).await.unwrap();
         let places: Vec<_> = report.places.iter().map(|(path, _)| path.as_str()).collect();
         assert_eq!(places, ["/a/locks/x"]);
         assert_eq!(report.failed.iter().map(Error::path).collect::<Vec<_>>(), ["/a/leader"]);

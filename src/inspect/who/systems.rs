@@ -13,7 +13,7 @@ use crate::model::{Error, ErrorKind, Node, Read, ReadReply, ZkPath};
 use crate::wildcard::{self, Pattern};
 
 /// Which of the ephemeral nodes that match a pattern are holders.
-enum Rule {
+enum LeaderRule {
     All,
     Oldest,
     /// All of them. Each is also described by the node that matches this pattern and has the same session.
@@ -21,18 +21,18 @@ enum Rule {
 }
 
 /// Patterns for the ephemeral nodes of leaders. The first one with a match is used.
-const LEADERS: &[(&str, Rule)] = &[
-    ("leader", Rule::Member("members/*")),               // Patroni
-    ("ActiveStandbyElectorLock", Rule::All),             // HDFS, YARN
-    ("master", Rule::All),                               // HBase
-    ("controller", Rule::Member("brokers/ids/*")),       // Kafka
-    ("CONTROLLER/LEADER", Rule::All),                    // Helix, Pinot
-    ("overseer_elect/leader", Rule::All),                // Solr
-    ("leaders/*/leader", Rule::All),                     // a collection of Solr
-    ("json.info_*", Rule::Oldest),                       // Mesos
-    ("leader_election/leader_election-*", Rule::Oldest), // ClickHouse before 20.6
-    ("replicas/*/is_active", Rule::All),                 // ClickHouse, where all replicas lead
-    ("job*.lock", Rule::All),                            // TaskFlow
+const LEADERS: &[(&str, LeaderRule)] = &[
+    ("leader", LeaderRule::Member("members/*")),   // Patroni
+    ("ActiveStandbyElectorLock", LeaderRule::All), // HDFS, YARN
+    ("master", LeaderRule::All),                   // HBase
+    ("controller", LeaderRule::Member("brokers/ids/*")), // Kafka
+    ("CONTROLLER/LEADER", LeaderRule::All),        // Helix, Pinot
+    ("overseer_elect/leader", LeaderRule::All),    // Solr
+    ("leaders/*/leader", LeaderRule::All),         // a collection of Solr
+    ("json.info_*", LeaderRule::Oldest),           // Mesos
+    ("leader_election/leader_election-*", LeaderRule::Oldest), // ClickHouse before 20.6
+    ("replicas/*/is_active", LeaderRule::All),     // ClickHouse, where all replicas lead
+    ("job*.lock", LeaderRule::All),                // TaskFlow
 ];
 
 /// For contenders without data: the name of an ancestor, and the nodes of processes below it.
@@ -78,12 +78,12 @@ pub(super) async fn leaders(
         let mut holders = ephemerals(conn, path, pattern).await?;
         match rule {
             _ if holders.is_empty() => continue,
-            Rule::All => {}
-            Rule::Oldest => {
+            LeaderRule::All => {}
+            LeaderRule::Oldest => {
                 holders.sort_by_key(|holder| holder.node.stat.czxid);
                 holders.truncate(1);
             }
-            Rule::Member(members) => {
+            LeaderRule::Member(members) => {
                 let members = describe_by_session(conn, path, members).await;
                 for Holder { node, who, .. } in &mut holders {
                     if let (Some(who), Some(member)) =

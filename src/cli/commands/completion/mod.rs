@@ -7,20 +7,19 @@ use std::ffi::{OsStr, OsString};
 use std::io::Write as _;
 use std::time::Duration;
 
-use clap::{Command, CommandFactory as _, ValueHint};
+use clap::{Command, CommandFactory as _, FromArgMatches as _, ValueHint};
 use clap_complete::engine::{
     self, ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter as _,
 };
 use tokio::time::timeout;
 
 use crate::cells::Cells;
+use crate::cli::connect;
+use crate::cli::input::target;
+use crate::cli::options::{CellNeeds, GlobalOptions, ignore_empty_variables, program};
+use crate::cli::term::names;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Read, ReadReply};
-
-use crate::cli::args::Args;
-use crate::cli::input::target;
-use crate::cli::term::names;
-use crate::cli::{lifecycle, usage};
 
 /// How long a key press waits for servers, unless `--timeout` is given.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,7 +36,7 @@ Examples:
   source <(zk completion bash)      in ~/.bashrc
   source <(zk completion zsh)       in ~/.zshrc, after compinit
   zk completion fish | source       in ~/.config/fish/config.fish")]
-pub(crate) struct Completion {
+pub(crate) struct CompletionArgs {
     /// The shell that reads the script
     shell: Shell,
     /// Print the completions of this line instead of the script
@@ -55,26 +54,25 @@ enum Shell {
     Fish,
 }
 
-pub(crate) fn run(args: &Completion) -> Result<(), Error> {
+pub(crate) fn run(args: &CompletionArgs, command: Command) -> Result<(), Error> {
     let script = match args.shell {
         Shell::Bash => include_str!("zk.bash"),
         Shell::Zsh => include_str!("zk.zsh"),
         Shell::Fish => include_str!("zk.fish"),
     };
     let text = match &args.line {
-        Some(line) => complete_line(args, line).unwrap_or_default(),
-        None => script.replace("PROGRAM", usage::program()),
+        Some(line) => complete_line(args, command, line).unwrap_or_default(),
+        None => script.replace("PROGRAM", program()),
     };
     let written = std::io::stdout().write_all(text.as_bytes());
     written.map_err(|err| Error::new("write", "standard output", ErrorKind::Input).with_cause(err))
 }
 
 /// Returns the completions of the last word of `line`, one on each line.
-fn complete_line(args: &Completion, line: &str) -> Option<String> {
+fn complete_line(args: &CompletionArgs, command: Command, line: &str) -> Option<String> {
     let (words, _) = split(line)?;
     let kept = split(line.strip_suffix(&args.replaced)?)?;
     let (kept, quote) = (kept.0.last()?, kept.1);
-    let command = Args::command();
     let options = global_options(&command, words.split_last()?.1);
     let (index, directory) = (words.len() - 1, std::env::current_dir().ok());
     let is_flag = words.last()?.starts_with('-');
@@ -123,7 +121,7 @@ fn quoted(text: &str, quote: &str) -> String {
 
 /// Returns a command line with only the global options of `words`, such as `--server`.
 fn global_options(command: &Command, words: &[String]) -> Vec<OsString> {
-    let mut options = vec!["zk".into(), "cells".into()];
+    let mut options = vec!["zk".into()];
     let mut words = words.iter().take_while(|word| *word != "--");
     while let Some(word) = words.next() {
         let Some(name) = word.strip_prefix("--").and_then(|name| name.split('=').next()) else {
@@ -171,11 +169,13 @@ fn with_node_completers(command: Command, options: &[OsString]) -> Command {
 
 /// Returns the paths that begin with `start`. Returns `None` on errors, which would garble the prompt.
 fn complete_nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
-    let args = usage::parse(options.to_vec()).ok()?;
-    let is_single_quorum = args.only_server().is_some();
-    names::set(&args);
-    let cells = lifecycle::cells(&args).ok()?;
-    if !is_single_quorum && start.matches('/').count() <= 2 {
+    let command = ignore_empty_variables(GlobalOptions::command());
+    let args =
+        GlobalOptions::from_arg_matches(&command.try_get_matches_from(options).ok()?).ok()?;
+    let is_single_ensemble = args.only_server().is_some();
+    names::set(args.name_style());
+    let cells = args.cells(CellNeeds { configuration: true, null_data: false }).ok()?;
+    if !is_single_ensemble && start.matches('/').count() <= 2 {
         let paths =
             names::cell_names(&cells).into_iter().map(|name| format!("{}/{name}/", Cells::PREFIX));
         return Some(paths.filter(|path| path.starts_with(start)).collect());
@@ -184,10 +184,10 @@ fn complete_nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     // For verbs that wait, `--timeout` may be hours.
     let limit = args.timeout.unwrap_or(DEFAULT_TIMEOUT).min(10 * DEFAULT_TIMEOUT);
     let found = runtime.block_on(async {
-        let conn = lifecycle::connect(cells, is_single_quorum, None).ok()?;
+        let conn = connect::open(cells, is_single_ensemble, None).ok()?;
         let found = timeout(limit, complete_children(&*conn, start)).await;
         // A session that cannot be closed expires.
-        let _ = timeout(lifecycle::CLOSE_TIMEOUT_AFTER_READS, conn.close()).await;
+        let _ = timeout(connect::CLOSE_TIMEOUT_AFTER_READS, conn.close()).await;
         found.ok()?
     });
     runtime.shutdown_background();

@@ -6,28 +6,27 @@ mod changes;
 use std::pin::pin;
 use std::time::Duration;
 
-use clap::Args;
 use futures::stream::{StreamExt as _, select_all};
 
+use self::bar::bar;
+use self::changes::changes;
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::target::{self, NodeTarget};
+use crate::cli::term::describe::owner_columns;
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{reader_gone, table_with_header};
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::who::shards_item;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::recipes::{ShardContender, shard_contenders};
 
-use self::bar::bar;
-use self::changes::changes;
-use crate::cli::args::Nodes;
-use crate::cli::context::Context;
-use crate::cli::input::target::{self, Target};
-use crate::cli::term::describe::owner_columns;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Stop, reader_gone, table_with_header};
-
 /// Changes within this time are shown together.
 const REDRAW_DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// The arguments of `zk shards`.
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A shard lock divides the range from 0 to 1 among its workers. The bar shows it:
   =  held
@@ -36,15 +35,15 @@ A shard lock divides the range from 0 to 1 among its workers. The bar shows it:
 
 Columns: number, range, host, process and node of the holder. A free range is
 assigned again when all others have been released. Waiting workers come last.")]
-pub(crate) struct Shards {
+pub(crate) struct ShardsArgs {
     /// Print the state again after each change, until interrupted
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Shards) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: ShardsArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     if args.watch {
         return watch(context, &targets).await;
@@ -69,7 +68,7 @@ async fn read_workers(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<ShardContend
 /// Prints the locks after each change, while at least one of them can be watched.
 ///
 /// The watches are set before the first read, so no change is missed.
-async fn watch(context: &mut Context, targets: &[Target]) -> Result<(), Stop> {
+async fn watch(context: &mut Context, targets: &[NodeTarget]) -> Result<(), Stop> {
     let conn = context.conn.clone();
     let each = targets.iter().enumerate().map(|(number, target)| {
         changes(conn.clone(), target.path.clone()).map(move |answer| (number, answer)).boxed()
@@ -129,7 +128,7 @@ async fn watch(context: &mut Context, targets: &[Target]) -> Result<(), Stop> {
 /// Prints one shard lock, with its path if there are `several`.
 fn draw(
     context: &mut Context,
-    target: &Target,
+    target: &NodeTarget,
     workers: Result<Vec<ShardContender>, Error>,
     several: bool,
 ) -> Result<(), Stop> {

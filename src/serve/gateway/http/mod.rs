@@ -36,7 +36,7 @@ use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
 use crate::inspect::item::Item;
-use crate::inspect::who::{Found, Report, shards_item};
+use crate::inspect::who::{Finding, WhoReport, shards_item};
 use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
 use crate::serve::allowed_hosts::{self, AllowedHosts};
 use crate::serve::four_letter_words::Health;
@@ -227,13 +227,13 @@ async fn state_of_cells(State(app): State<AppState>) -> Json<Value> {
 /// Serves `/v1/who/…`: holders and waiters as in `zk who --json`, or workers as in `zk shards --json`.
 async fn who(State(app): State<AppState>, Path(path): Path<String>) -> Reply<Response> {
     let top = ZkPath::new(format!("{}/{path}", Cells::PREFIX)).map_err(|err| error_reply(&err))?;
-    let report = Report::below(&app.source().conn, &top, MAX_PATHS).await;
-    let Report { places, failed } = report.map_err(|err| error_reply(&err))?;
+    let report = WhoReport::below(&app.source().conn, &top, MAX_PATHS).await;
+    let WhoReport { places, failed } = report.map_err(|err| error_reply(&err))?;
     let items = places.iter().flat_map(|(path, found)| match found {
-        Found::Queue(queue) => queue.contenders.iter().map(|one| queue.item(path, one)).collect(),
-        Found::Shards(workers) => vec![shards_item(path, workers)],
-        Found::Barrier(barrier) => vec![barrier.item(path)],
-        Found::Other(foreign) => foreign.items(path),
+        Finding::Queue(queue) => queue.contenders.iter().map(|one| queue.item(path, one)).collect(),
+        Finding::Shards(workers) => vec![shards_item(path, workers)],
+        Finding::Barrier(barrier) => vec![barrier.item(path)],
+        Finding::Other(foreign) => foreign.items(path),
     });
     let failed = failed.iter().map(|err| {
         let item = Item::default().with("path", err.path());

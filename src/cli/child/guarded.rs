@@ -10,13 +10,17 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::group::{Group, Scope};
-use super::signals::{Owner, Signals};
-use crate::cli::args::Run;
-use crate::cli::commands::who;
-use crate::cli::context::{Context, LOST};
+use super::group::{KillScope, ProcessGroup};
+use super::signals::{SignalHandler, Signals};
+use crate::cli::context::Context;
+use crate::cli::exit::{LOST, Stop, lost_error};
+use crate::cli::input::args::RunArgs;
+use crate::cli::term::describe::{owner_text, since};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Stop, print_message};
+use crate::cli::term::output::print_message;
+use crate::conn::Conn;
+use crate::inspect::item::session;
+use crate::inspect::who::{self, Finding};
 use crate::model::{Deadline, Error, ErrorKind, Loss, ZkPath};
 use crate::recipes::{Guard, Released};
 
@@ -43,13 +47,13 @@ const SHOW_HOLDER_AFTER: Duration = Duration::from_millis(500);
 pub(crate) async fn run(
     context: &mut Context,
     path: &ZkPath,
-    args: &Run,
+    args: &RunArgs,
     acquire: impl Future<Output = Result<Guard, Error>>,
 ) -> Result<(), Stop> {
     let guard = match wait_showing_holder(context, path, acquire).await {
         // With a timeout of zero, the error does not name the holder.
         Err(err) if err.kind() == ErrorKind::Timeout && err.detail().is_none() => {
-            let holder = who::holder(&*context.conn, path).await;
+            let holder = describe_holder(&*context.conn, path).await;
             return Err(holder.map_or(err.clone(), |holder| err.with_detail(holder)).into());
         }
         acquired => acquired?,
@@ -59,7 +63,7 @@ pub(crate) async fn run(
         err.with_detail("the command cannot be started")
     };
     let mut signals = Signals::new().map_err(start_error)?;
-    if !context.signal_owner.claim(Owner::Verb) {
+    if !context.signal_owner.claim(SignalHandler::Subcommand) {
         // The process is already ending, and drops this future.
         std::future::pending().await
     }
@@ -69,7 +73,7 @@ pub(crate) async fn run(
         ("ZK_LOCK_PATH", display_name(path)),
     ];
     let lease_end = guard.valid_until();
-    let group = Group::start(&args.command, &environment, lease_end, args.kill_after)
+    let group = ProcessGroup::start(&args.command, &environment, lease_end, args.kill_after)
         .map_err(start_error)?;
     let kill_at = Deadline::after(Duration::MAX);
     let mut monitor =
@@ -81,7 +85,7 @@ pub(crate) async fn run(
     }
     let Monitor { group, lost, .. } = monitor;
     // Daemons that left the group may continue, unless the lock is lost.
-    let scope = if lost.is_some() { Scope::AllDescendants } else { Scope::Group };
+    let scope = if lost.is_some() { KillScope::AllDescendants } else { KillScope::Group };
     let (code, has_ended) = group.end(scope).await;
     if !has_ended {
         let err = Error::new("", path, ErrorKind::Unexpected);
@@ -96,7 +100,7 @@ pub(crate) async fn run(
     } else if released == Released::Unconfirmed {
         print_message(format_args!(
             "{} {}: warning: no server confirmed the release; others wait until the session expires",
-            context.verb(),
+            context.subcommand(),
             display_name(path)
         ));
         context.exit_with(code);
@@ -120,16 +124,26 @@ async fn wait_showing_holder<T>(
             true => sleep(SHOW_HOLDER_AFTER).await,
             false => std::future::pending().await,
         }
-        who::holder(&*context.conn, path).await
+        describe_holder(&*context.conn, path).await
     };
     tokio::select! {
         biased;
         acquired = &mut acquire => return acquired,
         holder = holder => if let Some(holder) = holder {
-            print_message(format_args!("{} {}: waiting, {holder}", context.verb(), display_name(path)));
+            print_message(format_args!("{} {}: waiting, {holder}", context.subcommand(), display_name(path)));
         }
     }
     acquire.await
+}
+
+/// Describes the holder of the lock at `path` in one line. `None` if there is none, or it is unknown.
+async fn describe_holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
+    let Ok(Finding::Queue(queue)) = who::find(conn, path).await else { return None };
+    let first = queue.contenders.iter().find(|contender| contender.holds)?;
+    let waiting = queue.contenders.iter().filter(|contender| !contender.holds).count();
+    let who = owner_text(first.owner.as_ref(), &first.data);
+    let who = who.unwrap_or_else(|| format!("session {}", session(&first.stat)));
+    Some(format!("held by {who} since {}, {waiting} waiting", since(&first.stat)))
 }
 
 /// Monitors the command's process group against the lease of `guard`.
@@ -137,7 +151,7 @@ struct Monitor<'a> {
     context: &'a Context,
     path: &'a ZkPath,
     guard: &'a Guard,
-    group: Group,
+    group: ProcessGroup,
     /// The end of the last confirmed lease.
     lease_end: Deadline,
     /// When the group gets KILL; in the far future until a signal arrives or the lock is lost.
@@ -200,14 +214,4 @@ impl Monitor<'_> {
             self.context.print(lost_error(self.path, loss, "ending the command"));
         }
     }
-}
-
-/// Returns the error for a lost lock or node. `consequence` ends its message.
-pub(crate) fn lost_error(path: &ZkPath, loss: Loss, consequence: &str) -> Error {
-    let (kind, why) = match loss {
-        Loss::Deleted | Loss::Released => (ErrorKind::Revoked, ""),
-        Loss::SessionEnded => (ErrorKind::SessionExpired, ""),
-        Loss::Unproven => (ErrorKind::SessionExpired, "no server confirms the session; "),
-    };
-    Error::new("", path, kind).with_detail(format!("{why}{consequence}"))
 }

@@ -1,14 +1,46 @@
 //! Parses the command line, groups the verbs in `--help`, and recognizes flags and verbs of other tools.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
 
-use super::args::Args;
+use super::commands::Subcommand;
+use super::context::RunMode;
 use super::input::address;
+use super::options::{CellNeeds, GlobalOptions, ignore_empty_variables, program};
+use super::term::output::OutputFormat;
+use crate::cells::Cells;
+use crate::model::Error;
+
+const AFTER_HELP: &str = "\
+Paths:
+  /zk/nyc/app         the node `app` in the cell `nyc`
+  /zk/local/app       the same node in the cell of this host
+  /zk/global/app      the same node in the cell that spans all sites
+  '/zk/*/app'         the same node in all cells
+  zk://host:2181/app  the node `app` on these servers, without a configuration
+
+Commands that read, and `rm`, accept the wildcards * ? [a-z] {a,b}. Quote them
+for the shell.
+
+Printed names can be given back to zk: special characters are escaped, such as
+[*] for a star. With --literal or --json, names are plain text.
+
+Cells are listed in the file that $ZK_CLIENT_CONFIG names, or in
+/etc/zookeeper/zk_client.json. With --server, no file is needed:
+
+  zk --server localhost:2181 ls /
+
+Exit codes:
+  0  done
+  1  an error; stderr says which
+  2  wrong usage; nothing was done
+  3  some cells or subtrees could not be read, and the rest is complete; or
+     compared trees differ
+  4  a lock, a leadership or a node was lost
+  5  a lock, a leadership or a node was not acquired within --timeout";
 
 /// The titles and verbs of `zk --help`. All other verbs come last.
 const GROUPS: [(&str, &str); 6] = [
@@ -47,10 +79,46 @@ const FOREIGN_VERBS: [(&str, &str); 11] = [
     ("setquota", "quota set"),
 ];
 
-/// The name under which this program was started: `zk` or `zkcells`.
-pub(super) fn program() -> &'static str {
-    let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    if path.ends_with("zkcells") { "zkcells" } else { "zk" }
+/// How long an interactive command waits for a cell that refuses connections. This is long enough for a
+/// starting server, yet a wrong address fails fast.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
+
+/// Read and write one tree over many ZooKeeper quorums.
+#[derive(Debug, clap::Parser)]
+#[command(name = "zk", version, after_help = AFTER_HELP, arg_required_else_help = true)]
+pub(super) struct Args {
+    #[command(flatten)]
+    pub(super) options: GlobalOptions,
+    #[command(subcommand)]
+    pub(super) subcommand: Subcommand,
+}
+
+impl Args {
+    /// Builds the configuration of the cells.
+    pub(super) fn cells(&self) -> Result<Cells, Error> {
+        self.options.cells(CellNeeds {
+            configuration: !self.subcommand.needs_no_cells(),
+            null_data: self.subcommand.needs_null_data(&self.options),
+        })
+    }
+
+    pub(super) fn run_mode(&self) -> RunMode {
+        let Args { options, subcommand } = self;
+        let waits = subcommand.waits();
+        let uses_whole_timeout =
+            options.timeout.is_some() || waits || matches!(subcommand, Subcommand::Watch(_));
+        let format = match (options.json, options.print0) {
+            (true, _) => subcommand.json_format(),
+            (false, true) => OutputFormat::NullTerminated,
+            (false, false) => OutputFormat::Text,
+        };
+        RunMode {
+            format,
+            give_up_after: (!uses_whole_timeout).then_some(GIVE_UP_AFTER),
+            is_single_ensemble: options.only_server().is_some(),
+            waits,
+        }
+    }
 }
 
 /// Parses a command line, whose first word is the program.
@@ -63,17 +131,15 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
             *word = format!("{ours}{value}").into();
         }
     }
-    // An empty variable counts as unset.
-    let command = Args::command().mut_args(|arg| match arg.get_env().and_then(std::env::var_os) {
-        Some(value) if value.is_empty() => arg.env(Resettable::Reset),
-        _ => arg,
-    });
+    let command = ignore_empty_variables(Args::command());
     let command = grouped(address::accept_in_paths(command));
     let matches = command.try_get_matches_from(words).map_err(suggest)?;
     let path_servers = address::servers_of_paths(&matches).map_err(|err| {
         clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{err}\n"))
     })?;
-    Ok(Args { path_servers, ..Args::from_arg_matches(&matches)? })
+    let mut args = Args::from_arg_matches(&matches)?;
+    args.options.path_servers = path_servers;
+    Ok(args)
 }
 
 /// Replaces the list of verbs in the help by `GROUPS`.

@@ -18,15 +18,11 @@ use tokio::net::unix::pipe;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
-use super::group::{Scope, children, exit_code};
+use super::group::{KillScope, children, exit_code};
 use super::signals::listen_unless_ignored;
-use crate::cli::args;
-use crate::cli::context::FAILED;
+use crate::cli::exit::{FAILED, NOT_EXECUTABLE, NOT_FOUND};
 use crate::cli::term::output::print_error;
 use crate::model::{Deadline, Error, ErrorKind};
-
-const NOT_EXECUTABLE: u8 = 126;
-const NOT_FOUND: u8 = 127;
 
 /// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
 const MAX_TICK: Duration = Duration::from_millis(250);
@@ -40,8 +36,27 @@ const KILL_ROUNDS: u32 = 100;
 /// The pause between two such rounds.
 const KILL_PAUSE: Duration = Duration::from_millis(2);
 
+/// The arguments of `zk supervise`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SuperviseArgs {
+    /// The process that started this one
+    #[arg(long)]
+    parent: i32,
+    /// The parent's file descriptor of the pipe that delivers the deadlines of the command
+    #[arg(long)]
+    feed: i32,
+    /// The process group that gets the terminal back
+    #[arg(long)]
+    terminal: Option<i32>,
+    /// Time between TERM and KILL for processes that the command leaves behind
+    #[arg(long, value_parser = humantime::parse_duration)]
+    kill_after: Duration,
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
 /// Runs the command of `args`, and returns its exit code.
-pub(crate) fn run(args: args::Supervise) -> u8 {
+pub(crate) fn run(args: SuperviseArgs) -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let done = runtime.and_then(|runtime| runtime.block_on(supervise(args)));
     done.unwrap_or_else(|err| {
@@ -50,7 +65,7 @@ pub(crate) fn run(args: args::Supervise) -> u8 {
     })
 }
 
-async fn supervise(args: args::Supervise) -> io::Result<u8> {
+async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
     // Signals to the group are for the command. This process ignores them and ends last.
     let mut ignored = vec![listen_unless_ignored(SignalKind::hangup())?];
     for kind in [
@@ -159,10 +174,14 @@ impl Supervisor {
     /// Waits until all other processes of the group have ended.
     ///
     /// Returns which processes to kill if a deadline passes or the parent ends first.
-    async fn monitor(&mut self, stops: &mut unix::Signal, kill_after: Duration) -> Option<Scope> {
+    async fn monitor(
+        &mut self,
+        stops: &mut unix::Signal,
+        kill_after: Duration,
+    ) -> Option<KillScope> {
         // When processes that the command has left behind get TERM, and KILL.
         let (mut term_at, mut kill_at) = (Duration::MAX, Duration::MAX);
-        while self.has_processes(Scope::Group) {
+        while self.has_processes(KillScope::Group) {
             let now = Deadline::since_boot();
             if self.status.is_some() && kill_at == Duration::MAX {
                 term_at = term_at.min(now.saturating_add(CHILDREN_GRACE));
@@ -173,17 +192,17 @@ impl Supervisor {
                 }
             }
             if self.until <= now {
-                return Some(Scope::AllDescendants);
+                return Some(KillScope::AllDescendants);
             }
             if kill_at <= now {
-                return Some(Scope::Group);
+                return Some(KillScope::Group);
             }
             let next = if kill_at == Duration::MAX { term_at } else { kill_at };
             let left = self.until.min(next).saturating_sub(now);
             tokio::select! {
                 until = next_deadline(&self.feed) => match until {
                     Some(until) => self.until = until,
-                    None => return Some(Scope::AllDescendants),
+                    None => return Some(KillScope::AllDescendants),
                 },
                 _ = self.children.recv() => {}
                 // Undoes Ctrl-Z: a suspended command would keep the lock without working.
@@ -195,13 +214,13 @@ impl Supervisor {
     }
 
     /// Kills our children until none is left. A process whose ancestors have ended becomes our child.
-    async fn kill(&mut self, scope: Scope) {
+    async fn kill(&mut self, scope: KillScope) {
         for _ in 0..KILL_ROUNDS {
             if !self.has_processes(scope) {
                 return;
             }
             for child in children() {
-                if scope == Scope::AllDescendants || getpgid(Some(child)) == Ok(getpgrp()) {
+                if scope == KillScope::AllDescendants || getpgid(Some(child)) == Ok(getpgrp()) {
                     // Fails without permission. Then killing the group below fails, too.
                     let _ = kill_process(child, Signal::KILL);
                 }
@@ -213,12 +232,12 @@ impl Supervisor {
     }
 
     /// Whether other processes are running. Reaps those that have ended.
-    fn has_processes(&mut self, scope: Scope) -> bool {
+    fn has_processes(&mut self, scope: KillScope) -> bool {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.command => self.status = Some(status),
                 Ok(Some(_)) => {}
-                Ok(None) if scope == Scope::AllDescendants => return true,
+                Ok(None) if scope == KillScope::AllDescendants => return true,
                 Ok(None) => break,
                 Err(Errno::INTR) => {}
                 Err(_) => return false,

@@ -1,22 +1,22 @@
 //! `zk who`: shows the holders and waiters of locks and elections, and the members of barriers.
 
-mod barriers;
-mod foreign;
-
 use futures::stream::{self, StreamExt as _};
 
-use crate::conn::Conn;
-use crate::inspect::item::{Item, session};
-use crate::inspect::who::{Found, Queue, Report, find};
-use crate::model::ZkPath;
-use crate::recipes::{Contender, LockMode, Owner};
-
-use crate::cli::args::Nodes;
 use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
 use crate::cli::input::target;
-use crate::cli::term::describe::{counted, owner_columns, short_text, since};
+use crate::cli::term::describe::{
+    counted, owner_columns, owner_text, printable, short_text, since,
+};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Output, Stop, print_message, table_with_header};
+use crate::cli::term::output::{Output, print_message, table_with_header};
+use crate::inspect::item::{Item, session};
+use crate::inspect::who::{
+    BarrierState, ContenderList, Finding, Foreign, Holder, WhoReport, state_of,
+};
+use crate::model::ZkPath;
+use crate::recipes::{Contender, CyclicSnapshot, LockMode, Owner, PartyInfo};
 
 /// How many paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 128;
@@ -44,7 +44,7 @@ For a barrier, the first line shows its state, and its members follow.
 
 `no session` marks a node that is not ephemeral: it outlives its client, and
 blocks the waiters behind it until it is deleted.")]
-pub(crate) struct Who {
+pub(crate) struct WhoArgs {
     /// Look only at PATH itself, and do not search its subtree
     #[arg(short)]
     directory: bool,
@@ -52,10 +52,10 @@ pub(crate) struct Who {
     #[arg(short = 'r', short_alias = 'R', hide = true, conflicts_with = "directory")]
     _recursive: bool,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: PathArgs,
 }
 
-pub(crate) async fn run(context: &mut Context, args: Who) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, args: WhoArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let several = targets.len() > 1;
     let (conn, is_shallow) = (context.conn.clone(), args.directory);
@@ -63,9 +63,9 @@ pub(crate) async fn run(context: &mut Context, args: Who) -> Result<(), Stop> {
         let conn = conn.clone();
         async move {
             let report = if is_shallow {
-                Report::at(&*conn, &target.path).await
+                WhoReport::at(&*conn, &target.path).await
             } else {
-                Report::below(&*conn, &target.path, usize::MAX).await
+                WhoReport::below(&*conn, &target.path, usize::MAX).await
             };
             (target, report)
         }
@@ -73,7 +73,7 @@ pub(crate) async fn run(context: &mut Context, args: Who) -> Result<(), Stop> {
     let searches: Vec<_> = searches.collect();
     let mut all = stream::iter(searches).buffered(MAX_CONCURRENT_READS);
     while let Some((target, report)) = all.next().await {
-        let Some(Report { places, failed }) = context.check(target.missing, report) else {
+        let Some(WhoReport { places, failed }) = context.check(target.missing, report) else {
             continue;
         };
         let has_headings = several || places.iter().any(|(path, _)| *path != target.path);
@@ -92,11 +92,11 @@ pub(crate) async fn run(context: &mut Context, args: Who) -> Result<(), Stop> {
     Ok(())
 }
 
-impl Found {
+impl Finding {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         match self {
-            Found::Queue(queue) => queue.show(path, out),
-            Found::Shards(workers) => {
+            Finding::Queue(queue) => queue.show(path, out),
+            Finding::Shards(workers) => {
                 let workers = workers.len();
                 out.item(|| Item::new(path).with("kind", "shards").with("workers", workers))?;
                 let workers = counted(workers, "worker");
@@ -105,13 +105,13 @@ impl Found {
                     display_name(path)
                 ))
             }
-            Found::Barrier(barrier) => barrier.show(path, out),
-            Found::Other(foreign) => foreign.show(path, out),
+            Finding::Barrier(barrier) => barrier.show(path, out),
+            Finding::Other(foreign) => foreign.show(path, out),
         }
     }
 }
 
-impl Queue {
+impl ContenderList {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         for contender in &self.contenders {
             out.item(|| self.item(path, contender))?;
@@ -171,20 +171,91 @@ impl Queue {
     }
 }
 
-/// Describes the holder of the lock at `path` in one line. `None` if there is none, or it is unknown.
-pub(crate) async fn holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
-    let Ok(Found::Queue(queue)) = find(conn, path).await else { return None };
-    let first = queue.contenders.iter().find(|contender| contender.holds)?;
-    let waiting = queue.contenders.iter().filter(|contender| !contender.holds).count();
-    let who = owner_text(first.owner.as_ref(), &first.data);
-    let who = who.unwrap_or_else(|| format!("session {}", session(&first.stat)));
-    Some(format!("held by {who} since {}, {waiting} waiting", since(&first.stat)))
+impl BarrierState {
+    fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
+        out.item(|| self.item(path))?;
+        out.line(self.headline())?;
+        let expected = if let BarrierState::Double(double) = self { double.parties } else { None };
+        let rows: Vec<_> = self.members().iter().map(|one| party_row(one, expected)).collect();
+        table_with_header(out, &["STATE", "HOST", "PID", "SINCE", "ID"], &rows)
+    }
+
+    fn headline(&self) -> String {
+        let mut waiting = format!("{} waiting", self.waiting());
+        if let Some(missing) = self.missing() {
+            waiting.push_str(&format!(", {missing} missing"));
+        }
+        match self {
+            BarrierState::Closed(owner, stat) => {
+                let (host, since) = (short_text(&owner.hostname), since(stat));
+                let until = match stat.is_ephemeral() {
+                    true => format!("; it opens if session {} ends", session(stat)),
+                    false => String::new(),
+                };
+                format!("a closed barrier, by {host} pid {} since {since}{until}", owner.pid)
+            }
+            BarrierState::Double(double) => {
+                let parties = double.parties.map(|parties| parties.to_string());
+                let parties = parties.unwrap_or_else(|| "an unknown number".into());
+                let state = match &double.ready {
+                    Some(ready) => {
+                        let inside = double.members.iter().filter(|one| one.inside).count();
+                        format!("opened {}, {inside} inside", since(ready))
+                    }
+                    None => waiting,
+                };
+                format!("a double barrier for {parties}: {state}")
+            }
+            BarrierState::Cyclic(CyclicSnapshot {
+                generation, parties, tolerant, broken, ..
+            }) => {
+                let dead = if *tolerant { " (dead ones count)" } else { "" };
+                let state = match broken {
+                    Some(why) => format!("broken, {}", printable(why)),
+                    None => waiting,
+                };
+                format!("a cyclic barrier for {parties}{dead}, generation {generation}: {state}")
+            }
+        }
+    }
 }
 
-/// Describes the owner of a node in one line: host and process, or the node's data.
-fn owner_text(owner: Option<&Owner>, data: &[u8]) -> Option<String> {
-    match owner {
-        Some(owner) => Some(format!("{} pid {}", short_text(&owner.hostname), owner.pid)),
-        None => Some(short_text(&String::from_utf8_lossy(data))).filter(|text| text != "-"),
+/// Returns the columns. `expected` is the number of parties of the barrier.
+fn party_row(one: &PartyInfo, expected: Option<usize>) -> Vec<String> {
+    let [host, pid] = owner_columns(one.owner.as_ref());
+    let since = one.stat.as_ref().map_or_else(|| "-".into(), since);
+    let mut row = vec![state_of(one).to_owned(), host, pid, since, display_name(&one.id)];
+    let differs = one.parties.filter(|parties| Some(*parties) != expected);
+    row.extend(differs.map(|parties| format!("expects {parties}")));
+    row
+}
+
+impl Foreign {
+    fn show(&self, top: &ZkPath, out: &mut Output) -> Result<(), Stop> {
+        for item in self.items(top) {
+            out.item(|| item)?;
+        }
+        let relation = match self {
+            Foreign::Held(_) => "held by",
+            Foreign::Members(members) => {
+                out.line(counted(members.len(), "ephemeral node"))?;
+                "owned by"
+            }
+            Foreign::Free(text) => return out.line(text),
+            Foreign::Unknown(text) => return out.line(text),
+        };
+        for Holder { path, node, who } in self.nodes() {
+            let below = path.as_str().strip_prefix(top.as_str()).filter(|rest| !rest.is_empty());
+            let name = display_name(below.unwrap_or(path.name()).trim_start_matches('/'));
+            let (since, session) = (since(&node.stat), session(&node.stat));
+            let owner = owner_text(Owner::parse(&node.data).as_ref(), &[]);
+            out.line(match owner.as_ref().or(who.as_ref()) {
+                Some(who) => {
+                    format!("{name}: {relation} {who} since {since}, in session {session}")
+                }
+                None => format!("{name}: {relation} session {session} since {since}"),
+            })?;
+        }
+        Ok(())
     }
 }

@@ -1,0 +1,371 @@
+//! `zk acl` and `zk chmod`: print and change ACLs.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use futures::stream::{self, StreamExt as _};
+
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::acl::{parse_acl, split_entries};
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::target::{self, NodeTarget};
+use crate::cli::term::names::{self, display_name};
+use crate::cli::term::observed::ObservedConn;
+use crate::cli::term::progress::Progress;
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{Acl, Error, ErrorKind, Perms, Version, ZkPath};
+use crate::tree;
+
+/// How many lists are read or written at the same time.
+const MAX_CONCURRENT_UPDATES: usize = 256;
+/// How often a change is tried if other clients change the same list at the same time.
+const MAX_ATTEMPTS: usize = 10;
+
+/// The arguments of `zk acl`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+An access list has entries SCHEME:ID:PERMISSIONS, separated by commas:
+  world:anyone:r          all clients may read
+  auth::cdrwa             all users of this session (--auth) may do everything
+  digest:alice:cdrwa      the user alice; zk asks for her password
+  x509:CN=a,O=b:r         the client with this certificate
+  ip:10.0.0.0/8:r         all clients with such an address
+Permissions: c create and d delete children, r read, w write, a change this list.
+
+Servers store `auth` as entries of the session's users. So `add auth::r` does not
+replace older entries of these users: remove them by name.
+
+Examples:
+  zk acl get /zk/nyc/app
+  zk acl set auth::cdrwa,world:anyone:r /zk/nyc/app -R
+  zk acl remove world:anyone /zk/nyc/app")]
+pub(crate) struct AclArgs {
+    #[command(subcommand)]
+    action: AclCommand,
+}
+
+/// The actions of `zk acl`.
+#[derive(Debug, clap::Subcommand)]
+enum AclCommand {
+    /// Print access lists
+    Get(AclPathArgs),
+    /// Replace access lists
+    Set(AclChangeArgs),
+    /// Add entries, or replace those with the same scheme and id
+    Add(AclChangeArgs),
+    /// Remove the entries of users, such as digest:alice or world:anyone
+    Remove(AclChangeArgs),
+}
+
+/// The nodes of `zk acl`.
+#[derive(Debug, clap::Args)]
+struct AclPathArgs {
+    /// Also all descendants
+    #[arg(short = 'R', visible_short_alias = 'r', long)]
+    recursive: bool,
+    #[command(flatten)]
+    nodes: PathArgs,
+}
+
+/// The arguments of a change of access lists.
+#[derive(Debug, clap::Args)]
+struct AclChangeArgs {
+    /// Print the new lists, and change nothing
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Allow lists without the permission `a`, which no client can change again
+    #[arg(long)]
+    no_admin: bool,
+    /// With -R: allow whole cells
+    #[arg(long, requires = "recursive")]
+    force_top: bool,
+    /// Read the password for a digest entry from this file instead of the terminal
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Entries, separated by commas; a hash that is not SHA-1 is digest:USER:hash=BASE64:PERMISSIONS
+    #[arg(value_name = "ENTRIES")]
+    entries: String,
+    #[command(flatten)]
+    nodes: AclPathArgs,
+}
+
+/// The arguments of `zk chmod`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+MODE is an entry, one of + - =, and permissions. The entry is SCHEME:ID, or n for
+the first entry of each list. `zk acl` adds and removes entries.
+Permissions: c create and d delete children, r read, w write, a change this list.
+-R lists the subtree before any change, so it cannot reach below unreadable nodes.
+If MODE makes them readable, repeat the command until it succeeds.
+
+Examples:
+  zk chmod n-w /zk/nyc/app/config
+  zk chmod -R digest:alice+cd /zk/nyc/app")]
+pub(crate) struct ChmodArgs {
+    /// Print the new lists, and change nothing
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Allow lists without the permission `a`, which no client can change again
+    #[arg(long)]
+    no_admin: bool,
+    /// With -R: allow whole cells
+    #[arg(long, requires = "recursive")]
+    force_top: bool,
+    /// The change, such as world:anyone=r, or n+rw for the first entry
+    mode: PermsChange,
+    #[command(flatten)]
+    nodes: AclPathArgs,
+}
+
+/// The requested change to the ACL of each node.
+enum AclEdit {
+    Nothing,
+    Set(Vec<Acl>),
+    Add(Vec<Acl>),
+    /// The users to remove, as `scheme:id`.
+    Remove(Vec<String>),
+    Perms(PermsChange),
+}
+
+/// A change, and how to apply it.
+struct AclUpdate {
+    change: AclEdit,
+    dry_run: bool,
+    /// Whether the new list may lack the permission `a`, so that no client can change it again.
+    no_admin: bool,
+}
+
+pub(super) async fn run(context: &mut Context, args: AclArgs) -> Result<(), Stop> {
+    if let AclCommand::Set(args) | AclCommand::Add(args) | AclCommand::Remove(args) = &args.action
+        && !args.force_top
+        && !args.dry_run
+        && let Some(err) = refused_top(&args.nodes)
+    {
+        context.report_as_typed(err);
+        return Ok(());
+    }
+    let entries = |args: &AclChangeArgs| parse_acl(&args.entries, args.password_file.as_deref());
+    let (nodes, update) = match args.action {
+        AclCommand::Get(nodes) => {
+            (nodes, AclUpdate { change: AclEdit::Nothing, dry_run: true, no_admin: true })
+        }
+        AclCommand::Set(args) => update(AclEdit::Set(entries(&args)?), args),
+        AclCommand::Add(args) => update(AclEdit::Add(entries(&args)?), args),
+        AclCommand::Remove(args) => update(AclEdit::Remove(split_entries(&args.entries)), args),
+    };
+    update_all(context, nodes, update).await
+}
+
+pub(super) async fn chmod(context: &mut Context, args: ChmodArgs) -> Result<(), Stop> {
+    let ChmodArgs { dry_run, no_admin, force_top, mode, nodes } = args;
+    if let Some(err) = refused_top(&nodes).filter(|_| !force_top && !dry_run) {
+        context.report_as_typed(err);
+        return Ok(());
+    }
+    update_all(context, nodes, AclUpdate { change: AclEdit::Perms(mode), dry_run, no_admin }).await
+}
+
+async fn update_all(
+    context: &mut Context,
+    nodes: AclPathArgs,
+    update: AclUpdate,
+) -> Result<(), Stop> {
+    let targets = resolve_nodes(context, &nodes).await;
+    let shows_paths = nodes.recursive || targets.len() > 1;
+    let (conn, update) = (context.conn.clone(), &update);
+    let lists = targets.into_iter().map(|target| {
+        let conn = conn.clone();
+        async move {
+            let list = update.apply(&*conn, &target.path).await;
+            (target, list)
+        }
+    });
+    let progress = Progress::new("access lists");
+    progress.add_total(lists.len());
+    let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_UPDATES);
+    while let Some((target, list)) = lists.next().await {
+        progress.add(1);
+        let Some(list) = context.check(target.missing, list) else { continue };
+        context.out.item(|| Item::new(&target.path).with("acl", &list))?;
+        if update.dry_run {
+            let list: Vec<String> = list.iter().map(Acl::notation).collect();
+            // Servers may allow control characters in user names.
+            let list = list.join(",").replace(char::is_control, "\u{fffd}");
+            match shows_paths {
+                true => context.out.line(format_args!("{}  {list}", display_name(&target.path)))?,
+                false => context.out.line(list)?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns why a change is refused, if it is for all nodes of a cell.
+fn refused_top(args: &AclPathArgs) -> Option<Error> {
+    if !args.recursive {
+        return None;
+    }
+    let is_top = |path: &&String| target::depth(path) <= names::cell_depth();
+    let path = args.nodes.paths.iter().find(is_top)?;
+    let err = Error::new("", path.escape_debug().to_string(), ErrorKind::BadArguments);
+    Some(err.with_detail("refusing to change a whole cell; use --force-top to allow it"))
+}
+
+fn update(change: AclEdit, args: AclChangeArgs) -> (AclPathArgs, AclUpdate) {
+    (args.nodes, AclUpdate { change, dry_run: args.dry_run, no_admin: args.no_admin })
+}
+
+/// Returns the nodes that `args` names, with their descendants if wanted.
+async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> Vec<NodeTarget> {
+    let mut nodes = Vec::new();
+    let conn = ObservedConn::listing(context.conn.clone());
+    for target in target::resolve(context, &args.nodes).await {
+        if args.recursive {
+            let walked = tree::walk_partial(&conn, &target.path).await;
+            // An unlistable node is still changed, because the change may make it listable.
+            let walked = walked.or_else(|err| match err.kind() {
+                ErrorKind::NoAuth => Ok(tree::Walked { failed: vec![err], paths: Vec::new() }),
+                _ => Err(err),
+            });
+            let Some(walked) = context.check(target.missing, walked) else { continue };
+            walked.failed.into_iter().for_each(|err| context.report(err));
+            nodes.push(target);
+            nodes.extend(walked.paths.into_iter().map(NodeTarget::found));
+        } else {
+            nodes.push(target);
+        }
+    }
+    nodes
+}
+
+impl AclUpdate {
+    /// Changes the list of one node, and returns the new list. With `dry_run`, writes nothing.
+    async fn apply(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>, Error> {
+        for _ in 0..MAX_ATTEMPTS {
+            let (list, version) = match &self.change {
+                // Works without the permission to read the old list.
+                AclEdit::Set(list) if !self.dry_run => (list.clone(), Version::Any),
+                change => {
+                    let (list, stat) = conn.acl(path).await?;
+                    (change.apply_to(path, list)?, Version::Exact(stat.aversion))
+                }
+            };
+            if !self.no_admin && !list.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
+                return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
+                    "no entry would have the permission `a`, so no client could change the list \
+                     again; --no-admin allows that",
+                ));
+            }
+            if self.dry_run {
+                return Ok(list);
+            }
+            match conn.set_acl(path, list.clone(), version).await {
+                Err(err) if err.kind() == ErrorKind::BadVersion => {}
+                set => return set.map(|_| list),
+            }
+        }
+        Err(Error::new("", path, ErrorKind::BadVersion).with_detail("other clients change it, too"))
+    }
+}
+
+impl AclEdit {
+    /// Returns `list` with the change applied.
+    fn apply_to(&self, path: &ZkPath, mut list: Vec<Acl>) -> Result<Vec<Acl>, Error> {
+        match self {
+            AclEdit::Nothing => return Ok(list),
+            AclEdit::Set(new) => return Ok(new.clone()),
+            AclEdit::Add(_) | AclEdit::Remove(_) | AclEdit::Perms(_) => {}
+        }
+        // Writing back an entry without its hash would lock that user out.
+        if let Some(hidden) = list.iter().find(|entry| entry.is_hidden()) {
+            return Err(Error::new("", path, ErrorKind::NoAuth).with_detail(format!(
+                "the permission `a` is missing, so the server hides the password hash of {}; give \
+                 the credentials of a user who has it with --auth",
+                hidden.notation()
+            )));
+        }
+        match self {
+            AclEdit::Add(new) => {
+                let is_same =
+                    |old: &Acl, new: &Acl| (&new.scheme, &new.id) == (&old.scheme, &old.id);
+                list.retain(|old| !new.iter().any(|new| is_same(old, new)));
+                list.extend(new.iter().cloned());
+            }
+            AclEdit::Remove(users) => {
+                let before = list.len();
+                list.retain(|entry| {
+                    !users.iter().any(|user| is_for_user(entry, user) || entry.notation() == *user)
+                });
+                if list.len() == before {
+                    let err = Error::new("", path, ErrorKind::BadArguments);
+                    return Err(err.with_detail("no entry is of these users"));
+                }
+            }
+            AclEdit::Perms(change) => {
+                let is_found = change.apply(&mut list);
+                if !is_found {
+                    let err = Error::new("", path, ErrorKind::BadArguments);
+                    return Err(err.with_detail("no entry is of this user; zk acl add adds one"));
+                }
+            }
+            _ => {}
+        }
+        Ok(list)
+    }
+}
+
+/// Whether `entry` names `user`, such as `world:anyone`, or `digest:alice` without the hash.
+fn is_for_user(entry: &Acl, user: &str) -> bool {
+    let id = match entry.scheme.as_str() {
+        "digest" if user.matches(':').count() == 1 => {
+            entry.id.split(':').next().unwrap_or_default()
+        }
+        _ => &entry.id,
+    };
+    user == format!("{}:{id}", entry.scheme)
+}
+
+/// A change of the permissions of one user: the new ones are `(old & keep) | add`.
+#[derive(Clone, Debug)]
+struct PermsChange {
+    /// `None` for the first entry.
+    user: Option<String>,
+    keep: Perms,
+    add: Perms,
+}
+
+impl FromStr for PermsChange {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const EXPECTED: &str = "expected n or SCHEME:ID, one of + - =, and letters of cdrwa";
+        let (user, change) = text.split_at(text.rfind(['+', '-', '=']).ok_or(EXPECTED)?);
+        let (sign, letters) = change.split_at(1);
+        let perms = format!("world:anyone:{letters}").parse::<Acl>().map_err(|_| EXPECTED)?.perms;
+        if letters.contains(':') || (user != "n" && !user.contains(':')) {
+            return Err(EXPECTED);
+        }
+        let (keep, add) = match sign {
+            "+" => (Perms::ALL, perms),
+            "-" => (Perms::from_bits(!perms.bits()), Perms::NONE),
+            _ => (Perms::NONE, perms),
+        };
+        Ok(PermsChange { user: (user != "n").then(|| user.into()), keep, add })
+    }
+}
+
+impl PermsChange {
+    /// Changes `list`. Returns `false` if it has no entry of the user.
+    fn apply(&self, list: &mut [Acl]) -> bool {
+        let mut is_found = false;
+        for (index, entry) in list.iter_mut().enumerate() {
+            if self.user.as_ref().map_or(index == 0, |user| is_for_user(entry, user)) {
+                entry.perms = (entry.perms & self.keep) | self.add;
+                is_found = true;
+            }
+        }
+        is_found
+    }
+}

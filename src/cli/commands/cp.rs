@@ -1,0 +1,394 @@
+//! `zk cp`: copies data between nodes and files, also between cells.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
+
+use crate::cli::context::{Context, Missing};
+use crate::cli::exit::Stop;
+use crate::cli::input::args::PathArgs;
+use crate::cli::input::endpoint::Endpoint;
+use crate::cli::input::location::Location;
+use crate::cli::input::new_file::{self, Readers, file_error};
+use crate::cli::input::read_ahead::ReadAhead;
+use crate::cli::input::{address, target};
+use crate::cli::term::names::is_node;
+use crate::cli::term::sync_report;
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, if_exists};
+use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
+use crate::tree::{self, Aspects, ScanOptions, SyncOptions};
+
+/// The largest number of copies in one batch.
+const MAX_BATCH_NODES: usize = 4000;
+/// A batch is also written when its data has this many bytes.
+const MAX_BATCH_BYTES: usize = 8 << 20;
+/// How many copies are written at the same time if they cannot be batched.
+const MAX_CONCURRENT_WRITES: usize = 64;
+/// How many ACLs are read at the same time. ZooKeeper has no request for several.
+const MAX_CONCURRENT_READS: usize = 1024;
+
+/// The arguments of `zk cp`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  zk cp /zk/nyc/motd motd.txt       node to file
+  zk cp motd.txt /zk/nyc/motd       file to node; missing parents are created
+  zk cp '/zk/nyc/conf/*' conf/      several nodes into a directory
+  echo hello | zk cp - /zk/nyc/motd
+
+Names that begin with /zk/ or zk:// are nodes, - is standard input or output,
+and all others are files. With --server, all names that begin with / are nodes;
+write file:/tmp/x for the file /tmp/x. If there are several sources, or the
+destination ends with a slash, each copy keeps its name and goes into the
+destination. Existing data is overwritten. Use zk sync for an exact copy.
+
+A copy of a protected node is never more open than that node. A new node gets
+the same ACL. An existing node that allows more is refused. With -r it gets the
+same ACL, if no client gains a permission and it keeps an administrator.
+
+Files are written in place. Unless all clients may read the node, the file is
+first restricted to its owner; that does not stop a process that has it open.")]
+pub(crate) struct CpArgs {
+    /// Also copy all descendants and sequence counters, from nodes to nodes
+    #[arg(short, visible_short_alias = 'R', long)]
+    recursive: bool,
+    /// Only show what would be copied
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Ignore the ACLs of the sources, which is faster; new nodes get the default ACL of their cell
+    #[arg(long)]
+    no_acl: bool,
+    /// With -r and without credentials: let protected nodes be open to all clients while they are written
+    #[arg(long, requires = "recursive")]
+    open_temporarily: bool,
+    /// Nodes or files, or - for standard input; wildcards are allowed
+    #[arg(required = true, value_name = "SOURCE")]
+    pub(super) sources: Vec<String>,
+    /// A node or a file, or - for standard output
+    pub(super) destination: String,
+}
+
+/// The connection to the sources or to the destination.
+struct CopySide<'a> {
+    conn: Arc<dyn Conn>,
+    /// The servers of a `zk://` address.
+    servers: Option<&'a str>,
+}
+
+impl<'a> CopySide<'a> {
+    fn open(context: &mut Context, texts: &'a [String]) -> Result<Self, Stop> {
+        let nodes = texts.iter().map(String::as_str).filter(|text| node_path(text).is_some());
+        let servers = address::common_servers(nodes).map_err(Stop::Usage)?;
+        let conn = match servers {
+            Some(servers) => context.connect_ensemble(servers)?,
+            None => context.conn.clone(),
+        };
+        Ok(CopySide { conn, servers })
+    }
+
+    fn subtree(&self, context: &mut Context, root: ZkPath) -> Result<Location, Error> {
+        match self.servers {
+            Some(servers) => Location::on_servers(context, servers, root),
+            None => Ok(Location::nodes(context, vec![root])),
+        }
+    }
+}
+
+/// Returns the path or pattern in `text`, unless `text` names a file.
+fn node_path(text: &str) -> Option<&str> {
+    (is_node(text) || address::is_address(text)).then(|| address::path(text))
+}
+
+pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop> {
+    let to = match Endpoint::new(&args.destination)? {
+        Endpoint::File(file) if file.as_os_str() == new_file::STDOUT => Endpoint::Stream,
+        to => to,
+    };
+    if to == Endpoint::Stream && context.out.is_json() {
+        return Err(usage_error("-", "raw data would break the JSON output; use zk cat --json"));
+    }
+    if to.path().is_none() && !args.sources.iter().any(|source| node_path(source).is_some()) {
+        return Err(usage_error("", "source or destination must be a node, such as /zk/<cell>/…"));
+    }
+    let source = CopySide::open(context, &args.sources)?;
+    let destination = CopySide::open(context, std::slice::from_ref(&args.destination))?;
+    let is_pattern = |path| target::pattern(target::trimmed(path)).is_ok_and(|it| !it.is_literal());
+    let has_pattern = args.sources.iter().filter_map(|text| node_path(text)).any(is_pattern);
+    let several = args.sources.len() > 1;
+    let sources = expand(context, &*source.conn, &args.sources).await?;
+    let several = several || sources.len() > 1;
+    let is_directory = match &to {
+        Endpoint::Stream => false,
+        _ if args.destination.ends_with('/') => true,
+        // The number of matches must not decide whether the destination is overwritten.
+        Endpoint::Node(_) => several || has_pattern,
+        Endpoint::File(file) if file.is_dir() => true,
+        Endpoint::File(_) if several => {
+            let why = "several sources need a directory as destination; create it first";
+            return Err(usage_error(&args.destination, why));
+        }
+        Endpoint::File(_) => false,
+    };
+    let mut copies = Vec::new();
+    let mut destinations = HashSet::new();
+    for (from, missing) in sources {
+        match if is_directory { to.child_for(&from) } else { Ok(to.clone()) } {
+            Ok(to) if to != Endpoint::Stream && !destinations.insert(to.clone()) => {
+                let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
+                let why = format!("another source is copied to {}, too", to.display_name());
+                context.report(err.with_detail(why));
+            }
+            Ok(to) => copies.push((from, missing, to)),
+            Err(err) => context.report(err),
+        }
+    }
+    if args.recursive {
+        let options = SyncOptions {
+            aspects: Aspects { acl: !args.no_acl, counters: true },
+            only_restrict: true,
+            open_temporarily: args.open_temporarily,
+            keep_extra: true,
+            dry_run: args.dry_run,
+            ..SyncOptions::default()
+        };
+        for (from, _, to) in copies {
+            let (Endpoint::Node(from), Endpoint::Node(to)) = (from, to) else {
+                return Err(usage_error("", "-r copies nodes to nodes; use zk backup for a file"));
+            };
+            let (from, to) = (source.subtree(context, from)?, destination.subtree(context, to)?);
+            sync_report::run(context, &from, &to, &options).await?;
+        }
+        return Ok(());
+    }
+    let paths: Vec<_> = copies.iter().filter_map(|(from, ..)| from.path().cloned()).collect();
+    let max_bytes = context.max_node_size();
+    let mut ahead = ReadAhead::new(source.conn.clone(), paths);
+    let acls_from = (!args.no_acl).then_some(&*source.conn);
+    let writer = CopyWriter { conn: &*destination.conn, acls_from };
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for (from, missing, to) in copies {
+        let data = match from {
+            Endpoint::Node(_) => match ahead.next().await {
+                Some(node) => node.map(|node| (node.data, Some(node.stat))),
+                // Cannot happen: there is a reply for each path.
+                None => break,
+            },
+            _ => from.read(max_bytes).await.map(|data| (data, None)),
+        };
+        match data {
+            Ok((data, _)) if args.dry_run => {
+                context.count_success();
+                context.out.line(format!(
+                    "copy {} to {}",
+                    from.display_name(),
+                    to.display_name()
+                ))?;
+                context.out.item(|| item(&from, &to, &data))?;
+            }
+            Ok((data, stat)) => {
+                bytes += data.len();
+                batch.push(PendingCopy { from, missing, to, data, stat });
+            }
+            Err(err) => context.report_unless(missing, err),
+        }
+        if batch.len() >= MAX_BATCH_NODES || bytes >= MAX_BATCH_BYTES {
+            writer.write(context, std::mem::take(&mut batch)).await?;
+            bytes = 0;
+        }
+    }
+    writer.write(context, batch).await
+}
+
+/// Returns the sources in the order of the command line, with patterns replaced by their matches.
+async fn expand(
+    context: &mut Context,
+    conn: &dyn Conn,
+    texts: &[String],
+) -> Result<Vec<(Endpoint, Missing)>, Error> {
+    let mut sources = Vec::new();
+    for text in texts {
+        if let Some(path) = node_path(text) {
+            let nodes = PathArgs { force: false, paths: vec![path.into()] };
+            let found = target::resolve_on(context, conn, &nodes).await.into_iter();
+            sources.extend(found.map(|target| (Endpoint::Node(target.path), target.missing)));
+        } else {
+            sources.push((Endpoint::new(text)?, Missing::Report));
+        }
+    }
+    Ok(sources)
+}
+
+fn usage_error(place: &str, why: &str) -> Stop {
+    Stop::Usage(Error::new("", place, ErrorKind::BadArguments).with_detail(why))
+}
+
+/// A copy whose data has been read, but not written yet.
+struct PendingCopy {
+    from: Endpoint,
+    missing: Missing,
+    to: Endpoint,
+    data: Bytes,
+    /// The stat that came with `data`, if the source is a node.
+    stat: Option<Stat>,
+}
+
+/// The connections of the copies.
+struct CopyWriter<'a> {
+    /// The connection to the destination.
+    conn: &'a dyn Conn,
+    /// The connection to the sources, unless their ACLs are ignored.
+    acls_from: Option<&'a dyn Conn>,
+}
+
+impl CopyWriter<'_> {
+    /// Writes the copies. Those of open nodes are written in one batch if possible.
+    async fn write(&self, context: &mut Context, mut batch: Vec<PendingCopy>) -> Result<(), Stop> {
+        let reads: Vec<_> = batch.iter_mut().map(|copy| self.protection(copy)).collect();
+        let acls: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).collect().await;
+        let mut copies = Vec::new();
+        for (copy, acl) in batch.into_iter().zip(acls) {
+            match acl {
+                Ok(acl) => copies.push((copy, acl)),
+                Err(err) => context.report_unless(copy.missing, err),
+            }
+        }
+        let open = copies.iter().filter(|(_, acl)| acl.is_none());
+        let nodes: Vec<_> = open.filter_map(|(it, _)| Some((it.to.path()?, &it.data))).collect();
+        // If the batch fails, each copy is written on its own and reports its own error. Writing twice is safe.
+        let are_written =
+            nodes.len() > 1 && tree::put_many(self.conn, nodes, Mode::Persistent).await.is_ok();
+        let writes = copies.iter().map(|(copy, acl)| async move {
+            match (&copy.to, acl) {
+                (Endpoint::Node(_), None) if are_written => Ok(()),
+                _ => self.write_one(copy, acl.as_deref()).await,
+            }
+        });
+        let writes: Vec<_> = writes.collect();
+        let written: Vec<_> = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES).collect().await;
+        for ((PendingCopy { from, to, data, .. }, _), written) in copies.iter().zip(written) {
+            if context.check(Missing::Report, written).is_none() {
+                continue;
+            }
+            if *to == Endpoint::Stream {
+                context.out.data(data)?;
+            }
+            context.out.item(|| item(from, to, data))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the ACL of the source of `copy`, if the copy must not be fully open.
+    ///
+    /// If the ACL has changed since the data was read, it may be too open for that data, which is replaced.
+    async fn protection(&self, copy: &mut PendingCopy) -> Result<Option<Vec<Acl>>, Error> {
+        let (Some(conn), Endpoint::Node(path)) = (self.acls_from, &copy.from) else {
+            return Ok(None);
+        };
+        if copy.to == Endpoint::Stream {
+            return Ok(None);
+        }
+        let (mut acl, stat) = conn.acl(path).await?;
+        if !copy.stat.is_some_and(|before| is_same_acl_version(&before, &stat)) {
+            let options = ScanOptions::default().with_max_depth(0).with_acl();
+            let entry = tree::scan(conn, path, options).next().await;
+            let entry = entry.ok_or_else(|| Error::unexpected_reply("get", path))??;
+            (copy.data, acl) = (entry.data, entry.acl);
+        }
+        Ok(is_more_open(&Acl::open(), &acl).then_some(acl))
+    }
+
+    async fn write_one(&self, copy: &PendingCopy, acl: Option<&[Acl]>) -> Result<(), Error> {
+        match (&copy.to, acl) {
+            (Endpoint::Node(path), None) => {
+                match tree::put(self.conn, path, &copy.data, Mode::Persistent).await {
+                    Err(err) if err.kind() == ErrorKind::TooLarge => {
+                        self.put_large(path, &copy.data).await
+                    }
+                    put => put.map(drop),
+                }
+            }
+            (Endpoint::Node(path), Some(acl)) => self.put_protected(path, &copy.data, acl).await,
+            (Endpoint::File(name), acl) => {
+                let is_secret = acl.is_some_and(|acl| reveals(&Acl::open(), acl));
+                let readers = if is_secret { Readers::Owner } else { Readers::Usual };
+                let (file, data) = (name.clone(), copy.data.clone());
+                let task =
+                    tokio::task::spawn_blocking(move || new_file::overwrite(&file, &data, readers));
+                let written = task.await.unwrap_or_else(|err| Err(err.into()));
+                written.map_err(|err| file_error(name, err))
+            }
+            // The caller writes standard output itself, in order.
+            (Endpoint::Stream, _) => Ok(()),
+        }
+    }
+
+    /// Creates `path` with `acl`, or writes to the existing node if its ACL allows no more than `acl`.
+    async fn put_protected(&self, path: &ZkPath, data: &[u8], acl: &[Acl]) -> Result<(), Error> {
+        let refused = |why| Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
+        match if_exists(self.conn.acl(path).await)? {
+            Some((own, _)) if !is_open(acl) && is_more_open(&own, acl) => refused(
+                "its ACL allows more than the ACL of the source; restrict it with zk acl set, or use \
+                 --no-acl",
+            ),
+            Some(_) => self.conn.set(path, data, Version::Any).await.map(drop),
+            None if acl.iter().any(Acl::is_hidden) => refused(
+                "only clients with the permission `a` see the whole ACL of the source; use such \
+                 credentials, or --no-acl",
+            ),
+            None => self.create(path, data, CreateOptions::default().with_acl(acl.to_vec())).await,
+        }
+    }
+
+    /// Writes data that is too large for a `create`, but may fit into a `set`.
+    async fn put_large(&self, path: &ZkPath, data: &[u8]) -> Result<(), Error> {
+        match if_exists(self.conn.set(path, data, Version::Any).await)? {
+            Some(_) => Ok(()),
+            None => self.create(path, data, CreateOptions::default()).await,
+        }
+    }
+
+    async fn create(
+        &self,
+        path: &ZkPath,
+        data: &[u8],
+        options: CreateOptions,
+    ) -> Result<(), Error> {
+        tree::ensure_path(self.conn, path.parent().unwrap_or_else(ZkPath::root)).await?;
+        tree::create_large(self.conn, path, data, &options).await
+    }
+}
+
+fn item(from: &Endpoint, to: &Endpoint, data: &[u8]) -> Item {
+    let item = Item::default().with("source", from.to_string()).with("destination", to.to_string());
+    item.with("size", data.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::Perms;
+
+    #[tokio::test]
+    async fn a_secret_does_not_get_the_acl_of_the_data_that_replaced_it() {
+        let (conn, path) = (MemoryConn::new(), ZkPath::new("/key").unwrap());
+        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
+        let (_, stat) = conn.create(&path, "secret", options).await.unwrap();
+        conn.set(&path, "public", Version::Any).await.unwrap();
+        conn.set_acl(&path, Acl::open(), Version::Any).await.unwrap();
+        let mut copy = PendingCopy {
+            from: Endpoint::Node(path),
+            missing: Missing::Report,
+            to: Endpoint::File("key".into()),
+            data: "secret".into(),
+            stat: Some(stat),
+        };
+        let writer = CopyWriter { conn: &conn, acls_from: Some(&conn) };
+        assert_eq!(writer.protection(&mut copy).await.unwrap(), None);
+        assert_eq!(copy.data, "public");
+    }
+}

@@ -1,0 +1,41 @@
+//! Opens the connection of a run: to all cells, or to a single ensemble.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::cells::{Cells, CellsBuilder};
+use crate::conn::Conn;
+use crate::conn::meta::pool::ConnCache;
+use crate::conn::meta::{MetaConn, dialer};
+use crate::model::{CellName, Error, Hosts, UNNAMED_CELL};
+
+/// How long a session that only read may take to close. The request has been sent by then, and waiting for
+/// a distant cell would double the time of a short command.
+pub(super) const CLOSE_TIMEOUT_AFTER_READS: Duration = Duration::from_millis(50);
+
+/// Returns a connection to all cells, or to the local cell alone with `/` as its root.
+pub(super) fn open(
+    cells: Cells,
+    is_single_ensemble: bool,
+    give_up_after: Option<Duration>,
+) -> Result<Arc<dyn Conn>, Error> {
+    let dialers = dialer::defaults(give_up_after);
+    match is_single_ensemble {
+        false => Ok(Arc::new(MetaConn::with_dialers(cells, dialers))),
+        true => ConnCache::with_dialers(cells, dialers).conn(&CellName::local()),
+    }
+}
+
+/// Configures the whole tree of the servers `addrs` as the local cell.
+pub(super) fn with_single_ensemble(
+    builder: CellsBuilder,
+    addrs: &str,
+) -> Result<CellsBuilder, Error> {
+    if !addrs.starts_with("memory:") {
+        addrs.parse::<Hosts>().map_err(|err| err.with_op("--server"))?;
+    }
+    let config = json!({ UNNAMED_CELL: { "addrs": addrs, "root": "/" } });
+    Ok(builder.config_json(config.to_string()).local_cell(UNNAMED_CELL))
+}

@@ -1,0 +1,47 @@
+//! How a subcommand ends: the exit codes, and `Stop` for an early end.
+
+use std::io;
+
+use crate::model::{Error, ErrorKind, Loss, ZkPath};
+
+/// The exit code after an error.
+pub(crate) const FAILED: u8 = 1;
+/// The exit code after wrong usage.
+pub(crate) const USAGE: u8 = 2;
+/// The exit code after a partial answer.
+pub(crate) const PARTIAL: u8 = 3;
+/// The exit code after a lock, a leadership or a node was lost.
+pub(crate) const LOST: u8 = 4;
+/// The exit code if a lock, a leadership or a node was not acquired in time.
+pub(crate) const NOT_ACQUIRED: u8 = 5;
+/// The exit code if a command cannot be run, as in shells.
+pub(crate) const NOT_EXECUTABLE: u8 = 126;
+/// The exit code if a command was not found, as in shells.
+pub(crate) const NOT_FOUND: u8 = 127;
+
+/// Why a command ends early.
+#[derive(Debug)]
+pub(crate) enum Stop {
+    /// Standard output cannot be written, for example because its reader has ended.
+    Output(io::Error),
+    /// The command line is wrong.
+    Usage(Error),
+    /// An error that affects everything that is left to do.
+    Failed(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(err: Error) -> Self {
+        Stop::Failed(err)
+    }
+}
+
+/// Returns the error for a lost lock or node. `consequence` ends its message.
+pub(crate) fn lost_error(path: &ZkPath, loss: Loss, consequence: &str) -> Error {
+    let (kind, why) = match loss {
+        Loss::Deleted | Loss::Released => (ErrorKind::Revoked, ""),
+        Loss::SessionEnded => (ErrorKind::SessionExpired, ""),
+        Loss::Unproven => (ErrorKind::SessionExpired, "no server confirms the session; "),
+    };
+    Error::new("", path, kind).with_detail(format!("{why}{consequence}"))
+}

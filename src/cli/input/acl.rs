@@ -1,0 +1,55 @@
+//! Parses the ACL arguments of `zk acl`, `create` and `multi`.
+
+use std::path::Path;
+
+use crate::cli::exit::Stop;
+use crate::cli::term::prompt;
+use crate::model::{Acl, Error, ErrorKind, Secret};
+
+/// Splits `entries` at each comma before a scheme. Other commas are part of an id, as in X.509 names.
+pub(crate) fn split_entries(entries: &str) -> Vec<String> {
+    let is_scheme =
+        |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let mut list: Vec<String> = Vec::new();
+    for part in entries.split(',') {
+        let has_scheme =
+            part.trim_start().split_once(':').is_some_and(|(start, _)| is_scheme(start));
+        match list.last_mut() {
+            Some(last) if !has_scheme || last.ends_with('\\') => last.extend([",", part]),
+            _ => list.push(part.trim_start().into()),
+        }
+    }
+    list
+}
+
+/// Parses entries. Reads a password for each digest entry without a hash.
+pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<Vec<Acl>, Stop> {
+    let list: Result<Vec<Acl>, Error> =
+        split_entries(entries).iter().map(|entry| entry.parse()).collect();
+    let mut list = list.map_err(Stop::Usage)?;
+    let mut has_read_file = false;
+    for entry in list.iter_mut().filter(|entry| entry.scheme == "digest") {
+        let failed = |why: String| {
+            let err = Error::new("", entry.notation(), ErrorKind::BadArguments);
+            Stop::Usage(err.with_detail(why))
+        };
+        if entry.id.contains(':') {
+            continue;
+        }
+        let password = match password_file {
+            Some(_) if has_read_file => {
+                return Err(failed("--password-file has the password of one user only".into()));
+            }
+            Some(file) => Secret::from_file(file).map_err(failed)?,
+            None => prompt::password(&entry.id).map_err(|err| {
+                failed(format!("the password cannot be read: {err}; use --password-file"))
+            })?,
+        };
+        has_read_file = true;
+        // Also accepts `user:password`, the format of the files for --auth.
+        let text = password.expose();
+        let text = text.strip_prefix(&format!("{}:", entry.id)).unwrap_or(text);
+        *entry = Acl::digest(entry.perms, &entry.id, text);
+    }
+    Ok(list)
+}

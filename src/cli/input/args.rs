@@ -1,0 +1,78 @@
+//! Argument groups and value parsers that several subcommands share.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
+
+use crate::recipes::{LockNames, Wait};
+
+/// The nodes that a verb reads or deletes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PathArgs {
+    /// Ignore missing nodes
+    #[arg(short = 'f')]
+    pub(crate) force: bool,
+    /// Paths of nodes; wildcards are allowed
+    #[arg(required = true, value_name = "PATH")]
+    pub(crate) paths: Vec<String>,
+}
+
+/// Accepts `-r` and `-R` for verbs that always work on whole subtrees, as the tools of that name do.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AlwaysRecursive {
+    #[arg(short = 'r', short_alias = 'R', long = "recursive", hide = true)]
+    _recursive: bool,
+}
+
+/// The arguments that `zk lock` and `zk elect` have in common.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RunArgs {
+    /// The node to use, without wildcards; it is created if it is missing
+    #[arg(value_name = "PATH")]
+    pub(crate) path: String,
+    /// How long the command may take to end after a signal, before it is killed. The same holds for
+    /// child processes that it leaves behind. A lost lock or leadership ends them sooner
+    #[arg(
+        long, value_name = "DURATION", default_value = "10s",
+        value_parser = humantime::parse_duration
+    )]
+    pub(crate) kill_after: Duration,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+impl ValueEnum for LockNames {
+    fn value_variants<'a>() -> &'a [Self] {
+        use LockNames::{Curator, CuratorLatch, Kazoo, Vitess, Zksync};
+        &[Vitess, Curator, CuratorLatch, Kazoo, Zksync]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(PossibleValue::new(self.name()))
+    }
+}
+
+/// Parses a duration; a plain `0` is allowed.
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, humantime::DurationError> {
+    if text == "0" { Ok(Duration::ZERO) } else { humantime::parse_duration(text) }
+}
+
+/// Limits `wait` to the time of `--timeout`, if it was given.
+pub(crate) fn with_timeout<'a, T: Send + 'a>(
+    wait: Wait<'a, T>,
+    limit: Option<Duration>,
+) -> Wait<'a, T> {
+    match limit {
+        Some(limit) => wait.within(limit),
+        None => wait,
+    }
+}
+
+/// Splits `DOMAIN=PATH`.
+pub(crate) fn parse_zone(text: &str) -> Result<(String, String), String> {
+    let (domain, path) = text.split_once('=').ok_or("expected DOMAIN=PATH")?;
+    Ok((domain.to_string(), path.to_string()))
+}

@@ -1,0 +1,82 @@
+//! The arguments that describe a new node, for `zk create` and `zk multi`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::acl::parse_acl;
+use super::endpoint::Endpoint;
+use super::target;
+use crate::cli::exit::Stop;
+use crate::model::{CreateOptions, Error, Mode, ZkPath};
+
+/// The arguments of a new node that `zk create` and `zk multi` have in common.
+#[derive(Debug, clap::Args)]
+pub(crate) struct NewNode {
+    /// Append the parent's next sequence number to the name
+    #[arg(short, long)]
+    pub(crate) sequential: bool,
+    /// Servers delete the node after its last child is deleted
+    #[arg(short, long, conflicts_with_all = ["sequential", "ttl"])]
+    container: bool,
+    /// Servers delete the node if it has no children and is not written for this long
+    #[arg(short, long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    ttl: Option<Duration>,
+    /// The access list, as for `zk acl set` [default: that of the cell]
+    #[arg(long, value_name = "ENTRIES")]
+    acl: Option<String>,
+    /// Read the password for a digest entry from this file instead of the terminal
+    #[arg(long, value_name = "FILE", requires = "acl")]
+    password_file: Option<PathBuf>,
+    /// The new node, without wildcards
+    path: String,
+    #[command(flatten)]
+    pub(crate) data: Data,
+}
+
+/// The data of a node.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Data {
+    /// The data; - reads it from standard input
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) value: Option<String>,
+    /// Read the data from this file
+    #[arg(long, conflicts_with = "value")]
+    file: Option<PathBuf>,
+}
+
+impl Data {
+    /// Returns the value, or the content of the file up to `max_bytes` bytes.
+    pub(crate) async fn read(self, max_bytes: usize) -> Result<Bytes, Error> {
+        match self.file {
+            Some(file) => Endpoint::File(file).read(max_bytes).await,
+            None => Ok(self.value.unwrap_or_default().into()),
+        }
+    }
+}
+
+impl NewNode {
+    /// Returns the path. After a final slash, the number of a sequential node is its whole name.
+    pub(crate) fn path(&self) -> Result<ZkPath, Error> {
+        let path = target::literal(&self.path)?;
+        match self.sequential && self.path.ends_with('/') && !path.is_root() {
+            true => ZkPath::sequence_prefix(format!("{path}/")),
+            false => Ok(path),
+        }
+    }
+
+    pub(crate) fn options(&self) -> Result<CreateOptions, Stop> {
+        let options = CreateOptions::from(match (self.ttl, self.sequential) {
+            _ if self.container => Mode::Container,
+            (Some(ttl), true) => Mode::TtlSequential(ttl),
+            (Some(ttl), false) => Mode::Ttl(ttl),
+            (None, true) => Mode::PersistentSequential,
+            (None, false) => Mode::Persistent,
+        });
+        Ok(match &self.acl {
+            Some(list) => options.with_acl(parse_acl(list, self.password_file.as_deref())?),
+            None => options,
+        })
+    }
+}

@@ -1,0 +1,195 @@
+//! The global options of `zk`, and the configuration of cells that follows from them.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::builder::{FalseyValueParser, Resettable};
+
+use super::connect::with_single_ensemble;
+use super::term::names::NameStyle;
+use crate::cells::{Cells, CellsBuilder};
+use crate::model::{Auth, Error, ErrorKind, Secret, Tls};
+
+/// The options that all subcommands accept.
+#[derive(Debug, clap::Parser)]
+#[command(next_help_heading = "Global options")]
+pub(super) struct GlobalOptions {
+    /// Use only this quorum, without a configuration. Paths have no /zk/CELL prefix
+    /// [env: ZK_SERVER]
+    #[arg(long, global = true, value_name = "HOST:PORT[/CHROOT]")]
+    server: Option<String>,
+
+    /// The file that lists the cells [env: ZK_CLIENT_CONFIG]
+    #[arg(long, global = true, value_name = "FILE")]
+    config: Option<PathBuf>,
+
+    /// The cell that `local` stands for [env: ZK_CLIENT_LOCAL_CELL]
+    #[arg(long, global = true, value_name = "CELL")]
+    local_cell: Option<String>,
+
+    /// The servers of the cell `global`
+    #[arg(long, global = true, value_name = "ADDRS")]
+    #[arg(env = "ZK_GLOBAL_ADDRS", hide_env_values = true)]
+    global_addrs: Option<String>,
+
+    /// The session timeout to request from the servers [default: 30s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(env = "ZK_SESSION_TIMEOUT", hide_env_values = true)]
+    session_timeout: Option<Duration>,
+
+    /// Time limit of each operation [default: 10s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(env = "ZK_TIMEOUT", hide_env_values = true)]
+    pub(super) timeout: Option<Duration>,
+
+    /// Print JSON; for most commands, an array with one object per node
+    #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
+    #[arg(env = "ZK_JSON", hide_env_values = true)]
+    pub(super) json: bool,
+
+    /// End each line with a null byte, for xargs -0
+    #[arg(short = '0', long = "print0", global = true)]
+    pub(super) print0: bool,
+
+    /// Read and print names as plain text: no wildcards, no escapes
+    #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
+    #[arg(env = "ZK_LITERAL", hide_env_values = true)]
+    literal: bool,
+
+    /// The servers of the PATH arguments, if they are `zk://` addresses.
+    #[arg(skip)]
+    pub(super) path_servers: Option<String>,
+
+    #[command(flatten)]
+    access: Access,
+}
+
+/// What a subcommand needs from the configuration.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CellNeeds {
+    /// Whether it uses configured cells, rather than only files and `zk://` addresses.
+    pub(super) configuration: bool,
+    /// Whether it must distinguish null data from empty data.
+    pub(super) null_data: bool,
+}
+
+impl GlobalOptions {
+    /// Returns the address of the only ensemble, or `None` if cells are configured.
+    ///
+    /// `zk://` paths come first, then `--server`, `--config` and `$ZK_SERVER`.
+    pub(super) fn only_server(&self) -> Option<String> {
+        let from_env = || match self.config {
+            Some(_) => None,
+            None => std::env::var("ZK_SERVER").ok().filter(|server| !server.is_empty()),
+        };
+        self.path_servers.clone().or(self.server.clone()).or_else(from_env)
+    }
+
+    pub(super) fn name_style(&self) -> NameStyle {
+        NameStyle {
+            literal: self.literal,
+            is_single_ensemble: self.only_server().is_some(),
+            servers: self.path_servers.clone(),
+        }
+    }
+
+    /// Builds the configuration of the cells.
+    pub(super) fn cells(&self, needs: CellNeeds) -> Result<Cells, Error> {
+        let mut builder = Cells::builder();
+        if let Some(addrs) = self.only_server() {
+            builder = with_single_ensemble(builder, &addrs)?;
+        } else if !needs.configuration {
+            builder = with_single_ensemble(builder, "memory:")?;
+        } else if let Some(file) = &self.config {
+            builder = builder.config_file(file);
+        }
+        if let (Some(cell), None) = (&self.local_cell, self.only_server()) {
+            builder = builder.local_cell(cell);
+        }
+        if let (Some(addrs), None) = (&self.global_addrs, self.only_server()) {
+            builder = builder.global_addrs(addrs);
+        }
+        if let Some(timeout) = self.session_timeout {
+            builder = builder.session_timeout(timeout);
+        }
+        if needs.null_data {
+            builder = builder.null_data();
+        }
+        if let Some(tls) = self.access.tls() {
+            builder = builder.tls(tls);
+        }
+        self.access.credentials()?.into_iter().fold(builder, CellsBuilder::auth).build()
+    }
+}
+
+/// The options for TLS and authentication.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Access to secured servers")]
+struct Access {
+    /// Encrypt the connections to all cells; the other --tls options imply it
+    #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
+    #[arg(env = "ZK_TLS", hide_env_values = true)]
+    tls: bool,
+
+    /// The certificates of the trusted authorities, in PEM [default: those of this system]
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "ZK_TLS_CA", hide_env_values = true)]
+    tls_ca: Option<PathBuf>,
+
+    /// The client certificate, in PEM
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "ZK_TLS_CERT", hide_env_values = true)]
+    tls_cert: Option<PathBuf>,
+
+    /// The private key of --tls-cert, in PEM
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "ZK_TLS_KEY", hide_env_values = true)]
+    tls_key: Option<PathBuf>,
+
+    /// The name in the certificates of the servers, if it is not their host name
+    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(env = "ZK_TLS_SERVER_NAME", hide_env_values = true)]
+    tls_server_name: Option<String>,
+
+    /// Credentials for all cells, such as digest:FILE. FILE contains user:password
+    #[arg(long, global = true, value_name = "SCHEME:FILE", value_delimiter = ',')]
+    #[arg(env = "ZK_AUTH", hide_env_values = true)]
+    auth: Vec<String>,
+}
+
+impl Access {
+    fn tls(&self) -> Option<Tls> {
+        let mut tls = Tls::default();
+        tls.ca.clone_from(&self.tls_ca);
+        tls.cert.clone_from(&self.tls_cert);
+        tls.key.clone_from(&self.tls_key);
+        tls.server_name.clone_from(&self.tls_server_name);
+        (self.tls || tls != Tls::default()).then_some(tls)
+    }
+
+    /// Reads the credentials. Errors never quote the option values, which may be passwords typed by mistake.
+    fn credentials(&self) -> Result<Vec<Auth>, Error> {
+        let read = |text: &String| match text.split_once(':') {
+            Some((scheme, file)) if Path::new(file).is_file() => {
+                Auth::with_secret(scheme, Secret::from_file(Path::new(file))?)
+            }
+            _ => Err("expected SCHEME:FILE, such as digest:alice.txt, and an existing file".into()),
+        };
+        let credentials: Result<Vec<Auth>, String> = self.auth.iter().map(read).collect();
+        credentials.map_err(|why| Error::new("--auth", "", ErrorKind::Config).with_detail(why))
+    }
+}
+
+/// Makes an empty environment variable count as unset.
+pub(super) fn ignore_empty_variables(command: clap::Command) -> clap::Command {
+    command.mut_args(|arg| match arg.get_env().and_then(std::env::var_os) {
+        Some(value) if value.is_empty() => arg.env(Resettable::Reset),
+        _ => arg,
+    })
+}
+
+/// The name under which this program was started: `zk` or `zkcells`.
+pub(super) fn program() -> &'static str {
+    let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if path.ends_with("zkcells") { "zkcells" } else { "zk" }
+}
