@@ -12,25 +12,12 @@
 //! - Expired nodes and sessions end at the next call or [`advance`](MemoryQuorum::advance). Their
 //!   watches fire then.
 
-pub(crate) mod access;
-mod clock;
-mod conn;
-mod disconnected;
-mod events;
-mod expiry;
-mod faults;
-mod json;
 mod link;
-mod quorum;
+pub(crate) mod quorum;
 #[cfg(any(test, feature = "serve"))]
 pub(crate) mod served;
-mod session_params;
-mod state;
 #[cfg(test)]
 mod tests;
-mod transaction;
-mod tree;
-mod watches;
 
-pub use conn::MemoryConn;
+pub use link::conn::MemoryConn;
 pub use quorum::MemoryQuorum;

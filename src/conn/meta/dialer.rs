@@ -15,7 +15,7 @@ use crate::conn::global::{GlobalConn, GlobalOptions};
 use crate::conn::memory::MemoryQuorum;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
-use crate::conn::zk::shared::Sessions;
+use crate::conn::zk::shared_session::Sessions;
 use crate::model::{Error, ErrorKind, ZkPath};
 
 /// Creates connections to cells with one kind of address.

@@ -18,29 +18,17 @@
 //! | tries only the first address of a name, and a silent one for 2/5 of a session timeout | probes all addresses at once, then tries one after the other |
 
 mod chroot;
-mod dial;
+pub(crate) mod client;
+pub(crate) mod dial;
 mod driver;
-mod exec;
 mod keeper;
-mod names;
-mod null_data;
 mod queue;
 mod read_many;
 mod report;
-#[cfg(feature = "serve")]
-pub(crate) mod servers;
-pub(crate) mod shared;
-mod socket;
-mod survey;
+pub(crate) mod shared_session;
 #[cfg(test)]
 #[cfg(feature = "testing")]
 mod tests;
-#[cfg_attr(not(feature = "tls"), path = "zk/no_tls.rs")]
-mod tls;
-mod traffic;
-mod translate;
-mod transport;
-mod tunnel;
 mod watches;
 
 use std::fmt;
@@ -55,13 +43,13 @@ use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request};
 use crate::runtime::background::SESSION_IO;
 use chroot::Chroot;
+#[cfg(feature = "serve")]
+pub(crate) use client::tunnel::Stream;
+use dial::resolve::Lookup;
 use driver::Driver;
-use names::Lookup;
 use queue::Queue;
 use report::Report;
-use shared::Member;
-#[cfg(feature = "serve")]
-pub(crate) use tunnel::Stream;
+use shared_session::Member;
 
 /// A connection to one quorum.
 ///
@@ -110,7 +98,7 @@ impl ZkConn {
     /// `Config` if the session timeout is not valid, `NotSent` if this process cannot start a
     /// thread.
     pub fn with_hosts(hosts: Hosts, options: SessionOptions) -> Result<Self, Error> {
-        Self::with_lookup(hosts, options, names::system())
+        Self::with_lookup(hosts, options, dial::resolve::system())
     }
 
     fn with_lookup(hosts: Hosts, options: SessionOptions, lookup: Lookup) -> Result<Self, Error> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::cell::Upstream;
-use crate::conn::memory::access::digest_id;
+use crate::conn::memory::quorum::access::digest_id;
 use crate::model::Stat;
 use crate::wire::raw::{self, RawReply};
 use crate::wire::{Acl, ErrorCode, OpCode, Request, Response};

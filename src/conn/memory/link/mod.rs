@@ -9,7 +9,9 @@
 //! While the link is up and no fault is injected, a call is answered before it returns. Otherwise
 //! the call waits for the link (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
 
-mod breaks;
+pub(crate) mod conn;
+pub(crate) mod faults;
+mod reconnect;
 #[cfg(test)]
 mod tests;
 mod timer;
@@ -20,10 +22,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::disconnected::Disconnected;
-use super::events::Events;
 use super::quorum::MemoryQuorum;
-use super::session_params::SessionParams;
+use super::quorum::disconnected::Disconnected;
+use super::quorum::events::Events;
+use super::quorum::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::engine::job::Job;
 use crate::conn::engine::outcome::max_zxid;

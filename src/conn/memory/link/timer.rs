@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::{Inner, LOST_UNTIL_DEADLINE, Link, LinkState};
-use crate::conn::memory::events::Events;
+use crate::conn::memory::quorum::events::Events;
 use crate::model::{Deadline, ErrorKind};
 use crate::runtime::background::SESSION_IO;
 

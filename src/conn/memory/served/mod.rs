@@ -4,7 +4,7 @@
 //! enter the [`Outbox`] of a connection under that lock. This preserves ZooKeeper's order: an event comes
 //! before any reply that shows the change, and after the reply that has set the watch.
 
-mod answer;
+mod requests;
 mod sasl;
 
 use std::collections::HashMap;
@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::access::{self, Identity};
-use super::expiry::Lifetime;
 use super::quorum::MemoryQuorum;
-use super::state::State;
-use super::transaction::Change;
-use super::tree::Tree;
+use super::quorum::access::{self, Identity};
+use super::quorum::expiry::Lifetime;
+use super::quorum::state::State;
+use super::quorum::transaction::Change;
+use super::quorum::tree::Tree;
 use crate::model::{Error, Perms, Secret, ZkPath};
 use crate::wire::server::outbox::{End, Outbox};
 use crate::wire::server::watch_table::Watches;
@@ -280,9 +280,10 @@ impl MemoryQuorum {
     /// Deletes all nodes, and creates those of `text`, which is as in [`from_json`](Self::from_json).
     /// Sessions go on, and their watches fire.
     pub(crate) fn reset(&self, text: &str) -> Result<(), Error> {
-        let nodes = super::json::parse(text, "JSON text")?;
+        let nodes = super::quorum::json::parse(text, "JSON text")?;
         let mut state = self.state();
-        let is_deletable = |path: &&ZkPath| !super::transaction::is_system_node(path.as_str());
+        let is_deletable =
+            |path: &&ZkPath| !super::quorum::transaction::is_system_node(path.as_str());
         let mut paths: Vec<ZkPath> =
             state.tree.nodes.keys().filter(is_deletable).cloned().collect();
         paths.sort_unstable_by(|one, other| other.cmp(one));

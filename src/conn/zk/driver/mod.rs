@@ -9,11 +9,11 @@
 //! order of their wake-ups. That is the order on the wire, so an event is delivered before any
 //! reply that shows the change.
 
-mod answers;
-mod end;
 mod ephemerals;
 mod leases;
-mod life;
+mod lifecycle;
+mod replies;
+mod shutdown;
 mod silence;
 mod unresolved;
 mod watching;
@@ -31,18 +31,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use zookeeper_client as zk;
 
-use self::end::Closing;
 use self::ephemerals::Ephemerals;
 use self::leases::Leases;
-use self::life::{Link, LiveSession};
+use self::lifecycle::{Link, LiveSession};
+use self::shutdown::Closing;
 use self::silence::Silence;
+use super::client::adapter::{self as exec, Answer};
+use super::client::transport::Transport;
 use super::dial::DialError;
-use super::exec::{self, Answer};
+use super::dial::resolve::{Lookup, Names};
 use super::keeper::Keeper;
-use super::names::{Lookup, Names};
 use super::queue::{Command, Job, Waiting};
 use super::report::Report;
-use super::transport::Transport;
 use super::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId, Watches};
 use crate::conn::engine::meters::Meters;
 use crate::conn::options::SessionOptions;
@@ -303,7 +303,7 @@ impl Driver {
         self.last_sent = sent;
         let answered = move |answer| Signal::Answered { seq, sent, answer };
         let request = match self.options.null_data && request.op.is_write() {
-            true => super::null_data::to_crate(&request),
+            true => super::client::null_data::to_crate(&request),
             false => request,
         };
         let answer = exec::run(client, request, job.state.watched, answered);

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 
-use super::life::Link;
+use super::lifecycle::Link;
 use super::{Driver, callback};
+use crate::conn::zk::client::traffic::Mark;
 use crate::conn::zk::dial::{Diagnosis, diagnose};
-use crate::conn::zk::traffic::Mark;
 use crate::model::Deadline;
 
 /// The time between two checks while requests are pending.

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use futures::{FutureExt as _, TryFutureExt as _};
 
-use super::life::Link;
+use super::lifecycle::Link;
 use super::{Driver, callback};
 use crate::conn::Pending;
 use crate::conn::engine::outcome::{self, Outcome};
 use crate::conn::engine::owned_node::CallbackConn;
-use crate::conn::zk::exec::{self, commit};
+use crate::conn::zk::client::adapter::{self as exec, commit};
+use crate::conn::zk::client::convert as translate;
+use crate::conn::zk::client::transport::Transport;
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::translate;
-use crate::conn::zk::transport::Transport;
 use crate::model::{Error, ErrorKind, Request};
 
 const UNKNOWN: &str = "unknown";

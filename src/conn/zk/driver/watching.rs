@@ -7,11 +7,11 @@ use futures::FutureExt as _;
 use tokio::sync::oneshot;
 use zookeeper_client as zk;
 
-use super::answers::stat_in;
+use super::replies::stat_in;
 use super::{Driver, MAX_IN_FLIGHT, callback};
-use crate::conn::zk::exec::{Answer, Watcher};
+use crate::conn::zk::client::adapter::{Answer, Watcher};
+use crate::conn::zk::client::convert as translate;
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::translate;
 use crate::conn::zk::watches::{OneShotId, PendingEvent};
 use crate::model::{
     Error, ErrorKind, Event, EventKind, LeaveWatch, Loss, Op, Reply, TreeSender, TreeWatch, Watch,

@@ -1,0 +1,103 @@
+//! `MemoryConn`: a connection to an in-memory quorum, for tests and examples that run without a server.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::Link;
+use crate::conn::memory::quorum::MemoryQuorum;
+use crate::conn::{Conn, Pending};
+use crate::model::{Acl, Reply, Request};
+
+/// A session on a [`MemoryQuorum`].
+///
+/// Every call is answered before it returns, unless a test has injected a fault. After the end of a
+/// session, the next call opens another one, of a higher generation. Dropping the connection closes
+/// it.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::{ConnExt, MemoryConn, Mode, Version};
+/// let conn = MemoryConn::new();
+/// let (_, watch) = conn.exists_watch("/motd").await?;
+/// conn.create("/motd", "hello", Mode::Persistent).await?;
+/// watch.await;
+/// let other = conn.quorum().connect();
+/// assert_eq!(other.get("/motd").await?.data, "hello");
+/// # Ok(()) }
+/// ```
+///
+/// # Faults
+///
+/// Tests inject faults with the methods below, which are named like those of the fault proxy for
+/// real servers. [`fault_counts`](Self::fault_counts) counts them: assert those numbers, so that a
+/// test fails if its fault did not happen.
+///
+/// | method | fault | counter |
+/// |---|---|---|
+/// | [`cut`](Self::cut) | the connection breaks and is restored at once | [`cut`](crate::model::fault::FaultCounts::cut) |
+/// | [`lose_connection`](Self::lose_connection) until [`join`](Self::join) | the connection breaks and is not restored | `cut`, and [`held`](crate::model::fault::FaultCounts::held) for each call meanwhile |
+/// | [`refuse`](Self::refuse) until [`join`](Self::join) | the connection is not restored after it breaks | `held` |
+/// | [`delay`](Self::delay) | replies are delayed | [`delayed`](crate::model::fault::FaultCounts::delayed) |
+/// | [`swallow_reply`](Self::swallow_reply) | a request is applied, its reply is lost | [`swallowed`](crate::model::fault::FaultCounts::swallowed) |
+/// | [`drop_request`](Self::drop_request) | a request is lost before it is applied | [`dropped`](crate::model::fault::FaultCounts::dropped) |
+/// | [`late_event`](Self::late_event) | a watch event comes after later replies | [`late`](crate::model::fault::FaultCounts::late) |
+/// | [`duplicate_event`](Self::duplicate_event) | a watch event comes twice | [`doubled`](crate::model::fault::FaultCounts::doubled) |
+/// | [`expire`](Self::expire) | the session ends | [`ended`](crate::model::fault::FaultCounts::ended) |
+/// | [`MemoryQuorum::advance`] | time passes; a session without a connection ends | `ended` |
+#[doc(alias = "fakezk")]
+pub struct MemoryConn {
+    pub(crate) link: Arc<Link>,
+    /// The ACL of created nodes without one of their own.
+    pub(crate) acl: Vec<Acl>,
+}
+
+impl MemoryConn {
+    /// A connection to a new quorum.
+    pub fn new() -> Self {
+        MemoryQuorum::new().connect()
+    }
+
+    /// Returns the quorum of this connection.
+    pub fn quorum(&self) -> &MemoryQuorum {
+        &self.link.quorum
+    }
+}
+
+impl Conn for MemoryConn {
+    fn call(&self, mut request: Request) -> Pending<Reply> {
+        request.fill_acl(&self.acl);
+        self.link.call(request)
+    }
+
+    fn close(&self) -> Pending<()> {
+        self.link.close();
+        Pending::ready(Ok(()))
+    }
+}
+
+impl Default for MemoryConn {
+    fn default() -> Self {
+        MemoryConn::new()
+    }
+}
+
+impl Drop for MemoryConn {
+    fn drop(&mut self) {
+        self.link.close();
+    }
+}
+
+impl fmt::Display for MemoryConn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.quorum().fmt(f)
+    }
+}
+
+impl fmt::Debug for MemoryConn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryConn")
+            .field("quorum", self.quorum())
+            .field("session", &self.link.inner().session)
+            .finish_non_exhaustive()
+    }
+}

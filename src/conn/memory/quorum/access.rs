@@ -1,0 +1,251 @@
+//! Access control of `MemoryQuorum`: session identities, permission checks and ACL validation.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use sha1::{Digest as _, Sha1};
+
+use crate::model::{Acl, Error, ErrorKind, Perms};
+
+/// An identity of a session in one scheme. Passwords are only kept as hashes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) scheme: &'static str,
+    pub(crate) id: String,
+}
+
+/// Returns the id in an ACL for the `digest` credential `user:password`.
+pub(crate) fn digest_id(credential: &str) -> String {
+    let (user, hash) = (credential.split(':').next(), Sha1::digest(credential));
+    format!("{}:{}", user.unwrap_or_default(), STANDARD.encode(hash))
+}
+
+impl Identity {
+    /// Returns the `ip` identity that all in-process sessions have.
+    pub(crate) fn localhost() -> Self {
+        Identity { scheme: "ip", id: "127.0.0.1".into() }
+    }
+
+    /// The identity that may do everything.
+    pub(crate) fn superuser() -> Self {
+        Identity { scheme: "super", id: String::new() }
+    }
+
+    /// Returns the identity that `secret` proves in `scheme`.
+    ///
+    /// Returns `None` for an unknown scheme, or a digest secret that is not `user:password`.
+    pub(crate) fn authenticate(scheme: &str, secret: &str) -> Option<Self> {
+        match scheme {
+            "digest" => secret.contains(':').then(|| Identity::digest(secret)),
+            // Servers accept any secret here and use the address of the client.
+            "ip" => Some(Identity::localhost()),
+            _ => None,
+        }
+    }
+
+    /// The identity of the credential `user:password`. Servers accept one without a password, too.
+    pub(crate) fn digest(credential: &str) -> Self {
+        Identity { scheme: "digest", id: digest_id(credential) }
+    }
+
+    /// Whether the scheme `auth` in an ACL includes this identity.
+    fn is_authenticated(&self) -> bool {
+        matches!(self.scheme, "digest" | "sasl")
+    }
+
+    fn matches(&self, entry: &Acl) -> bool {
+        self.scheme == entry.scheme
+            && match self.scheme {
+                "ip" => in_network(&self.id, &entry.id),
+                _ => self.id == entry.id,
+            }
+    }
+}
+
+/// Refuses unless one of the identities `who` has one of the permissions `wanted`.
+pub(crate) fn check(acl: &[Acl], wanted: Perms, who: &[Identity]) -> Result<(), Error> {
+    if allows(acl, wanted, who) {
+        return Ok(());
+    }
+    Err(Error::from(ErrorKind::NoAuth).with_detail(format!("needs {}", perm_names(wanted))))
+}
+
+/// Whether one of the identities `who` has one of the permissions `wanted`.
+pub(crate) fn allows(acl: &[Acl], wanted: Perms, who: &[Identity]) -> bool {
+    let has = |entry: &Acl| {
+        entry.perms & wanted != Perms::NONE
+            && (is_anyone(entry) || who.iter().any(|identity| identity.matches(entry)))
+    };
+    acl.is_empty() || acl.iter().any(has) || who.iter().any(|id| id.scheme == "super")
+}
+
+/// The ACL as servers store it: without duplicates, and with `auth` replaced by identities.
+///
+/// Only servers with users for SASL know the scheme `sasl`.
+pub(crate) fn fix_up(acl: &[Acl], who: &[Identity], has_sasl: bool) -> Result<Arc<[Acl]>, Error> {
+    let refuse = |why: String| Error::from(ErrorKind::InvalidAcl).with_detail(why);
+    let mut fixed: Vec<Acl> = Vec::with_capacity(acl.len());
+    let mut seen: Vec<&Acl> = Vec::with_capacity(acl.len());
+    for entry in acl {
+        if seen.contains(&entry) {
+            continue;
+        }
+        seen.push(entry);
+        match entry.scheme.as_str() {
+            "auth" => {
+                let before = fixed.len();
+                let authenticated = who.iter().filter(|identity| identity.is_authenticated());
+                fixed.extend(
+                    authenticated.map(|id| Acl::new(entry.perms, id.scheme, id.id.clone())),
+                );
+                if fixed.len() == before {
+                    return Err(refuse("auth needs an identity, and the session has none".into()));
+                }
+            }
+            "sasl" if has_sasl => fixed.push(entry.clone()),
+            _ if is_well_formed(entry) => fixed.push(entry.clone()),
+            "world" | "digest" | "ip" => {
+                return Err(refuse(format!("{}:{} is malformed", entry.scheme, entry.id)));
+            }
+            scheme => return Err(refuse(format!("unknown scheme {scheme}"))),
+        }
+    }
+    if fixed.is_empty() {
+        return Err(refuse("the list is empty".into()));
+    }
+    Ok(fixed.into())
+}
+
+/// The ACL without password hashes, for clients without `ADMIN`.
+pub(crate) fn without_hashes(acl: &[Acl]) -> Vec<Acl> {
+    let hidden = |entry: &Acl| match entry.id.split_once(':') {
+        Some((user, _)) if entry.scheme == "digest" => {
+            Acl::new(entry.perms, "digest", format!("{user}:x"))
+        }
+        _ => entry.clone(),
+    };
+    acl.iter().map(hidden).collect()
+}
+
+fn is_anyone(entry: &Acl) -> bool {
+    entry.scheme == "world" && entry.id == "anyone"
+}
+
+fn is_well_formed(entry: &Acl) -> bool {
+    match entry.scheme.as_str() {
+        "world" => entry.id == "anyone",
+        "ip" => parse_network(&entry.id).is_some(),
+        "digest" => {
+            // Like Java's `split`, which ignores empty parts at the end.
+            let parts = entry.id.trim_end_matches(':').split(':').count();
+            parts == 2
+        }
+        _ => false,
+    }
+}
+
+/// Parses an IPv4 address with the number of bits to compare.
+fn parse_network(text: &str) -> Option<(u32, u32)> {
+    let (address, bits) = match text.split_once('/') {
+        Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
+        None => (text, 32),
+    };
+    let mut parts = address.split('.').map(str::parse::<u8>);
+    let mut octet = || parts.next()?.ok();
+    let address = u32::from_be_bytes([octet()?, octet()?, octet()?, octet()?]);
+    parts.next().is_none().then_some((address, bits))
+}
+
+/// Whether `address` is in the network of an entry: `10.0.0.0/8`, or a single address.
+pub(crate) fn in_network(address: &str, expected: &str) -> bool {
+    let (Some((address, _)), Some((expected, bits))) =
+        (parse_network(address), parse_network(expected))
+    else {
+        return false;
+    };
+    // For /0, the shift by 32 gives `None`: no bit is compared.
+    let mask = u32::MAX.checked_shl(32 - bits).unwrap_or(0);
+    address & mask == expected & mask
+}
+
+/// The names of permissions, as in ZooKeeper's manual.
+fn perm_names(perms: Perms) -> String {
+    let names = [
+        (Perms::READ, "READ"),
+        (Perms::WRITE, "WRITE"),
+        (Perms::CREATE, "CREATE on the parent"),
+        (Perms::DELETE, "DELETE on the parent"),
+        (Perms::ADMIN, "ADMIN"),
+    ];
+    let named = names.iter().filter(|(perm, _)| perms.has(*perm)).map(|(_, name)| *name);
+    named.collect::<Vec<_>>().join(" or ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn digest(secret: &str) -> Identity {
+        Identity::authenticate("digest", secret).unwrap()
+    }
+
+    #[test]
+    fn acls_are_refused_as_by_servers() {
+        let own = [Identity::localhost()];
+        let id = |scheme, id| vec![Acl::new(Perms::ALL, scheme, id)];
+        for good in [
+            id("world", "anyone"),
+            id("digest", "user:hash"),
+            id("digest", ":hash"),
+            id("digest", "user:hash:"),
+            id("ip", "10.0.0.1"),
+            id("ip", "10.0.0.0/8"),
+        ] {
+            assert!(fix_up(&good, &own, false).is_ok(), "{good:?}");
+        }
+        for bad in [
+            vec![],
+            id("world", "everyone"),
+            id("digest", "user"),
+            id("digest", "user:"),
+            id("digest", "a:b:c"),
+            id("ip", "10.0.0"),
+            id("ip", "10.0.0.1/33"),
+            id("ip", "::1"),
+            id("sasl", "user"),
+            id("auth", ""),
+        ] {
+            assert_eq!(
+                fix_up(&bad, &own, false).unwrap_err().kind(),
+                ErrorKind::InvalidAcl,
+                "{bad:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn auth_stands_for_every_authenticated_identity() {
+        let own = [Identity::localhost(), digest("a:1"), digest("b:2")];
+        let list = [Acl::creator(Perms::READ), Acl::creator(Perms::READ)];
+        let fixed = fix_up(&list, &own, false).unwrap();
+        assert_eq!(
+            *fixed,
+            [Acl::digest(Perms::READ, "a", "1"), Acl::digest(Perms::READ, "b", "2")]
+        );
+    }
+
+    #[test]
+    fn one_of_the_wanted_permissions_is_enough() {
+        let acl =
+            [Acl::digest(Perms::ADMIN, "a", "1"), Acl::new(Perms::WRITE, "ip", "127.0.0.0/8")];
+        let me = [Identity::localhost()];
+        assert!(allows(&acl, Perms::WRITE, &me));
+        assert!(!allows(&acl, Perms::READ | Perms::ADMIN, &me));
+        assert!(allows(&acl, Perms::READ | Perms::ADMIN, &[digest("a:1")]));
+        assert!(!allows(&acl, Perms::ADMIN, &[digest("a:2")]));
+        assert!(allows(&acl, Perms::READ, &[Identity::superuser()]));
+        assert!(allows(&[Acl::new(Perms::READ, "ip", "1.2.3.4/0")], Perms::READ, &me));
+        assert!(!allows(&[Acl::new(Perms::READ, "ip", "127.0.0.2")], Perms::READ, &me));
+    }
+}

@@ -1,0 +1,30 @@
+//! The clock of a `MemoryQuorum`: real time plus an offset that tests can advance.
+
+use std::time::Duration;
+
+use crate::model::wall_clock;
+
+/// A clock that shows milliseconds since 1970 and never goes back.
+#[derive(Debug)]
+pub(crate) struct Clock {
+    offset: Duration,
+    latest: i64,
+}
+
+impl Clock {
+    pub(crate) fn new() -> Self {
+        Clock { offset: Duration::ZERO, latest: 0 }
+    }
+
+    pub(crate) fn now(&mut self) -> i64 {
+        let millis = wall_clock().saturating_add(self.offset).as_millis();
+        // Saturates early enough that timeouts can be added without overflow.
+        let max = i64::MAX / 2;
+        self.latest = self.latest.max(i64::try_from(millis).unwrap_or(max).min(max));
+        self.latest
+    }
+
+    pub(crate) fn advance(&mut self, by: Duration) {
+        self.offset = self.offset.saturating_add(by);
+    }
+}

@@ -1,0 +1,105 @@
+//! Delivers the watch events of a `MemoryConn`, with the delays and duplicates that a test has injected.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::watches::Watcher;
+use crate::model::fault::FaultCounts;
+use crate::model::{Deadline, Event};
+
+/// The events of one connection.
+///
+/// Lock order: after the lock of the quorum. No other lock is taken under it.
+#[derive(Default)]
+pub(crate) struct Events {
+    delivery: Mutex<Delivery>,
+    /// Wakes the timer task (`link/timer.rs`) when something is due earlier than before.
+    pub(crate) wake: Notify,
+}
+
+/// The injected event faults, and the events that they currently delay.
+#[derive(Default)]
+struct Delivery {
+    /// The delays of the next events, one for each.
+    delays: VecDeque<Duration>,
+    /// How many of the next events are delivered twice.
+    duplicates: usize,
+    /// Delayed events, with the time at which they are due.
+    held: Vec<(Deadline, Event, Watcher)>,
+    counts: FaultCounts,
+}
+
+impl Events {
+    pub(crate) fn delay_next(&self, delay: Duration) {
+        self.delivery.lock().delays.push_back(delay);
+    }
+
+    pub(crate) fn duplicate_next(&self) {
+        self.delivery.lock().duplicates += 1;
+    }
+
+    /// Adds the numbers of delayed and duplicated events to `counts`.
+    pub(crate) fn add_counts(&self, counts: &mut FaultCounts) {
+        let delivery = self.delivery.lock();
+        counts.late += delivery.counts.late;
+        counts.doubled += delivery.counts.doubled;
+    }
+
+    /// Sends `event` to `watcher`, unless a fault delays it.
+    pub(crate) fn send(&self, event: &Event, watcher: Watcher) {
+        let mut delivery = self.delivery.lock();
+        if let Some(delay) = delivery.delays.pop_front() {
+            delivery.counts.late += 1;
+            delivery.held.push((Deadline::after(delay), event.clone(), watcher));
+            return self.wake.notify_one();
+        }
+        if delivery.duplicates > 0 {
+            delivery.duplicates -= 1;
+            delivery.counts.doubled += 1;
+            if let Watcher::Tree(sender) = &watcher {
+                sender.changed(event.clone());
+            }
+        }
+        deliver(event, watcher);
+    }
+
+    /// Delivers the events that are due. Returns when to check again.
+    pub(crate) fn check_due(&self) -> Option<Deadline> {
+        let mut delivery = self.delivery.lock();
+        for (_, event, watcher) in delivery.held.extract_if(.., |(due, ..)| due.is_past()) {
+            deliver(&event, watcher);
+        }
+        delivery.held.iter().map(|(due, ..)| *due).min()
+    }
+
+    /// Delivers all delayed events.
+    pub(crate) fn flush(&self) {
+        for (_, event, watcher) in std::mem::take(&mut self.delivery.lock().held) {
+            deliver(&event, watcher);
+        }
+    }
+
+    /// Whether an event is delayed or will be.
+    pub(crate) fn has_delay(&self) -> bool {
+        let delivery = self.delivery.lock();
+        !delivery.delays.is_empty() || !delivery.held.is_empty()
+    }
+
+    pub(crate) fn clock_advanced(&self, by: Duration) {
+        for (due, ..) in &mut self.delivery.lock().held {
+            *due = due.minus(by);
+        }
+    }
+}
+
+fn deliver(event: &Event, watcher: Watcher) {
+    match watcher {
+        Watcher::Once(sender) => sender.fire(event.kind),
+        Watcher::Tree(sender) => sender.changed(event.clone()),
+        // A lease is lost at once, whatever happens to events.
+        Watcher::Lease(_) => {}
+    }
+}

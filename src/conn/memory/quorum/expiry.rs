@@ -1,0 +1,194 @@
+//! Expiry in a `MemoryQuorum`: ends sessions, and deletes ephemeral, container and TTL nodes.
+//!
+//! `Lifetime` is the lifetime of one node. `ExpiryIndex` indexes the nodes that are not persistent.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::state::State;
+use crate::model::{Mode, SessionState, ZkPath};
+
+/// The lifetime of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Lifetime {
+    Persistent,
+    /// Until this session ends.
+    Ephemeral(i64),
+    /// Until its last child is deleted.
+    Container,
+    /// Until it was unchanged for this many milliseconds.
+    Ttl(i64),
+}
+
+impl Lifetime {
+    /// The lifetime of a node that `session` creates with `mode`.
+    pub(crate) fn of(mode: Mode, session: i64) -> Self {
+        match mode {
+            Mode::Ephemeral | Mode::EphemeralSequential => Lifetime::Ephemeral(session),
+            Mode::Container => Lifetime::Container,
+            Mode::Ttl(ttl) | Mode::TtlSequential(ttl) => Lifetime::Ttl(millis(ttl)),
+            Mode::Persistent | Mode::PersistentSequential => Lifetime::Persistent,
+        }
+    }
+
+    /// The value of `ephemeralOwner`: 0 for containers and TTL nodes.
+    pub(crate) fn owner(self) -> i64 {
+        match self {
+            Lifetime::Ephemeral(session) => session,
+            Lifetime::Persistent | Lifetime::Container | Lifetime::Ttl(_) => 0,
+        }
+    }
+}
+
+/// Servers store a time to live in five bytes; `Request::check` refuses longer ones.
+fn millis(ttl: Duration) -> i64 {
+    let max = (1 << 40) - 1;
+    i64::try_from(ttl.as_millis()).map_or(max, |millis| millis.min(max))
+}
+
+/// The nodes with a limited lifetime.
+#[derive(Debug)]
+pub(crate) struct ExpiryIndex {
+    nodes: BTreeSet<(Lifetime, ZkPath)>,
+    /// The earliest time at which a TTL node may expire.
+    pub(crate) ttl_due: i64,
+}
+
+impl ExpiryIndex {
+    pub(crate) fn new() -> Self {
+        ExpiryIndex { nodes: BTreeSet::new(), ttl_due: i64::MAX }
+    }
+
+    /// Adds a node whose data was last set at `mtime`.
+    pub(crate) fn insert(&mut self, path: &ZkPath, lifetime: Lifetime, mtime: i64) {
+        if lifetime != Lifetime::Persistent {
+            self.nodes.insert((lifetime, path.clone()));
+        }
+        self.schedule_ttl_check(lifetime, mtime);
+    }
+
+    /// Removes a node.
+    pub(crate) fn remove(&mut self, path: &ZkPath, lifetime: Lifetime) {
+        self.nodes.remove(&(lifetime, path.clone()));
+    }
+
+    /// Lowers `ttl_due` to the expiry time of a node, if the node has a TTL and expires earlier.
+    pub(crate) fn schedule_ttl_check(&mut self, lifetime: Lifetime, mtime: i64) {
+        if let Lifetime::Ttl(ttl) = lifetime {
+            self.ttl_due = self.ttl_due.min(mtime.saturating_add(ttl));
+        }
+    }
+
+    /// The ephemeral nodes of a session, sorted.
+    pub(crate) fn ephemerals(&self, session: i64) -> impl Iterator<Item = &ZkPath> {
+        self.between(Lifetime::Ephemeral(session), Lifetime::Ephemeral(session))
+    }
+
+    pub(crate) fn containers(&self) -> impl Iterator<Item = &ZkPath> {
+        self.between(Lifetime::Container, Lifetime::Container)
+    }
+
+    pub(crate) fn ttls(&self) -> impl Iterator<Item = &ZkPath> {
+        self.between(Lifetime::Ttl(0), Lifetime::Ttl(i64::MAX))
+    }
+
+    pub(crate) fn between(&self, first: Lifetime, last: Lifetime) -> impl Iterator<Item = &ZkPath> {
+        let from = self.nodes.range((first, ZkPath::root())..);
+        from.take_while(move |(lifetime, _)| *lifetime <= last).map(|(_, path)| path)
+    }
+}
+
+/// The interval of container checks in milliseconds: the default of servers.
+pub(crate) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
+
+impl State {
+    /// Ends a session with its watches and ephemeral nodes. Returns `false` if there is no such
+    /// session.
+    pub(crate) fn end_session(&mut self, session: i64, final_state: SessionState) -> bool {
+        let Some(client) = self.clients.remove(&session) else { return false };
+        if let Some(due) = client.expiry_key {
+            self.expiry_queue.remove(&due);
+        }
+        self.expire_due();
+        self.watches.end(session);
+        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
+        self.delete_nodes(&paths);
+        // A disconnected client has no sender here. It learns of the end when it reconnects.
+        if let Some(sender) = client.sender {
+            sender.set(final_state);
+        }
+        true
+    }
+
+    /// Deletes nodes in one transaction.
+    pub(crate) fn delete_nodes(&mut self, paths: &[ZkPath]) {
+        // Cannot fail: there are no checks.
+        let _ = self.write(None, |writes| {
+            paths.iter().for_each(|path| writes.force_delete(path));
+            Ok(())
+        });
+    }
+
+    /// Ends expired sessions, and deletes emptied containers and expired TTL nodes.
+    ///
+    /// Servers check containers and TTL nodes once a minute. Here, a TTL node is deleted before any client
+    /// could see it expired.
+    pub(crate) fn expire_due(&mut self) {
+        let now = self.clock.now();
+        while let Some(&(due, session)) = self.expiry_queue.first()
+            && due <= now
+        {
+            self.end_session(session, SessionState::Expired);
+        }
+        loop {
+            while self.tree.expiry.ttl_due <= now {
+                for path in self.expired_ttl_nodes(now) {
+                    self.delete_nodes(&[path]);
+                }
+            }
+            if self.next_container_check > now {
+                return;
+            }
+            let emptied = self.emptied_containers();
+            // If this check finds nothing, the other overdue checks would find nothing either: skip them.
+            let checks = if emptied.is_empty() {
+                (now - self.next_container_check) / CONTAINER_CHECK_INTERVAL
+            } else {
+                0
+            };
+            self.next_container_check += (checks + 1) * CONTAINER_CHECK_INTERVAL;
+            for path in emptied {
+                self.delete_nodes(&[path]);
+            }
+        }
+    }
+
+    /// Returns the expired TTL nodes without children, and sets `ttl_due` to the next expiry.
+    fn expired_ttl_nodes(&mut self, now: i64) -> Vec<ZkPath> {
+        let mut ended = Vec::new();
+        let mut next = i64::MAX;
+        for path in self.tree.expiry.ttls() {
+            let Some(record) = self.tree.get(path) else { continue };
+            let Lifetime::Ttl(ttl) = record.lifetime else { continue };
+            let due = record.mtime.saturating_add(ttl);
+            if record.has_children() {
+                continue;
+            }
+            if due <= now {
+                ended.push(path.clone());
+            } else {
+                next = next.min(due);
+            }
+        }
+        self.tree.expiry.ttl_due = next;
+        ended
+    }
+
+    fn emptied_containers(&self) -> Vec<ZkPath> {
+        let is_emptied = |path: &&ZkPath| {
+            // A container that never had a child stays.
+            self.tree.get(path).is_some_and(|it| it.creates > 0 && !it.has_children())
+        };
+        self.tree.expiry.containers().filter(is_emptied).cloned().collect()
+    }
+}

@@ -1,0 +1,94 @@
+//! Parses a JSON object of paths and values into nodes, for `MemoryQuorum::from_json` and `load`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde_json::Value;
+
+use super::state::State;
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Version, ZkPath,
+};
+
+/// Parses `text` into paths and data, parents first. `source` names its origin in errors.
+///
+/// # Errors
+///
+/// `Input`, with the source, the key and what was expected.
+pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>, Error> {
+    let fail = |detail: String| Error::new("load", source, ErrorKind::Input).with_detail(detail);
+    let expected = "expected an object of paths and values, as in {\"/zk/nyc/motd\": \"hello\"}";
+    let entries: Entries = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        .map_err(|err| fail(format!("{err}; {expected}")))?;
+    let mut nodes = BTreeMap::new();
+    for (key, value) in entries.0 {
+        let path = ZkPath::new(&key).map_err(|err| {
+            let why = err.detail().unwrap_or_default();
+            fail(format!("key {key:?}: {why}; expected a whole path such as \"/zk/nyc/motd\""))
+        })?;
+        let data = match value {
+            Value::String(text) => text,
+            other => other.to_string(),
+        };
+        if nodes.insert(path, data).is_some() {
+            return Err(fail(format!("key {key:?} is there twice; expected each path once")));
+        }
+    }
+    Ok(nodes)
+}
+
+impl State {
+    /// Creates nodes, parents first. Missing parents become empty nodes.
+    pub(crate) fn fill(&mut self, nodes: BTreeMap<ZkPath, String>) -> Result<(), Error> {
+        for (path, data) in nodes {
+            let data = Bytes::from(data);
+            let set = Op::Set { data: data.clone(), version: Version::Any };
+            Request::new(set, path.clone()).check(MAX_REQUEST)?;
+            self.create_or_set(&path, data).map_err(|err| err.with_op("create").at(&path))?;
+        }
+        Ok(())
+    }
+
+    fn create_or_set(&mut self, path: &ZkPath, data: Bytes) -> Result<(), Error> {
+        if self.tree.get(path).is_some() {
+            return self.write(None, |writes| writes.set(path, Some(data), Version::Any)).map(drop);
+        }
+        let mut at = ZkPath::root();
+        for component in path.components() {
+            at = at.child(component);
+            if self.tree.get(&at).is_none() {
+                let data = if at == *path { data.clone() } else { Bytes::new() };
+                let options = CreateOptions::default().with_acl(Acl::open());
+                self.write(None, |writes| writes.create(at.as_str(), Some(data), &options))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The entries of an object in order. A map of `serde_json` would drop duplicate keys.
+struct Entries(Vec<(String, Value)>);
+
+impl<'de> Deserialize<'de> for Entries {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Pairs;
+        impl<'de> Visitor<'de> for Pairs {
+            type Value = Entries;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {
+                let mut entries = Vec::new();
+                while let Some(entry) = map.next_entry()? {
+                    entries.push(entry);
+                }
+                Ok(Entries(entries))
+            }
+        }
+        deserializer.deserialize_map(Pairs)
+    }
+}

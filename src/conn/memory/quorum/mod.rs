@@ -1,0 +1,263 @@
+//! `MemoryQuorum`: an in-process stand-in for a ZooKeeper ensemble.
+//!
+//! This file has the public handle, which opens connections, advances the clock and expires sessions. The
+//! nodes, sessions and watches are in `State`, under one lock.
+
+pub(crate) mod access;
+pub(crate) mod clock;
+pub(crate) mod disconnected;
+pub(crate) mod events;
+pub(crate) mod expiry;
+pub(crate) mod json;
+pub(crate) mod session_params;
+pub(crate) mod state;
+pub(crate) mod transaction;
+pub(crate) mod tree;
+pub(crate) mod watches;
+
+use std::fmt;
+use std::path::Path;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::link::Link;
+use super::link::conn::MemoryConn;
+use crate::conn::options::SessionOptions;
+use crate::model::{Auth, Deadline, Error, ErrorKind, IntoPath, Secret, Session, SessionState};
+use events::Events;
+use session_params::SessionParams;
+use state::{Client, State};
+
+/// A quorum in this process, with ZooKeeper's semantics.
+///
+/// Clones refer to the same quorum. It exists while any clone or connection does.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::{ConnExt, MemoryQuorum, Mode};
+/// let quorum = MemoryQuorum::from_json(r#"{"/zk/nyc/motd": "hello"}"#)?;
+/// let (alice, bob) = (quorum.connect(), quorum.connect());
+/// alice.create("/zk/nyc/alice", "", Mode::Ephemeral).await?;
+/// assert_eq!(bob.children("/zk/nyc").await?.names, ["alice", "motd"]);
+/// alice.expire();
+/// assert_eq!(bob.children("/zk/nyc").await?.names, ["motd"]);
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct MemoryQuorum(Arc<Shared>);
+
+/// The data that all clones of a `MemoryQuorum` share.
+struct Shared {
+    /// The name in messages: a number, or the file from which the quorum was loaded.
+    name: String,
+    last_session: AtomicI64,
+    state: Mutex<State>,
+    /// The links of all connections, which `advance` notifies.
+    links: Mutex<Vec<Weak<Link>>>,
+}
+
+impl MemoryQuorum {
+    /// A new quorum with only `/` and `/zookeeper`.
+    pub fn new() -> Self {
+        Self::with_name(None)
+    }
+
+    /// Creates a quorum from a JSON object of paths and values.
+    ///
+    /// Strings are stored as text, other values as compact JSON. Missing parents become empty
+    /// nodes. Paths are those on the server, for example `/zk/nyc/vt/tablets/100`.
+    ///
+    /// # Errors
+    ///
+    /// `Input`, with the key and what was expected.
+    pub fn from_json(text: &str) -> Result<Self, Error> {
+        Self::from_text(None, text, "JSON text")
+    }
+
+    /// Like [`from_json`](Self::from_json), from a file.
+    ///
+    /// # Errors
+    ///
+    /// `Input`, with the file, the key and what was expected.
+    pub fn load(file: impl AsRef<Path>) -> Result<Self, Error> {
+        let file = file.as_ref();
+        let source = file.display().to_string();
+        let text = std::fs::read_to_string(file).map_err(|err| {
+            Error::new("load", source.as_str(), ErrorKind::Input)
+                .with_detail(
+                    "expected a readable file with JSON such as {\"/zk/nyc/motd\": \"hello\"}",
+                )
+                .with_cause(err)
+        })?;
+        Self::from_text(Some(source.clone()), &text, &source)
+    }
+
+    /// Simulates `version` of ZooKeeper instead of 3.8.0. Sessions opened from now on report that version.
+    ///
+    /// For a [`MemoryConn`], only `exists` changes: since 3.8.4 and 3.9.2, it needs the permission `READ`.
+    #[must_use]
+    pub fn with_version(self, version: [u32; 3]) -> Self {
+        self.state().version = version;
+        self
+    }
+
+    fn with_name(file: Option<String>) -> Self {
+        static QUORUMS: AtomicI64 = AtomicI64::new(0);
+        let number = QUORUMS.fetch_add(1, Ordering::Relaxed) + 1;
+        MemoryQuorum(Arc::new(Shared {
+            name: file.unwrap_or_else(|| format!("#{number}")),
+            // Different quorums of a process never share session ids, so that confusing them is
+            // detected.
+            last_session: AtomicI64::new((1 << 56) | ((number & 0xff_ffff) << 32)),
+            state: Mutex::new(State::new()),
+            links: Mutex::default(),
+        }))
+    }
+
+    fn from_text(file: Option<String>, text: &str, source: &str) -> Result<Self, Error> {
+        let nodes = json::parse(text, source)?;
+        let quorum = Self::with_name(file);
+        quorum.state().fill(nodes).map_err(|err| {
+            let detail = format!("key {:?}: {err}", err.path());
+            Error::new("load", source, ErrorKind::Input).with_detail(detail)
+        })?;
+        Ok(quorum)
+    }
+
+    /// Opens a connection with its own session.
+    pub fn connect(&self) -> MemoryConn {
+        self.connect_with(SessionOptions::default())
+    }
+
+    /// Like [`connect`](Self::connect), with credentials: schemes and secrets, for example
+    /// `("digest", "alice:secret")`.
+    ///
+    /// If the quorum does not know a scheme, all calls fail with `AuthFailed`.
+    pub fn connect_as(&self, auth: &[(&str, &str)]) -> MemoryConn {
+        let auth = auth.iter().map(|(scheme, secret)| Auth::new(*scheme, Secret::new(*secret)));
+        self.connect_with(auth.fold(SessionOptions::default(), SessionOptions::with_auth))
+    }
+
+    /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
+    pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
+        let acl = options.acl.clone();
+        MemoryConn { link: Link::open(self.clone(), options.into()), acl }
+    }
+
+    /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
+    pub fn connect_as_superuser(&self) -> MemoryConn {
+        let mut params = SessionParams::from(SessionOptions::default());
+        params.identities.push(self::access::Identity::superuser());
+        MemoryConn { acl: params.options.acl.clone(), link: Link::open(self.clone(), params) }
+    }
+
+    /// Advances the clock of the quorum, and deletes the containers and TTL nodes that expire by
+    /// then.
+    ///
+    /// Disconnected sessions expire after their timeout, and their leases after half of it. Replies
+    /// that a connection [delays](MemoryConn::delay) come when they are due. Connected sessions do
+    /// not expire.
+    ///
+    /// The clock shows real time plus everything that was advanced. Deadlines of calls use real
+    /// time only.
+    pub fn advance(&self, by: Duration) {
+        self.state().advance(by);
+        let links: Vec<_> = self.0.links.lock().iter().filter_map(Weak::upgrade).collect();
+        for link in links {
+            link.clock_advanced(by);
+        }
+    }
+
+    /// Ends a session as servers do after its timeout. Returns `false` if there is no such session.
+    ///
+    /// Its ephemeral nodes are deleted and its watches report `SessionEnded`. Later calls of its
+    /// connection get a new session, of a higher generation. A connection that is
+    /// [lost](MemoryConn::lose_connection) learns of it when it is restored.
+    pub fn expire(&self, session: i64) -> bool {
+        self.state().end_session(session, SessionState::Expired)
+    }
+
+    /// Sets the number of the next sequential node below `parent`, as if so many had been created.
+    ///
+    /// For tests of counter overflow. As in 3.8.0, numbers wrap after `i32::MAX` only within one multi.
+    ///
+    /// # Errors
+    ///
+    /// `BadPath`, `NoNode`.
+    #[doc(hidden)]
+    pub fn set_sequence(&self, parent: impl IntoPath, next: i32) -> Result<(), Error> {
+        let parent = parent.into_path()?;
+        let mut state = self.state();
+        let Some(record) = state.tree.get_mut(&parent) else {
+            return Err(Error::new("set_sequence", &parent, ErrorKind::NoNode));
+        };
+        (record.creates, record.next) = (next, next);
+        Ok(())
+    }
+
+    /// Opens a session for a connection that gets its watch events through `events`.
+    pub(crate) fn open(
+        &self,
+        params: &SessionParams,
+        generation: u64,
+        events: &Arc<Events>,
+    ) -> Session {
+        let id = self.0.last_session.fetch_add(1, Ordering::Relaxed) + 1;
+        let timeout = params.options.session_timeout;
+        let cell =
+            params.options.label.clone().unwrap_or_else(|| format!("memory({})", self.0.name));
+        let (sender, session) = Session::channel(cell, id, timeout, generation, Deadline::now());
+        let mut state = self.state();
+        let version = state.version.map(|part| part.to_string()).join(".");
+        sender.on_version_request(move || std::future::ready(Some(version.clone())));
+        state.open(Client {
+            session: session.clone(),
+            identities: params.identities.clone().into(),
+            events: events.clone(),
+            sender: Some(sender),
+            expiry_key: None,
+        });
+        session
+    }
+
+    /// Adds a connection, to be notified when the clock is advanced.
+    pub(crate) fn register_link(&self, link: &Arc<Link>) {
+        let mut links = self.0.links.lock();
+        if links.len() == links.capacity() {
+            links.retain(|link| link.strong_count() > 0);
+        }
+        links.push(Arc::downgrade(link));
+    }
+
+    /// Locks the state of the quorum.
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock()
+    }
+
+    /// The number of watches, dropped ones included.
+    #[cfg(test)]
+    pub(crate) fn watch_count(&self) -> usize {
+        self.state().watches.count
+    }
+}
+
+impl Default for MemoryQuorum {
+    fn default() -> Self {
+        MemoryQuorum::new()
+    }
+}
+
+impl fmt::Display for MemoryQuorum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "memory({})", self.0.name)
+    }
+}
+
+impl fmt::Debug for MemoryQuorum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryQuorum").field("name", &self.0.name).finish_non_exhaustive()
+    }
+}

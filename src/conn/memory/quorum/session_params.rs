@@ -1,0 +1,36 @@
+//! `SessionParams`: the options and checked credentials with which a `MemoryConn` opens its sessions.
+
+use super::access::Identity;
+use crate::cells::MAX_SESSION_TIMEOUT;
+use crate::conn::options::SessionOptions;
+
+/// The parameters of a new session, with checked credentials.
+#[derive(Clone, Debug)]
+pub(crate) struct SessionParams {
+    /// The options without the secrets, of which only hashes are kept.
+    pub(crate) options: SessionOptions,
+    pub(crate) identities: Vec<Identity>,
+    /// If set, every call fails with `AuthFailed` and this reason.
+    pub(crate) auth_failure: Option<String>,
+}
+
+impl From<SessionOptions> for SessionParams {
+    fn from(mut options: SessionOptions) -> Self {
+        // The timeout is never encoded here, so one that is too long is clamped instead of refused.
+        options.session_timeout = options.session_timeout.min(MAX_SESSION_TIMEOUT);
+        let (mut identities, mut auth_failure) = (vec![Identity::localhost()], None);
+        for auth in std::mem::take(&mut options.auth) {
+            let scheme = &auth.scheme;
+            match Identity::authenticate(scheme, auth.secret.expose()) {
+                Some(identity) if identities.contains(&identity) => {}
+                Some(identity) => identities.push(identity),
+                None => {
+                    let why = "expected digest and user:password";
+                    let why = format!("cannot use the identity of scheme {scheme}; {why}");
+                    auth_failure = Some(why);
+                }
+            }
+        }
+        SessionParams { options, identities, auth_failure }
+    }
+}

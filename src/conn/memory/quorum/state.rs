@@ -1,0 +1,287 @@
+//! `State`: the nodes, sessions and watches of a `MemoryQuorum`.
+//!
+//! `State::execute` runs each operation that a `MemoryConn` sends.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::access::{self, Identity};
+use super::clock::Clock;
+use super::events::Events;
+use super::expiry::CONTAINER_CHECK_INTERVAL;
+use super::transaction::Transaction;
+use super::tree::{Record, Stamp, Tree};
+use super::watches::{Registration, WatchScope, Watcher, Watches};
+#[cfg(any(test, feature = "serve"))]
+use crate::conn::memory::served::Served;
+use crate::model::{
+    Children, Deadline, Error, ErrorKind, Lease, LeaseFrom, MultiOp, Op, Perms, Reply, Session,
+    SessionSender, TreeWatch, Watch, ZkPath, null,
+};
+
+/// A session on the quorum.
+pub(crate) struct Client {
+    pub(crate) session: Session,
+    pub(crate) identities: Arc<[Identity]>,
+    pub(crate) events: Arc<Events>,
+    /// `None` while the client is disconnected; `Disconnected` holds the sender then.
+    pub(crate) sender: Option<SessionSender>,
+    /// The session's entry in [`State::expiry_queue`] while the client is disconnected.
+    pub(crate) expiry_key: Option<(i64, i64)>,
+}
+
+/// The mutable state of a quorum, protected by one lock.
+pub(crate) struct State {
+    pub(crate) tree: Tree,
+    pub(crate) clients: HashMap<i64, Client>,
+    /// The expiry time and id of each disconnected session, earliest first.
+    pub(crate) expiry_queue: BTreeSet<(i64, i64)>,
+    pub(crate) watches: Watches,
+    pub(crate) clock: Clock,
+    pub(crate) zxid: i64,
+    /// Clients that speak ZooKeeper's protocol.
+    #[cfg(any(test, feature = "serve"))]
+    pub(crate) served: Served,
+    /// The version of ZooKeeper that the quorum follows.
+    pub(crate) version: [u32; 3],
+    /// When to check containers next.
+    pub(crate) next_container_check: i64,
+}
+
+impl State {
+    pub(crate) fn new() -> Self {
+        let mut clock = Clock::new();
+        let next_container_check = clock.now().saturating_add(CONTAINER_CHECK_INTERVAL);
+        State {
+            tree: Tree::new(),
+            clients: HashMap::new(),
+            expiry_queue: BTreeSet::new(),
+            watches: Watches::default(),
+            clock,
+            zxid: 0,
+            #[cfg(any(test, feature = "serve"))]
+            served: Served::default(),
+            version: [3, 8, 0],
+            next_container_check,
+        }
+    }
+
+    /// Adds a session. As on a server, opening a session uses a zxid.
+    pub(crate) fn open(&mut self, client: Client) {
+        self.expire_due();
+        self.stamp();
+        self.clients.insert(client.session.id(), client);
+    }
+
+    /// Advances the clock, and ends everything that expires by then.
+    pub(crate) fn advance(&mut self, by: Duration) {
+        self.clock.advance(by);
+        self.expire_due();
+    }
+
+    /// Executes one operation of a session.
+    pub(crate) fn execute(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
+        self.answer(session, op, path).map_err(|err| match err.index() {
+            // A multi names the path of the operation that failed.
+            Some(_) => err.with_op(op.name()),
+            None => err.with_op(op.name()).at(path),
+        })
+    }
+
+    fn answer(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
+        let client = self.clients.get(&session).ok_or(ErrorKind::SessionExpired)?;
+        // As with servers: a commit of the quorum proves that the session is alive, a read does not.
+        if let Some(sender) = &client.sender
+            && (op.is_write() || matches!(op, Op::Sync))
+        {
+            sender.committed(Deadline::now());
+        }
+        self.expire_due();
+        Ok(match op {
+            Op::Get(_) => {
+                let node = self.read(session, path)?.node();
+                Reply::Node(node, self.watch(session, op, path))
+            }
+            Op::Children(_) => {
+                let record = self.read(session, path)?;
+                let children = Children { names: record.names(), stat: record.stat() };
+                Reply::Children(children, self.watch(session, op, path))
+            }
+            Op::Exists(_) => {
+                let stat = match self.read(session, path) {
+                    Err(err) if err.kind() == ErrorKind::NoAuth && self.exists_needs_read() => {
+                        return Err(err);
+                    }
+                    _ => self.tree.get(path).map(Record::stat),
+                };
+                Reply::Exists(stat, self.watch(session, op, path))
+            }
+            Op::Acl => self.acl(session, path)?,
+            Op::WatchTree => {
+                let (sender, tree) = TreeWatch::channel(path.clone());
+                self.add_watcher(WatchScope::Tree, session, path, Watcher::Tree(sender));
+                Reply::Tree(tree)
+            }
+            Op::Create { data, options } => {
+                let (path, stat) = self.write(Some(session), |writes| {
+                    writes.create(path.as_str(), null::to_option(data.clone()), options)
+                })?;
+                Reply::Created(path, stat)
+            }
+            Op::Set { data, version } => Reply::Stat(self.write(Some(session), |writes| {
+                writes.set(path, null::to_option(data.clone()), *version)
+            })?),
+            Op::Delete { version } => {
+                self.write(Some(session), |writes| writes.delete(path.as_str(), *version))?;
+                Reply::Done
+            }
+            Op::SetAcl { acl, version } => Reply::Stat(
+                self.write(Some(session), |writes| writes.set_acl(path, acl, *version))?,
+            ),
+            Op::Ephemerals => {
+                let own = self.tree.expiry.ephemerals(session);
+                Reply::Paths(own.filter(|own| own.is_in(path)).cloned().collect())
+            }
+            Op::ReadMany(reads) => {
+                let each = reads.iter().map(|read| {
+                    let reply = self.execute(session, &read.op(), read.path());
+                    reply.and_then(|reply| read.reply(reply))
+                });
+                Reply::Many(each.collect())
+            }
+            Op::Multi(ops) => self.multi(session, ops)?,
+            // All clients share one state, so no read is ever old.
+            Op::Sync => Reply::Done,
+            // `Link::call` handles this operation.
+            Op::EndSession => return Err(ErrorKind::Unsupported.into()),
+            Op::Lease { from, czxid } => self.lease(session, path, *from, *czxid)?,
+            Op::Session => Reply::Session(client_of(&self.clients, session)?.session.clone()),
+        })
+    }
+
+    fn acl(&self, session: i64, path: &ZkPath) -> Result<Reply, Error> {
+        let who = identities(&self.clients, session);
+        let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
+        access::check(&record.acl, Perms::READ | Perms::ADMIN, who)?;
+        let acl = if access::allows(&record.acl, Perms::ADMIN, who) {
+            record.acl.to_vec()
+        } else {
+            access::without_hashes(&record.acl)
+        };
+        Ok(Reply::Acl(acl, record.stat()))
+    }
+
+    fn multi(&mut self, session: i64, ops: &[MultiOp]) -> Result<Reply, Error> {
+        self.write(Some(session), |writes| {
+            let step = |(index, op): (usize, &MultiOp)| {
+                writes.apply(op).map_err(|err| err.at(op.path()).with_index(index))
+            };
+            ops.iter().enumerate().map(step).collect()
+        })
+        .map(Reply::Multi)
+    }
+
+    fn lease(
+        &mut self,
+        session: i64,
+        path: &ZkPath,
+        from: LeaseFrom,
+        czxid: Option<i64>,
+    ) -> Result<Reply, Error> {
+        // The same permission as for a check in a multi.
+        let found = self.read(session, path)?.stat().czxid;
+        if czxid.is_some_and(|czxid| czxid != found) {
+            return Err(ErrorKind::NoNode.into());
+        }
+        let own = client_of(&self.clients, session)?.session.clone();
+        let (sender, lease) = match from {
+            LeaseFrom::Nothing => Lease::unrenewed(path.clone(), own),
+            _ => Lease::channel(path.clone(), own, None),
+        };
+        self.add_watcher(WatchScope::Tree, session, path, Watcher::Lease(sender));
+        Ok(Reply::Lease(lease))
+    }
+
+    /// Whether `exists` needs the permission `READ` in the simulated version of ZooKeeper.
+    pub(crate) fn exists_needs_read(&self) -> bool {
+        match self.version {
+            [3, 8, patch] => patch >= 4,
+            version => version >= [3, 9, 2],
+        }
+    }
+
+    fn read(&self, session: i64, path: &ZkPath) -> Result<&Record, Error> {
+        let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
+        access::check(&record.acl, Perms::READ, identities(&self.clients, session))?;
+        Ok(record)
+    }
+
+    /// Leaves the one-shot watch that `op` asks for.
+    fn watch(&mut self, session: i64, op: &Op, path: &ZkPath) -> Option<Watch> {
+        let scope = WatchScope::Once(op.watch_kind()?);
+        let (sender, watch) = Watch::channel(path.clone());
+        self.add_watcher(scope, session, path, Watcher::Once(sender));
+        Some(watch)
+    }
+
+    fn add_watcher(&mut self, scope: WatchScope, session: i64, path: &ZkPath, watcher: Watcher) {
+        if let Some(client) = self.clients.get(&session) {
+            let events = client.events.clone();
+            self.watches.add(scope, path, Registration { session, events, watcher });
+        }
+    }
+
+    /// Runs one transaction: everything that `work` does, or nothing if it fails. Watches fire
+    /// after the transaction. Without a session, there is no access control.
+    pub(crate) fn write<T>(
+        &mut self,
+        session: Option<i64>,
+        work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        match session {
+            None => self.write_as(&[Identity::superuser()], 0, work),
+            Some(session) => {
+                let client = self.clients.get(&session);
+                let who = client.map(|client| client.identities.clone()).unwrap_or_default();
+                self.write_as(&who, session, work)
+            }
+        }
+    }
+
+    /// As [`write`](Self::write), with the identities `who`. Ephemeral nodes belong to `session`.
+    pub(crate) fn write_as<T, E>(
+        &mut self,
+        who: &[Identity],
+        session: i64,
+        work: impl FnOnce(&mut Transaction<'_>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        // Servers assign the zxid before they check a write, so refused writes use one, too.
+        let stamp = self.stamp();
+        let mut transaction = Transaction::new(&mut self.tree, who, session, stamp);
+        #[cfg(any(test, feature = "serve"))]
+        (transaction.has_sasl = self.served.has_sasl());
+        let done = work(&mut transaction)?;
+        let clients = &self.clients;
+        for change in transaction.commit() {
+            self.watches.notify(&change, |session| identities(clients, session));
+            #[cfg(any(test, feature = "serve"))]
+            self.served.notify(&change, stamp.zxid);
+        }
+        Ok(done)
+    }
+
+    /// Allocates the zxid and the time of a new transaction.
+    pub(crate) fn stamp(&mut self) -> Stamp {
+        self.zxid += 1;
+        Stamp { zxid: self.zxid, time: self.clock.now() }
+    }
+}
+
+fn client_of(clients: &HashMap<i64, Client>, session: i64) -> Result<&Client, Error> {
+    clients.get(&session).ok_or_else(|| ErrorKind::SessionExpired.into())
+}
+
+fn identities(clients: &HashMap<i64, Client>, session: i64) -> &[Identity] {
+    clients.get(&session).map(|client| &*client.identities).unwrap_or_default()
+}

@@ -1,0 +1,222 @@
+//! `Transaction`: validates writes and applies them to the tree of a `MemoryQuorum`, all or none.
+//!
+//! Checks are in the order of ZooKeeper's `PrepRequestProcessor`, because it decides which of two
+//! errors a caller sees.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::access::{self, Identity};
+use super::expiry::Lifetime;
+use super::tree::{Record, Stamp, Tree, Undo};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Stat,
+    Version, ZkPath, null,
+};
+
+/// An event, and the ACL that decides which sessions may see it.
+#[derive(Debug)]
+pub(crate) struct Change {
+    pub(crate) event: Event,
+    pub(crate) acl: Arc<[Acl]>,
+}
+
+/// Writes of one session under one transaction number. Dropping it without [`commit`](Self::commit)
+/// undoes them.
+#[derive(Debug)]
+pub(crate) struct Transaction<'a> {
+    tree: &'a mut Tree,
+    /// The identities that access control checks.
+    who: &'a [Identity],
+    pub(crate) session: i64,
+    /// Whether ACLs may name users of SASL.
+    pub(crate) has_sasl: bool,
+    stamp: Stamp,
+    undo_log: Vec<Undo>,
+    changes: Vec<Change>,
+}
+
+impl<'a> Transaction<'a> {
+    pub(crate) fn new(tree: &'a mut Tree, who: &'a [Identity], session: i64, stamp: Stamp) -> Self {
+        let (undo_log, changes) = (Vec::new(), Vec::new());
+        Transaction { tree, who, session, has_sasl: false, stamp, undo_log, changes }
+    }
+
+    /// Keeps the changes, and returns their events in order.
+    pub(crate) fn commit(mut self) -> Vec<Change> {
+        for undo in std::mem::take(&mut self.undo_log) {
+            self.tree.commit(undo);
+        }
+        std::mem::take(&mut self.changes)
+    }
+
+    pub(crate) fn apply(&mut self, op: &MultiOp) -> Result<MultiReply, Error> {
+        match op {
+            MultiOp::Create { path, data, options } => {
+                let (path, stat) =
+                    self.create(path.as_str(), null::to_option(data.clone()), options)?;
+                Ok(MultiReply::Created { path, stat: Some(stat) })
+            }
+            MultiOp::Set { path, data, version } => {
+                self.set(path, null::to_option(data.clone()), *version).map(MultiReply::Set)
+            }
+            MultiOp::Delete { path, version } => {
+                self.delete(path.as_str(), *version).map(|()| MultiReply::Deleted)
+            }
+            MultiOp::Check { path, version } => {
+                self.check(path, *version).map(|()| MultiReply::Checked)
+            }
+        }
+    }
+
+    pub(crate) fn create(
+        &mut self,
+        path: &str,
+        data: Option<Bytes>,
+        options: &CreateOptions,
+    ) -> Result<(ZkPath, Stat), Error> {
+        let lifetime = Lifetime::of(options.mode, self.session);
+        self.create_with(path, data, &options.acl, lifetime, options.mode.is_sequential())
+    }
+
+    pub(crate) fn create_with(
+        &mut self,
+        path: &str,
+        data: Option<Bytes>,
+        acl: &[Acl],
+        lifetime: Lifetime,
+        is_sequential: bool,
+    ) -> Result<(ZkPath, Stat), Error> {
+        // Servers look up the parent before they check the path, which may be a prefix such as `/a/`.
+        let (parent, _) = path.rsplit_once('/').ok_or(ErrorKind::BadArguments)?;
+        let acl = access::fix_up(acl, self.who, self.has_sasl)?;
+        let parent_record = self.tree.get(or_root(parent)).ok_or(ErrorKind::NoNode)?;
+        access::check(&parent_record.acl, Perms::CREATE, self.who)?;
+        let path = match is_sequential {
+            true => ZkPath::new(format!("{path}{:010}", parent_record.next)),
+            false => ZkPath::new(path),
+        };
+        let path = path.map_err(|_| ErrorKind::BadArguments)?;
+        // Invariant: the new path is valid, so its parent is, too. Only `/` has none, and it exists.
+        let parent = path.parent().unwrap_or_else(ZkPath::root);
+        if self.tree.get(&path).is_some() {
+            return Err(ErrorKind::NodeExists.into());
+        }
+        if matches!(parent_record.lifetime, Lifetime::Ephemeral(_)) {
+            return Err(ErrorKind::NoChildrenForEphemerals.into());
+        }
+        let parent_acl = parent_record.acl.clone();
+        let record = Record::new(data, acl.clone(), lifetime, self.stamp);
+        let stat = record.stat();
+        self.undo_log.extend(self.tree.insert(&path, &parent, record));
+        self.record_event(EventKind::Created, &path, acl);
+        self.record_event(EventKind::ChildrenChanged, &parent, parent_acl);
+        Ok((path, stat))
+    }
+
+    pub(crate) fn delete(&mut self, path: &str, version: Version) -> Result<(), Error> {
+        let parent = match path.rsplit_once('/') {
+            Some((parent, _)) if !is_system_node(path) => or_root(parent),
+            _ => {
+                let err = Error::from(ErrorKind::BadArguments);
+                return Err(err.with_detail("this node cannot be deleted"));
+            }
+        };
+        let parent_record = self.tree.get(parent).ok_or(ErrorKind::NoNode)?;
+        access::check(&parent_record.acl, Perms::DELETE, self.who)?;
+        let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
+        check_version(version, record.version)?;
+        if record.has_children() {
+            return Err(ErrorKind::NotEmpty.into());
+        }
+        self.force_delete(&ZkPath::new(path)?);
+        Ok(())
+    }
+
+    /// Deletes a node without any checks, for example at the end of its lifetime.
+    pub(crate) fn force_delete(&mut self, path: &ZkPath) {
+        if let Some(parent) = path.parent() {
+            self.remove(path, &parent);
+        }
+    }
+
+    fn remove(&mut self, path: &ZkPath, parent: &ZkPath) {
+        let acl_of = |path| self.tree.get(path).map(|record| record.acl.clone());
+        let (Some(acl), Some(parent_acl)) = (acl_of(path), acl_of(parent)) else { return };
+        self.undo_log.extend(self.tree.remove(path, parent, self.stamp.zxid));
+        self.record_event(EventKind::Deleted, path, acl);
+        self.record_event(EventKind::ChildrenChanged, parent, parent_acl);
+    }
+
+    pub(crate) fn set(
+        &mut self,
+        path: &ZkPath,
+        data: Option<Bytes>,
+        version: Version,
+    ) -> Result<Stat, Error> {
+        let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
+        access::check(&record.acl, Perms::WRITE, self.who)?;
+        check_version(version, record.version)?;
+        let acl = record.acl.clone();
+        self.undo_log.extend(self.tree.set(path, data, self.stamp));
+        self.record_event(EventKind::DataChanged, path, acl);
+        self.stat(path)
+    }
+
+    pub(crate) fn check(&self, path: &ZkPath, version: Version) -> Result<(), Error> {
+        let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
+        access::check(&record.acl, Perms::READ, self.who)?;
+        check_version(version, record.version)
+    }
+
+    /// Replaces an ACL. It is never part of a multi, so it cannot be undone.
+    pub(crate) fn set_acl(
+        &mut self,
+        path: &ZkPath,
+        acl: &[Acl],
+        version: Version,
+    ) -> Result<Stat, Error> {
+        let acl = access::fix_up(acl, self.who, self.has_sasl)?;
+        let record = self.tree.get_mut(path).ok_or(ErrorKind::NoNode)?;
+        access::check(&record.acl, Perms::ADMIN, self.who)?;
+        check_version(version, record.aversion)?;
+        record.acl = acl;
+        record.aversion = record.aversion.wrapping_add(1);
+        Ok(record.stat())
+    }
+
+    fn stat(&self, path: &ZkPath) -> Result<Stat, Error> {
+        Ok(self.tree.get(path).ok_or(ErrorKind::NoNode)?.stat())
+    }
+
+    fn record_event(&mut self, kind: EventKind, path: &ZkPath, acl: Arc<[Acl]>) {
+        self.changes.push(Change { event: Event::new(kind, path.clone()), acl });
+    }
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        while let Some(undo) = self.undo_log.pop() {
+            self.tree.undo(undo);
+        }
+    }
+}
+
+/// Returns `/` for the empty text that precedes the last slash of a top-level path.
+fn or_root(parent: &str) -> &str {
+    if parent.is_empty() { "/" } else { parent }
+}
+
+fn check_version(version: Version, found: i32) -> Result<(), Error> {
+    if version.allows(found) {
+        return Ok(());
+    }
+    let detail = format!("expected version {version}, found {found}");
+    Err(Error::from(ErrorKind::BadVersion).with_detail(detail))
+}
+
+/// Whether `path` is one of the nodes that servers create at their start. These cannot be deleted.
+pub(crate) fn is_system_node(path: &str) -> bool {
+    matches!(path, "/" | "/zookeeper" | "/zookeeper/quota" | "/zookeeper/config")
+}

@@ -1,0 +1,259 @@
+//! `Tree`: the node store of a `MemoryQuorum`, with one `Record` per path.
+//!
+//! Inserting, removing or setting a node returns an `Undo`, with which a failed transaction rolls back.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::expiry::{ExpiryIndex, Lifetime};
+use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
+
+/// The number and time of a transaction.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stamp {
+    pub(crate) zxid: i64,
+    /// Milliseconds since 1970.
+    pub(crate) time: i64,
+}
+
+/// A stored node: its data, ACL, children and stat fields.
+#[derive(Debug)]
+pub(crate) struct Record {
+    /// `None` is null, which is not the same as empty data.
+    pub(crate) data: Option<Bytes>,
+    pub(crate) acl: Arc<[Acl]>,
+    pub(crate) lifetime: Lifetime,
+    pub(crate) version: i32,
+    pub(crate) aversion: i32,
+    /// How many children were created so far. `cversion` is derived from it.
+    pub(crate) creates: i32,
+    /// The next sequence number. It equals `creates` except during a transaction, in which it may
+    /// wrap; see [`Tree::commit`].
+    pub(crate) next: i32,
+    pub(crate) mtime: i64,
+    czxid: i64,
+    mzxid: i64,
+    pzxid: i64,
+    ctime: i64,
+    children: BTreeSet<Box<str>>,
+}
+
+impl Record {
+    pub(crate) fn new(
+        data: Option<Bytes>,
+        acl: Arc<[Acl]>,
+        lifetime: Lifetime,
+        stamp: Stamp,
+    ) -> Self {
+        Record {
+            data,
+            acl,
+            lifetime,
+            version: 0,
+            aversion: 0,
+            creates: 0,
+            next: 0,
+            mtime: stamp.time,
+            czxid: stamp.zxid,
+            mzxid: stamp.zxid,
+            pzxid: stamp.zxid,
+            ctime: stamp.time,
+            children: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn has_children(&self) -> bool {
+        !self.children.is_empty()
+    }
+
+    fn size(&self, path: &ZkPath) -> usize {
+        path.as_str().len() + self.data.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// The names of its children, sorted.
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.children.iter().map(|name| name.to_string()).collect()
+    }
+
+    pub(crate) fn node(&self) -> Node {
+        Node { data: self.data.clone().unwrap_or_else(null::data), stat: self.stat() }
+    }
+
+    pub(crate) fn stat(&self) -> Stat {
+        // Requests are limited to 1 MiB, and 2^31 children do not fit into memory.
+        let num_children = i32::try_from(self.children.len()).unwrap_or(i32::MAX);
+        Stat {
+            czxid: self.czxid,
+            mzxid: self.mzxid,
+            ctime: self.ctime,
+            mtime: self.mtime,
+            version: self.version,
+            // ZooKeeper counts creates and deletes here; it can be derived from `creates`.
+            cversion: self.creates.wrapping_mul(2).wrapping_sub(num_children),
+            aversion: self.aversion,
+            ephemeral_owner: self.lifetime.owner(),
+            data_length: i32::try_from(self.data.as_ref().map_or(0, Bytes::len))
+                .unwrap_or(i32::MAX),
+            num_children,
+            pzxid: self.pzxid,
+        }
+    }
+}
+
+/// How to undo one change.
+#[derive(Debug)]
+pub(crate) enum Undo {
+    Insert { path: ZkPath, creates: i32, next: i32, pzxid: i64 },
+    Remove { path: ZkPath, record: Box<Record>, pzxid: i64 },
+    Set { path: ZkPath, data: Option<Bytes>, mzxid: i64, mtime: i64 },
+}
+
+/// All nodes by path. Every node except `/` has its parent here.
+#[derive(Debug)]
+pub(crate) struct Tree {
+    pub(crate) nodes: HashMap<ZkPath, Record>,
+    pub(crate) expiry: ExpiryIndex,
+    /// The total size of all paths and data in bytes.
+    #[allow(dead_code, reason = "only a server limits it")]
+    pub(crate) bytes: usize,
+}
+
+impl Tree {
+    /// The nodes of a new server.
+    pub(crate) fn new() -> Self {
+        let open: Arc<[Acl]> = Acl::open().into();
+        let fresh = |children: &[&str]| Record {
+            children: children.iter().map(|name| (*name).into()).collect(),
+            ..Record::new(Some(Bytes::new()), open.clone(), Lifetime::Persistent, Stamp::default())
+        };
+        let system = ZkPath::root().child("zookeeper");
+        let config =
+            Record { acl: vec![Acl::world(Perms::READ)].into(), aversion: -1, ..fresh(&[]) };
+        let nodes = HashMap::from([
+            (ZkPath::root(), fresh(&["zookeeper"])),
+            (system.child("quota"), fresh(&[])),
+            (system.child("config"), config),
+            (system, fresh(&["config", "quota"])),
+        ]);
+        let bytes = nodes.iter().map(|(path, record)| record.size(path)).sum();
+        Tree { nodes, expiry: ExpiryIndex::new(), bytes }
+    }
+
+    pub(crate) fn get(&self, path: impl AsRef<str>) -> Option<&Record> {
+        self.nodes.get(path.as_ref())
+    }
+
+    pub(crate) fn get_mut(&mut self, path: &ZkPath) -> Option<&mut Record> {
+        self.nodes.get_mut(path)
+    }
+
+    /// Adds a node below `parent`. The caller has checked that the parent exists and the node does
+    /// not.
+    pub(crate) fn insert(
+        &mut self,
+        path: &ZkPath,
+        parent: &ZkPath,
+        record: Record,
+    ) -> Option<Undo> {
+        let parent_record = self.nodes.get_mut(parent)?;
+        let undo = Undo::Insert {
+            path: path.clone(),
+            creates: parent_record.creates,
+            next: parent_record.next,
+            pzxid: parent_record.pzxid,
+        };
+        parent_record.children.insert(path.name().into());
+        parent_record.next = parent_record.next.wrapping_add(1);
+        if parent_record.next > parent_record.creates {
+            parent_record.creates = parent_record.next;
+            parent_record.pzxid = record.czxid;
+        }
+        self.expiry.insert(path, record.lifetime, record.mtime);
+        self.bytes += record.size(path);
+        self.nodes.insert(path.clone(), record);
+        Some(undo)
+    }
+
+    /// Removes a node from `parent`. The caller has checked that it has no children.
+    pub(crate) fn remove(&mut self, path: &ZkPath, parent: &ZkPath, zxid: i64) -> Option<Undo> {
+        let record = Box::new(self.nodes.remove(path)?);
+        self.bytes -= record.size(path);
+        self.expiry.remove(path, record.lifetime);
+        let parent_record = self.nodes.get_mut(parent)?;
+        let undo = Undo::Remove { path: path.clone(), record, pzxid: parent_record.pzxid };
+        parent_record.children.remove(path.name());
+        parent_record.pzxid = zxid;
+        // A TTL parent could not expire while it had this child.
+        self.expiry.schedule_ttl_check(parent_record.lifetime, parent_record.mtime);
+        Some(undo)
+    }
+
+    /// Replaces the data of a node.
+    pub(crate) fn set(&mut self, path: &ZkPath, data: Option<Bytes>, stamp: Stamp) -> Option<Undo> {
+        let record = self.nodes.get_mut(path)?;
+        self.bytes -= record.size(path);
+        let data = std::mem::replace(&mut record.data, data);
+        self.bytes += record.size(path);
+        let undo = Undo::Set { path: path.clone(), data, mzxid: record.mzxid, mtime: record.mtime };
+        record.version = record.version.wrapping_add(1);
+        record.mzxid = stamp.zxid;
+        record.mtime = stamp.time;
+        Some(undo)
+    }
+
+    /// Finishes a change when its transaction commits: resets a sequence counter that has wrapped.
+    ///
+    /// `creates` stays at `i32::MAX`, because ZooKeeper 3.8.0 keeps the larger of the old and the new count.
+    /// On such a server, a create after `…2147483647` with the same prefix fails with `NodeExists`, and
+    /// `pzxid` no longer changes. Only within one multi do the numbers wrap.
+    pub(crate) fn commit(&mut self, change: Undo) {
+        if let Undo::Insert { path, .. } = change
+            && let Some(parent_record) = self.parent_mut(&path)
+        {
+            parent_record.next = parent_record.creates;
+        }
+    }
+
+    /// Undoes a change. Changes must be undone in reverse order.
+    pub(crate) fn undo(&mut self, undo: Undo) {
+        match undo {
+            Undo::Insert { path, creates, next, pzxid } => {
+                if let Some(record) = self.nodes.remove(&path) {
+                    self.bytes -= record.size(&path);
+                    self.expiry.remove(&path, record.lifetime);
+                }
+                if let Some(parent_record) = self.parent_mut(&path) {
+                    parent_record.children.remove(path.name());
+                    parent_record.creates = creates;
+                    parent_record.next = next;
+                    parent_record.pzxid = pzxid;
+                }
+            }
+            Undo::Remove { path, record, pzxid } => {
+                if let Some(parent_record) = self.parent_mut(&path) {
+                    parent_record.children.insert(path.name().into());
+                    parent_record.pzxid = pzxid;
+                }
+                self.expiry.insert(&path, record.lifetime, record.mtime);
+                self.bytes += record.size(&path);
+                self.nodes.insert(path, *record);
+            }
+            Undo::Set { path, data, mzxid, mtime } => {
+                if let Some(record) = self.nodes.get_mut(&path) {
+                    self.bytes -= record.size(&path);
+                    record.data = data;
+                    self.bytes += record.size(&path);
+                    record.version = record.version.wrapping_sub(1);
+                    record.mzxid = mzxid;
+                    record.mtime = mtime;
+                }
+            }
+        }
+    }
+
+    fn parent_mut(&mut self, path: &ZkPath) -> Option<&mut Record> {
+        self.nodes.get_mut(&path.parent()?)
+    }
+}

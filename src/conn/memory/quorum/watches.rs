@@ -1,0 +1,212 @@
+//! `Watches`: the table of all watches and leases on a `MemoryQuorum`, which committed changes notify.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::access::{self, Identity};
+use super::events::Events;
+use super::transaction::Change;
+use crate::model::{
+    Deadline, Event, EventKind, LeaseSender, Loss, Perms, Stat, TreeSender, WatchKind, WatchSender,
+    ZkPath,
+};
+
+/// The sender of a watch or a lease. Dropping it reports the end of the session.
+pub(crate) enum Watcher {
+    Once(WatchSender),
+    Tree(TreeSender),
+    Lease(LeaseSender),
+}
+
+impl Watcher {
+    fn is_withdrawn(&self) -> bool {
+        match self {
+            Watcher::Once(sender) => sender.is_withdrawn(),
+            Watcher::Tree(sender) => sender.is_withdrawn(),
+            Watcher::Lease(sender) => sender.is_released(),
+        }
+    }
+
+    /// Ends a lease that was not renewed in time. Returns when to check again.
+    pub(crate) fn check_due(&self) -> Option<Deadline> {
+        let Watcher::Lease(sender) = self else { return None };
+        let until = sender.valid_until().filter(|_| !sender.is_released())?;
+        if until.is_past() {
+            sender.lose(Loss::Unproven);
+            return None;
+        }
+        Some(until)
+    }
+
+    /// Resumes the watcher after a reconnect. `before` and `now` are the old and current stat of its node.
+    fn reconnected(&self, before: Option<Stat>, now: Option<Stat>) {
+        self.check_due();
+        match self {
+            Watcher::Once(_) => {}
+            Watcher::Tree(sender) => sender.gap(),
+            Watcher::Lease(sender) if before.map(|it| it.czxid) == now.map(|it| it.czxid) => {
+                sender.connected();
+            }
+            Watcher::Lease(sender) => sender.lose(Loss::Deleted),
+        }
+    }
+}
+
+/// A watch or lease, with its session and the events of its connection.
+pub(crate) struct Registration {
+    pub(crate) session: i64,
+    pub(crate) events: Arc<Events>,
+    pub(crate) watcher: Watcher,
+}
+
+impl Registration {
+    /// Sends `event` to a watch on everything at and below `path`, or to a lease on `path`.
+    fn notify(&self, path: &ZkPath, event: &Event) {
+        match &self.watcher {
+            Watcher::Tree(sender) => self.events.send(event, Watcher::Tree(sender.clone())),
+            Watcher::Lease(sender) if event.kind == EventKind::Deleted && event.path == *path => {
+                sender.lose(Loss::Deleted);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The scope of a watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum WatchScope {
+    /// One node, once.
+    Once(WatchKind),
+    /// Everything at and below a path, until the session ends.
+    Tree,
+    /// No node: as on servers, a change that the session may not read has consumed the watch silently.
+    /// The watch can only report the end of the session.
+    Silenced,
+}
+
+/// A watch or lease whose client is disconnected, with the stat of its node at that time.
+pub(crate) struct Detached {
+    pub(crate) scope: WatchScope,
+    pub(crate) path: ZkPath,
+    pub(crate) before: Option<Stat>,
+    pub(crate) registration: Registration,
+}
+
+/// All watches and leases of a quorum.
+#[derive(Default)]
+pub(crate) struct Watches {
+    registrations: HashMap<(WatchScope, ZkPath), Vec<Registration>>,
+    /// The number of registrations, including those whose receivers were dropped.
+    pub(crate) count: usize,
+    /// At this count, dropped watches are removed. The limit grows with the count, so the cost per
+    /// watch is constant.
+    prune_at: usize,
+}
+
+impl Watches {
+    const MIN_PRUNE_AT: usize = 64;
+
+    pub(crate) fn add(&mut self, scope: WatchScope, path: &ZkPath, registration: Registration) {
+        if self.count >= self.prune_at.max(Self::MIN_PRUNE_AT) {
+            self.retain(|registration| !registration.watcher.is_withdrawn());
+            self.prune_at = self.count * 2;
+        }
+        self.registrations.entry((scope, path.clone())).or_default().push(registration);
+        self.count += 1;
+    }
+
+    /// Ends all watches of a session.
+    pub(crate) fn end(&mut self, session: i64) {
+        self.retain(|registration| registration.session != session);
+    }
+
+    fn retain(&mut self, keep: impl Fn(&Registration) -> bool) {
+        self.count = 0;
+        self.registrations.retain(|_, entries| {
+            entries.retain(&keep);
+            self.count += entries.len();
+            !entries.is_empty()
+        });
+    }
+
+    /// Removes and returns all watches of a session.
+    pub(crate) fn disconnect(
+        &mut self,
+        session: i64,
+        stat: impl Fn(&ZkPath) -> Option<Stat>,
+    ) -> Vec<Detached> {
+        let mut detached = Vec::new();
+        self.registrations.retain(|(scope, path), entries| {
+            for registration in
+                entries.extract_if(.., |registration| registration.session == session)
+            {
+                let (scope, path, before) = (*scope, path.clone(), stat(path));
+                detached.push(Detached { scope, path, before, registration });
+            }
+            !entries.is_empty()
+        });
+        self.count -= detached.len();
+        detached
+    }
+
+    /// Registers a watch again after a reconnect, or fires it if it missed a change.
+    ///
+    /// `now` is the current stat of the watched node.
+    pub(crate) fn reconnect(&mut self, detached: Detached, now: Option<Stat>) {
+        let Detached { scope, path, before, registration } = detached;
+        if let WatchScope::Once(list) = scope
+            && let Some(kind) = list.missed(before, now)
+        {
+            return registration.events.send(&Event::new(kind, path), registration.watcher);
+        }
+        registration.watcher.reconnected(before, now);
+        self.add(scope, &path, registration);
+    }
+
+    /// Notifies the watches that `change` affects, if their sessions may read the node.
+    ///
+    /// `identities` returns the identities of a session.
+    pub(crate) fn notify<'a>(
+        &mut self,
+        change: &Change,
+        identities: impl Fn(i64) -> &'a [Identity],
+    ) {
+        if self.count == 0 {
+            return;
+        }
+        let Change { event, acl } = change;
+        let may_read = |registration: &Registration| {
+            access::allows(acl, Perms::READ, identities(registration.session))
+        };
+        let once: &[WatchKind] = match event.kind {
+            EventKind::Deleted => &[WatchKind::Data, WatchKind::Children],
+            EventKind::ChildrenChanged => &[WatchKind::Children],
+            _ => &[WatchKind::Data],
+        };
+        for list in once {
+            let key = (WatchScope::Once(*list), event.path.clone());
+            let fired = self.registrations.remove(&key).unwrap_or_default();
+            self.count -= fired.len();
+            for registration in fired {
+                if may_read(&registration) {
+                    registration.events.send(event, registration.watcher);
+                } else {
+                    self.add(WatchScope::Silenced, &event.path, registration);
+                }
+            }
+        }
+        if event.kind == EventKind::ChildrenChanged {
+            return;
+        }
+        let mut at = Some(event.path.clone());
+        while let Some(path) = at {
+            at = path.parent();
+            let key = (WatchScope::Tree, path);
+            for registration in
+                self.registrations.get(&key).into_iter().flatten().filter(|it| may_read(it))
+            {
+                registration.notify(&key.1, event);
+            }
+        }
+    }
+}

@@ -1,0 +1,504 @@
+//! Executes the wire requests of network clients on a `MemoryQuorum`, with ZooKeeper's replies and errors.
+//!
+//! `MemoryQuorum::answer` is the entry point. Requests of a `MemoryConn` use `State::execute` instead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Attached, sasl};
+use crate::conn::memory::quorum::MemoryQuorum;
+use crate::conn::memory::quorum::access::{self, Identity};
+use crate::conn::memory::quorum::expiry::Lifetime;
+use crate::conn::memory::quorum::state::State;
+use crate::conn::memory::quorum::transaction::Transaction;
+use crate::conn::memory::quorum::tree::Record;
+use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
+use crate::wire::server::outbox::{End, Outbox};
+use crate::wire::server::watch_table::{Kinds, WatchLists};
+use crate::wire::{
+    Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
+    WatchEvent, raw, xid,
+};
+
+/// The longest time to live: servers store it in five bytes.
+const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
+
+/// The session and the identities of the client that sent a request.
+struct Caller {
+    session: i64,
+    identities: Arc<[Identity]>,
+}
+
+impl MemoryQuorum {
+    /// Answers the payload of a request. The reply is in `out` when this returns.
+    pub(crate) fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
+        let Ok((xid, op, payload)) = raw::split_request(payload) else { return out.end(End::Now) };
+        let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
+        let request = known.map(|op| Request::decode_start(op, payload));
+        let mut state = self.state();
+        state.expire_due();
+        let now = state.clock.now();
+        // The session has ended, or has moved to another connection.
+        let Some(client) = state.served.client(from) else { return out.end(End::Now) };
+        if !matches!(known, Some(OpCode::Auth | OpCode::Sasl)) {
+            client.last_request = now;
+        }
+        let Some(link) = client.link.as_mut() else { return out.end(End::Now) };
+        link.received += 1;
+        let caller = Caller { session: from.session, identities: link.identities.clone() };
+        state.served.received += 1;
+        match request {
+            None => {
+                out.reply(xid, -1, &Err(ErrorCode::UNIMPLEMENTED));
+                out.end(End::WhenSent);
+            }
+            Some(Err(_)) => out.reply(xid, state.zxid, &Err(ErrorCode::MARSHALLING)),
+            Some(Ok(Request::Ping {})) => out.reply(xid::PING, state.zxid, &Ok(Response::Ping {})),
+            Some(Ok(Request::Auth { scheme, auth, .. })) => {
+                let done = state.authenticate(from, &scheme, &auth);
+                out.reply(xid, 0, &done);
+                if done.is_err() {
+                    out.end(End::WhenSent);
+                }
+            }
+            Some(Ok(Request::Sasl { token })) => match state.sasl(from, &token) {
+                Ok(token) => out.reply(xid, 0, &Ok(Response::Sasl { token })),
+                Err(_) => {
+                    out.sasl_failed(xid);
+                    out.end(End::WhenSent);
+                }
+            },
+            Some(Ok(Request::CloseSession {})) => {
+                // Events for the session's ephemeral nodes come before the reply, and nothing after it.
+                let closed = state.close(&caller);
+                out.reply(xid, state.zxid, &Ok(closed));
+                out.end(End::WhenSent);
+            }
+            Some(Ok(request)) => {
+                let result = state.reply(&caller, request);
+                out.reply(xid, state.zxid, &result);
+            }
+        }
+    }
+}
+
+impl State {
+    fn close(&mut self, caller: &Caller) -> Response {
+        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(caller.session).cloned().collect();
+        self.delete_nodes(&paths);
+        self.served.watches.end(caller.session);
+        self.served.clients.remove(&caller.session);
+        Response::CloseSession {}
+    }
+
+    fn authenticate(
+        &mut self,
+        from: Attached,
+        scheme: &str,
+        auth: &Hidden,
+    ) -> Result<Response, ErrorCode> {
+        let mut proved = match scheme {
+            "digest" => {
+                let credential = auth.0.as_deref().unwrap_or_default();
+                vec![Identity::digest(&String::from_utf8_lossy(credential))]
+            }
+            // Accepted, and without effect: the address is known.
+            "ip" => Vec::new(),
+            _ => return Err(ErrorCode::AUTH_FAILED),
+        };
+        let superuser = self.served.settings.super_digest.as_deref();
+        if proved.iter().any(|identity| superuser == Some(&*identity.id)) {
+            proved.push(Identity::superuser());
+        }
+        if let Some(link) = self.served.link(from) {
+            link.add_identities(proved);
+        }
+        Ok(Response::Auth {})
+    }
+
+    /// Answers a message of a SASL exchange.
+    fn sasl(&mut self, from: Attached, token: &Hidden) -> Result<Hidden, ErrorCode> {
+        if !self.served.has_sasl() {
+            return Ok(Hidden(None));
+        }
+        let users = self.served.settings.sasl_users.clone();
+        let link = self.served.link(from).ok_or(ErrorCode::AUTH_FAILED)?;
+        let token = token.0.as_deref().unwrap_or_default();
+        let answer = match link.nonce.take() {
+            // Servers allow only one successful exchange per connection.
+            None if link.identities.iter().any(|known| known.scheme == "sasl") => {
+                return Err(ErrorCode::AUTH_FAILED);
+            }
+            None => {
+                let nonce = uuid::Uuid::new_v4().to_string();
+                sasl::challenge(link.nonce.insert(nonce))
+            }
+            Some(nonce) => {
+                let checked = sasl::check(&String::from_utf8_lossy(token), &nonce, &users);
+                let (user, proof) = checked.ok_or(ErrorCode::AUTH_FAILED)?;
+                link.add_identities(vec![Identity { scheme: "sasl", id: user }]);
+                proof
+            }
+        };
+        Ok(Hidden::from(answer.as_bytes()))
+    }
+
+    fn reply(&mut self, caller: &Caller, request: Request) -> Result<Response, ErrorCode> {
+        Ok(match request {
+            Request::GetData { path, watch } => {
+                let record = self.readable(caller, &path)?;
+                let response = Response::GetData { data: record.data.clone(), stat: record.stat() };
+                self.watch_if(watch, caller, &path, Kinds::DATA)?;
+                response
+            }
+            Request::Exists { path, watch } => {
+                let found = self.readable(caller, &path).map(Record::stat);
+                if found == Err(ErrorCode::NO_AUTH) && self.exists_needs_read() {
+                    return Err(ErrorCode::NO_AUTH);
+                }
+                // `exists` also leaves a watch on a node that does not exist.
+                self.watch_if(watch, caller, &path, Kinds::DATA)?;
+                let stat = self.tree.get(or_root(&path)).map(Record::stat);
+                Response::Exists { stat: stat.ok_or(ErrorCode::NO_NODE)? }
+            }
+            Request::GetChildren { path, watch } => {
+                let children = self.readable(caller, &path)?.names();
+                self.watch_if(watch, caller, &path, Kinds::CHILDREN)?;
+                Response::GetChildren { children }
+            }
+            Request::GetChildren2 { path, watch } => {
+                let record = self.readable(caller, &path)?;
+                let (children, stat) = (record.names(), record.stat());
+                self.watch_if(watch, caller, &path, Kinds::CHILDREN)?;
+                Response::GetChildren2 { children, stat }
+            }
+            Request::GetAcl { path } => {
+                let record = self.tree.get(or_root(&path)).ok_or(ErrorCode::NO_NODE)?;
+                let may = |perms| access::allows(&record.acl, perms, &caller.identities);
+                if !may(Perms::READ | Perms::ADMIN) {
+                    return Err(ErrorCode::NO_AUTH);
+                }
+                let acl = match may(Perms::ADMIN) {
+                    true => record.acl.to_vec(),
+                    false => access::without_hashes(&record.acl),
+                };
+                let acl = acl.into_iter().map(Acl::from).collect();
+                Response::GetAcl { acl, stat: record.stat() }
+            }
+            Request::GetAllChildrenNumber { path } => {
+                self.readable(caller, &path)?;
+                let below = format!("{}/", path.trim_end_matches('/'));
+                let below = self.tree.nodes.keys().filter(|path| path.as_str().starts_with(&below));
+                // The path `/` starts with its own prefix, but is not its own descendant.
+                let total = below.count() - usize::from(or_root(&path) == "/");
+                Response::GetAllChildrenNumber { total: i32::try_from(total).unwrap_or(i32::MAX) }
+            }
+            Request::GetEphemerals { prefix } => {
+                let own = self.tree.expiry.ephemerals(caller.session).map(ZkPath::as_str);
+                let paths = own.filter(|path| path.starts_with(&prefix)).map(String::from);
+                Response::GetEphemerals { paths: paths.collect() }
+            }
+            Request::Sync { path } => Response::Sync { path },
+            Request::WhoAmI {} => {
+                let known = caller.identities.iter().map(|identity| ClientInfo {
+                    scheme: identity.scheme.to_string(),
+                    user: Some(user(identity).to_string()),
+                });
+                Response::WhoAmI { identities: known.collect() }
+            }
+            Request::AddWatch { path, mode } => {
+                let kinds = match mode {
+                    0 => Kinds::PERSISTENT,
+                    1 => Kinds::RECURSIVE,
+                    _ => return Err(ErrorCode::MARSHALLING),
+                };
+                self.watch_if(true, caller, &path, kinds)?;
+                Response::AddWatch { error: 0 }
+            }
+            Request::CheckWatches { path, kind } => {
+                let kinds = Kinds::of(kind, self.version >= [3, 9, 0])?;
+                let has = self.served.watches.has(caller.session, or_root(&path), kinds);
+                has.then_some(Response::CheckWatches {}).ok_or(ErrorCode::NO_WATCHER)?
+            }
+            Request::RemoveWatches { path, kind } => {
+                let kinds = Kinds::of(kind, self.version >= [3, 9, 0])?;
+                let had = self.served.watches.remove(caller.session, or_root(&path), kinds);
+                had.then_some(Response::RemoveWatches {}).ok_or(ErrorCode::NO_WATCHER)?
+            }
+            Request::SetWatches { .. } => {
+                self.restore_watches(caller, request)?;
+                Response::SetWatches {}
+            }
+            Request::SetWatches2 { .. } => {
+                self.restore_watches(caller, request)?;
+                Response::SetWatches2 {}
+            }
+            Request::SetAcl { path, acl, version } => {
+                self.write_as(&caller.identities, caller.session, |writes| {
+                    let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
+                    let stat = writes.set_acl(&path, &acl_entries(acl), expected_version(version));
+                    Ok(Response::SetAcl { stat: stat.map_err(error_code)? })
+                })?
+            }
+            write if self.tree.bytes > self.served.settings.max_bytes && stores_data(&write) => {
+                return Err(ErrorCode::QUOTA_EXCEEDED);
+            }
+            Request::Multi { ops } => self.multi_reply(caller, ops)?,
+            Request::MultiRead { ops } => {
+                let is_read = |op: &Request| {
+                    matches!(op, Request::GetData { .. } | Request::GetChildren { .. })
+                };
+                if !ops.0.iter().all(is_read) {
+                    return Err(ErrorCode::MARSHALLING);
+                }
+                let reads = ops.0.into_iter().map(|op| match op {
+                    // A read in a multi-read leaves no watch.
+                    Request::GetData { path, .. } => {
+                        self.reply(caller, Request::GetData { path, watch: false })
+                    }
+                    Request::GetChildren { path, .. } => {
+                        self.reply(caller, Request::GetChildren { path, watch: false })
+                    }
+                    _ => Err(ErrorCode::MARSHALLING),
+                });
+                Response::MultiRead { results: MultiResult(reads.collect()) }
+            }
+            Request::Reconfig { .. } => {
+                self.stamp();
+                return Err(ErrorCode::RECONFIG_DISABLED);
+            }
+            write => self.write_as(&caller.identities, caller.session, |writes| {
+                apply_write(writes, write)
+            })?,
+        })
+    }
+
+    fn multi_reply(&mut self, caller: &Caller, ops: MultiRequest) -> Result<Response, ErrorCode> {
+        // Before 3.8.2, a multi treated `create2` as `create`, which returns no stat.
+        let has_create2 = self.version >= [3, 8, 2];
+        let is_malformed = |op: &Request| match op {
+            Request::GetData { .. } | Request::GetChildren { .. } => true,
+            Request::Create { flags, acl, .. }
+            | Request::Create2 { flags, acl, .. }
+            | Request::CreateContainer { flags, acl, .. } => {
+                has_create2 && (acl.is_none() || !(0..5).contains(flags))
+            }
+            _ => false,
+        };
+        if ops.0.iter().any(is_malformed) {
+            return Err(ErrorCode::MARSHALLING);
+        }
+        let count = ops.0.len();
+        let done = self.write_as(&caller.identities, caller.session, |writes| {
+            let steps = ops.0.into_iter().enumerate().map(|(index, op)| {
+                let op = match op {
+                    // In a multi, `flags` decide the kind of node, not the opcode: 4 is a container, 5 and 6
+                    // have a TTL.
+                    Request::Create { path, data, acl, flags: 4 }
+                    | Request::Create2 { path, data, acl, flags: 4 }
+                    | Request::CreateTtl { path, data, acl, flags: 4, .. } => {
+                        Request::CreateContainer { path, data, acl, flags: 4 }
+                    }
+                    Request::CreateTtl { path, data, acl, flags, .. }
+                        if !matches!(flags, 5 | 6) =>
+                    {
+                        Request::Create { path, data, acl, flags }
+                    }
+                    Request::Create { flags: 5 | 6, .. }
+                    | Request::Create2 { flags: 5 | 6, .. }
+                    | Request::CreateContainer { flags: 5 | 6, .. } => {
+                        return Err((index, ErrorCode::MARSHALLING));
+                    }
+                    Request::CreateContainer { path, data, acl, flags }
+                        if flags != 4 && !has_create2 =>
+                    {
+                        Request::Create { path, data, acl, flags }
+                    }
+                    op => op,
+                };
+                let made = apply_write(writes, op).map_err(|error| (index, error))?;
+                Ok(match made {
+                    Response::Create2 { path, .. } if !has_create2 => Response::Create { path },
+                    Response::CreateContainer { path, stat }
+                    | Response::CreateTtl { path, stat } => Response::Create2 { path, stat },
+                    other => other,
+                })
+            });
+            steps.collect::<Result<Vec<_>, _>>()
+        });
+        let results = match done {
+            Ok(made) => made.into_iter().map(Ok).collect(),
+            Err((_, ErrorCode::MARSHALLING)) => return Err(ErrorCode::MARSHALLING),
+            Err((failed, error)) => {
+                let each = (0..count).map(|index| match index.cmp(&failed) {
+                    std::cmp::Ordering::Less => Err(ErrorCode::OK),
+                    std::cmp::Ordering::Equal => Err(error),
+                    std::cmp::Ordering::Greater => Err(ErrorCode::RUNTIME_INCONSISTENCY),
+                });
+                each.collect()
+            }
+        };
+        Ok(Response::Multi { results: MultiResult(results) })
+    }
+
+    fn readable(&self, caller: &Caller, path: &str) -> Result<&Record, ErrorCode> {
+        let record = self.tree.get(or_root(path)).ok_or(ErrorCode::NO_NODE)?;
+        let may = access::allows(&record.acl, Perms::READ, &caller.identities);
+        may.then_some(record).ok_or(ErrorCode::NO_AUTH)
+    }
+
+    fn watch_if(
+        &mut self,
+        watch: bool,
+        caller: &Caller,
+        path: &str,
+        kinds: Kinds,
+    ) -> Result<(), ErrorCode> {
+        let served = &mut self.served;
+        if watch {
+            if served.watches.count_of(caller.session) >= served.settings.max_watches {
+                return Err(ErrorCode::THROTTLED_OP);
+            }
+            served.watches.add(caller.session, or_root(path), kinds);
+        }
+        Ok(())
+    }
+
+    /// Sets the watches of an earlier connection again. Those that have missed a change fire at once.
+    fn restore_watches(&mut self, caller: &Caller, request: Request) -> Result<(), ErrorCode> {
+        let (lists, since) = WatchLists::of(request).unwrap_or_default();
+        for (list, path) in lists.into_paths() {
+            match list.missed(self.tree.get(or_root(&path)).map(Record::stat), since) {
+                None => self.watch_if(true, caller, &path, list.kinds())?,
+                Some(kind) => {
+                    let client = self.served.clients.get(&caller.session);
+                    if let Some(link) = client.and_then(|client| client.link.as_ref()) {
+                        link.out.event(-1, &WatchEvent::of(kind, path));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Applies one write request within the transaction `writes`.
+fn apply_write(writes: &mut Transaction<'_>, request: Request) -> Result<Response, ErrorCode> {
+    Ok(match request {
+        Request::Create { path, data, acl, flags } => {
+            let (path, _) = create(writes, &path, data, acl, create_mode(flags, -1)?, None)?;
+            Response::Create { path }
+        }
+        Request::Create2 { path, data, acl, flags } => {
+            let (path, stat) = create(writes, &path, data, acl, create_mode(flags, -1)?, None)?;
+            Response::Create2 { path, stat }
+        }
+        Request::CreateContainer { path, data, acl, flags } => {
+            let lifetime = Some(Lifetime::Container);
+            let (path, stat) = create(writes, &path, data, acl, create_mode(flags, -1)?, lifetime)?;
+            Response::CreateContainer { path, stat }
+        }
+        Request::CreateTtl { path, data, acl, flags, ttl } => {
+            let (path, stat) = create(writes, &path, data, acl, create_mode(flags, ttl)?, None)?;
+            Response::CreateTtl { path, stat }
+        }
+        Request::Delete { path, version } => {
+            writes.delete(&path, expected_version(version)).map_err(error_code)?;
+            Response::Delete {}
+        }
+        Request::SetData { path, data, version } => {
+            let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
+            let stat = writes.set(&path, data, expected_version(version)).map_err(error_code)?;
+            Response::SetData { stat }
+        }
+        Request::Check { path, version } => {
+            let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
+            writes.check(&path, expected_version(version)).map_err(error_code)?;
+            Response::Check { stat: Stat::default() }
+        }
+        _ => return Err(ErrorCode::UNIMPLEMENTED),
+    })
+}
+
+fn create(
+    writes: &mut Transaction<'_>,
+    path: &str,
+    data: Option<Bytes>,
+    acl: Option<Vec<Acl>>,
+    mode: Mode,
+    lifetime: Option<Lifetime>,
+) -> Result<(String, Stat), ErrorCode> {
+    let lifetime = lifetime.unwrap_or_else(|| Lifetime::of(mode, writes.session));
+    let made = writes.create_with(path, data, &acl_entries(acl), lifetime, mode.is_sequential());
+    let (path, stat) = made.map_err(error_code)?;
+    Ok((path.as_str().to_string(), stat))
+}
+
+fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<model::Acl> {
+    acl.unwrap_or_default().into_iter().map(model::Acl::from).collect()
+}
+
+/// The mode that `flags` and a time to live in milliseconds mean. -1 is no time to live.
+fn create_mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
+    let is_ttl = matches!(flags, 5 | 6);
+    if is_ttl && !(1..=MAX_TTL_MILLIS).contains(&ttl) || !is_ttl && ttl >= 0 {
+        return Err(ErrorCode::BAD_ARGUMENTS);
+    }
+    let ttl = Duration::from_millis(ttl.try_into().unwrap_or_default());
+    Ok(match flags {
+        // Only the opcode `createContainer` makes a container. The flag 4 alone does not.
+        0 | 4 => Mode::Persistent,
+        1 => Mode::Ephemeral,
+        2 => Mode::PersistentSequential,
+        3 => Mode::EphemeralSequential,
+        5 => Mode::Ttl(ttl),
+        6 => Mode::TtlSequential(ttl),
+        _ => return Err(ErrorCode::BAD_ARGUMENTS),
+    })
+}
+
+fn expected_version(version: i32) -> Version {
+    if version == -1 { Version::Any } else { Version::Exact(version) }
+}
+
+/// The id without the hash of a password.
+fn user(identity: &Identity) -> &str {
+    match identity.scheme {
+        "digest" => identity.id.split(':').next().unwrap_or_default(),
+        _ => &identity.id,
+    }
+}
+
+/// Reads accept an empty path for the root.
+fn or_root(path: &str) -> &str {
+    if path.is_empty() { "/" } else { path }
+}
+
+/// Converts the error of a write to its wire code.
+fn error_code(err: Error) -> ErrorCode {
+    match err.kind() {
+        ErrorKind::NoNode => ErrorCode::NO_NODE,
+        ErrorKind::NoAuth => ErrorCode::NO_AUTH,
+        ErrorKind::BadVersion => ErrorCode::BAD_VERSION,
+        ErrorKind::NodeExists => ErrorCode::NODE_EXISTS,
+        ErrorKind::NotEmpty => ErrorCode::NOT_EMPTY,
+        ErrorKind::NoChildrenForEphemerals => ErrorCode::NO_CHILDREN_FOR_EPHEMERALS,
+        ErrorKind::InvalidAcl => ErrorCode::INVALID_ACL,
+        _ => ErrorCode::BAD_ARGUMENTS,
+    }
+}
+
+/// Whether `request` may make the tree larger.
+fn stores_data(request: &Request) -> bool {
+    match request {
+        Request::Multi { ops } => ops.0.iter().any(stores_data),
+        Request::Create { .. }
+        | Request::Create2 { .. }
+        | Request::CreateContainer { .. }
+        | Request::CreateTtl { .. }
+        | Request::SetData { .. } => true,
+        _ => false,
+    }
+}

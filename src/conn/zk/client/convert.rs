@@ -1,0 +1,166 @@
+//! Converts errors, stats, ACLs and events between the types of `zookeeper-client` and those of this crate.
+
+use zookeeper_client as zk;
+
+use crate::model::{Acl, Error, ErrorKind, EventKind, Mode, Perms, Stat};
+
+/// Converts an error of the client crate. Operation and path are missing.
+///
+/// The kind `ConnectionLoss` means that the connection broke or the session ended, so the request
+/// may have been applied or not. The client crate reports that in several ways: `ConnectionLoss` at the end
+/// of the stream, `Custom` for a reset or a silent server, and the state of the session if that
+/// ended.
+pub(crate) fn error(err: zk::Error) -> Error {
+    use zk::Error as E;
+    let kind = match err {
+        E::NoNode => ErrorKind::NoNode,
+        E::NodeExists => ErrorKind::NodeExists,
+        E::NotEmpty => ErrorKind::NotEmpty,
+        E::BadVersion => ErrorKind::BadVersion,
+        E::NoAuth => ErrorKind::NoAuth,
+        E::AuthFailed => ErrorKind::AuthFailed,
+        E::InvalidAcl => ErrorKind::InvalidAcl,
+        E::NoChildrenForEphemerals => ErrorKind::NoChildrenForEphemerals,
+        E::NotReadOnly => ErrorKind::ReadOnly,
+        E::QuotaExceeded => ErrorKind::QuotaExceeded,
+        E::Unimplemented => ErrorKind::Unsupported,
+        E::Throttled => {
+            return Error::from(ErrorKind::NotSent).with_detail("the server throttles");
+        }
+        E::BadArguments(why) => {
+            return Error::from(ErrorKind::BadArguments).with_detail((*why).to_string());
+        }
+        // -7 and -122: the server lost its quorum while it handled the request. -4 and -1: a gateway
+        // has lost the cell.
+        E::ConnectionLoss
+        | E::Custom(_)
+        | E::SessionExpired
+        | E::SessionMoved
+        | E::ClientClosed
+        | E::UnexpectedError(_)
+        | E::UnexpectedErrorCode(-1 | -4 | -7 | -122) => ErrorKind::ConnectionLoss,
+        other => return Error::from(ErrorKind::Unexpected).with_detail(other.to_string()),
+    };
+    kind.into()
+}
+
+pub(crate) fn stat(stat: &zk::Stat) -> Stat {
+    Stat {
+        czxid: stat.czxid,
+        mzxid: stat.mzxid,
+        ctime: stat.ctime,
+        mtime: stat.mtime,
+        version: stat.version,
+        cversion: stat.cversion,
+        aversion: stat.aversion,
+        ephemeral_owner: stat.ephemeral_owner,
+        data_length: stat.data_length,
+        num_children: stat.num_children,
+        pzxid: stat.pzxid,
+    }
+}
+
+/// The stat of a create in a multi; `None` from servers before 3.8.2.
+pub(crate) fn stat_if_present(stat_of: &zk::Stat) -> Option<Stat> {
+    if stat_of.is_invalid() { None } else { Some(stat(stat_of)) }
+}
+
+pub(crate) fn sorted(mut names: Vec<String>) -> Vec<String> {
+    names.sort_unstable();
+    names
+}
+
+pub(crate) fn acl_from_crate(acl: &[zk::Acl]) -> Vec<Acl> {
+    acl.iter()
+        .map(|entry| Acl::new(perms_from_crate(entry.permission()), entry.scheme(), entry.id()))
+        .collect()
+}
+
+pub(crate) fn acl_to_crate(acl: &[Acl]) -> Vec<zk::Acl> {
+    acl.iter()
+        .map(|entry| {
+            zk::Acl::new(perms_to_crate(entry.perms), zk::AuthId::new(&entry.scheme, &entry.id))
+        })
+        .collect()
+}
+
+const PERMS: [(Perms, zk::Permission); 5] = [
+    (Perms::READ, zk::Permission::READ),
+    (Perms::WRITE, zk::Permission::WRITE),
+    (Perms::CREATE, zk::Permission::CREATE),
+    (Perms::DELETE, zk::Permission::DELETE),
+    (Perms::ADMIN, zk::Permission::ADMIN),
+];
+
+fn perms_to_crate(perms: Perms) -> zk::Permission {
+    let named = PERMS.iter().filter(|(ours, _)| perms.has(*ours));
+    named.fold(zk::Permission::NONE, |sum, (_, theirs)| sum | *theirs)
+}
+
+fn perms_from_crate(perms: zk::Permission) -> Perms {
+    let named = PERMS.iter().filter(|(_, theirs)| perms.has(*theirs));
+    named.fold(Perms::NONE, |sum, (ours, _)| sum | *ours)
+}
+
+pub(crate) fn create_options<'a>(mode: Mode, acl: &'a [zk::Acl]) -> zk::CreateOptions<'a> {
+    let kind = match mode {
+        Mode::Persistent | Mode::Ttl(_) => zk::CreateMode::Persistent,
+        Mode::PersistentSequential | Mode::TtlSequential(_) => zk::CreateMode::PersistentSequential,
+        Mode::Ephemeral => zk::CreateMode::Ephemeral,
+        Mode::EphemeralSequential => zk::CreateMode::EphemeralSequential,
+        Mode::Container => zk::CreateMode::Container,
+    };
+    let options = kind.with_acls(zk::Acls::new(acl));
+    match mode.ttl() {
+        Some(ttl) => options.with_ttl(ttl),
+        None => options,
+    }
+}
+
+/// The kind of an event; `None` for changes of the connection.
+pub(crate) fn event(event: &zk::WatchedEvent) -> Option<EventKind> {
+    match event.event_type {
+        zk::EventType::NodeCreated => Some(EventKind::Created),
+        zk::EventType::NodeDeleted => Some(EventKind::Deleted),
+        zk::EventType::NodeDataChanged => Some(EventKind::DataChanged),
+        zk::EventType::NodeChildrenChanged => Some(EventKind::ChildrenChanged),
+        zk::EventType::Session if is_end(event) => Some(EventKind::SessionEnded),
+        _ => None,
+    }
+}
+
+/// Whether the session ended with this event. Polling the watcher again would make the client crate panic.
+pub(crate) fn is_end(event: &zk::WatchedEvent) -> bool {
+    event.event_type == zk::EventType::Session && event.session_state.is_terminated()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_errors_of_a_broken_connection_leave_the_outcome_open() {
+        let io = std::io::Error::from_raw_os_error(104);
+        let broken = [
+            zk::Error::ConnectionLoss,
+            zk::Error::SessionExpired,
+            zk::Error::ClientClosed,
+            zk::Error::UnexpectedError("expect error state, got SyncConnected".into()),
+        ];
+        for err in broken {
+            assert_eq!(error(err.clone()).kind(), ErrorKind::ConnectionLoss, "{err}");
+        }
+        // A reset arrives as `Custom`, which cannot be created here. Everything that is not in the
+        // list of refusals is classified by its kind.
+        assert_eq!(io.kind(), std::io::ErrorKind::ConnectionReset);
+        assert_eq!(error(zk::Error::NoNode).kind(), ErrorKind::NoNode);
+    }
+
+    #[test]
+    fn permissions_keep_their_bits() {
+        for bits in 0..=31 {
+            let perms = Perms::from_bits(bits);
+            assert_eq!(perms_from_crate(perms_to_crate(perms)), perms);
+        }
+    }
+}

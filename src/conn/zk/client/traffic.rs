@@ -1,0 +1,82 @@
+//! `Traffic`: tells a slow connection, on which bytes arrive, from a silent one.
+//!
+//! The client crate reports complete replies only, and does not expose its socket. But its task is woken from
+//! another thread for two reasons only: bytes on the socket, and a timer with a known period. So more wake-ups
+//! than timer ticks mean that bytes have arrived.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Wake, Waker};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use futures::task::AtomicWaker;
+
+use crate::model::Deadline;
+
+/// How often the timer of the client crate ticks within one session timeout.
+const TICKS_PER_TIMEOUT: u32 = 20;
+
+/// The wake-ups of one connection.
+pub(crate) struct Traffic {
+    wakeups: AtomicU64,
+    task: AtomicWaker,
+    /// The thread of the driver. Its wake-ups announce requests, not bytes from the server.
+    driver: ThreadId,
+}
+
+/// The state of a `Traffic` at one moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Mark {
+    at: Deadline,
+    wakeups: u64,
+}
+
+impl Traffic {
+    /// Call this on the thread of the driver.
+    pub(crate) fn new() -> Arc<Self> {
+        let (wakeups, task) = (AtomicU64::new(0), AtomicWaker::new());
+        Arc::new(Traffic { wakeups, task, driver: thread::current().id() })
+    }
+
+    /// Runs the task of the client crate, and counts its wake-ups.
+    pub(crate) async fn observe(self: Arc<Self>, task: impl Future<Output = ()>) {
+        let (mut task, waker) = (pin!(task), Waker::from(self.clone()));
+        poll_fn(|cx| {
+            self.task.register(cx.waker());
+            task.as_mut().poll(&mut Context::from_waker(&waker))
+        })
+        .await;
+    }
+
+    /// Counts bytes that a tunnel holds back from the client crate.
+    pub(crate) fn record(&self) {
+        self.wakeups.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn mark(&self) -> Mark {
+        Mark { at: Deadline::now(), wakeups: self.wakeups.load(Ordering::Relaxed) }
+    }
+
+    /// Whether bytes have arrived since `mark`. One or two packets can go unnoticed.
+    pub(crate) fn has_arrived_since(&self, mark: Mark, session_timeout: Duration) -> bool {
+        let tick = (session_timeout / TICKS_PER_TIMEOUT).as_millis().max(1);
+        let most_ticks = mark.at.elapsed().as_millis() / tick + 1;
+        u128::from(self.mark().wakeups - mark.wakeups) > most_ticks
+    }
+}
+
+impl Wake for Traffic {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if thread::current().id() != self.driver {
+            self.record();
+        }
+        self.task.wake();
+    }
+}

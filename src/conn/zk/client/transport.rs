@@ -1,0 +1,177 @@
+//! `Transport`: one abortable connection to one server through `zookeeper-client` (the client crate).
+//!
+//! The client crate would reconnect by itself: with delays that double without a limit, executing old
+//! requests late, and without tree watches. So each of its clients serves one connection only. When
+//! that breaks, the client crate's task is aborted, with everything it had queued, and the session is
+//! resumed with a new client. To control the task, this module catches it when the client crate spawns it.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout_at};
+use zookeeper_client as zk;
+
+use super::socket::NextSocket;
+use super::traffic::Traffic;
+use super::tunnel::Tunnel;
+
+/// A connection of a session. Dropping it breaks the connection but does not end the session.
+pub(crate) struct Transport {
+    pub(crate) client: Arc<zk::Client>,
+    pub(crate) traffic: Arc<Traffic>,
+    /// Has seen no change since the client connected.
+    states: zk::StateWatcher,
+    /// Lets the task go on after a break.
+    allow_reconnect: oneshot::Sender<()>,
+    _task: Task,
+    _tunnel: Option<Tunnel>,
+}
+
+/// The task of the client crate, aborted on drop.
+struct Task(AbortHandle);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Catches the task that the client crate spawns.
+#[derive(Default)]
+struct Catcher(Mutex<Option<spawns_core::Task>>);
+
+impl spawns_core::Spawn for Catcher {
+    fn spawn(&self, task: spawns_core::Task) {
+        *self.0.lock() = Some(task);
+    }
+}
+
+/// Runs the task of the client crate until its connection breaks, and further only if that is allowed.
+async fn run_until_break(
+    task: spawns_core::Task,
+    mut states: zk::StateWatcher,
+    allowed: oneshot::Receiver<()>,
+    traffic: Arc<Traffic>,
+) {
+    let mut task = pin!(traffic.observe(Box::into_pin(task.future)));
+    tokio::select! {
+        biased;
+        _ = states.changed() => if allowed.await.is_ok() { task.await },
+        () = &mut task => {}
+    }
+}
+
+impl Transport {
+    /// Connects to `server`, directly or through `tunnel`. Makes one attempt.
+    pub(crate) async fn connect(
+        connector: zk::Connector,
+        server: SocketAddr,
+        tunnel: Option<Tunnel>,
+    ) -> Result<Transport, zk::Error> {
+        let address = tunnel.as_ref().map_or(server, |tunnel| tunnel.address);
+        let catcher = Catcher::default();
+        let host = address.to_string();
+        let mut connecting = pin!(connector.with_fail_eagerly().connect(&host));
+        let socket = NextSocket::expect();
+        let client = std::future::poll_fn(|cx| -> Poll<_> {
+            let _scope = spawns_core::enter(&catcher);
+            connecting.as_mut().poll(cx)
+        })
+        .await?;
+        socket.set_nodelay(address);
+        let Some(task) = catcher.0.into_inner() else {
+            return Err(zk::Error::UnexpectedError("the client crate spawned no task".into()));
+        };
+        let (allow_reconnect, allowed) = oneshot::channel();
+        let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());
+        let task = run_until_break(task, client.state_watcher(), allowed, traffic.clone());
+        let task = tokio::spawn(task);
+        Ok(Transport {
+            traffic,
+            states: client.state_watcher(),
+            client: Arc::new(client),
+            allow_reconnect,
+            _task: Task(task.abort_handle()),
+            _tunnel: tunnel,
+        })
+    }
+
+    /// Waits until the connection has broken, and returns the state of the client. Cancel-safe.
+    pub(crate) async fn broken(&mut self) -> zk::SessionState {
+        self.states.changed().await
+    }
+
+    /// Ends the session. Returns whether a server has confirmed that.
+    ///
+    /// The server closes the connection with the session, possibly before all requests are
+    /// answered. Then the client crate connects again, and either learns that the session has ended, or
+    /// ends it. If that connection hangs, the client crate gives it up after two fifths of the session
+    /// timeout and tries once more. So the time limit allows for two attempts.
+    ///
+    /// The request is queued before this returns. Watchers that are dropped later are not removed from the
+    /// server one by one.
+    pub(crate) fn close(self) -> impl Future<Output = bool> {
+        let Transport { client, allow_reconnect, _task, _tunnel, .. } = self;
+        // Fails if the task has ended.
+        let _ = allow_reconnect.send(());
+        let mut states = client.state_watcher();
+        // After a whole session timeout, the client crate would report the end of the session without
+        // asking a server.
+        let wait = client.session_timeout() * 3 / 4;
+        drop(client);
+        async move {
+            let _connection = (_task, _tunnel);
+            let mut give_up_at = None;
+            loop {
+                let state = match give_up_at {
+                    None => states.changed().await,
+                    Some(by) => match timeout_at(by, states.changed()).await {
+                        Ok(state) => state,
+                        Err(_) => return false,
+                    },
+                };
+                if state.is_terminated() {
+                    return true;
+                }
+                if state == zk::SessionState::Disconnected {
+                    give_up_at.get_or_insert_with(|| Instant::now() + wait);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::testing::cells::LocalCells;
+    use crate::testing::proxy::FaultProxy;
+
+    /// On a busy machine, the driver may run long after a break.
+    #[tokio::test]
+    async fn the_client_crate_does_not_reconnect() {
+        let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+        let connector = zk::Client::connector().with_session_timeout(Duration::from_secs(60));
+        let address = proxy.addr().parse().unwrap();
+        let mut transport = Transport::connect(connector, address, None).await.unwrap();
+        assert_eq!(transport.broken().now_or_never(), None);
+
+        let mut states = transport.client.state_watcher();
+        proxy.cut();
+        assert_eq!(states.changed().await, zk::SessionState::Disconnected);
+        let next = tokio::time::timeout(Duration::from_millis(500), states.changed()).await;
+        assert!(next.is_err(), "{next:?}");
+        assert_eq!(transport.broken().now_or_never(), Some(zk::SessionState::Disconnected));
+        assert!(transport.close().await);
+    }
+}

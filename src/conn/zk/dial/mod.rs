@@ -1,0 +1,339 @@
+//! Connects a `ZkConn` to one of its servers, and opens or resumes the session there.
+//!
+//! The client crate gets one address at a time. It would use only the first address of a name, and
+//! wait for a silent one for 2/5 of a session timeout.
+
+pub(crate) mod probe;
+pub(crate) mod resolve;
+#[cfg(feature = "serve")]
+pub(crate) mod servers;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+pub(crate) mod tls;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use zookeeper_client as zk;
+
+use super::client::adapter::commit;
+use super::client::transport::Transport;
+use super::client::tunnel::{Destination, Tunnel};
+use super::keeper::Keeper;
+use crate::conn::options::SessionOptions;
+use crate::model::{Deadline, ErrorKind};
+use crate::runtime::background::SESSION_IO;
+use probe::{
+    Avoided, Candidate, HostFailures, PROBE_INTERVAL, ProbeResult, Survey, probe_once, survey,
+};
+use resolve::Names;
+use tls::Encryption;
+
+/// The longest time for one dial. Callers have their own, usually earlier, deadlines.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an address may take to resume a session in each round, in addition to its round trips.
+const RESUME_TIMEOUTS: [Duration; 4] = [
+    Duration::from_secs(1),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+    Duration::from_secs(4),
+];
+/// In how many rounds an avoided server is left out while a better one is silent.
+const AVOIDING_ROUNDS: usize = 2;
+/// How many times longer than a resumed session a new session may take.
+///
+/// Repeating the request for a new session would leave an unused session on the servers.
+const NEW_SESSION_FACTOR: u32 = 3;
+/// How long to probe the servers of a silent connection.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long to wait for the versions of the servers.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A session, and the connection to a server on which it was opened or resumed.
+pub(super) struct Dialled {
+    pub(super) transport: Transport,
+    pub(super) server: Candidate,
+    /// The send time of the last request that the quorum has committed.
+    pub(super) sent: Deadline,
+    /// Whether the server has shortened the session timeout. The driver must learn that without delay, so
+    /// nothing was committed, and the connection is of no use.
+    pub(super) is_shortened: bool,
+    pub(super) keeper: Option<Keeper>,
+}
+
+/// Why no server accepted the session.
+#[derive(Clone, Debug)]
+pub(super) struct DialError {
+    pub(super) kind: ErrorKind,
+    /// The errors of all hosts, in one line.
+    pub(super) why: String,
+    /// Advice for the user, shown in the error message.
+    pub(super) advice: &'static str,
+    /// Whether every host refuses connections or has no address.
+    pub(super) is_refusal: bool,
+}
+
+impl DialError {
+    fn not_sent(refusals: &HostFailures) -> Self {
+        DialError {
+            kind: if refusals.are_final() { ErrorKind::AuthFailed } else { ErrorKind::NotSent },
+            why: refusals.to_string(),
+            advice: refusals.advice(),
+            is_refusal: refusals.are_all_refused(),
+        }
+    }
+
+    fn of_session(kind: ErrorKind, why: String) -> Self {
+        DialError { kind, why, advice: "", is_refusal: false }
+    }
+
+    /// Makes a failure of TLS or of a proxy transient, unless this is the first session. The settings have
+    /// worked before, so a certificate is probably being replaced.
+    fn transient_unless_first(self, wanted: &Wanted) -> Self {
+        if self.kind != ErrorKind::AuthFailed || matches!(wanted, Wanted::First) {
+            return self;
+        }
+        DialError { kind: ErrorKind::NotSent, advice: "check the certificates and proxies", ..self }
+    }
+}
+
+/// Which session to ask for.
+pub(super) enum Wanted {
+    /// The first session of a connection.
+    First,
+    /// A new session after another one has ended.
+    Next,
+    /// The session of the broken connection, with the shortest timeout that it was ever granted.
+    Resume(zk::SessionInfo, Duration),
+}
+
+impl Wanted {
+    fn timeout(&self, options: &SessionOptions) -> Duration {
+        match self {
+            Wanted::Resume(_, granted) => *granted,
+            Wanted::First | Wanted::Next => options.session_timeout,
+        }
+    }
+
+    /// Whether `client` has resumed the session with a shorter timeout than before.
+    fn is_shortened_by(&self, client: &zk::Client) -> bool {
+        matches!(self, Wanted::Resume(session, granted)
+            if client.session_id() == session.id() && client.session_timeout() < *granted)
+    }
+}
+
+/// Gets a session from one of the hosts.
+///
+/// Except for the first session, it waits for a commit of the quorum. So later reads are never
+/// older than earlier ones, even if another server answers them.
+pub(super) async fn dial(
+    names: &Names,
+    options: &SessionOptions,
+    wanted: Wanted,
+    avoided: &Avoided,
+) -> Result<Dialled, DialError> {
+    timeout(DIAL_TIMEOUT, dial_untimed(names, options, wanted, avoided)).await.unwrap_or_else(
+        |_| {
+            let mut refusals = HostFailures::default();
+            names.hosts().for_each(|host| refusals.add(host, ProbeResult::Silent));
+            Err(DialError::not_sent(&refusals))
+        },
+    )
+}
+
+async fn dial_untimed(
+    names: &Names,
+    options: &SessionOptions,
+    wanted: Wanted,
+    avoided: &Avoided,
+) -> Result<Dialled, DialError> {
+    let encryption = encryption(options).await.map_err(|why| {
+        DialError::of_session(ErrorKind::AuthFailed, why).transient_unless_first(&wanted)
+    })?;
+    let encryption = encryption.as_ref();
+    // Most first dials succeed, so a single address is dialled without a probe. The probe follows only after
+    // a failure or silence.
+    let mut unprobed = pin!(
+        async {
+            let only = if let Wanted::First = wanted { names.only_address().await } else { None };
+            let (host, address) = only?;
+            let server = Candidate { host: host.into(), address, took: Duration::ZERO };
+            open(&server, encryption, options, &wanted).await.ok()
+        }
+        .fuse()
+    );
+    if let Ok(Some(dialled)) = timeout(PROBE_INTERVAL, &mut unprobed).await {
+        return Ok(dialled);
+    }
+    let Survey { mut candidates, mut failures, .. } = tokio::select! {
+        Some(dialled) = unprobed => return Ok(dialled),
+        survey = survey(names, encryption, avoided) => survey,
+    };
+    for (round, wait) in RESUME_TIMEOUTS.into_iter().enumerate() {
+        if round > 0 {
+            // The silent server may be a replaced leader, and the others may serve by now.
+            let tried = candidates;
+            Survey { candidates, failures, .. } = survey(names, encryption, avoided).await;
+            candidates.sort_by_key(|found| {
+                (avoided.rank(found), tried.iter().any(|it| it.address == found.address))
+            });
+        }
+        let (mut is_silent, mut may_find_better) = (false, false);
+        for server @ Candidate { host, took, .. } in &candidates {
+            if may_find_better && avoided.contains(server) {
+                continue;
+            }
+            let wait = match wanted {
+                Wanted::Resume(..) => wait,
+                Wanted::First | Wanted::Next => wait * NEW_SESSION_FACTOR,
+            };
+            // The client crate would give up later than this, without a reason.
+            let wait = (wait + *took * 4).min(wanted.timeout(options) / 3);
+            let answer = match timeout(wait, open(server, encryption, options, &wanted)).await {
+                Ok(Ok(dialled)) => return Ok(dialled),
+                Ok(Err(zk::Error::AuthFailed)) => {
+                    let why = format!("{host} rejected the credentials");
+                    return Err(DialError::of_session(ErrorKind::AuthFailed, why));
+                }
+                Ok(Err(err @ (zk::Error::SessionExpired | zk::Error::SessionMoved))) => {
+                    let why = format!("{host}: {err}");
+                    return Err(DialError::of_session(ErrorKind::SessionExpired, why));
+                }
+                // The client crate reports this if the connection ended before there was a session.
+                Ok(Err(zk::Error::NoHosts)) => ProbeResult::HungUp,
+                Ok(Err(err)) => ProbeResult::Failed(err.to_string()),
+                Err(_) => {
+                    is_silent = true;
+                    may_find_better |= round < AVOIDING_ROUNDS && !avoided.contains(server);
+                    ProbeResult::Silent
+                }
+            };
+            failures.add(host, answer);
+        }
+        if !is_silent {
+            break;
+        }
+    }
+    Err(DialError::not_sent(&failures).transient_unless_first(&wanted))
+}
+
+/// What probes show about the server of a silent connection.
+pub(super) enum Diagnosis {
+    /// It answers on a new connection.
+    Responsive,
+    /// It does not answer, and another server serves.
+    Replaceable,
+    /// No server answers.
+    Unknown,
+}
+
+/// Probes `server` and the others. `server` may take `grace` longer to answer than they do.
+pub(super) async fn diagnose(
+    server: &Candidate,
+    names: &Names,
+    options: &SessionOptions,
+    grace: Duration,
+) -> Diagnosis {
+    let Ok(encryption) = encryption(options).await else { return Diagnosis::Unknown };
+    let answers = async {
+        let result = probe_once(server.address, &server.host, encryption.as_ref()).await;
+        // The host is down or unreachable.
+        if let ProbeResult::Refused(_) = result {
+            std::future::pending().await
+        }
+    };
+    let has_successor = async {
+        if names.only_address().await.is_some_and(|(_, only)| only == server.address) {
+            return None;
+        }
+        let found = survey(names, encryption.as_ref(), &Avoided::default()).await;
+        let other = found.candidates.iter().find(|other| other.address != server.address)?;
+        sleep(grace + other.took * 4).await;
+        Some(())
+    };
+    tokio::select! {
+        biased;
+        () = answers => Diagnosis::Responsive,
+        Some(()) = has_successor => Diagnosis::Replaceable,
+        () = sleep(DIAGNOSIS_TIMEOUT) => Diagnosis::Unknown,
+    }
+}
+
+/// Asks the servers for their versions. Callers may use any runtime.
+pub(super) async fn version(names: Arc<Names>, options: Arc<SessionOptions>) -> Option<String> {
+    let (sender, version) = oneshot::channel();
+    let ask = async move {
+        if let Ok(encryption) = encryption(&options).await
+            && let Ok(found) =
+                timeout(VERSION_TIMEOUT, survey(&names, encryption.as_ref(), &Avoided::default()))
+                    .await
+        {
+            // Fails if the caller is gone.
+            let _ = sender.send(found.version);
+        }
+    };
+    SESSION_IO.spawn(ask).ok()?;
+    version.await.ok()?
+}
+
+async fn encryption(options: &SessionOptions) -> Result<Option<Encryption>, String> {
+    match &options.tls {
+        None => Ok(None),
+        Some(tls) => Encryption::load(tls.clone()).await.map(Some),
+    }
+}
+
+/// Opens or resumes a session on `server`.
+async fn open(
+    server: &Candidate,
+    encryption: Option<&Encryption>,
+    options: &SessionOptions,
+    wanted: &Wanted,
+) -> Result<Dialled, zk::Error> {
+    let (host, address) = (server.host.as_str(), server.address);
+    let (encryption, null_data) = (encryption.cloned(), options.null_data);
+    let tunnel = Tunnel::open(Destination { host: host.into(), address, encryption, null_data });
+    let tunnel = tunnel.await.map_err(|err| zk::Error::UnexpectedError(err.to_string()))?;
+    let mut connector = zk::Client::connector().with_session_timeout(wanted.timeout(options));
+    for auth in &options.auth {
+        let secret = auth.secret.expose();
+        connector = match (auth.scheme.as_str(), secret.split_once(':')) {
+            ("sasl", Some((user, password))) => sasl(connector, user, password)?,
+            (scheme, _) => connector.with_auth(scheme, secret.as_bytes()),
+        };
+    }
+    let first = matches!(wanted, Wanted::First);
+    if let Wanted::Resume(session, _) = wanted {
+        connector = connector.with_session(session.clone());
+    }
+    let mut sent = Deadline::now();
+    let mut transport = Transport::connect(connector, address, tunnel).await?;
+    let is_shortened = wanted.is_shortened_by(&transport.client);
+    if !first && !is_shortened {
+        sent = Deadline::now();
+        let client = transport.client.clone();
+        tokio::select! {
+            biased;
+            committed = commit(&client, "/") => committed?,
+            // The client crate does not fail a request that it has not sent yet.
+            _ = transport.broken() => return Err(zk::Error::ConnectionLoss),
+        }
+    }
+    let keeper = if is_shortened { None } else { Keeper::detect(&transport.client).await? };
+    Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
+}
+
+/// Adds the identity of a user to `connector`, by DIGEST-MD5.
+#[cfg(feature = "sasl")]
+fn sasl(connector: zk::Connector, user: &str, password: &str) -> Result<zk::Connector, zk::Error> {
+    Ok(connector.with_sasl(zk::SaslOptions::digest_md5(user.to_string(), password.to_string())))
+}
+
+#[cfg(not(feature = "sasl"))]
+fn sasl(_: zk::Connector, _: &str, _: &str) -> Result<zk::Connector, zk::Error> {
+    let why = "this build has no SASL; enable the feature `sasl` of zkcells";
+    Err(zk::Error::UnexpectedError(why.into()))
+}

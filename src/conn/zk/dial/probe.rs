@@ -1,0 +1,436 @@
+//! Probes all addresses of a quorum at once, so that `dial` can pick a working server or explain a failure.
+//!
+//! A host may have several addresses, and any of them may be silent, for example after a machine
+//! has died. The probe is `srvr`, the only four-letter word that servers answer by default.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::future::pending;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::resolve::{Names, error_text};
+use super::tls::Encryption;
+use crate::model::Deadline;
+
+/// How long to wait for further addresses after one has answered.
+const SERVING_GRACE: Duration = Duration::from_millis(100);
+/// How long to wait for further addresses after a poor one: it is avoided, or does not answer the probe.
+const LISTENING_GRACE: Duration = Duration::from_secs(1);
+/// How long an address may be silent before it is probed again on a new connection.
+///
+/// A connection made while its server started, or through a host that died, may stay silent for
+/// ever.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a server that may hold a write is avoided. A leader gives up a silent follower after `syncLimit`,
+/// usually 10 s.
+const AVOID_FOR: Duration = Duration::from_secs(60);
+
+/// The result of a probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ProbeResult {
+    /// Serves clients. With its version, if known.
+    Serves(Option<String>),
+    /// Accepts connections but does not answer the probe. It may be a proxy.
+    Listens,
+    /// Closes connections without sending anything.
+    HungUp,
+    /// Accepts connections and sends nothing.
+    Silent,
+    /// A ZooKeeper server without a quorum.
+    NoQuorum,
+    /// The encrypted connection failed: a certificate, or another protocol.
+    TlsFailed(String),
+    /// Speaks another protocol. The text says which.
+    Foreign(&'static str),
+    /// Cannot be connected to.
+    Refused(String),
+    /// The name has no address.
+    Unresolved(String),
+    /// Another error.
+    Failed(String),
+}
+
+impl fmt::Display for ProbeResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ProbeResult::Serves(_) => f.write_str("serves"),
+            ProbeResult::Listens => f.write_str("listens"),
+            ProbeResult::HungUp => f.write_str("hung up at once"),
+            ProbeResult::Silent => f.write_str("no answer"),
+            ProbeResult::NoQuorum => f.write_str("has no quorum"),
+            ProbeResult::Foreign(what) => f.write_str(what),
+            ProbeResult::TlsFailed(why) => f.write_str(why),
+            ProbeResult::Refused(why) | ProbeResult::Unresolved(why) | ProbeResult::Failed(why) => {
+                f.write_str(why)
+            }
+        }
+    }
+}
+
+/// The hosts that could not be used, each with the reason.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HostFailures(Vec<(String, ProbeResult)>);
+
+impl HostFailures {
+    pub(crate) fn add(&mut self, host: &str, answer: ProbeResult) {
+        let failure = (host.to_string(), answer);
+        if !self.0.contains(&failure) {
+            self.0.push(failure);
+        }
+    }
+
+    /// Whether every host refuses connections or has no address. Then the address may have a typing
+    /// error, or the servers do not run.
+    pub(crate) fn are_all_refused(&self) -> bool {
+        self.0.iter().all(|(_, result)| {
+            matches!(result, ProbeResult::Refused(_) | ProbeResult::Unresolved(_))
+        })
+    }
+
+    /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
+    /// protocol. Another attempt would end in the same way.
+    pub(crate) fn are_final(&self) -> bool {
+        let is_final = |result: &ProbeResult| {
+            matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
+        };
+        !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
+    }
+
+    /// Returns advice for the user that fits these failures.
+    pub(crate) fn advice(&self) -> &'static str {
+        let any = |answer| self.0.iter().any(|(_, result)| *result == answer);
+        if any(ProbeResult::HungUp) {
+            "the limit of connections for one address (maxClientCnxns) may be reached, or there is no \
+             quorum: open fewer connections, or raise the limit"
+        } else if any(ProbeResult::NoQuorum) {
+            "start more servers of this quorum"
+        } else if self.are_final() {
+            ""
+        } else {
+            "check the address and that the servers run"
+        }
+    }
+}
+
+impl fmt::Display for HostFailures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, (host, result)) in self.0.iter().enumerate() {
+            write!(f, "{}{host}: {result}", if index > 0 { "; " } else { "" })?;
+        }
+        Ok(())
+    }
+}
+
+/// An address to connect to.
+#[derive(Clone, Debug)]
+pub(crate) struct Candidate {
+    pub(crate) host: String,
+    pub(crate) address: SocketAddr,
+    /// How long the probe took.
+    pub(crate) took: Duration,
+}
+
+/// Servers that may still hold a write of the session, the latest last. They are asked only if others fail.
+///
+/// A follower that is cut off from its leader passes on later what it has received. The leader refuses such a
+/// write, because the session has moved. But if a request to resume the session follows it, the leader may
+/// handle that one first, and then applies the write.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Avoided(Vec<(Candidate, Deadline)>);
+
+impl Avoided {
+    pub(crate) fn add(&mut self, server: &Candidate) {
+        self.0.retain(|(known, until)| known.address != server.address && !until.is_past());
+        self.0.push((server.clone(), Deadline::after(AVOID_FOR)));
+    }
+
+    pub(crate) fn contains(&self, server: &Candidate) -> bool {
+        self.rank(server).0.is_some()
+    }
+
+    /// Sorts other hosts first. Then come other addresses of avoided hosts, which may be the same servers.
+    pub(crate) fn rank(&self, server: &Candidate) -> (Option<usize>, Option<usize>) {
+        let find = |is_same: &dyn Fn(&Candidate) -> bool| {
+            self.0.iter().rposition(|(known, until)| is_same(known) && !until.is_past())
+        };
+        (find(&|known| known.address == server.address), find(&|known| known.host == server.host))
+    }
+}
+
+/// The results of all probes.
+#[derive(Default)]
+pub(crate) struct Survey {
+    /// Addresses to connect to, in random order to spread clients. If none confirmed that it
+    /// serves, those that at least listen.
+    pub(crate) candidates: Vec<Candidate>,
+    pub(crate) failures: HostFailures,
+    /// The hosts that closed the probe's connection without a reply.
+    #[cfg_attr(not(feature = "serve"), expect(dead_code))]
+    pub(crate) hung_up: Vec<String>,
+    /// The versions that the servers report, separated by commas.
+    pub(crate) version: Option<String>,
+}
+
+/// Probes every address of every host at once.
+///
+/// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
+/// It waits longer for others if an `avoided` server answers, and lists that one last.
+pub(crate) async fn survey(
+    names: &Names,
+    encryption: Option<&Encryption>,
+    avoided: &Avoided,
+) -> Survey {
+    let start = Instant::now();
+    let mut looked_up: FuturesUnordered<_> = names.addresses().collect();
+    let (mut probes, mut known) = (FuturesUnordered::new(), HashSet::new());
+    let (mut answers, mut is_serving, mut stop_at) = (Vec::new(), false, None);
+    let (mut failures, mut recovering) = (HostFailures::default(), FuturesUnordered::new());
+    while !(looked_up.is_empty() && probes.is_empty()) {
+        tokio::select! {
+            Some((host, found)) = looked_up.next() => match found {
+                // Several names may have the same address, but not the same certificate.
+                Ok(addresses) => for address in addresses.into_iter().filter(|at| {
+                    known.insert((*at, encryption.map(|_| host.clone())))
+                }) {
+                    let host = host.clone();
+                    probes.push(async move {
+                        let answer = probe_address(address, &host, encryption).await;
+                        (Candidate { host, address, took: start.elapsed() }, answer)
+                    });
+                },
+                Err(why) => failures.add(&host, ProbeResult::Unresolved(why)),
+            },
+            Some((found, answer)) = probes.next() => {
+                match answer {
+                    ProbeResult::Serves(_) if avoided.contains(&found) => {
+                        is_serving = true;
+                        stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
+                    }
+                    ProbeResult::Serves(_) => {
+                        is_serving = true;
+                        stop_at = Some(Instant::now() + SERVING_GRACE);
+                    }
+                    ProbeResult::Listens | ProbeResult::HungUp if !is_serving => {
+                        stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
+                    }
+                    ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
+                        recovering.push(probe_until_up(found.clone(), encryption));
+                    }
+                    _ => {}
+                }
+                answers.push((found, answer));
+            }
+            Some((found, answer)) = recovering.next() => {
+                is_serving |= matches!(answer, ProbeResult::Serves(_));
+                stop_at = Some(Instant::now() + SERVING_GRACE);
+                answers.retain(|(earlier, _)| earlier.address != found.address);
+                answers.push((found, answer));
+            }
+            () = sleep_until(stop_at.unwrap_or(start)), if stop_at.is_some() => break,
+        }
+    }
+    let is_listening = answers.iter().any(|(_, answer)| *answer == ProbeResult::Listens);
+    let hung_up = answers.iter().filter(|(_, answer)| *answer == ProbeResult::HungUp);
+    let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
+    let (mut candidates, mut versions) = (Vec::new(), Vec::new());
+    for (found, answer) in answers {
+        match answer {
+            ProbeResult::Serves(version) => {
+                candidates.push(found);
+                versions.extend(version);
+            }
+            ProbeResult::Listens if !is_serving => candidates.push(found),
+            // Some proxies do not pass the probe on.
+            ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
+            answer => failures.add(&found.host, answer),
+        }
+    }
+    fastrand::shuffle(&mut candidates);
+    candidates.sort_by_key(|found| avoided.rank(found));
+    versions.sort_unstable();
+    versions.dedup();
+    Survey {
+        candidates,
+        failures,
+        hung_up,
+        version: (!versions.is_empty()).then(|| versions.join(",")),
+    }
+}
+
+/// Probes an address until its server has started, or has joined a quorum.
+async fn probe_until_up(
+    found: Candidate,
+    encryption: Option<&Encryption>,
+) -> (Candidate, ProbeResult) {
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        let answer = probe_address(found.address, &found.host, encryption).await;
+        if matches!(answer, ProbeResult::Serves(_) | ProbeResult::Listens) {
+            return (found, answer);
+        }
+    }
+}
+
+/// Probes one address, repeatedly while it is silent. Never returns if it stays silent; the caller
+/// has a deadline.
+async fn probe_address(
+    address: SocketAddr,
+    host: &str,
+    encryption: Option<&Encryption>,
+) -> ProbeResult {
+    let mut probes = FuturesUnordered::new();
+    let mut foreign = pin!(async {
+        sleep(PROBE_INTERVAL).await;
+        match encryption {
+            None => identify(address).await,
+            Some(_) => pending().await,
+        }
+    });
+    loop {
+        probes.push(probe_once(address, host, encryption));
+        tokio::select! {
+            answered = timeout(PROBE_INTERVAL, probes.next()) => {
+                if let Ok(Some(answer)) = answered {
+                    return answer;
+                }
+            }
+            answer = &mut foreign => return answer,
+        }
+    }
+}
+
+pub(crate) async fn probe_once(
+    address: SocketAddr,
+    host: &str,
+    encryption: Option<&Encryption>,
+) -> ProbeResult {
+    let stream = match TcpStream::connect(address).await {
+        Ok(stream) => stream,
+        // The connection was accepted, and closed at once.
+        Err(err) if err.kind() == io::ErrorKind::ConnectionReset => return ProbeResult::HungUp,
+        Err(err) => return ProbeResult::Refused(error_text(&err)),
+    };
+    let (reply, ended) = match encryption {
+        None => exchange(stream, b"srvr").await,
+        Some(encryption) => match encryption.handshake(host, stream).await {
+            Ok(stream) => exchange(stream, b"srvr").await,
+            Err(err) => return tls_failure(encryption, &err),
+        },
+    };
+    if reply.contains("Mode:") {
+        ProbeResult::Serves(version(&reply))
+    } else if reply.contains("not currently serving") {
+        ProbeResult::NoQuorum
+    } else if let Some(what) = protocol(reply.as_bytes()) {
+        ProbeResult::Foreign(what)
+    } else if !reply.is_empty() {
+        ProbeResult::Listens
+    } else {
+        match (encryption, ended) {
+            // Servers reject a client certificate after the handshake.
+            (Some(encryption), Err(err)) if encryption.is_final(&err) => {
+                tls_failure(encryption, &err)
+            }
+            _ => ProbeResult::HungUp,
+        }
+    }
+}
+
+/// The result of a probe whose encrypted connection failed.
+fn tls_failure(encryption: &Encryption, err: &io::Error) -> ProbeResult {
+    match encryption.is_final(err) {
+        true => ProbeResult::TlsFailed(encryption.explain(err)),
+        false => ProbeResult::Refused(encryption.explain(err)),
+    }
+}
+
+/// Sends `request` and reads the reply, until it shows another protocol or the connection ends.
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: &[u8],
+) -> (String, io::Result<()>) {
+    let mut reply = Vec::new();
+    let ended = async {
+        stream.write_all(request).await?;
+        stream.flush().await?;
+        while reply.len() < 4096 && protocol(&reply).is_none() {
+            if stream.read_buf(&mut reply).await? == 0 {
+                break;
+            }
+        }
+        Ok(())
+    };
+    // After an error, the bytes received before it still count.
+    let ended = ended.await;
+    (String::from_utf8_lossy(&reply).into_owned(), ended)
+}
+
+/// Names the protocol of a server that sent `reply`, if it is not ZooKeeper's.
+fn protocol(reply: &[u8]) -> Option<&'static str> {
+    match reply {
+        [b'S', b'S', b'H', b'-', ..] => Some("this is an SSH server, not ZooKeeper"),
+        [b'H', b'T', b'T', b'P', b'/', ..] => Some("this is an HTTP server, not ZooKeeper"),
+        // An alert, or the reply to a handshake.
+        [21 | 22, 3, ..] => {
+            Some("this port is for TLS; use it with --tls, or \"tls\" in the configuration")
+        }
+        _ => None,
+    }
+}
+
+/// Finds out the protocol of a silent server. Never returns if it is not known.
+///
+/// HTTP servers wait for a whole request, and TLS servers for a handshake.
+async fn identify(address: SocketAddr) -> ProbeResult {
+    for request in [&b"GET / HTTP/1.0\r\n\r\n"[..], &client_hello()] {
+        let Ok(stream) = TcpStream::connect(address).await else { continue };
+        if let Ok((reply, _)) = timeout(PROBE_INTERVAL, exchange(stream, request)).await
+            && let Some(what) = protocol(reply.as_bytes())
+        {
+            return ProbeResult::Foreign(what);
+        }
+    }
+    pending().await
+}
+
+/// A TLS `ClientHello` that every TLS server answers, if only with an alert.
+fn client_hello() -> Vec<u8> {
+    // A record with a handshake message: version 1.2, 32 random bytes, no session, one cipher
+    // suite, no compression.
+    let start = [22, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3];
+    [&start[..], &[0; 32], &[0, 0, 2, 0xc0, 0x2f, 1, 0]].concat()
+}
+
+/// The version at the start of a reply to `srvr`, without the build.
+fn version(reply: &str) -> Option<String> {
+    let text = reply.lines().find_map(|line| line.strip_prefix("Zookeeper version: "))?;
+    let version = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.').next()?;
+    (!version.is_empty()).then(|| version.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn avoided_servers_come_last_and_other_addresses_of_their_hosts_before_them() {
+        let server = |host: &str, port| Candidate {
+            host: host.into(),
+            address: ([127, 0, 0, 1], port).into(),
+            took: Duration::ZERO,
+        };
+        let mut servers = [server("a", 1), server("b", 2), server("a", 3), server("c", 4)];
+        let mut avoided = Avoided::default();
+        [0, 1, 0].into_iter().for_each(|n| avoided.add(&servers[n]));
+        servers.sort_by_key(|server| avoided.rank(server));
+        assert_eq!(servers.map(|server| server.address.port()), [4, 3, 2, 1]);
+    }
+}

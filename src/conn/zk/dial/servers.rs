@@ -1,0 +1,105 @@
+//! `Servers`: plain connections to the servers of an ensemble, for callers that speak the protocol themselves.
+//!
+//! It shares name lookup, probing and TLS with `ZkConn`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::probe::{Avoided, Candidate, HostFailures, ProbeResult, survey};
+use super::resolve::{self as names, Names};
+use super::tls::Encryption;
+use crate::conn::zk::client::tunnel::{Destination, Stream};
+use crate::model::{Deadline, Hosts, Tls};
+
+/// The servers of one ensemble.
+pub(crate) struct Servers {
+    names: Arc<Names>,
+    tls: Option<Tls>,
+    /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
+    last: Mutex<Option<Arc<Surveyed>>>,
+}
+
+/// The result of probing all servers.
+pub(crate) struct Surveyed {
+    finished: Deadline,
+    /// The servers worth connecting to.
+    pub(crate) servers: Vec<Server>,
+    /// The hosts that close connections at once, as they do when `maxClientCnxns` is reached.
+    pub(crate) full: Vec<String>,
+    /// Why the other hosts cannot be used.
+    pub(crate) failures: String,
+}
+
+/// One address of one host.
+pub(crate) struct Server {
+    candidate: Candidate,
+    encryption: Option<Encryption>,
+}
+
+impl Servers {
+    pub(crate) fn new(hosts: &Hosts, tls: Option<Tls>) -> Self {
+        Servers { names: Names::new(hosts, names::system()), tls, last: Mutex::default() }
+    }
+
+    /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.
+    pub(crate) async fn survey(&self, since: Deadline, wait: Duration) -> Arc<Surveyed> {
+        let mut last = self.last.lock().await;
+        if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
+            return recent.clone();
+        }
+        let probed = timeout(wait, self.probe()).await.unwrap_or_else(|_| {
+            let mut failures = HostFailures::default();
+            self.names.hosts().for_each(|host| failures.add(host, ProbeResult::Silent));
+            Err(failures.to_string())
+        });
+        let surveyed = probed.unwrap_or_else(|failures| Surveyed {
+            finished: Deadline::now(),
+            servers: Vec::new(),
+            full: Vec::new(),
+            failures,
+        });
+        last.insert(Arc::new(surveyed)).clone()
+    }
+
+    async fn probe(&self) -> Result<Surveyed, String> {
+        let encryption = match &self.tls {
+            None => None,
+            Some(tls) => Some(Encryption::load(tls.clone()).await?),
+        };
+        let found = survey(&self.names, encryption.as_ref(), &Avoided::default()).await;
+        let server = |candidate| Server { candidate, encryption: encryption.clone() };
+        Ok(Surveyed {
+            finished: Deadline::now(),
+            servers: found.candidates.into_iter().map(server).collect(),
+            full: found.hung_up,
+            failures: found.failures.to_string(),
+        })
+    }
+}
+
+impl Server {
+    pub(crate) fn host(&self) -> &str {
+        &self.candidate.host
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.candidate.address
+    }
+
+    /// Returns how long the probe took.
+    pub(crate) fn latency(&self) -> Duration {
+        self.candidate.took
+    }
+
+    /// Opens a connection. It has no deadline of its own.
+    pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+        let Candidate { host, address, .. } = self.candidate.clone();
+        let encryption = self.encryption.clone();
+        Destination { host, address, encryption, null_data: false }.connect().await
+    }
+}

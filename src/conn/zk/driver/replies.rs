@@ -1,0 +1,175 @@
+//! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
+
+use super::{Driver, Signal};
+use crate::conn::engine::outcome;
+use crate::conn::zk::client::adapter::Answer;
+use crate::conn::zk::queue::Job;
+use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
+
+/// How often a read is repeated at most if it races with the recursive watch on its path.
+const MAX_REREADS: u32 = 3;
+
+impl Driver {
+    pub(super) fn handle_signal(&mut self, signal: Signal) {
+        match signal {
+            Signal::Answered { seq, sent, answer } => self.on_answer(seq, sent, answer),
+            Signal::Callback(handler) => handler(self),
+        }
+    }
+
+    fn on_answer(&mut self, seq: u64, sent: Deadline, answer: Result<Answer, Error>) {
+        let Some(mut job) = self.sent.remove(&seq) else { return };
+        self.replies += 1;
+        self.ephemerals.unreserve(&job.request);
+        if let Some(closing) = &mut self.closing {
+            closing.extend_deadline();
+        }
+        let path = job.request.path.clone();
+        let watch_kind = job.request.op.watch_kind();
+        // A "fed" watch has no watch of its own on the server: it fires from the recursive watch on `path`.
+        let fed = !job.state.watched && watch_kind.is_some();
+        // An event came during the read, or the recursive watch has ended.
+        let raced = fed && self.watches.feed_answered(&path, seq);
+        if job.state.watched
+            && !matches!(&answer, Ok(Answer { watcher: Some(_), .. }))
+            && let Some(watch_kind) = watch_kind
+        {
+            self.watches.release(&path, watch_kind);
+        }
+        match answer {
+            Ok(_) if raced && job.state.rereads < MAX_REREADS => {
+                job.state.rereads += 1;
+                self.requeue(seq, job);
+            }
+            Ok(answer) => {
+                self.last_zxid = self.last_zxid.max(outcome::max_zxid(&answer.reply));
+                self.ephemerals.applied(&job.request, &answer.reply);
+                if is_committed(&job.request.op)
+                    && let Some(live) = &self.live_session
+                {
+                    live.sender.committed(sent);
+                }
+                // If the caller has gone, the reply is dropped, and a watch in it is removed.
+                let mut reply = match job.request.op {
+                    Op::Lease { czxid, .. } => {
+                        let seen = match answer.reply {
+                            Reply::Stat(stat) => Some(stat.czxid),
+                            _ => None,
+                        };
+                        self.lease(&path, czxid.or(seen), sent)
+                    }
+                    _ => self.with_watch(&job, answer, fed, raced),
+                };
+                if let Reply::Many(found) = &mut reply {
+                    self.explain_denials(found);
+                }
+                job.answer(Ok(reply));
+            }
+            Err(err) => {
+                self.needs_reconnect |= err.kind() == ErrorKind::ConnectionLoss;
+                if matches!(job.request.op, Op::WatchTree) {
+                    self.watches.tree_failed(&path);
+                }
+                self.on_failure(seq, job, err);
+            }
+        }
+    }
+
+    /// Handles the failure of a sent call. `err` has no operation and path yet.
+    pub(super) fn on_failure(&mut self, seq: u64, mut job: Job, err: Error) {
+        let request = &job.request;
+        if err.kind() == ErrorKind::ConnectionLoss {
+            return match request.op.is_write() {
+                true => self.keep_unresolved(seq, job),
+                false => self.requeue(seq, job),
+            };
+        }
+        let failed = match (&request.op, err.index()) {
+            (Op::Multi(ops), Some(index)) => ops.get(index),
+            _ => None,
+        };
+        let path = failed.map_or(&request.path, MultiOp::path);
+        // The server reports these errors as a number only.
+        let detail = match err.kind() {
+            _ if err.detail().is_some() => None,
+            ErrorKind::NoAuth => Some(self.explain_denial()),
+            ErrorKind::InvalidAcl => {
+                Some("the server does not know a scheme or an id; auth needs credentials".into())
+            }
+            ErrorKind::Unsupported => Some(required_version(&request.op).into()),
+            ErrorKind::BadVersion => expected_version(&request.op, failed)
+                .map(|version| format!("expected version {version}")),
+            _ => None,
+        };
+        let err = err.with_op(request.op.name()).at(path);
+        job.answer(Err(match detail {
+            Some(detail) => err.with_detail(detail),
+            None => err,
+        }));
+    }
+
+    fn explain_denial(&self) -> String {
+        let schemes: Vec<&str> =
+            self.options.auth.iter().map(|auth| auth.scheme.as_str()).collect();
+        if schemes.is_empty() {
+            "this session has not authenticated; see \"auth\" of the cell".into()
+        } else {
+            format!("this session authenticated by {} only", schemes.join(", "))
+        }
+    }
+
+    /// Adds an explanation to the `NoAuth` errors in the results of a multi-read.
+    fn explain_denials(&self, found: &mut [Result<ReadReply, Error>]) {
+        for reply in found {
+            if let Err(err) = reply
+                && err.kind() == ErrorKind::NoAuth
+            {
+                *err = err.clone().with_detail(self.explain_denial());
+            }
+        }
+    }
+}
+
+/// Whether a reply to `op` proves a commit of the quorum. For an empty multi, the client crate
+/// makes up the reply.
+fn is_committed(op: &Op) -> bool {
+    match op {
+        Op::Multi(ops) => !ops.is_empty(),
+        op => op.is_write() || matches!(op, Op::Sync | Op::Lease { .. }),
+    }
+}
+
+/// The version that a write expects. For a multi, `failed` is the operation that failed.
+fn expected_version(op: &Op, failed: Option<&MultiOp>) -> Option<Version> {
+    match (op, failed) {
+        (Op::Set { version, .. } | Op::Delete { version } | Op::SetAcl { version, .. }, _)
+        | (
+            _,
+            Some(
+                MultiOp::Set { version, .. }
+                | MultiOp::Delete { version, .. }
+                | MultiOp::Check { version, .. },
+            ),
+        ) => Some(*version),
+        _ => None,
+    }
+}
+
+/// The stat of the node that a reply shows, if it exists.
+pub(super) fn stat_in(reply: &Reply) -> Option<Stat> {
+    match reply {
+        Reply::Node(node, _) => Some(node.stat),
+        Reply::Children(children, _) => Some(children.stat),
+        Reply::Exists(stat, _) => *stat,
+        _ => None,
+    }
+}
+
+/// The error detail that names the ZooKeeper version that `op` needs.
+fn required_version(op: &Op) -> &'static str {
+    match op {
+        Op::Create { .. } | Op::Multi(_) => "creates need ZooKeeper 3.5 or later",
+        Op::WatchTree => "recursive watches need ZooKeeper 3.6 or later",
+        _ => "this needs ZooKeeper 3.6 or later",
+    }
+}
