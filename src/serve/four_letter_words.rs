@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::conn::memory::served::Status;
+use crate::wire::server::status::ServerStatus;
 
 /// What a port can do for its clients, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,7 +17,7 @@ pub(super) enum Health {
 pub(super) fn answer(
     word: &str,
     health: Health,
-    status: impl FnOnce() -> Status,
+    status: impl FnOnce() -> ServerStatus,
 ) -> Option<String> {
     // Probes ask these often.
     let short = match (word, health) {
@@ -73,16 +73,16 @@ pub(super) fn answer(
     })
 }
 
-fn full_version(status: &Status) -> String {
+fn full_version(status: &ServerStatus) -> String {
     format!("{}-zkcells, built on 2026-01-01 00:00 UTC", status.version)
 }
 
-fn version(status: &Status) -> String {
+fn version(status: &ServerStatus) -> String {
     format!("Zookeeper version: {}\n", full_version(status))
 }
 
 /// Has all lines of a real server, also those that are not measured, because parsers go by position.
-fn summary(status: &Status, mode: &str) -> String {
+fn summary(status: &ServerStatus, mode: &str) -> String {
     let tree = status.tree.unwrap_or_default();
     format!(
         "Latency min/avg/max: 0/0.0/0\nReceived: {received}\nSent: {received}\nConnections: {}\n\
@@ -95,7 +95,7 @@ fn summary(status: &Status, mode: &str) -> String {
 }
 
 fn connections(
-    status: &Status,
+    status: &ServerStatus,
     more: impl Fn(&(i64, std::net::SocketAddr, i64, u64)) -> String,
 ) -> String {
     let mut text = String::new();
@@ -109,7 +109,7 @@ fn connections(
 }
 
 /// Leaves out what is not measured, because monitors take a constant 0 for good news.
-fn mntr(status: &Status, mode: &str) -> String {
+fn mntr(status: &ServerStatus, mode: &str) -> String {
     let files = std::fs::read_dir("/proc/self/fd").ok().map(Iterator::count);
     let number = |value: Option<usize>| value.map(|value| value.to_string());
     let values = [

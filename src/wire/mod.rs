@@ -35,6 +35,7 @@ pub(crate) mod raw;
 mod records;
 mod request;
 mod response;
+pub(crate) mod rules;
 #[cfg(any(test, feature = "serve"))]
 pub(crate) mod server;
 

@@ -3,6 +3,12 @@
 //! [`MemoryQuorum`] is the server: nodes, sessions, watches, and a clock that tests can advance.
 //! Its reference is ZooKeeper 3.8 with TTL nodes enabled. [`MemoryConn`] is a session on it.
 //!
+//! | folder | job |
+//! |---|---|
+//! | `quorum` | the tree, sessions and watches, under one lock |
+//! | `link` | `MemoryConn`, and the simulated network link that tests can break |
+//! | `served` | executes the requests of network clients, for the test server |
+//!
 //! Known differences:
 //!
 //! - There are no quotas.
@@ -13,11 +19,11 @@
 //!   watches fire then.
 
 mod link;
-pub(crate) mod quorum;
+mod quorum;
 #[cfg(any(test, feature = "serve"))]
 pub(crate) mod served;
 #[cfg(test)]
 mod tests;
 
-pub use link::conn::MemoryConn;
+pub use link::MemoryConn;
 pub use quorum::MemoryQuorum;

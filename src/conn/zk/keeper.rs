@@ -3,8 +3,7 @@
 //! Keeper closes the connection on such a request, which looks like a network fault. So its feature flags are
 //! read first. All of this follows Keeper's source; it has run against an imitation only.
 
-use zookeeper_client as zk;
-
+use super::client::{ClientHandle, ConnectError};
 use crate::model::{Error, ErrorKind, Mode, MultiOp, Op, Request};
 
 /// Keeper counts sessions from 1. ZooKeeper's ids have the server's number and a time above this limit, so
@@ -29,13 +28,13 @@ pub(super) struct Keeper {
 
 impl Keeper {
     /// Returns the features of the server of `client`; `None` if it is not Keeper.
-    pub(super) async fn detect(client: &zk::Client) -> Result<Option<Keeper>, zk::Error> {
-        if !(1..MAX_SESSION_ID).contains(&client.session_id().0) {
+    pub(super) async fn detect(client: &ClientHandle) -> Result<Option<Keeper>, ConnectError> {
+        if !(1..MAX_SESSION_ID).contains(&client.session_id()) {
             return Ok(None);
         }
         let (version, flags) = tokio::try_join!(
-            read(client, "/keeper/api_version"),
-            read(client, "/keeper/feature_flags")
+            client.read_if_allowed("/keeper/api_version"),
+            client.read_if_allowed("/keeper/feature_flags")
         )?;
         // Keeper had an API version before it had flags.
         Ok(version.map(|_| Keeper { flags: flags.unwrap_or_default() }))
@@ -84,14 +83,5 @@ impl Keeper {
 
     fn has(&self, Flag(position, _): Flag) -> bool {
         self.flags.get(position / 8).is_some_and(|byte| byte & (0x80 >> (position % 8)) != 0)
-    }
-}
-
-/// Returns the data of `path`; `None` if the node is missing or protected.
-async fn read(client: &zk::Client, path: &str) -> Result<Option<Vec<u8>>, zk::Error> {
-    match client.get_data(path).await {
-        Ok((data, _)) => Ok(Some(data)),
-        Err(zk::Error::NoNode | zk::Error::NoAuth) => Ok(None),
-        Err(err) => Err(err),
     }
 }

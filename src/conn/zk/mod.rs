@@ -1,25 +1,16 @@
 //! `ZkConn`: the connection to a real ZooKeeper quorum.
 //!
-//! A `ZkConn` puts calls into a `Queue`, and a background task, the `Driver`, sends them. The transport is
-//! `zookeeper-client`, called "the client crate" in this folder.
+//! A `ZkConn` puts calls into a `Queue`, and a background task, the `Driver`, sends them.
 //!
-//! Nothing outside this folder uses that crate. This folder makes up for its limits:
-//!
-//! | `zookeeper-client` | this module |
+//! | folder | job |
 //! |---|---|
-//! | has an unbounded queue and executes requests later, even after a disconnection | has a bounded queue with deadlines; passes on at most 256 requests at once, and only while connected |
-//! | reconnects with delays that double without a limit | uses one client per connection and reconnects itself, within half a second of a server's return |
-//! | does not restore tree watches after a reconnect, and cannot reconnect with more than 128 KiB of watched paths | restores every watch itself |
-//! | waits on a silent connection for 2/5 of a session timeout | leaves a frozen server after about 3 s, and a dead connection in time for a second attempt |
-//! | reads and writes null data as empty data | keeps it on request, by a placeholder that a local tunnel replaces |
-//! | gives a session up after 7/5 of its timeout | keeps reconnecting until a server reports that the session has expired |
-//! | reports a broken connection by many different errors | treats the outcome of a write as unknown after any of them |
-//! | loses the connection if a request has more than 1 MiB | fails with `TooLarge` before sending |
-//! | tries only the first address of a name, and a silent one for 2/5 of a session timeout | probes all addresses at once, then tries one after the other |
+//! | `driver` | the event loop that owns the session: deadlines, reconnects, watches and leases |
+//! | `dial` | resolves and probes the hosts, and opens or resumes the session on a working server |
+//! | `client` | the only code that uses `zookeeper-client`, called "the client crate" here; lists the workarounds |
 
 mod chroot;
-pub(crate) mod client;
-pub(crate) mod dial;
+mod client;
+mod dial;
 mod driver;
 mod keeper;
 mod queue;
@@ -43,9 +34,9 @@ use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request};
 use crate::runtime::background::SESSION_IO;
 use chroot::Chroot;
-#[cfg(feature = "serve")]
-pub(crate) use client::tunnel::Stream;
 use dial::resolve::Lookup;
+#[cfg(feature = "serve")]
+pub(crate) use dial::{servers, stream::Stream};
 use driver::Driver;
 use queue::Queue;
 use report::Report;

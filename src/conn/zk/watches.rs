@@ -17,14 +17,11 @@
 
 use std::collections::HashMap;
 
-use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
+use super::client::PendingEvent;
 use crate::conn::engine::meters::{ActiveWatch, WatchGauge};
 use crate::model::{EventKind, Stat, TreeSender, WatchKind, WatchSender, ZkPath};
-
-/// A one-shot watch of the client crate that has not fired.
-pub(super) type PendingEvent = BoxFuture<'static, zookeeper_client::WatchedEvent>;
 
 /// The limit for one-shot watches in a session. After a reconnect, calls wait until each has been set again.
 pub(super) const MAX_WATCHES: usize = 200_000;

@@ -21,7 +21,7 @@ use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::CacheOptions;
 use crate::conn::global::Primary;
 use crate::conn::meta::dialer;
-use crate::conn::zk::dial::servers::Servers;
+use crate::conn::zk::servers::Servers;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CellName, CreateOptions, Deadline, Error, ErrorKind, Mode, Perms, ZkPath, if_exists,

@@ -11,12 +11,12 @@ use futures::stream::{self, StreamExt as _};
 use super::link::explain_full;
 use super::record::DIRECTORY;
 use crate::cells::{Address, CellConfig, Cells};
-use crate::conn::memory::quorum::access::in_network;
 use crate::conn::meta::{MetaConn, dialer};
-use crate::conn::zk::dial::servers::Servers;
+use crate::conn::zk::servers::Servers;
 use crate::conn::{Conn as _, ConnExt as _};
 use crate::model::{Acl, CellName, Deadline, Error, ErrorKind, Perms, ZkPath, if_exists};
 use crate::tree;
+use crate::wire::rules::in_network;
 
 /// The maximum number of concurrent ACL reads per cell.
 const MAX_CONCURRENT_READS: usize = 1000;

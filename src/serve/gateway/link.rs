@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::conn::zk::Stream;
-use crate::conn::zk::dial::servers::{Server, Servers};
+use crate::conn::zk::servers::{Server, Servers};
 use crate::model::Deadline;
 use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
 use crate::serve::{Shared, connection};

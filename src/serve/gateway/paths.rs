@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::cell::Upstream;
-use crate::conn::memory::quorum::access::digest_id;
 use crate::model::Stat;
 use crate::wire::raw::{self, RawReply};
+use crate::wire::rules::{create_flags, digest_id};
 use crate::wire::{Acl, ErrorCode, OpCode, Request, Response};
 
 /// The node with the addresses of the servers. It reads as empty, or Curator would leave the gateway for them.
@@ -140,7 +140,7 @@ impl Translation {
             | Request::CreateTtl { path, acl, flags, .. } => {
                 self.guard(acl);
                 let on_server =
-                    matches!(flags, 2 | 3 | 6).then(|| self.mount.prefix_to_server(path));
+                    create_flags::is_sequential(*flags).then(|| self.mount.prefix_to_server(path));
                 (path, on_server)
             }
             Request::SetAcl { path, acl, .. } => {

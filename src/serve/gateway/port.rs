@@ -11,10 +11,10 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer::Peer;
 use super::{Core, cell_port, client};
-use crate::conn::memory::served::Status;
 use crate::model::CellName;
 use crate::serve::four_letter_words::{self, Health};
 use crate::serve::socket::{self, Socket};
+use crate::wire::server::status::ServerStatus;
 
 /// The kind of a port.
 #[derive(Clone, Debug)]
@@ -108,7 +108,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
 }
 
 /// Returns the statistics of the whole gateway.
-pub(super) fn status(core: &Core) -> Status {
+pub(super) fn status(core: &Core) -> ServerStatus {
     let (peers, upstreams) = (core.peers(), core.upstreams());
     let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count(None)));
     let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
@@ -116,7 +116,7 @@ pub(super) fn status(core: &Core) -> Status {
         let (session, timeout) = *peer.session.lock();
         (session, peer.address, timeout, peer.received.load(Ordering::Relaxed))
     });
-    Status {
+    ServerStatus {
         version: core.options.version.map(|part| part.to_string()).join("."),
         tree: None,
         watches: shared.chain(own).sum(),

@@ -13,6 +13,7 @@ use super::cell::{LinkPermit, Upstream};
 use super::link::{Link, MAX_REPLY, next_xid};
 use crate::model::{Deadline, Error};
 use crate::wire::raw::{self, RawReply};
+use crate::wire::rules::create_flags;
 use crate::wire::{OpCode, Request, Response, WatchEvent};
 
 /// How many requests of one client may wait for replies.
@@ -169,9 +170,9 @@ impl Replication {
                 }
             }
             (
-                Request::Create { flags: 1 | 3, .. } | Request::Create2 { flags: 1 | 3, .. },
+                Request::Create { flags, .. } | Request::Create2 { flags, .. },
                 Response::Create { path } | Response::Create2 { path, .. },
-            ) => {
+            ) if create_flags::is_ephemeral(*flags) => {
                 if self.ephemerals.len() < Self::MAX_EPHEMERALS {
                     self.ephemerals.insert(path.clone());
                 }

@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use super::Link;
 use crate::conn::memory::quorum::MemoryQuorum;
+use crate::conn::memory::quorum::access::Identity;
+use crate::conn::memory::quorum::session_params::SessionParams;
+use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, Pending};
-use crate::model::{Acl, Reply, Request};
+use crate::model::{Acl, Auth, Reply, Request, Secret};
 
 /// A session on a [`MemoryQuorum`].
 ///
@@ -46,9 +49,9 @@ use crate::model::{Acl, Reply, Request};
 /// | [`MemoryQuorum::advance`] | time passes; a session without a connection ends | `ended` |
 #[doc(alias = "fakezk")]
 pub struct MemoryConn {
-    pub(crate) link: Arc<Link>,
+    pub(super) link: Arc<Link>,
     /// The ACL of created nodes without one of their own.
-    pub(crate) acl: Vec<Acl>,
+    acl: Vec<Acl>,
 }
 
 impl MemoryConn {
@@ -60,6 +63,35 @@ impl MemoryConn {
     /// Returns the quorum of this connection.
     pub fn quorum(&self) -> &MemoryQuorum {
         &self.link.quorum
+    }
+}
+
+impl MemoryQuorum {
+    /// Opens a connection with its own session.
+    pub fn connect(&self) -> MemoryConn {
+        self.connect_with(SessionOptions::default())
+    }
+
+    /// Like [`connect`](Self::connect), with credentials: schemes and secrets, for example
+    /// `("digest", "alice:secret")`.
+    ///
+    /// If the quorum does not know a scheme, all calls fail with `AuthFailed`.
+    pub fn connect_as(&self, auth: &[(&str, &str)]) -> MemoryConn {
+        let auth = auth.iter().map(|(scheme, secret)| Auth::new(*scheme, Secret::new(*secret)));
+        self.connect_with(auth.fold(SessionOptions::default(), SessionOptions::with_auth))
+    }
+
+    /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
+    pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
+        let acl = options.acl.clone();
+        MemoryConn { link: Link::open(self.clone(), options.into()), acl }
+    }
+
+    /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
+    pub fn connect_as_superuser(&self) -> MemoryConn {
+        let mut params = SessionParams::from(SessionOptions::default());
+        params.identities.push(Identity::superuser());
+        MemoryConn { acl: params.options.acl.clone(), link: Link::open(self.clone(), params) }
     }
 }
 

@@ -9,8 +9,8 @@
 //! While the link is up and no fault is injected, a call is answered before it returns. Otherwise
 //! the call waits for the link (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
 
-pub(crate) mod conn;
-pub(crate) mod faults;
+mod conn;
+mod faults;
 mod reconnect;
 #[cfg(test)]
 mod tests;
@@ -35,25 +35,27 @@ use crate::model::{
     Deadline, Error, ErrorKind, MultiOp, Op, Reply, Request, Session, SessionState, largest_request,
 };
 
+pub use conn::MemoryConn;
+
 /// The error detail of a call that was still waiting for the link at its deadline.
 const LOST_UNTIL_DEADLINE: &str = "the connection was lost until the deadline";
 /// The maximum number of waiting calls, as with [`ZkConn`](crate::ZkConn).
 const MAX_WAITING: usize = 64 * 1024;
 
 /// The simulated link of one `MemoryConn`. It passes calls to the quorum in order, and applies faults.
-pub(super) struct Link {
-    pub(super) quorum: MemoryQuorum,
+struct Link {
+    quorum: MemoryQuorum,
     params: SessionParams,
-    pub(super) events: Arc<Events>,
+    events: Arc<Events>,
     inner: Mutex<Inner>,
 }
 
 /// The mutable state of a `Link`. Lock order: before the lock of the quorum.
-pub(super) struct Inner {
-    pub(super) session: Session,
+struct Inner {
+    session: Session,
     state: LinkState,
-    pub(super) faults: Faults,
-    pub(super) counts: FaultCounts,
+    faults: Faults,
+    counts: FaultCounts,
     /// Calls that wait to be executed, by sequence number.
     waiting: BTreeMap<u64, Job>,
     /// Executed calls whose replies are delayed.
@@ -87,19 +89,19 @@ struct DelayedReply {
 
 /// The injected faults.
 #[derive(Default)]
-pub(super) struct Faults {
+struct Faults {
     /// Whether a broken link stays broken until `MemoryConn::join`.
-    pub(super) refusing: bool,
+    refusing: bool,
     /// How long each reply is delayed.
-    pub(super) delay: Duration,
+    delay: Duration,
     /// Each target matches one request, which is executed and loses its reply.
-    pub(super) swallow: Vec<Target>,
+    swallow: Vec<Target>,
     /// Each target matches one request, which is lost before it is executed.
-    pub(super) drop: Vec<Target>,
+    drop: Vec<Target>,
 }
 
 impl Link {
-    pub(super) fn open(quorum: MemoryQuorum, params: SessionParams) -> Arc<Self> {
+    fn open(quorum: MemoryQuorum, params: SessionParams) -> Arc<Self> {
         let events = Arc::default();
         let session = quorum.open(&params, 1, &events);
         if params.auth_failure.is_some() {
@@ -120,11 +122,11 @@ impl Link {
             counted_session: 0,
         };
         let link = Arc::new(Link { quorum, params, events, inner: Mutex::new(inner) });
-        link.quorum.register_link(&link);
+        link.quorum.add_clock_listener(Arc::downgrade(&link));
         link
     }
 
-    pub(super) fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
+    fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
         let mut inner = self.inner();
         if let Err(err) = self.check(&inner, &request) {
             return Pending::ready(Err(err));
@@ -247,14 +249,14 @@ impl Link {
     }
 
     /// Applies `change` to the faults, the link or the session. Then executes the calls that can run now.
-    pub(super) fn update(self: &Arc<Self>, change: impl FnOnce(&Link, &mut Inner)) {
+    fn update(self: &Arc<Self>, change: impl FnOnce(&Link, &mut Inner)) {
         let mut inner = self.inner();
         change(self, &mut inner);
         self.execute_waiting(&mut inner);
         self.start_or_wake_timer(&mut inner);
     }
 
-    pub(super) fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock()
     }
 }

@@ -26,7 +26,7 @@ impl Link {
     /// Breaks the link, and restores it at once unless `Faults::refusing` is set.
     ///
     /// Returns `false` if the link was not up.
-    pub(in crate::conn::memory) fn disconnect(&self, inner: &mut Inner) -> bool {
+    pub(super) fn disconnect(&self, inner: &mut Inner) -> bool {
         if !matches!(inner.state, LinkState::Up) {
             return false;
         }
@@ -41,7 +41,7 @@ impl Link {
     }
 
     /// Restores the link.
-    pub(in crate::conn::memory) fn reconnect(&self, inner: &mut Inner) {
+    pub(super) fn reconnect(&self, inner: &mut Inner) {
         let LinkState::Lost(client) = &mut inner.state else { return };
         let client = client.take();
         inner.state = LinkState::Up;
@@ -79,7 +79,7 @@ impl Link {
     }
 
     /// Ends the session and all waiting calls.
-    pub(in crate::conn::memory) fn close(&self) {
+    pub(super) fn close(&self) {
         let mut inner = self.inner();
         let before = std::mem::replace(&mut inner.state, LinkState::Closed);
         for mut it in std::mem::take(&mut inner.delayed) {
@@ -104,7 +104,7 @@ impl Link {
 
 impl Inner {
     /// Counts the end of the session, once.
-    pub(in crate::conn::memory) fn count_end(&mut self) {
+    pub(super) fn count_end(&mut self) {
         if self.counted_session != self.session.id() {
             self.counted_session = self.session.id();
             self.counts.ended += 1;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::{Inner, LOST_UNTIL_DEADLINE, Link, LinkState};
+use crate::conn::memory::quorum::ClockListener;
 use crate::conn::memory::quorum::events::Events;
 use crate::model::{Deadline, ErrorKind};
 use crate::runtime::background::SESSION_IO;
@@ -90,9 +91,10 @@ impl Link {
         inner.is_timer_running = next.is_some();
         next
     }
+}
 
-    /// Shortens delays and leases by `by`, because the clock of the quorum was advanced.
-    pub(in crate::conn::memory) fn clock_advanced(&self, by: Duration) {
+impl ClockListener for Link {
+    fn clock_advanced(&self, by: Duration) {
         let mut inner = self.inner();
         for it in &mut inner.delayed {
             it.due = it.due.minus(by);

@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use sha1::{Digest as _, Sha1};
-
 use crate::model::{Acl, Error, ErrorKind, Perms};
+use crate::wire::rules::{digest_id, in_network, parse_network};
 
 /// An identity of a session in one scheme. Passwords are only kept as hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,15 +12,9 @@ pub(crate) struct Identity {
     pub(crate) id: String,
 }
 
-/// Returns the id in an ACL for the `digest` credential `user:password`.
-pub(crate) fn digest_id(credential: &str) -> String {
-    let (user, hash) = (credential.split(':').next(), Sha1::digest(credential));
-    format!("{}:{}", user.unwrap_or_default(), STANDARD.encode(hash))
-}
-
 impl Identity {
     /// Returns the `ip` identity that all in-process sessions have.
-    pub(crate) fn localhost() -> Self {
+    pub(super) fn localhost() -> Self {
         Identity { scheme: "ip", id: "127.0.0.1".into() }
     }
 
@@ -35,7 +26,7 @@ impl Identity {
     /// Returns the identity that `secret` proves in `scheme`.
     ///
     /// Returns `None` for an unknown scheme, or a digest secret that is not `user:password`.
-    pub(crate) fn authenticate(scheme: &str, secret: &str) -> Option<Self> {
+    pub(super) fn authenticate(scheme: &str, secret: &str) -> Option<Self> {
         match scheme {
             "digest" => secret.contains(':').then(|| Identity::digest(secret)),
             // Servers accept any secret here and use the address of the client.
@@ -64,7 +55,7 @@ impl Identity {
 }
 
 /// Refuses unless one of the identities `who` has one of the permissions `wanted`.
-pub(crate) fn check(acl: &[Acl], wanted: Perms, who: &[Identity]) -> Result<(), Error> {
+pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[Identity]) -> Result<(), Error> {
     if allows(acl, wanted, who) {
         return Ok(());
     }
@@ -83,7 +74,7 @@ pub(crate) fn allows(acl: &[Acl], wanted: Perms, who: &[Identity]) -> bool {
 /// The ACL as servers store it: without duplicates, and with `auth` replaced by identities.
 ///
 /// Only servers with users for SASL know the scheme `sasl`.
-pub(crate) fn fix_up(acl: &[Acl], who: &[Identity], has_sasl: bool) -> Result<Arc<[Acl]>, Error> {
+pub(super) fn fix_up(acl: &[Acl], who: &[Identity], has_sasl: bool) -> Result<Arc<[Acl]>, Error> {
     let refuse = |why: String| Error::from(ErrorKind::InvalidAcl).with_detail(why);
     let mut fixed: Vec<Acl> = Vec::with_capacity(acl.len());
     let mut seen: Vec<&Acl> = Vec::with_capacity(acl.len());
@@ -143,30 +134,6 @@ fn is_well_formed(entry: &Acl) -> bool {
         }
         _ => false,
     }
-}
-
-/// Parses an IPv4 address with the number of bits to compare.
-fn parse_network(text: &str) -> Option<(u32, u32)> {
-    let (address, bits) = match text.split_once('/') {
-        Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
-        None => (text, 32),
-    };
-    let mut parts = address.split('.').map(str::parse::<u8>);
-    let mut octet = || parts.next()?.ok();
-    let address = u32::from_be_bytes([octet()?, octet()?, octet()?, octet()?]);
-    parts.next().is_none().then_some((address, bits))
-}
-
-/// Whether `address` is in the network of an entry: `10.0.0.0/8`, or a single address.
-pub(crate) fn in_network(address: &str, expected: &str) -> bool {
-    let (Some((address, _)), Some((expected, bits))) =
-        (parse_network(address), parse_network(expected))
-    else {
-        return false;
-    };
-    // For /0, the shift by 32 gives `None`: no bit is compared.
-    let mask = u32::MAX.checked_shl(32 - bits).unwrap_or(0);
-    address & mask == expected & mask
 }
 
 /// The names of permissions, as in ZooKeeper's manual.

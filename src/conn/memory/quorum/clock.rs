@@ -12,7 +12,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Clock { offset: Duration::ZERO, latest: 0 }
     }
 
@@ -24,7 +24,7 @@ impl Clock {
         self.latest
     }
 
-    pub(crate) fn advance(&mut self, by: Duration) {
+    pub(super) fn advance(&mut self, by: Duration) {
         self.offset = self.offset.saturating_add(by);
     }
 }

@@ -49,7 +49,7 @@ impl Events {
     }
 
     /// Sends `event` to `watcher`, unless a fault delays it.
-    pub(crate) fn send(&self, event: &Event, watcher: Watcher) {
+    pub(super) fn send(&self, event: &Event, watcher: Watcher) {
         let mut delivery = self.delivery.lock();
         if let Some(delay) = delivery.delays.pop_front() {
             delivery.counts.late += 1;

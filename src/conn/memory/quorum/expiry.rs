@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::state::State;
 use crate::model::{Mode, SessionState, ZkPath};
+use crate::wire::rules::MAX_TTL_MILLIS;
 
 /// The lifetime of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +33,7 @@ impl Lifetime {
     }
 
     /// The value of `ephemeralOwner`: 0 for containers and TTL nodes.
-    pub(crate) fn owner(self) -> i64 {
+    pub(super) fn owner(self) -> i64 {
         match self {
             Lifetime::Ephemeral(session) => session,
             Lifetime::Persistent | Lifetime::Container | Lifetime::Ttl(_) => 0,
@@ -42,8 +43,7 @@ impl Lifetime {
 
 /// Servers store a time to live in five bytes; `Request::check` refuses longer ones.
 fn millis(ttl: Duration) -> i64 {
-    let max = (1 << 40) - 1;
-    i64::try_from(ttl.as_millis()).map_or(max, |millis| millis.min(max))
+    i64::try_from(ttl.as_millis()).map_or(MAX_TTL_MILLIS, |millis| millis.min(MAX_TTL_MILLIS))
 }
 
 /// The nodes with a limited lifetime.
@@ -51,16 +51,16 @@ fn millis(ttl: Duration) -> i64 {
 pub(crate) struct ExpiryIndex {
     nodes: BTreeSet<(Lifetime, ZkPath)>,
     /// The earliest time at which a TTL node may expire.
-    pub(crate) ttl_due: i64,
+    pub(super) ttl_due: i64,
 }
 
 impl ExpiryIndex {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         ExpiryIndex { nodes: BTreeSet::new(), ttl_due: i64::MAX }
     }
 
     /// Adds a node whose data was last set at `mtime`.
-    pub(crate) fn insert(&mut self, path: &ZkPath, lifetime: Lifetime, mtime: i64) {
+    pub(super) fn insert(&mut self, path: &ZkPath, lifetime: Lifetime, mtime: i64) {
         if lifetime != Lifetime::Persistent {
             self.nodes.insert((lifetime, path.clone()));
         }
@@ -68,12 +68,12 @@ impl ExpiryIndex {
     }
 
     /// Removes a node.
-    pub(crate) fn remove(&mut self, path: &ZkPath, lifetime: Lifetime) {
+    pub(super) fn remove(&mut self, path: &ZkPath, lifetime: Lifetime) {
         self.nodes.remove(&(lifetime, path.clone()));
     }
 
     /// Lowers `ttl_due` to the expiry time of a node, if the node has a TTL and expires earlier.
-    pub(crate) fn schedule_ttl_check(&mut self, lifetime: Lifetime, mtime: i64) {
+    pub(super) fn schedule_ttl_check(&mut self, lifetime: Lifetime, mtime: i64) {
         if let Lifetime::Ttl(ttl) = lifetime {
             self.ttl_due = self.ttl_due.min(mtime.saturating_add(ttl));
         }
@@ -84,11 +84,11 @@ impl ExpiryIndex {
         self.between(Lifetime::Ephemeral(session), Lifetime::Ephemeral(session))
     }
 
-    pub(crate) fn containers(&self) -> impl Iterator<Item = &ZkPath> {
+    pub(super) fn containers(&self) -> impl Iterator<Item = &ZkPath> {
         self.between(Lifetime::Container, Lifetime::Container)
     }
 
-    pub(crate) fn ttls(&self) -> impl Iterator<Item = &ZkPath> {
+    pub(super) fn ttls(&self) -> impl Iterator<Item = &ZkPath> {
         self.between(Lifetime::Ttl(0), Lifetime::Ttl(i64::MAX))
     }
 
@@ -99,7 +99,7 @@ impl ExpiryIndex {
 }
 
 /// The interval of container checks in milliseconds: the default of servers.
-pub(crate) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
+pub(super) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
 
 impl State {
     /// Ends a session with its watches and ephemeral nodes. Returns `false` if there is no such

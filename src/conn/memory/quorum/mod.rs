@@ -1,19 +1,21 @@
 //! `MemoryQuorum`: an in-process stand-in for a ZooKeeper ensemble.
 //!
-//! This file has the public handle, which opens connections, advances the clock and expires sessions. The
-//! nodes, sessions and watches are in `State`, under one lock.
+//! This file has the public handle, which advances the clock and expires sessions. The nodes, sessions and watches
+//! are in `State`, under one lock. `link` adds the methods that open connections, `served` the server side.
 
-pub(crate) mod access;
-pub(crate) mod clock;
-pub(crate) mod disconnected;
-pub(crate) mod events;
-pub(crate) mod expiry;
-pub(crate) mod json;
-pub(crate) mod session_params;
-pub(crate) mod state;
-pub(crate) mod transaction;
-pub(crate) mod tree;
-pub(crate) mod watches;
+pub(super) mod access;
+mod clock;
+pub(super) mod disconnected;
+pub(super) mod events;
+pub(super) mod expiry;
+pub(super) mod json;
+#[cfg(any(test, feature = "serve"))]
+pub(super) mod network_clients;
+pub(super) mod session_params;
+pub(super) mod state;
+pub(super) mod transaction;
+pub(super) mod tree;
+pub(super) mod watches;
 
 use std::fmt;
 use std::path::Path;
@@ -23,10 +25,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::link::Link;
-use super::link::conn::MemoryConn;
-use crate::conn::options::SessionOptions;
-use crate::model::{Auth, Deadline, Error, ErrorKind, IntoPath, Secret, Session, SessionState};
+use crate::model::{Deadline, Error, ErrorKind, IntoPath, Session, SessionState};
 use events::Events;
 use session_params::SessionParams;
 use state::{Client, State};
@@ -55,8 +54,13 @@ struct Shared {
     name: String,
     last_session: AtomicI64,
     state: Mutex<State>,
-    /// The links of all connections, which `advance` notifies.
-    links: Mutex<Vec<Weak<Link>>>,
+    listeners: Mutex<Vec<Weak<dyn ClockListener>>>,
+}
+
+/// The link of a `MemoryConn`, as far as the ensemble knows it.
+pub(super) trait ClockListener: Send + Sync {
+    /// Shortens delays and leases by `by`. Called without the lock of the ensemble.
+    fn clock_advanced(&self, by: Duration);
 }
 
 impl MemoryQuorum {
@@ -97,7 +101,7 @@ impl MemoryQuorum {
 
     /// Simulates `version` of ZooKeeper instead of 3.8.0. Sessions opened from now on report that version.
     ///
-    /// For a [`MemoryConn`], only `exists` changes: since 3.8.4 and 3.9.2, it needs the permission `READ`.
+    /// For a [`MemoryConn`](crate::MemoryConn), only `exists` changes: since 3.8.4 and 3.9.2, it needs the permission `READ`.
     #[must_use]
     pub fn with_version(self, version: [u32; 3]) -> Self {
         self.state().version = version;
@@ -113,7 +117,7 @@ impl MemoryQuorum {
             // detected.
             last_session: AtomicI64::new((1 << 56) | ((number & 0xff_ffff) << 32)),
             state: Mutex::new(State::new()),
-            links: Mutex::default(),
+            listeners: Mutex::default(),
         }))
     }
 
@@ -127,47 +131,20 @@ impl MemoryQuorum {
         Ok(quorum)
     }
 
-    /// Opens a connection with its own session.
-    pub fn connect(&self) -> MemoryConn {
-        self.connect_with(SessionOptions::default())
-    }
-
-    /// Like [`connect`](Self::connect), with credentials: schemes and secrets, for example
-    /// `("digest", "alice:secret")`.
-    ///
-    /// If the quorum does not know a scheme, all calls fail with `AuthFailed`.
-    pub fn connect_as(&self, auth: &[(&str, &str)]) -> MemoryConn {
-        let auth = auth.iter().map(|(scheme, secret)| Auth::new(*scheme, Secret::new(*secret)));
-        self.connect_with(auth.fold(SessionOptions::default(), SessionOptions::with_auth))
-    }
-
-    /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
-    pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
-        let acl = options.acl.clone();
-        MemoryConn { link: Link::open(self.clone(), options.into()), acl }
-    }
-
-    /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
-    pub fn connect_as_superuser(&self) -> MemoryConn {
-        let mut params = SessionParams::from(SessionOptions::default());
-        params.identities.push(self::access::Identity::superuser());
-        MemoryConn { acl: params.options.acl.clone(), link: Link::open(self.clone(), params) }
-    }
-
     /// Advances the clock of the quorum, and deletes the containers and TTL nodes that expire by
     /// then.
     ///
     /// Disconnected sessions expire after their timeout, and their leases after half of it. Replies
-    /// that a connection [delays](MemoryConn::delay) come when they are due. Connected sessions do
+    /// that a connection [delays](crate::MemoryConn::delay) come when they are due. Connected sessions do
     /// not expire.
     ///
     /// The clock shows real time plus everything that was advanced. Deadlines of calls use real
     /// time only.
     pub fn advance(&self, by: Duration) {
         self.state().advance(by);
-        let links: Vec<_> = self.0.links.lock().iter().filter_map(Weak::upgrade).collect();
-        for link in links {
-            link.clock_advanced(by);
+        let listeners: Vec<_> = self.0.listeners.lock().iter().filter_map(Weak::upgrade).collect();
+        for listener in listeners {
+            listener.clock_advanced(by);
         }
     }
 
@@ -175,7 +152,7 @@ impl MemoryQuorum {
     ///
     /// Its ephemeral nodes are deleted and its watches report `SessionEnded`. Later calls of its
     /// connection get a new session, of a higher generation. A connection that is
-    /// [lost](MemoryConn::lose_connection) learns of it when it is restored.
+    /// [lost](crate::MemoryConn::lose_connection) learns of it when it is restored.
     pub fn expire(&self, session: i64) -> bool {
         self.state().end_session(session, SessionState::Expired)
     }
@@ -199,7 +176,7 @@ impl MemoryQuorum {
     }
 
     /// Opens a session for a connection that gets its watch events through `events`.
-    pub(crate) fn open(
+    pub(super) fn open(
         &self,
         params: &SessionParams,
         generation: u64,
@@ -223,23 +200,23 @@ impl MemoryQuorum {
         session
     }
 
-    /// Adds a connection, to be notified when the clock is advanced.
-    pub(crate) fn register_link(&self, link: &Arc<Link>) {
-        let mut links = self.0.links.lock();
-        if links.len() == links.capacity() {
-            links.retain(|link| link.strong_count() > 0);
+    /// Adds a listener that `advance` notifies.
+    pub(super) fn add_clock_listener(&self, listener: Weak<impl ClockListener + 'static>) {
+        let mut listeners = self.0.listeners.lock();
+        if listeners.len() == listeners.capacity() {
+            listeners.retain(|listener| listener.strong_count() > 0);
         }
-        links.push(Arc::downgrade(link));
+        listeners.push(listener);
     }
 
     /// Locks the state of the quorum.
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock()
     }
 
     /// The number of watches, dropped ones included.
     #[cfg(test)]
-    pub(crate) fn watch_count(&self) -> usize {
+    pub(super) fn watch_count(&self) -> usize {
         self.state().watches.count
     }
 }

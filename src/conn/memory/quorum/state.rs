@@ -10,34 +10,34 @@ use super::access::{self, Identity};
 use super::clock::Clock;
 use super::events::Events;
 use super::expiry::CONTAINER_CHECK_INTERVAL;
+#[cfg(any(test, feature = "serve"))]
+use super::network_clients::Served;
 use super::transaction::Transaction;
 use super::tree::{Record, Stamp, Tree};
 use super::watches::{Registration, WatchScope, Watcher, Watches};
-#[cfg(any(test, feature = "serve"))]
-use crate::conn::memory::served::Served;
 use crate::model::{
     Children, Deadline, Error, ErrorKind, Lease, LeaseFrom, MultiOp, Op, Perms, Reply, Session,
     SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
 /// A session on the quorum.
-pub(crate) struct Client {
-    pub(crate) session: Session,
-    pub(crate) identities: Arc<[Identity]>,
-    pub(crate) events: Arc<Events>,
+pub(super) struct Client {
+    pub(super) session: Session,
+    pub(super) identities: Arc<[Identity]>,
+    pub(super) events: Arc<Events>,
     /// `None` while the client is disconnected; `Disconnected` holds the sender then.
-    pub(crate) sender: Option<SessionSender>,
+    pub(super) sender: Option<SessionSender>,
     /// The session's entry in [`State::expiry_queue`] while the client is disconnected.
-    pub(crate) expiry_key: Option<(i64, i64)>,
+    pub(super) expiry_key: Option<(i64, i64)>,
 }
 
 /// The mutable state of a quorum, protected by one lock.
 pub(crate) struct State {
     pub(crate) tree: Tree,
-    pub(crate) clients: HashMap<i64, Client>,
+    pub(super) clients: HashMap<i64, Client>,
     /// The expiry time and id of each disconnected session, earliest first.
-    pub(crate) expiry_queue: BTreeSet<(i64, i64)>,
-    pub(crate) watches: Watches,
+    pub(super) expiry_queue: BTreeSet<(i64, i64)>,
+    pub(super) watches: Watches,
     pub(crate) clock: Clock,
     pub(crate) zxid: i64,
     /// Clients that speak ZooKeeper's protocol.
@@ -46,11 +46,11 @@ pub(crate) struct State {
     /// The version of ZooKeeper that the quorum follows.
     pub(crate) version: [u32; 3],
     /// When to check containers next.
-    pub(crate) next_container_check: i64,
+    pub(super) next_container_check: i64,
 }
 
 impl State {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         let mut clock = Clock::new();
         let next_container_check = clock.now().saturating_add(CONTAINER_CHECK_INTERVAL);
         State {
@@ -68,14 +68,14 @@ impl State {
     }
 
     /// Adds a session. As on a server, opening a session uses a zxid.
-    pub(crate) fn open(&mut self, client: Client) {
+    pub(super) fn open(&mut self, client: Client) {
         self.expire_due();
         self.stamp();
         self.clients.insert(client.session.id(), client);
     }
 
     /// Advances the clock, and ends everything that expires by then.
-    pub(crate) fn advance(&mut self, by: Duration) {
+    pub(super) fn advance(&mut self, by: Duration) {
         self.clock.advance(by);
         self.expire_due();
     }
@@ -234,7 +234,7 @@ impl State {
 
     /// Runs one transaction: everything that `work` does, or nothing if it fails. Watches fire
     /// after the transaction. Without a session, there is no access control.
-    pub(crate) fn write<T>(
+    pub(super) fn write<T>(
         &mut self,
         session: Option<i64>,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Error>,

@@ -14,12 +14,13 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Stat,
     Version, ZkPath, null,
 };
+use crate::wire::rules::or_root;
 
 /// An event, and the ACL that decides which sessions may see it.
 #[derive(Debug)]
-pub(crate) struct Change {
-    pub(crate) event: Event,
-    pub(crate) acl: Arc<[Acl]>,
+pub(super) struct Change {
+    pub(super) event: Event,
+    pub(super) acl: Arc<[Acl]>,
 }
 
 /// Writes of one session under one transaction number. Dropping it without [`commit`](Self::commit)
@@ -31,27 +32,27 @@ pub(crate) struct Transaction<'a> {
     who: &'a [Identity],
     pub(crate) session: i64,
     /// Whether ACLs may name users of SASL.
-    pub(crate) has_sasl: bool,
+    pub(super) has_sasl: bool,
     stamp: Stamp,
     undo_log: Vec<Undo>,
     changes: Vec<Change>,
 }
 
 impl<'a> Transaction<'a> {
-    pub(crate) fn new(tree: &'a mut Tree, who: &'a [Identity], session: i64, stamp: Stamp) -> Self {
+    pub(super) fn new(tree: &'a mut Tree, who: &'a [Identity], session: i64, stamp: Stamp) -> Self {
         let (undo_log, changes) = (Vec::new(), Vec::new());
         Transaction { tree, who, session, has_sasl: false, stamp, undo_log, changes }
     }
 
     /// Keeps the changes, and returns their events in order.
-    pub(crate) fn commit(mut self) -> Vec<Change> {
+    pub(super) fn commit(mut self) -> Vec<Change> {
         for undo in std::mem::take(&mut self.undo_log) {
             self.tree.commit(undo);
         }
         std::mem::take(&mut self.changes)
     }
 
-    pub(crate) fn apply(&mut self, op: &MultiOp) -> Result<MultiReply, Error> {
+    pub(super) fn apply(&mut self, op: &MultiOp) -> Result<MultiReply, Error> {
         match op {
             MultiOp::Create { path, data, options } => {
                 let (path, stat) =
@@ -70,7 +71,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    pub(crate) fn create(
+    pub(super) fn create(
         &mut self,
         path: &str,
         data: Option<Bytes>,
@@ -135,7 +136,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Deletes a node without any checks, for example at the end of its lifetime.
-    pub(crate) fn force_delete(&mut self, path: &ZkPath) {
+    pub(super) fn force_delete(&mut self, path: &ZkPath) {
         if let Some(parent) = path.parent() {
             self.remove(path, &parent);
         }
@@ -201,11 +202,6 @@ impl Drop for Transaction<'_> {
             self.tree.undo(undo);
         }
     }
-}
-
-/// Returns `/` for the empty text that precedes the last slash of a top-level path.
-fn or_root(parent: &str) -> &str {
-    if parent.is_empty() { "/" } else { parent }
 }
 
 fn check_version(version: Version, found: i32) -> Result<(), Error> {

@@ -13,9 +13,9 @@ use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
 /// The number and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stamp {
-    pub(crate) zxid: i64,
+    pub(super) zxid: i64,
     /// Milliseconds since 1970.
-    pub(crate) time: i64,
+    pub(super) time: i64,
 }
 
 /// A stored node: its data, ACL, children and stat fields.
@@ -24,15 +24,15 @@ pub(crate) struct Record {
     /// `None` is null, which is not the same as empty data.
     pub(crate) data: Option<Bytes>,
     pub(crate) acl: Arc<[Acl]>,
-    pub(crate) lifetime: Lifetime,
-    pub(crate) version: i32,
-    pub(crate) aversion: i32,
+    pub(super) lifetime: Lifetime,
+    pub(super) version: i32,
+    pub(super) aversion: i32,
     /// How many children were created so far. `cversion` is derived from it.
-    pub(crate) creates: i32,
+    pub(super) creates: i32,
     /// The next sequence number. It equals `creates` except during a transaction, in which it may
     /// wrap; see [`Tree::commit`].
-    pub(crate) next: i32,
-    pub(crate) mtime: i64,
+    pub(super) next: i32,
+    pub(super) mtime: i64,
     czxid: i64,
     mzxid: i64,
     pzxid: i64,
@@ -41,7 +41,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(
+    pub(super) fn new(
         data: Option<Bytes>,
         acl: Arc<[Acl]>,
         lifetime: Lifetime,
@@ -64,7 +64,7 @@ impl Record {
         }
     }
 
-    pub(crate) fn has_children(&self) -> bool {
+    pub(super) fn has_children(&self) -> bool {
         !self.children.is_empty()
     }
 
@@ -77,7 +77,7 @@ impl Record {
         self.children.iter().map(|name| name.to_string()).collect()
     }
 
-    pub(crate) fn node(&self) -> Node {
+    pub(super) fn node(&self) -> Node {
         Node { data: self.data.clone().unwrap_or_else(null::data), stat: self.stat() }
     }
 
@@ -104,7 +104,7 @@ impl Record {
 
 /// How to undo one change.
 #[derive(Debug)]
-pub(crate) enum Undo {
+pub(super) enum Undo {
     Insert { path: ZkPath, creates: i32, next: i32, pzxid: i64 },
     Remove { path: ZkPath, record: Box<Record>, pzxid: i64 },
     Set { path: ZkPath, data: Option<Bytes>, mzxid: i64, mtime: i64 },
@@ -145,13 +145,13 @@ impl Tree {
         self.nodes.get(path.as_ref())
     }
 
-    pub(crate) fn get_mut(&mut self, path: &ZkPath) -> Option<&mut Record> {
+    pub(super) fn get_mut(&mut self, path: &ZkPath) -> Option<&mut Record> {
         self.nodes.get_mut(path)
     }
 
     /// Adds a node below `parent`. The caller has checked that the parent exists and the node does
     /// not.
-    pub(crate) fn insert(
+    pub(super) fn insert(
         &mut self,
         path: &ZkPath,
         parent: &ZkPath,
@@ -177,7 +177,7 @@ impl Tree {
     }
 
     /// Removes a node from `parent`. The caller has checked that it has no children.
-    pub(crate) fn remove(&mut self, path: &ZkPath, parent: &ZkPath, zxid: i64) -> Option<Undo> {
+    pub(super) fn remove(&mut self, path: &ZkPath, parent: &ZkPath, zxid: i64) -> Option<Undo> {
         let record = Box::new(self.nodes.remove(path)?);
         self.bytes -= record.size(path);
         self.expiry.remove(path, record.lifetime);
@@ -191,7 +191,7 @@ impl Tree {
     }
 
     /// Replaces the data of a node.
-    pub(crate) fn set(&mut self, path: &ZkPath, data: Option<Bytes>, stamp: Stamp) -> Option<Undo> {
+    pub(super) fn set(&mut self, path: &ZkPath, data: Option<Bytes>, stamp: Stamp) -> Option<Undo> {
         let record = self.nodes.get_mut(path)?;
         self.bytes -= record.size(path);
         let data = std::mem::replace(&mut record.data, data);
@@ -208,7 +208,7 @@ impl Tree {
     /// `creates` stays at `i32::MAX`, because ZooKeeper 3.8.0 keeps the larger of the old and the new count.
     /// On such a server, a create after `…2147483647` with the same prefix fails with `NodeExists`, and
     /// `pzxid` no longer changes. Only within one multi do the numbers wrap.
-    pub(crate) fn commit(&mut self, change: Undo) {
+    pub(super) fn commit(&mut self, change: Undo) {
         if let Undo::Insert { path, .. } = change
             && let Some(parent_record) = self.parent_mut(&path)
         {
@@ -217,7 +217,7 @@ impl Tree {
     }
 
     /// Undoes a change. Changes must be undone in reverse order.
-    pub(crate) fn undo(&mut self, undo: Undo) {
+    pub(super) fn undo(&mut self, undo: Undo) {
         match undo {
             Undo::Insert { path, creates, next, pzxid } => {
                 if let Some(record) = self.nodes.remove(&path) {

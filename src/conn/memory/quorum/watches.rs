@@ -12,7 +12,7 @@ use crate::model::{
 };
 
 /// The sender of a watch or a lease. Dropping it reports the end of the session.
-pub(crate) enum Watcher {
+pub(super) enum Watcher {
     Once(WatchSender),
     Tree(TreeSender),
     Lease(LeaseSender),
@@ -28,7 +28,7 @@ impl Watcher {
     }
 
     /// Ends a lease that was not renewed in time. Returns when to check again.
-    pub(crate) fn check_due(&self) -> Option<Deadline> {
+    pub(super) fn check_due(&self) -> Option<Deadline> {
         let Watcher::Lease(sender) = self else { return None };
         let until = sender.valid_until().filter(|_| !sender.is_released())?;
         if until.is_past() {
@@ -53,10 +53,10 @@ impl Watcher {
 }
 
 /// A watch or lease, with its session and the events of its connection.
-pub(crate) struct Registration {
-    pub(crate) session: i64,
-    pub(crate) events: Arc<Events>,
-    pub(crate) watcher: Watcher,
+pub(super) struct Registration {
+    pub(super) session: i64,
+    pub(super) events: Arc<Events>,
+    pub(super) watcher: Watcher,
 }
 
 impl Registration {
@@ -74,7 +74,7 @@ impl Registration {
 
 /// The scope of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum WatchScope {
+pub(super) enum WatchScope {
     /// One node, once.
     Once(WatchKind),
     /// Everything at and below a path, until the session ends.
@@ -85,19 +85,19 @@ pub(crate) enum WatchScope {
 }
 
 /// A watch or lease whose client is disconnected, with the stat of its node at that time.
-pub(crate) struct Detached {
-    pub(crate) scope: WatchScope,
-    pub(crate) path: ZkPath,
-    pub(crate) before: Option<Stat>,
-    pub(crate) registration: Registration,
+pub(super) struct Detached {
+    pub(super) scope: WatchScope,
+    pub(super) path: ZkPath,
+    pub(super) before: Option<Stat>,
+    pub(super) registration: Registration,
 }
 
 /// All watches and leases of a quorum.
 #[derive(Default)]
-pub(crate) struct Watches {
+pub(super) struct Watches {
     registrations: HashMap<(WatchScope, ZkPath), Vec<Registration>>,
     /// The number of registrations, including those whose receivers were dropped.
-    pub(crate) count: usize,
+    pub(super) count: usize,
     /// At this count, dropped watches are removed. The limit grows with the count, so the cost per
     /// watch is constant.
     prune_at: usize,
@@ -106,7 +106,7 @@ pub(crate) struct Watches {
 impl Watches {
     const MIN_PRUNE_AT: usize = 64;
 
-    pub(crate) fn add(&mut self, scope: WatchScope, path: &ZkPath, registration: Registration) {
+    pub(super) fn add(&mut self, scope: WatchScope, path: &ZkPath, registration: Registration) {
         if self.count >= self.prune_at.max(Self::MIN_PRUNE_AT) {
             self.retain(|registration| !registration.watcher.is_withdrawn());
             self.prune_at = self.count * 2;
@@ -116,7 +116,7 @@ impl Watches {
     }
 
     /// Ends all watches of a session.
-    pub(crate) fn end(&mut self, session: i64) {
+    pub(super) fn end(&mut self, session: i64) {
         self.retain(|registration| registration.session != session);
     }
 
@@ -130,7 +130,7 @@ impl Watches {
     }
 
     /// Removes and returns all watches of a session.
-    pub(crate) fn disconnect(
+    pub(super) fn disconnect(
         &mut self,
         session: i64,
         stat: impl Fn(&ZkPath) -> Option<Stat>,
@@ -152,7 +152,7 @@ impl Watches {
     /// Registers a watch again after a reconnect, or fires it if it missed a change.
     ///
     /// `now` is the current stat of the watched node.
-    pub(crate) fn reconnect(&mut self, detached: Detached, now: Option<Stat>) {
+    pub(super) fn reconnect(&mut self, detached: Detached, now: Option<Stat>) {
         let Detached { scope, path, before, registration } = detached;
         if let WatchScope::Once(list) = scope
             && let Some(kind) = list.missed(before, now)
@@ -166,7 +166,7 @@ impl Watches {
     /// Notifies the watches that `change` affects, if their sessions may read the node.
     ///
     /// `identities` returns the identities of a session.
-    pub(crate) fn notify<'a>(
+    pub(super) fn notify<'a>(
         &mut self,
         change: &Change,
         identities: impl Fn(i64) -> &'a [Identity],

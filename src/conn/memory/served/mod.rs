@@ -7,163 +7,23 @@
 mod requests;
 mod sasl;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::quorum::MemoryQuorum;
-use super::quorum::access::{self, Identity};
+use super::quorum::access::Identity;
 use super::quorum::expiry::Lifetime;
+pub(crate) use super::quorum::network_clients::{Attached, Settings};
+use super::quorum::network_clients::{Client, Link};
 use super::quorum::state::State;
-use super::quorum::transaction::Change;
+use super::quorum::transaction::is_system_node;
 use super::quorum::tree::Tree;
-use crate::model::{Error, Perms, Secret, ZkPath};
+use super::quorum::{MemoryQuorum, json};
+use crate::model::{Error, ZkPath};
 use crate::wire::server::outbox::{End, Outbox};
-use crate::wire::server::watch_table::Watches;
-use crate::wire::{ConnectRequest, ConnectResponse, Hidden, WatchEvent};
-
-/// The sessions and watches of all network clients, and the settings of the server.
-pub(super) struct Served {
-    clients: HashMap<i64, Client>,
-    watches: Watches,
-    last_session: i64,
-    last_connection: u64,
-    settings: Settings,
-    received: u64,
-}
-
-/// The configuration of the in-memory server.
-#[derive(Clone, Debug)]
-pub(crate) struct Settings {
-    /// ZooKeeper's `tickTime`. Session timeouts are 2 to 20 ticks, and sessions expire on a tick.
-    pub(crate) tick: Duration,
-    /// The digest identity that may do everything, as in an ACL.
-    pub(crate) super_digest: Option<String>,
-    /// The users of SASL, as `user:password`. Without any, servers have no SASL.
-    pub(crate) sasl_users: Vec<Secret>,
-    /// The maximum number of watched paths per client.
-    pub(crate) max_watches: usize,
-    /// The maximum total size of all paths and data, in bytes.
-    pub(crate) max_bytes: usize,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Settings {
-            tick: Duration::from_secs(2),
-            super_digest: None,
-            sasl_users: Vec::new(),
-            max_watches: 1_000_000,
-            max_bytes: 4 << 30,
-        }
-    }
-}
-
-/// The session of a network client, which can outlive its connection.
-struct Client {
-    password: Bytes,
-    /// The session timeout in milliseconds.
-    timeout: i64,
-    /// The time of the client's last request.
-    last_request: i64,
-    /// `None` while the client is disconnected.
-    link: Option<Link>,
-}
-
-/// The current connection of a `Client`.
-struct Link {
-    connection: u64,
-    address: SocketAddr,
-    out: Arc<Outbox>,
-    identities: Arc<[Identity]>,
-    /// The nonce of a SASL exchange that has begun.
-    nonce: Option<String>,
-    received: u64,
-}
-
-/// The ids of a network connection and of the session that it has opened or resumed.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Attached {
-    pub(crate) session: i64,
-    pub(crate) connection: u64,
-}
-
-/// Server statistics for monitoring tools.
-#[derive(Clone, Debug)]
-pub(crate) struct Status {
-    pub(crate) version: String,
-    /// `None` for a gateway, which has no tree of its own.
-    pub(crate) tree: Option<TreeStatus>,
-    pub(crate) watches: usize,
-    pub(crate) received: u64,
-    pub(crate) tick: Duration,
-    /// Session, address, timeout in milliseconds, and received requests of each connection.
-    pub(crate) connections: Vec<(i64, SocketAddr, i64, u64)>,
-}
-
-/// The size and the last transaction of a tree.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TreeStatus {
-    pub(crate) zxid: i64,
-    pub(crate) nodes: usize,
-    pub(crate) ephemerals: usize,
-    pub(crate) bytes: usize,
-}
-
-impl Default for Served {
-    fn default() -> Self {
-        // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is the
-        // server id.
-        let millis = i64::try_from(crate::model::wall_clock().as_millis()).unwrap_or_default();
-        let last_session = (1 << 56) | (((millis << 24).cast_unsigned() >> 8).cast_signed());
-        Served {
-            clients: HashMap::new(),
-            watches: Watches::default(),
-            last_session,
-            last_connection: 0,
-            settings: Settings::default(),
-            received: 0,
-        }
-    }
-}
-
-impl Served {
-    /// Sends `change` to the clients that watch it and may read the node.
-    pub(super) fn notify(&mut self, change: &Change, zxid: i64) {
-        let Change { event, acl } = change;
-        for session in self.watches.fire(event.path.as_str(), event.kind) {
-            if let Some(link) = self.clients.get(&session).and_then(|client| client.link.as_ref())
-                && access::allows(acl, Perms::READ, &link.identities)
-            {
-                link.out.event(zxid, &WatchEvent::of(event.kind, event.path.to_string()));
-            }
-        }
-    }
-
-    /// The connection, if it still has its session.
-    fn link(&mut self, attached: Attached) -> Option<&mut Link> {
-        self.client(attached)?.link.as_mut()
-    }
-
-    /// The client, if `attached` is still its connection.
-    fn client(&mut self, attached: Attached) -> Option<&mut Client> {
-        let client = self.clients.get_mut(&attached.session)?;
-        let link = client.link.as_ref()?;
-        (link.connection == attached.connection).then_some(client)
-    }
-}
-
-impl Link {
-    fn add_identities(&mut self, mut proved: Vec<Identity>) {
-        let mut identities = self.identities.to_vec();
-        proved.retain(|identity| !identities.contains(identity));
-        identities.extend(proved);
-        self.identities = identities.into();
-    }
-}
+use crate::wire::server::status::{ServerStatus, TreeStatus};
+use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
 
 impl MemoryQuorum {
     /// Sets how network clients are served.
@@ -280,10 +140,9 @@ impl MemoryQuorum {
     /// Deletes all nodes, and creates those of `text`, which is as in [`from_json`](Self::from_json).
     /// Sessions go on, and their watches fire.
     pub(crate) fn reset(&self, text: &str) -> Result<(), Error> {
-        let nodes = super::quorum::json::parse(text, "JSON text")?;
+        let nodes = json::parse(text, "JSON text")?;
         let mut state = self.state();
-        let is_deletable =
-            |path: &&ZkPath| !super::quorum::transaction::is_system_node(path.as_str());
+        let is_deletable = |path: &&ZkPath| !is_system_node(path.as_str());
         let mut paths: Vec<ZkPath> =
             state.tree.nodes.keys().filter(is_deletable).cloned().collect();
         paths.sort_unstable_by(|one, other| other.cmp(one));
@@ -293,14 +152,14 @@ impl MemoryQuorum {
         state.fill(nodes)
     }
 
-    pub(crate) fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> ServerStatus {
         let state = self.state();
         let connections = state.served.clients.iter().filter_map(|(session, client)| {
             let link = client.link.as_ref()?;
             Some((*session, link.address, client.timeout, link.received))
         });
         let (first, last) = (Lifetime::Ephemeral(i64::MIN), Lifetime::Ephemeral(i64::MAX));
-        Status {
+        ServerStatus {
             version: state.version.map(|part| part.to_string()).join("."),
             tree: Some(TreeStatus {
                 zxid: state.zxid,
@@ -313,18 +172,6 @@ impl MemoryQuorum {
             tick: state.served.settings.tick,
             connections: connections.collect(),
         }
-    }
-}
-
-impl Served {
-    /// Whether there are users of SASL.
-    pub(super) fn has_sasl(&self) -> bool {
-        !self.settings.sasl_users.is_empty()
-    }
-
-    /// The tick in milliseconds.
-    fn tick(&self) -> i64 {
-        i64::try_from(self.settings.tick.as_millis()).unwrap_or(i64::MAX / 64).max(1)
     }
 }
 

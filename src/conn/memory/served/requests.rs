@@ -15,15 +15,14 @@ use crate::conn::memory::quorum::state::State;
 use crate::conn::memory::quorum::transaction::Transaction;
 use crate::conn::memory::quorum::tree::Record;
 use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
+use crate::wire::rules::create_flags::{self, CONTAINER, TTL, TTL_SEQUENTIAL, has_ttl};
+use crate::wire::rules::{MAX_TTL_MILLIS, or_root};
 use crate::wire::server::outbox::{End, Outbox};
 use crate::wire::server::watch_table::{Kinds, WatchLists};
 use crate::wire::{
     Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
     WatchEvent, raw, xid,
 };
-
-/// The longest time to live: servers store it in five bytes.
-const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
 
 /// The session and the identities of the client that sent a request.
 struct Caller {
@@ -283,7 +282,8 @@ impl State {
             Request::Create { flags, acl, .. }
             | Request::Create2 { flags, acl, .. }
             | Request::CreateContainer { flags, acl, .. } => {
-                has_create2 && (acl.is_none() || !(0..5).contains(flags))
+                has_create2
+                    && (acl.is_none() || !(create_flags::PERSISTENT..=CONTAINER).contains(flags))
             }
             _ => false,
         };
@@ -294,25 +294,22 @@ impl State {
         let done = self.write_as(&caller.identities, caller.session, |writes| {
             let steps = ops.0.into_iter().enumerate().map(|(index, op)| {
                 let op = match op {
-                    // In a multi, `flags` decide the kind of node, not the opcode: 4 is a container, 5 and 6
-                    // have a TTL.
-                    Request::Create { path, data, acl, flags: 4 }
-                    | Request::Create2 { path, data, acl, flags: 4 }
-                    | Request::CreateTtl { path, data, acl, flags: 4, .. } => {
-                        Request::CreateContainer { path, data, acl, flags: 4 }
+                    // In a multi, `flags` decide the kind of node, not the opcode.
+                    Request::Create { path, data, acl, flags: CONTAINER }
+                    | Request::Create2 { path, data, acl, flags: CONTAINER }
+                    | Request::CreateTtl { path, data, acl, flags: CONTAINER, .. } => {
+                        Request::CreateContainer { path, data, acl, flags: CONTAINER }
                     }
-                    Request::CreateTtl { path, data, acl, flags, .. }
-                        if !matches!(flags, 5 | 6) =>
-                    {
+                    Request::CreateTtl { path, data, acl, flags, .. } if !has_ttl(flags) => {
                         Request::Create { path, data, acl, flags }
                     }
-                    Request::Create { flags: 5 | 6, .. }
-                    | Request::Create2 { flags: 5 | 6, .. }
-                    | Request::CreateContainer { flags: 5 | 6, .. } => {
+                    Request::Create { flags: TTL | TTL_SEQUENTIAL, .. }
+                    | Request::Create2 { flags: TTL | TTL_SEQUENTIAL, .. }
+                    | Request::CreateContainer { flags: TTL | TTL_SEQUENTIAL, .. } => {
                         return Err((index, ErrorCode::MARSHALLING));
                     }
                     Request::CreateContainer { path, data, acl, flags }
-                        if flags != 4 && !has_create2 =>
+                        if flags != CONTAINER && !has_create2 =>
                     {
                         Request::Create { path, data, acl, flags }
                     }
@@ -442,19 +439,19 @@ fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<model::Acl> {
 
 /// The mode that `flags` and a time to live in milliseconds mean. -1 is no time to live.
 fn create_mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
-    let is_ttl = matches!(flags, 5 | 6);
+    let is_ttl = has_ttl(flags);
     if is_ttl && !(1..=MAX_TTL_MILLIS).contains(&ttl) || !is_ttl && ttl >= 0 {
         return Err(ErrorCode::BAD_ARGUMENTS);
     }
     let ttl = Duration::from_millis(ttl.try_into().unwrap_or_default());
     Ok(match flags {
-        // Only the opcode `createContainer` makes a container. The flag 4 alone does not.
-        0 | 4 => Mode::Persistent,
-        1 => Mode::Ephemeral,
-        2 => Mode::PersistentSequential,
-        3 => Mode::EphemeralSequential,
-        5 => Mode::Ttl(ttl),
-        6 => Mode::TtlSequential(ttl),
+        // Only the opcode `createContainer` makes a container. The flag alone does not.
+        create_flags::PERSISTENT | CONTAINER => Mode::Persistent,
+        create_flags::EPHEMERAL => Mode::Ephemeral,
+        create_flags::PERSISTENT_SEQUENTIAL => Mode::PersistentSequential,
+        create_flags::EPHEMERAL_SEQUENTIAL => Mode::EphemeralSequential,
+        TTL => Mode::Ttl(ttl),
+        TTL_SEQUENTIAL => Mode::TtlSequential(ttl),
         _ => return Err(ErrorCode::BAD_ARGUMENTS),
     })
 }
@@ -469,11 +466,6 @@ fn user(identity: &Identity) -> &str {
         "digest" => identity.id.split(':').next().unwrap_or_default(),
         _ => &identity.id,
     }
-}
-
-/// Reads accept an empty path for the root.
-fn or_root(path: &str) -> &str {
-    if path.is_empty() { "/" } else { path }
 }
 
 /// Converts the error of a write to its wire code.

@@ -1,12 +1,15 @@
-//! Executes one `Request` with `zookeeper-client` for the `ZkConn` driver, and converts the result.
+//! `ClientHandle`: sends a `Request` through the client crate, and converts the result.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use zookeeper_client as zk;
 
-use super::convert::{self as translate, error};
+use super::convert::{self, ConnectError, connect_error, error};
+use super::null_data;
+use super::watchers::{OneShotWatcher, ServerWatch, TreeWatcher};
 use crate::model::{
     Children, Error, ErrorKind, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request,
     ZkPath,
@@ -15,13 +18,7 @@ use crate::model::{
 /// A reply, and the watcher that the client crate returned with it.
 pub(crate) struct Answer {
     pub(crate) reply: Reply,
-    pub(crate) watcher: Option<Watcher>,
-}
-
-/// A one-shot or recursive watcher of `zookeeper-client`.
-pub(crate) enum Watcher {
-    Once(zk::OneshotWatcher),
-    Tree(zk::PersistentWatcher),
+    pub(crate) watcher: Option<ServerWatch>,
 }
 
 impl From<Reply> for Answer {
@@ -30,46 +27,112 @@ impl From<Reply> for Answer {
     }
 }
 
-/// Sends `request` at the first poll, and resolves to `convert(reply)`. `watched` says whether the server
-/// must set a watch.
-///
+/// The client of one connection. Clones share it.
+#[derive(Clone)]
+pub(crate) struct ClientHandle {
+    pub(super) client: Arc<zk::Client>,
+    /// Whether a tunnel exchanges the placeholder for null data.
+    pub(super) has_null_data: bool,
+}
+
+/// The id and password that a server needs to resume a session.
+#[derive(Clone)]
+pub(crate) struct ResumeToken(pub(super) zk::SessionInfo);
+
+impl ResumeToken {
+    pub(crate) fn session_id(&self) -> i64 {
+        self.0.id().0
+    }
+}
+
+impl ClientHandle {
+    pub(crate) fn session_id(&self) -> i64 {
+        self.client.session_id().0
+    }
+
+    /// Returns the timeout that the server has granted.
+    pub(crate) fn session_timeout(&self) -> Duration {
+        self.client.session_timeout()
+    }
+
+    pub(crate) fn resume_token(&self) -> ResumeToken {
+        ResumeToken(self.client.session().clone())
+    }
+
+    /// Whether the connection is up. This turns `false` before `Transport::broken` resolves.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.client.state() == zk::SessionState::SyncConnected
+    }
+
+    /// Waits for a commit of the quorum. Later reads of this session show all writes confirmed before.
+    pub(crate) async fn commit(&self) -> Result<(), Error> {
+        commit(&self.client, "/").await.map_err(error)
+    }
+
+    /// Reads the data of `path` as part of a dial. Returns `None` if the node is missing or unreadable.
+    pub(crate) async fn read_if_allowed(
+        &self,
+        path: &str,
+    ) -> Result<Option<Vec<u8>>, ConnectError> {
+        match self.client.get_data(path).await {
+            Ok((data, _)) => Ok(Some(data)),
+            Err(zk::Error::NoNode | zk::Error::NoAuth) => Ok(None),
+            Err(err) => Err(connect_error(err)),
+        }
+    }
+
+    /// Sends `request` no later than at the first poll, and resolves to `finish(result)`. `watched` says whether
+    /// the server must set a watch.
+    pub(crate) fn send<T: 'static>(
+        &self,
+        mut request: Arc<Request>,
+        watched: bool,
+        finish: impl FnOnce(Result<Answer, Error>) -> T + Send + 'static,
+    ) -> BoxFuture<'static, T> {
+        if self.has_null_data && request.op.is_write() {
+            request = null_data::to_crate(&request);
+        }
+        run(&self.client, request, watched, finish)
+    }
+}
+
 /// Frequent operations have their own futures, because a shared future would be as large as that of the
 /// largest operation.
-pub(crate) fn run<T: 'static>(
+fn run<T: 'static>(
     client: &Arc<zk::Client>,
     request: Arc<Request>,
     watched: bool,
-    convert: impl FnOnce(Result<Answer, Error>) -> T + Send + 'static,
+    finish: impl FnOnce(Result<Answer, Error>) -> T + Send + 'static,
 ) -> BoxFuture<'static, T> {
     let path = request.path.as_str();
     match &request.op {
         Op::Get(_) if !watched => {
             let answer = client.get_data(path);
             let reply = |(data, stat)| Reply::Node(node(data, &stat), None);
-            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
+            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
         }
         Op::Children(_) if !watched => {
             let answer = client.get_children(path);
             let reply = |(names, stat)| Reply::Children(children(names, &stat), None);
-            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
+            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
         }
         Op::Exists(_) if !watched => {
             let answer = client.check_stat(path);
-            let reply = |stat: Option<_>| Reply::Exists(stat.as_ref().map(translate::stat), None);
-            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
+            let reply = |stat: Option<_>| Reply::Exists(stat.as_ref().map(convert::stat), None);
+            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
         }
         Op::Set { data, version } => {
             let answer = client.set_data(path, data, expected_version(version.number()));
-            let reply = |stat| Reply::Stat(translate::stat(&stat));
-            answer.map(move |answer| convert(reply_to(answer, reply))).boxed()
+            let reply = |stat| Reply::Stat(convert::stat(&stat));
+            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
         }
         Op::Delete { version } => {
             let answer = client.delete(path, expected_version(version.number()));
-            answer.map(move |answer| convert(reply_to(answer, |()| Reply::Done))).boxed()
+            answer.map(move |answer| finish(reply_to(answer, |()| Reply::Done))).boxed()
         }
         _ => {
             let client = client.clone();
-            async move { convert(run_other(&client, request, watched).await) }.boxed()
+            async move { finish(run_other(&client, request, watched).await) }.boxed()
         }
     }
 }
@@ -99,36 +162,36 @@ async fn run_other(
         }
         Op::Exists(_) if watched => {
             let (stat, watcher) = client.check_and_watch_stat(path).await.map_err(error)?;
-            Ok(with_watch(Reply::Exists(stat.as_ref().map(translate::stat), None), watcher))
+            Ok(with_watch(Reply::Exists(stat.as_ref().map(convert::stat), None), watcher))
         }
         Op::Acl => {
             let (acl, stat) = client.get_acl(path).await.map_err(error)?;
-            Ok(Reply::Acl(translate::acl_from_crate(&acl), translate::stat(&stat)).into())
+            Ok(Reply::Acl(convert::acl_from_crate(&acl), convert::stat(&stat)).into())
         }
         Op::WatchTree => {
             let watcher = client.watch(path, zk::AddWatchMode::PersistentRecursive).await;
-            let watcher = Some(Watcher::Tree(watcher.map_err(error)?));
+            let watcher = Some(ServerWatch::Tree(TreeWatcher(watcher.map_err(error)?)));
             // The driver replaces this reply by the stream of events.
             Ok(Answer { reply: Reply::Done, watcher })
         }
         Op::Create { data, options } => {
-            let acl = translate::acl_to_crate(&options.acl);
-            let mode = translate::create_options(options.mode, &acl);
+            let acl = convert::acl_to_crate(&options.acl);
+            let mode = convert::create_options(options.mode, &acl);
             let (stat, sequence) = client.create(path, data, &mode).await.map_err(error)?;
             let created = if options.mode.is_sequential() {
                 parse_server_path(&format!("{path}{sequence}"))?
             } else {
                 request.path.clone()
             };
-            Ok(Reply::Created(created, translate::stat(&stat)).into())
+            Ok(Reply::Created(created, convert::stat(&stat)).into())
         }
         Op::SetAcl { acl, version } => {
-            let acl = translate::acl_to_crate(acl);
+            let acl = convert::acl_to_crate(acl);
             let stat = client
                 .set_acl(path, &acl, expected_version(version.number()))
                 .await
                 .map_err(error)?;
-            Ok(Reply::Stat(translate::stat(&stat)).into())
+            Ok(Reply::Stat(convert::stat(&stat)).into())
         }
         Op::Ephemerals => {
             let mut paths = client.list_ephemerals(path).await.map_err(error)?;
@@ -149,7 +212,7 @@ async fn run_other(
                 return Ok(Reply::Done.into());
             }
             match client.check_stat(path).await.map_err(error)? {
-                Some(stat) => Ok(Reply::Stat(translate::stat(&stat)).into()),
+                Some(stat) => Ok(Reply::Stat(convert::stat(&stat)).into()),
                 None => Err(ErrorKind::NoNode.into()),
             }
         }
@@ -166,7 +229,7 @@ async fn run_other(
 /// ZooKeeper's own `sync` does not involve the quorum if the leader itself serves the session, and
 /// a deposed leader still answers it. A multi with one check is a proposal like any write, even if
 /// the check fails. So no readable node is needed.
-pub(crate) async fn commit(client: &zk::Client, path: &str) -> Result<(), zk::Error> {
+pub(super) async fn commit(client: &zk::Client, path: &str) -> Result<(), zk::Error> {
     match check(client, path).await {
         Ok(()) | Err(zk::MultiWriteError::OperationFailed { .. }) => Ok(()),
         Err(zk::MultiWriteError::RequestFailed { source }) => Err(source),
@@ -196,11 +259,11 @@ async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<Answer, Error>
     for (read, result) in reads.iter().zip(results) {
         replies.push(match (read, result) {
             (Read::Exists(_), zk::MultiReadResult::Data { stat, .. }) => {
-                Ok(ReadReply::Exists(Some(translate::stat(&stat))))
+                Ok(ReadReply::Exists(Some(convert::stat(&stat))))
             }
             (_, zk::MultiReadResult::Data { data, stat }) => Ok(ReadReply::Node(node(data, &stat))),
             (_, zk::MultiReadResult::Children { children }) => {
-                Ok(ReadReply::Children(translate::sorted(children)))
+                Ok(ReadReply::Children(convert::sorted(children)))
             }
             (Read::Exists(_), zk::MultiReadResult::Error { err: zk::Error::NoNode }) => {
                 Ok(ReadReply::Exists(None))
@@ -222,8 +285,8 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Answer, Error> {
         let path = op.path().as_str();
         match op {
             MultiOp::Create { data, options, .. } => {
-                let acl = translate::acl_to_crate(&options.acl);
-                let mode = translate::create_options(options.mode, &acl);
+                let acl = convert::acl_to_crate(&options.acl);
+                let mode = convert::create_options(options.mode, &acl);
                 writer.add_create(path, data, &mode).map_err(at)?;
             }
             MultiOp::Set { data, version, .. } => {
@@ -246,9 +309,9 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Answer, Error> {
         replies.push(match result {
             zk::MultiWriteResult::Create { path, stat } => MultiReply::Created {
                 path: parse_server_path(&path)?,
-                stat: translate::stat_if_present(&stat),
+                stat: convert::stat_if_present(&stat),
             },
-            zk::MultiWriteResult::SetData { stat } => MultiReply::Set(translate::stat(&stat)),
+            zk::MultiWriteResult::SetData { stat } => MultiReply::Set(convert::stat(&stat)),
             zk::MultiWriteResult::Delete => MultiReply::Deleted,
             zk::MultiWriteResult::Check => MultiReply::Checked,
             _ => return Err(unexpected("an unknown result in a multi")),
@@ -258,15 +321,15 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Answer, Error> {
 }
 
 fn with_watch(reply: Reply, watcher: zk::OneshotWatcher) -> Answer {
-    Answer { reply, watcher: Some(Watcher::Once(watcher)) }
+    Answer { reply, watcher: Some(ServerWatch::Once(OneShotWatcher(watcher))) }
 }
 
 fn node(data: Vec<u8>, stat: &zk::Stat) -> Node {
-    Node { data: super::null_data::from_crate(data), stat: translate::stat(stat) }
+    Node { data: null_data::from_crate(data), stat: convert::stat(stat) }
 }
 
 fn children(names: Vec<String>, stat: &zk::Stat) -> Children {
-    Children { names: translate::sorted(names), stat: translate::stat(stat) }
+    Children { names: convert::sorted(names), stat: convert::stat(stat) }
 }
 
 fn expected_version(version: i32) -> Option<i32> {

@@ -1,8 +1,36 @@
-//! Converts errors, stats, ACLs and events between the types of `zookeeper-client` and those of this crate.
+//! Converts errors, stats and ACLs between the types of `zookeeper-client` and those of this crate.
 
 use zookeeper_client as zk;
 
-use crate::model::{Acl, Error, ErrorKind, EventKind, Mode, Perms, Stat};
+use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Stat};
+
+/// Why a server did not open or resume a session.
+#[derive(Debug)]
+pub(crate) enum ConnectError {
+    /// The server rejected the credentials.
+    AuthFailed,
+    /// The session has expired or moved. The text says which.
+    SessionEnded(String),
+    /// The server closed the connection before there was a session.
+    HungUp,
+    Other(String),
+}
+
+pub(super) fn connect_error(err: zk::Error) -> ConnectError {
+    match err {
+        zk::Error::AuthFailed => ConnectError::AuthFailed,
+        zk::Error::SessionExpired | zk::Error::SessionMoved => {
+            ConnectError::SessionEnded(err.to_string())
+        }
+        zk::Error::NoHosts => ConnectError::HungUp,
+        err => ConnectError::Other(err.to_string()),
+    }
+}
+
+/// Returns the error for a failure on this side of the connection.
+pub(super) fn local_error(why: impl ToString) -> ConnectError {
+    connect_error(zk::Error::UnexpectedError(why.to_string()))
+}
 
 /// Converts an error of the client crate. Operation and path are missing.
 ///
@@ -10,7 +38,7 @@ use crate::model::{Acl, Error, ErrorKind, EventKind, Mode, Perms, Stat};
 /// may have been applied or not. The client crate reports that in several ways: `ConnectionLoss` at the end
 /// of the stream, `Custom` for a reset or a silent server, and the state of the session if that
 /// ended.
-pub(crate) fn error(err: zk::Error) -> Error {
+pub(super) fn error(err: zk::Error) -> Error {
     use zk::Error as E;
     let kind = match err {
         E::NoNode => ErrorKind::NoNode,
@@ -44,7 +72,7 @@ pub(crate) fn error(err: zk::Error) -> Error {
     kind.into()
 }
 
-pub(crate) fn stat(stat: &zk::Stat) -> Stat {
+pub(super) fn stat(stat: &zk::Stat) -> Stat {
     Stat {
         czxid: stat.czxid,
         mzxid: stat.mzxid,
@@ -61,22 +89,22 @@ pub(crate) fn stat(stat: &zk::Stat) -> Stat {
 }
 
 /// The stat of a create in a multi; `None` from servers before 3.8.2.
-pub(crate) fn stat_if_present(stat_of: &zk::Stat) -> Option<Stat> {
+pub(super) fn stat_if_present(stat_of: &zk::Stat) -> Option<Stat> {
     if stat_of.is_invalid() { None } else { Some(stat(stat_of)) }
 }
 
-pub(crate) fn sorted(mut names: Vec<String>) -> Vec<String> {
+pub(super) fn sorted(mut names: Vec<String>) -> Vec<String> {
     names.sort_unstable();
     names
 }
 
-pub(crate) fn acl_from_crate(acl: &[zk::Acl]) -> Vec<Acl> {
+pub(super) fn acl_from_crate(acl: &[zk::Acl]) -> Vec<Acl> {
     acl.iter()
         .map(|entry| Acl::new(perms_from_crate(entry.permission()), entry.scheme(), entry.id()))
         .collect()
 }
 
-pub(crate) fn acl_to_crate(acl: &[Acl]) -> Vec<zk::Acl> {
+pub(super) fn acl_to_crate(acl: &[Acl]) -> Vec<zk::Acl> {
     acl.iter()
         .map(|entry| {
             zk::Acl::new(perms_to_crate(entry.perms), zk::AuthId::new(&entry.scheme, &entry.id))
@@ -102,7 +130,7 @@ fn perms_from_crate(perms: zk::Permission) -> Perms {
     named.fold(Perms::NONE, |sum, (ours, _)| sum | *ours)
 }
 
-pub(crate) fn create_options<'a>(mode: Mode, acl: &'a [zk::Acl]) -> zk::CreateOptions<'a> {
+pub(super) fn create_options<'a>(mode: Mode, acl: &'a [zk::Acl]) -> zk::CreateOptions<'a> {
     let kind = match mode {
         Mode::Persistent | Mode::Ttl(_) => zk::CreateMode::Persistent,
         Mode::PersistentSequential | Mode::TtlSequential(_) => zk::CreateMode::PersistentSequential,
@@ -115,23 +143,6 @@ pub(crate) fn create_options<'a>(mode: Mode, acl: &'a [zk::Acl]) -> zk::CreateOp
         Some(ttl) => options.with_ttl(ttl),
         None => options,
     }
-}
-
-/// The kind of an event; `None` for changes of the connection.
-pub(crate) fn event(event: &zk::WatchedEvent) -> Option<EventKind> {
-    match event.event_type {
-        zk::EventType::NodeCreated => Some(EventKind::Created),
-        zk::EventType::NodeDeleted => Some(EventKind::Deleted),
-        zk::EventType::NodeDataChanged => Some(EventKind::DataChanged),
-        zk::EventType::NodeChildrenChanged => Some(EventKind::ChildrenChanged),
-        zk::EventType::Session if is_end(event) => Some(EventKind::SessionEnded),
-        _ => None,
-    }
-}
-
-/// Whether the session ended with this event. Polling the watcher again would make the client crate panic.
-pub(crate) fn is_end(event: &zk::WatchedEvent) -> bool {
-    event.event_type == zk::EventType::Session && event.session_state.is_terminated()
 }
 
 #[cfg(test)]

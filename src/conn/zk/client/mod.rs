@@ -1,10 +1,47 @@
-//! Everything that names `zookeeper-client` or works around it.
+//! Everything that names `zookeeper-client` (the client crate) or works around it.
+//!
+//! The client crate does the handshake, authentication, encoding, pings and the matching of replies. Its types
+//! stay in this folder. Several workarounds depend on its internals, so `Cargo.toml` pins its version.
+//!
+//! | the client crate | workaround | where |
+//! |---|---|---|
+//! | reconnects by itself: with unbounded backoff, late execution of old requests, no recursive watches, and at most 128 KiB of watched paths | each client serves one connection; its task is caught when it is spawned, and aborted when the connection breaks | `transport` |
+//! | does not fail a request that it has not sent when the connection breaks | the commit after a dial races with the break | `transport` |
+//! | may report a session as closed without asking a server | `close` gives up before that can happen | `transport` |
+//! | does not set `TCP_NODELAY`, so two concurrent requests take two round trips | its socket is found by descriptor number | `socket` |
+//! | reports complete replies only, so a slow connection looks like a silent one | the wake-ups of its task are counted | `traffic` |
+//! | cannot verify a TLS name other than the host, and hides why a handshake failed | it connects to a local port that leads through our own TLS connection | `tunnel` |
+//! | connects by TCP only, so other users could reach that port | the tunnel accepts only sockets of the same user | `socket_owner` |
+//! | reads and writes null data as empty data | it gets a placeholder, which the tunnel exchanges for null | `null_data` |
+//! | reports a broken connection by many different errors | all of them become `ConnectionLoss` | `convert` |
+//! | panics if a watcher is polled after its last event | a batch of events says whether it is the last | `watchers` |
+//!
+//! Its other limits decide when and where requests are sent, so `driver` and `dial` make up for them:
+//!
+//! | the client crate | workaround | where |
+//! |---|---|---|
+//! | has an unbounded queue without deadlines | it gets at most 256 calls at once, and only while it is connected | `Driver::send` |
+//! | loses the connection if a request exceeds 1 MiB | the request fails with `TooLarge` before it is sent | `ZkConn::enqueue` |
+//! | sends no ping while one is unanswered, so a session can expire during a large reply | the driver sends its own requests | `Driver::keep_alive` |
+//! | waits on a silent connection for 2/5 of the session timeout | the driver leaves a frozen server after about 3 s, and a dead connection in time for a second attempt | `driver::silence` |
+//! | gives a session up after 7/5 of its timeout | the driver reconnects until a server reports the expiry | `driver::lifecycle` |
+//! | panics if a watcher is polled after its task has ended | all watchers are dropped with their connection | `Driver::disconnected` |
+//! | removes a watch from the server when its watcher is dropped, which also removes a recursive watch on that path | such watchers are parked | `watches` |
+//! | tries only the first address of a host, and a silent one for 2/5 of the session timeout | all addresses are probed at once, then tried one by one | `dial` |
 
-pub(crate) mod adapter;
-pub(crate) mod convert;
-pub(crate) mod null_data;
-pub(crate) mod socket;
-pub(crate) mod socket_owner;
-pub(crate) mod traffic;
-pub(crate) mod transport;
-pub(crate) mod tunnel;
+mod adapter;
+mod convert;
+mod null_data;
+mod socket;
+mod socket_owner;
+mod traffic;
+mod transport;
+mod tunnel;
+mod watchers;
+
+pub(super) use adapter::{Answer, ClientHandle, ResumeToken};
+pub(super) use convert::ConnectError;
+pub(super) use traffic::Mark;
+pub(super) use transport::{BreakCause, Transport};
+pub(super) use tunnel::Tunnel;
+pub(super) use watchers::{NodeEvent, OneShotWatcher, PendingEvent, ServerWatch, TreeWatcher};

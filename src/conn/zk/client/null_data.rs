@@ -20,7 +20,7 @@ static PLACEHOLDER: LazyLock<Bytes> =
     LazyLock::new(|| Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes()));
 
 /// Returns the write `request` with the placeholder instead of null.
-pub(crate) fn to_crate(request: &Request) -> Arc<Request> {
+pub(super) fn to_crate(request: &Request) -> Arc<Request> {
     let replace = |data: &mut Bytes| {
         if null::is_null(data) {
             *data = PLACEHOLDER.clone();
@@ -42,12 +42,12 @@ pub(crate) fn to_crate(request: &Request) -> Arc<Request> {
 }
 
 /// Returns `data`, or null for the placeholder.
-pub(crate) fn from_crate(data: Vec<u8>) -> Bytes {
+pub(super) fn from_crate(data: Vec<u8>) -> Bytes {
     if data == *PLACEHOLDER { null::data() } else { data.into() }
 }
 
 /// Forwards frames in both directions until one side closes its connection.
-pub(crate) async fn relay(
+pub(super) async fn relay(
     client: impl AsyncRead + AsyncWrite,
     server: impl AsyncRead + AsyncWrite,
     traffic: &Traffic,

@@ -16,11 +16,11 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_op
 const MAX_DISTANCE: RawFd = 128;
 
 /// The expected descriptor number of the next socket.
-pub(crate) struct NextSocket(RawFd);
+pub(super) struct NextSocket(RawFd);
 
 impl NextSocket {
     /// Call this right before the socket is created.
-    pub(crate) fn expect() -> Self {
+    pub(super) fn expect() -> Self {
         // The file is closed at once, so its number is free again.
         NextSocket(File::open("/").map_or(0, |file| file.as_raw_fd()))
     }
@@ -28,7 +28,7 @@ impl NextSocket {
     /// Sets the option on the new socket, which is connected to `peer` by now.
     ///
     /// It takes the socket to `peer` that lacks the option and is nearest to the expected number.
-    pub(crate) fn set_nodelay(&self, peer: SocketAddr) {
+    pub(super) fn set_nodelay(&self, peer: SocketAddr) {
         let numbers = (0..MAX_DISTANCE).flat_map(|by| [self.0.saturating_add(by), self.0 - by - 1]);
         let mut sockets = numbers.filter_map(|number| socket_to(peer, number));
         if let Some(socket) = sockets.find(|it| matches!(it.nodelay(), Ok(false))) {
@@ -51,11 +51,11 @@ fn socket_to(peer: SocketAddr, number: RawFd) -> Option<TcpStream> {
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
-
-    use zookeeper_client::Client;
+    use std::time::Duration;
 
     use super::*;
-    use crate::conn::zk::client::transport::Transport;
+    use crate::conn::options::SessionOptions;
+    use crate::conn::zk::client::Transport;
     use crate::testing::cells::LocalCells;
     use crate::testing::proxy::FaultProxy;
 
@@ -69,8 +69,8 @@ mod tests {
     async fn the_socket_of_the_client_crate_gets_nodelay() {
         let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
         let peer = proxy.addr().parse().unwrap();
-        let patient = Client::connector().with_session_timeout(std::time::Duration::from_secs(60));
-        let _transport = Transport::connect(patient, peer, None).await.unwrap();
+        let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
+        let _transport = Transport::connect(peer, None, &options, timeout, None).await.unwrap();
         assert!((0..4096).find_map(|number| socket_to(peer, number)).unwrap().nodelay().unwrap());
     }
 

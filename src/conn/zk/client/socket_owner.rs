@@ -15,7 +15,7 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The user who owns the open socket `local`, which is connected to `remote`.
 ///
 /// Closed sockets do not count: the system shows them as those of user 0.
-pub(crate) async fn of(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
+pub(super) async fn of(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     let (SocketAddr::V4(local), SocketAddr::V4(remote)) = (local, remote) else { return Ok(None) };
     if let Some(user) = from_netlink(local, remote) {
         return Ok(Some(user));

@@ -36,13 +36,13 @@ pub(crate) struct Mark {
 
 impl Traffic {
     /// Call this on the thread of the driver.
-    pub(crate) fn new() -> Arc<Self> {
+    pub(super) fn new() -> Arc<Self> {
         let (wakeups, task) = (AtomicU64::new(0), AtomicWaker::new());
         Arc::new(Traffic { wakeups, task, driver: thread::current().id() })
     }
 
     /// Runs the task of the client crate, and counts its wake-ups.
-    pub(crate) async fn observe(self: Arc<Self>, task: impl Future<Output = ()>) {
+    pub(super) async fn observe(self: Arc<Self>, task: impl Future<Output = ()>) {
         let (mut task, waker) = (pin!(task), Waker::from(self.clone()));
         poll_fn(|cx| {
             self.task.register(cx.waker());
@@ -52,7 +52,7 @@ impl Traffic {
     }
 
     /// Counts bytes that a tunnel holds back from the client crate.
-    pub(crate) fn record(&self) {
+    pub(super) fn record(&self) {
         self.wakeups.fetch_add(1, Ordering::Relaxed);
     }
 

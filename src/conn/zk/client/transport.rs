@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -17,13 +18,16 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 use zookeeper_client as zk;
 
+use super::adapter::{ClientHandle, ResumeToken, commit};
+use super::convert::{ConnectError, connect_error, local_error};
 use super::socket::NextSocket;
 use super::traffic::Traffic;
 use super::tunnel::Tunnel;
+use crate::conn::options::SessionOptions;
 
 /// A connection of a session. Dropping it breaks the connection but does not end the session.
 pub(crate) struct Transport {
-    pub(crate) client: Arc<zk::Client>,
+    pub(crate) client: ClientHandle,
     pub(crate) traffic: Arc<Traffic>,
     /// Has seen no change since the client connected.
     states: zk::StateWatcher,
@@ -31,6 +35,14 @@ pub(crate) struct Transport {
     allow_reconnect: oneshot::Sender<()>,
     _task: Task,
     _tunnel: Option<Tunnel>,
+}
+
+/// Why a connection has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BreakCause {
+    /// The session may still be alive.
+    Disconnected,
+    SessionExpired,
 }
 
 /// The task of the client crate, aborted on drop.
@@ -68,12 +80,26 @@ async fn run_until_break(
 }
 
 impl Transport {
-    /// Connects to `server`, directly or through `tunnel`. Makes one attempt.
+    /// Connects to `server`, directly or through `tunnel`, and asks for a session with `timeout`. It is a new
+    /// session unless `resume` names one. Makes one attempt.
     pub(crate) async fn connect(
-        connector: zk::Connector,
         server: SocketAddr,
         tunnel: Option<Tunnel>,
-    ) -> Result<Transport, zk::Error> {
+        options: &SessionOptions,
+        timeout: Duration,
+        resume: Option<&ResumeToken>,
+    ) -> Result<Transport, ConnectError> {
+        let mut connector = zk::Client::connector().with_session_timeout(timeout);
+        for auth in &options.auth {
+            let secret = auth.secret.expose();
+            connector = match (auth.scheme.as_str(), secret.split_once(':')) {
+                ("sasl", Some((user, password))) => sasl(connector, user, password)?,
+                (scheme, _) => connector.with_auth(scheme, secret.as_bytes()),
+            };
+        }
+        if let Some(ResumeToken(session)) = resume {
+            connector = connector.with_session(session.clone());
+        }
         let address = tunnel.as_ref().map_or(server, |tunnel| tunnel.address);
         let catcher = Catcher::default();
         let host = address.to_string();
@@ -83,10 +109,11 @@ impl Transport {
             let _scope = spawns_core::enter(&catcher);
             connecting.as_mut().poll(cx)
         })
-        .await?;
+        .await
+        .map_err(connect_error)?;
         socket.set_nodelay(address);
         let Some(task) = catcher.0.into_inner() else {
-            return Err(zk::Error::UnexpectedError("the client crate spawned no task".into()));
+            return Err(local_error("the client crate spawned no task"));
         };
         let (allow_reconnect, allowed) = oneshot::channel();
         let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());
@@ -95,16 +122,29 @@ impl Transport {
         Ok(Transport {
             traffic,
             states: client.state_watcher(),
-            client: Arc::new(client),
+            client: ClientHandle { client: Arc::new(client), has_null_data: options.null_data },
             allow_reconnect,
             _task: Task(task.abort_handle()),
             _tunnel: tunnel,
         })
     }
 
-    /// Waits until the connection has broken, and returns the state of the client. Cancel-safe.
-    pub(crate) async fn broken(&mut self) -> zk::SessionState {
-        self.states.changed().await
+    /// Waits for a commit of the quorum, as part of a dial.
+    pub(crate) async fn commit(&mut self) -> Result<(), ConnectError> {
+        tokio::select! {
+            biased;
+            committed = commit(&self.client.client, "/") => committed.map_err(connect_error),
+            // The client crate does not fail a request that it has not sent yet.
+            _ = self.states.changed() => Err(connect_error(zk::Error::ConnectionLoss)),
+        }
+    }
+
+    /// Waits until the connection has broken. Cancel-safe.
+    pub(crate) async fn broken(&mut self) -> BreakCause {
+        match self.states.changed().await {
+            zk::SessionState::Expired => BreakCause::SessionExpired,
+            _ => BreakCause::Disconnected,
+        }
     }
 
     /// Ends the session. Returns whether a server has confirmed that.
@@ -117,7 +157,9 @@ impl Transport {
     /// The request is queued before this returns. Watchers that are dropped later are not removed from the
     /// server one by one.
     pub(crate) fn close(self) -> impl Future<Output = bool> {
-        let Transport { client, allow_reconnect, _task, _tunnel, .. } = self;
+        let Transport {
+            client: ClientHandle { client, .. }, allow_reconnect, _task, _tunnel, ..
+        } = self;
         // Fails if the task has ended.
         let _ = allow_reconnect.send(());
         let mut states = client.state_watcher();
@@ -147,10 +189,23 @@ impl Transport {
     }
 }
 
+/// Makes `connector` authenticate by DIGEST-MD5.
+#[cfg(feature = "sasl")]
+fn sasl(
+    connector: zk::Connector,
+    user: &str,
+    password: &str,
+) -> Result<zk::Connector, ConnectError> {
+    Ok(connector.with_sasl(zk::SaslOptions::digest_md5(user.to_string(), password.to_string())))
+}
+
+#[cfg(not(feature = "sasl"))]
+fn sasl(_: zk::Connector, _: &str, _: &str) -> Result<zk::Connector, ConnectError> {
+    Err(local_error("this build has no SASL; enable the feature `sasl` of zkcells"))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures::FutureExt as _;
 
     use super::*;
@@ -161,17 +216,18 @@ mod tests {
     #[tokio::test]
     async fn the_client_crate_does_not_reconnect() {
         let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
-        let connector = zk::Client::connector().with_session_timeout(Duration::from_secs(60));
+        let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
         let address = proxy.addr().parse().unwrap();
-        let mut transport = Transport::connect(connector, address, None).await.unwrap();
+        let mut transport =
+            Transport::connect(address, None, &options, timeout, None).await.unwrap();
         assert_eq!(transport.broken().now_or_never(), None);
 
-        let mut states = transport.client.state_watcher();
+        let mut states = transport.client.client.state_watcher();
         proxy.cut();
         assert_eq!(states.changed().await, zk::SessionState::Disconnected);
         let next = tokio::time::timeout(Duration::from_millis(500), states.changed()).await;
         assert!(next.is_err(), "{next:?}");
-        assert_eq!(transport.broken().now_or_never(), Some(zk::SessionState::Disconnected));
+        assert_eq!(transport.broken().now_or_never(), Some(BreakCause::Disconnected));
         assert!(transport.close().await);
     }
 }

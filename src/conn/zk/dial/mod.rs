@@ -3,12 +3,13 @@
 //! The client crate gets one address at a time. It would use only the first address of a name, and
 //! wait for a silent one for 2/5 of a session timeout.
 
-pub(crate) mod probe;
-pub(crate) mod resolve;
+pub(super) mod probe;
+pub(super) mod resolve;
 #[cfg(feature = "serve")]
 pub(crate) mod servers;
+pub(super) mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
-pub(crate) mod tls;
+mod tls;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,11 +18,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use zookeeper_client as zk;
 
-use super::client::adapter::commit;
-use super::client::transport::Transport;
-use super::client::tunnel::{Destination, Tunnel};
+use super::client::{ClientHandle, ConnectError, ResumeToken, Transport, Tunnel};
 use super::keeper::Keeper;
 use crate::conn::options::SessionOptions;
 use crate::model::{Deadline, ErrorKind};
@@ -107,7 +105,7 @@ pub(super) enum Wanted {
     /// A new session after another one has ended.
     Next,
     /// The session of the broken connection, with the shortest timeout that it was ever granted.
-    Resume(zk::SessionInfo, Duration),
+    Resume(ResumeToken, Duration),
 }
 
 impl Wanted {
@@ -119,9 +117,9 @@ impl Wanted {
     }
 
     /// Whether `client` has resumed the session with a shorter timeout than before.
-    fn is_shortened_by(&self, client: &zk::Client) -> bool {
+    fn is_shortened_by(&self, client: &ClientHandle) -> bool {
         matches!(self, Wanted::Resume(session, granted)
-            if client.session_id() == session.id() && client.session_timeout() < *granted)
+            if client.session_id() == session.session_id() && client.session_timeout() < *granted)
     }
 }
 
@@ -194,17 +192,16 @@ async fn dial_untimed(
             let wait = (wait + *took * 4).min(wanted.timeout(options) / 3);
             let answer = match timeout(wait, open(server, encryption, options, &wanted)).await {
                 Ok(Ok(dialled)) => return Ok(dialled),
-                Ok(Err(zk::Error::AuthFailed)) => {
+                Ok(Err(ConnectError::AuthFailed)) => {
                     let why = format!("{host} rejected the credentials");
                     return Err(DialError::of_session(ErrorKind::AuthFailed, why));
                 }
-                Ok(Err(err @ (zk::Error::SessionExpired | zk::Error::SessionMoved))) => {
-                    let why = format!("{host}: {err}");
+                Ok(Err(ConnectError::SessionEnded(why))) => {
+                    let why = format!("{host}: {why}");
                     return Err(DialError::of_session(ErrorKind::SessionExpired, why));
                 }
-                // The client crate reports this if the connection ended before there was a session.
-                Ok(Err(zk::Error::NoHosts)) => ProbeResult::HungUp,
-                Ok(Err(err)) => ProbeResult::Failed(err.to_string()),
+                Ok(Err(ConnectError::HungUp)) => ProbeResult::HungUp,
+                Ok(Err(ConnectError::Other(why))) => ProbeResult::Failed(why),
                 Err(_) => {
                     is_silent = true;
                     may_find_better |= round < AVOIDING_ROUNDS && !avoided.contains(server);
@@ -292,48 +289,23 @@ async fn open(
     encryption: Option<&Encryption>,
     options: &SessionOptions,
     wanted: &Wanted,
-) -> Result<Dialled, zk::Error> {
-    let (host, address) = (server.host.as_str(), server.address);
-    let (encryption, null_data) = (encryption.cloned(), options.null_data);
-    let tunnel = Tunnel::open(Destination { host: host.into(), address, encryption, null_data });
-    let tunnel = tunnel.await.map_err(|err| zk::Error::UnexpectedError(err.to_string()))?;
-    let mut connector = zk::Client::connector().with_session_timeout(wanted.timeout(options));
-    for auth in &options.auth {
-        let secret = auth.secret.expose();
-        connector = match (auth.scheme.as_str(), secret.split_once(':')) {
-            ("sasl", Some((user, password))) => sasl(connector, user, password)?,
-            (scheme, _) => connector.with_auth(scheme, secret.as_bytes()),
-        };
+) -> Result<Dialled, ConnectError> {
+    let mut tunnel = None;
+    if encryption.is_some() || options.null_data {
+        let (server, encryption) = (server.clone(), encryption.cloned());
+        let connect = move || stream::connect(server.clone(), encryption.clone());
+        tunnel = Some(Tunnel::open(connect, options.null_data).await?);
     }
-    let first = matches!(wanted, Wanted::First);
-    if let Wanted::Resume(session, _) = wanted {
-        connector = connector.with_session(session.clone());
-    }
+    let resume = if let Wanted::Resume(token, _) = wanted { Some(token) } else { None };
     let mut sent = Deadline::now();
-    let mut transport = Transport::connect(connector, address, tunnel).await?;
+    let mut transport =
+        Transport::connect(server.address, tunnel, options, wanted.timeout(options), resume)
+            .await?;
     let is_shortened = wanted.is_shortened_by(&transport.client);
-    if !first && !is_shortened {
+    if !matches!(wanted, Wanted::First) && !is_shortened {
         sent = Deadline::now();
-        let client = transport.client.clone();
-        tokio::select! {
-            biased;
-            committed = commit(&client, "/") => committed?,
-            // The client crate does not fail a request that it has not sent yet.
-            _ = transport.broken() => return Err(zk::Error::ConnectionLoss),
-        }
+        transport.commit().await?;
     }
     let keeper = if is_shortened { None } else { Keeper::detect(&transport.client).await? };
     Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
-}
-
-/// Adds the identity of a user to `connector`, by DIGEST-MD5.
-#[cfg(feature = "sasl")]
-fn sasl(connector: zk::Connector, user: &str, password: &str) -> Result<zk::Connector, zk::Error> {
-    Ok(connector.with_sasl(zk::SaslOptions::digest_md5(user.to_string(), password.to_string())))
-}
-
-#[cfg(not(feature = "sasl"))]
-fn sasl(_: zk::Connector, _: &str, _: &str) -> Result<zk::Connector, zk::Error> {
-    let why = "this build has no SASL; enable the feature `sasl` of zkcells";
-    Err(zk::Error::UnexpectedError(why.into()))
 }

@@ -8,22 +8,22 @@ use crate::model::Tls;
 
 /// Cannot be created in this build.
 #[derive(Clone)]
-pub(crate) enum Encryption {}
+pub(super) enum Encryption {}
 
 impl Encryption {
-    pub(crate) async fn load(_: Tls) -> Result<Self, String> {
+    pub(super) async fn load(_: Tls) -> Result<Self, String> {
         Err("this build has no TLS; enable the feature `tls` of zkcells".into())
     }
 
-    pub(crate) async fn handshake(&self, _: &str, _: TcpStream) -> io::Result<TcpStream> {
+    pub(super) async fn handshake(&self, _: &str, _: TcpStream) -> io::Result<TcpStream> {
         match *self {}
     }
 
-    pub(crate) fn is_final(&self, _: &io::Error) -> bool {
+    pub(super) fn is_final(&self, _: &io::Error) -> bool {
         match *self {}
     }
 
-    pub(crate) fn explain(&self, _: &io::Error) -> String {
+    pub(super) fn explain(&self, _: &io::Error) -> String {
         match *self {}
     }
 }

@@ -35,7 +35,7 @@ const AVOID_FOR: Duration = Duration::from_secs(60);
 
 /// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ProbeResult {
+pub(super) enum ProbeResult {
     /// Serves clients. With its version, if known.
     Serves(Option<String>),
     /// Accepts connections but does not answer the probe. It may be a proxy.
@@ -77,10 +77,10 @@ impl fmt::Display for ProbeResult {
 
 /// The hosts that could not be used, each with the reason.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HostFailures(Vec<(String, ProbeResult)>);
+pub(super) struct HostFailures(Vec<(String, ProbeResult)>);
 
 impl HostFailures {
-    pub(crate) fn add(&mut self, host: &str, answer: ProbeResult) {
+    pub(super) fn add(&mut self, host: &str, answer: ProbeResult) {
         let failure = (host.to_string(), answer);
         if !self.0.contains(&failure) {
             self.0.push(failure);
@@ -89,7 +89,7 @@ impl HostFailures {
 
     /// Whether every host refuses connections or has no address. Then the address may have a typing
     /// error, or the servers do not run.
-    pub(crate) fn are_all_refused(&self) -> bool {
+    pub(super) fn are_all_refused(&self) -> bool {
         self.0.iter().all(|(_, result)| {
             matches!(result, ProbeResult::Refused(_) | ProbeResult::Unresolved(_))
         })
@@ -97,7 +97,7 @@ impl HostFailures {
 
     /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
     /// protocol. Another attempt would end in the same way.
-    pub(crate) fn are_final(&self) -> bool {
+    pub(super) fn are_final(&self) -> bool {
         let is_final = |result: &ProbeResult| {
             matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
         };
@@ -105,7 +105,7 @@ impl HostFailures {
     }
 
     /// Returns advice for the user that fits these failures.
-    pub(crate) fn advice(&self) -> &'static str {
+    pub(super) fn advice(&self) -> &'static str {
         let any = |answer| self.0.iter().any(|(_, result)| *result == answer);
         if any(ProbeResult::HungUp) {
             "the limit of connections for one address (maxClientCnxns) may be reached, or there is no \
@@ -135,7 +135,7 @@ pub(crate) struct Candidate {
     pub(crate) host: String,
     pub(crate) address: SocketAddr,
     /// How long the probe took.
-    pub(crate) took: Duration,
+    pub(super) took: Duration,
 }
 
 /// Servers that may still hold a write of the session, the latest last. They are asked only if others fail.
@@ -152,12 +152,12 @@ impl Avoided {
         self.0.push((server.clone(), Deadline::after(AVOID_FOR)));
     }
 
-    pub(crate) fn contains(&self, server: &Candidate) -> bool {
+    pub(super) fn contains(&self, server: &Candidate) -> bool {
         self.rank(server).0.is_some()
     }
 
     /// Sorts other hosts first. Then come other addresses of avoided hosts, which may be the same servers.
-    pub(crate) fn rank(&self, server: &Candidate) -> (Option<usize>, Option<usize>) {
+    pub(super) fn rank(&self, server: &Candidate) -> (Option<usize>, Option<usize>) {
         let find = |is_same: &dyn Fn(&Candidate) -> bool| {
             self.0.iter().rposition(|(known, until)| is_same(known) && !until.is_past())
         };
@@ -167,23 +167,23 @@ impl Avoided {
 
 /// The results of all probes.
 #[derive(Default)]
-pub(crate) struct Survey {
+pub(super) struct Survey {
     /// Addresses to connect to, in random order to spread clients. If none confirmed that it
     /// serves, those that at least listen.
-    pub(crate) candidates: Vec<Candidate>,
-    pub(crate) failures: HostFailures,
+    pub(super) candidates: Vec<Candidate>,
+    pub(super) failures: HostFailures,
     /// The hosts that closed the probe's connection without a reply.
     #[cfg_attr(not(feature = "serve"), expect(dead_code))]
-    pub(crate) hung_up: Vec<String>,
+    pub(super) hung_up: Vec<String>,
     /// The versions that the servers report, separated by commas.
-    pub(crate) version: Option<String>,
+    pub(super) version: Option<String>,
 }
 
 /// Probes every address of every host at once.
 ///
 /// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
 /// It waits longer for others if an `avoided` server answers, and lists that one last.
-pub(crate) async fn survey(
+pub(super) async fn survey(
     names: &Names,
     encryption: Option<&Encryption>,
     avoided: &Avoided,
@@ -307,7 +307,7 @@ async fn probe_address(
     }
 }
 
-pub(crate) async fn probe_once(
+pub(super) async fn probe_once(
     address: SocketAddr,
     host: &str,
     encryption: Option<&Encryption>,

@@ -43,12 +43,12 @@ impl Names {
         Self::new(hosts, self.lookup.clone())
     }
 
-    pub(crate) fn hosts(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn hosts(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(|name| name.host.as_str())
     }
 
     /// Resolves each host. An error is the text of the failure.
-    pub(crate) fn addresses(
+    pub(super) fn addresses(
         &self,
     ) -> impl Iterator<Item = impl Future<Output = (String, Result<Vec<SocketAddr>, String>)>> {
         self.names
@@ -57,7 +57,7 @@ impl Names {
     }
 
     /// The only address, and its host. `None` if there are several or none.
-    pub(crate) async fn only_address(&self) -> Option<(&str, SocketAddr)> {
+    pub(super) async fn only_address(&self) -> Option<(&str, SocketAddr)> {
         let [name] = &self.names[..] else { return None };
         match name.addresses(&self.lookup).await.as_deref() {
             Ok([address]) => Some((&name.host, *address)),
@@ -144,7 +144,7 @@ fn is_temporary(err: &io::Error) -> bool {
 }
 
 /// The text of an I/O error without its number.
-pub(crate) fn error_text(err: &io::Error) -> String {
+pub(super) fn error_text(err: &io::Error) -> String {
     let text = err.to_string();
     let words = text.split(" (os error").next().unwrap_or_default();
     words.to_lowercase()

@@ -11,9 +11,9 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::probe::{Avoided, Candidate, HostFailures, ProbeResult, survey};
-use super::resolve::{self as names, Names};
+use super::resolve::{self, Names};
+use super::stream::{self, Stream};
 use super::tls::Encryption;
-use crate::conn::zk::client::tunnel::{Destination, Stream};
 use crate::model::{Deadline, Hosts, Tls};
 
 /// The servers of one ensemble.
@@ -43,7 +43,7 @@ pub(crate) struct Server {
 
 impl Servers {
     pub(crate) fn new(hosts: &Hosts, tls: Option<Tls>) -> Self {
-        Servers { names: Names::new(hosts, names::system()), tls, last: Mutex::default() }
+        Servers { names: Names::new(hosts, resolve::system()), tls, last: Mutex::default() }
     }
 
     /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.
@@ -98,8 +98,6 @@ impl Server {
 
     /// Opens a connection. It has no deadline of its own.
     pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        let Candidate { host, address, .. } = self.candidate.clone();
-        let encryption = self.encryption.clone();
-        Destination { host, address, encryption, null_data: false }.connect().await
+        stream::connect(self.candidate.clone(), self.encryption.clone()).await
     }
 }

@@ -1,8 +1,4 @@
-//! TLS for `ZkConn`: loads certificates and encrypts the traffic of `zookeeper-client` (the client crate).
-//!
-//! The client crate can do that itself, but it cannot verify a name other than the host that it connects
-//! to, and does not report why a handshake failed. So the handshake happens here, and the client crate
-//! connects to a local port that leads through the encrypted connection.
+//! TLS for `ZkConn` and the gateway: loads certificates, does the handshake, and explains its failures.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -25,14 +21,14 @@ const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// Makes encrypted connections to the servers of one quorum.
 #[derive(Clone)]
-pub(crate) struct Encryption {
+pub(super) struct Encryption {
     connector: TlsConnector,
     settings: Tls,
 }
 
 impl Encryption {
     /// Reads the certificates. The error is one line of text.
-    pub(crate) async fn load(settings: Tls) -> Result<Self, String> {
+    pub(super) async fn load(settings: Tls) -> Result<Self, String> {
         let read = tokio::task::spawn_blocking(move || {
             let config = client_config(&settings)?;
             Ok(Encryption { connector: Arc::new(config).into(), settings })
@@ -41,7 +37,7 @@ impl Encryption {
     }
 
     /// Encrypts `stream`, which leads to `host`, after verifying the server.
-    pub(crate) async fn handshake(
+    pub(super) async fn handshake(
         &self,
         host: &str,
         stream: TcpStream,
@@ -54,13 +50,13 @@ impl Encryption {
 
     /// Whether another attempt would fail in the same way. A server that restarts behind a proxy
     /// only closes the connection.
-    pub(crate) fn is_final(&self, err: &io::Error) -> bool {
+    pub(super) fn is_final(&self, err: &io::Error) -> bool {
         err.kind() == io::ErrorKind::InvalidInput
             || err.get_ref().is_some_and(|err| err.is::<TlsError>())
     }
 
     /// The reason of a failed handshake, or of an error right after it.
-    pub(crate) fn explain(&self, err: &io::Error) -> String {
+    pub(super) fn explain(&self, err: &io::Error) -> String {
         let source = err.get_ref().and_then(|err| err.downcast_ref::<TlsError>());
         match source {
             None if err.kind() == io::ErrorKind::UnexpectedEof => {

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::conn::Pending;
-use crate::conn::zk::client::adapter::Answer;
+use crate::conn::zk::client::Answer;
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::report::Report;
 use crate::model::{

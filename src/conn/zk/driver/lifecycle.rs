@@ -9,11 +9,10 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
-use zookeeper_client as zk;
 
 use super::ephemerals::Ephemerals;
 use super::{Driver, Signal, callback};
-use crate::conn::zk::client::transport::Transport;
+use crate::conn::zk::client::{BreakCause, ClientHandle, ResumeToken, Transport};
 use crate::conn::zk::dial::probe::{Avoided, Candidate};
 use crate::conn::zk::dial::{DialError, Dialled, Wanted, dial, version};
 use crate::model::{Deadline, ErrorKind, Hosts, Session, SessionSender, SessionState};
@@ -38,8 +37,7 @@ pub(super) enum Link {
 pub(super) struct LiveSession {
     pub(super) session: Session,
     pub(super) sender: SessionSender,
-    /// What servers need to resume the session.
-    info: zk::SessionInfo,
+    token: ResumeToken,
     /// The server of the current or last connection.
     pub(super) server: Candidate,
     avoided: Avoided,
@@ -59,19 +57,16 @@ impl Link {
             Link::Idle => std::future::pending().await,
             Link::Dialling(dialling) => dialling.await,
             Link::Up(transport) => {
-                let state = transport.broken().await;
-                callback(move |driver| driver.on_link_down(state))
+                let cause = transport.broken().await;
+                callback(move |driver| driver.on_link_down(cause))
             }
         }
     }
 
-    /// The `zookeeper-client` handle, while it is connected.
-    pub(super) fn client(&self) -> Option<&Arc<zk::Client>> {
+    /// Returns the client while it is connected.
+    pub(super) fn client(&self) -> Option<&ClientHandle> {
         match self {
-            // The client knows of a break before it reports one.
-            Link::Up(Transport { client, .. }) => {
-                Some(client).filter(|client| client.state() == zk::SessionState::SyncConnected)
-            }
+            Link::Up(Transport { client, .. }) if client.is_connected() => Some(client),
             _ => None,
         }
     }
@@ -89,11 +84,11 @@ impl Driver {
     }
 
     /// Handles a broken connection, or the end of the session by a server.
-    fn on_link_down(&mut self, state: zk::SessionState) {
+    fn on_link_down(&mut self, cause: BreakCause) {
         self.disconnected();
-        match state {
-            zk::SessionState::Expired => self.on_session_end(),
-            _ => self.dial(),
+        match cause {
+            BreakCause::SessionExpired => self.on_session_end(),
+            BreakCause::Disconnected => self.dial(),
         }
     }
 
@@ -101,7 +96,7 @@ impl Driver {
         self.report.dialling(&self.hosts);
         let (names, options) = (self.names.clone(), self.options.clone());
         let wanted = match &self.live_session {
-            Some(live) => Wanted::Resume(live.info.clone(), live.session.timeout()),
+            Some(live) => Wanted::Resume(live.token.clone(), live.session.timeout()),
             None if self.generation > 0 => Wanted::Next,
             None => Wanted::First,
         };
@@ -127,14 +122,14 @@ impl Driver {
             return self.dial();
         }
         self.keeper = keeper;
-        let id = client.session_id().0;
+        let id = client.session_id();
         if self.live_session.as_ref().is_some_and(|live| live.session.id() != id) {
             // The server gave another session, so the old one has ended.
             self.on_session_end();
         }
         match &mut self.live_session {
             Some(live) => {
-                live.info = client.session().clone();
+                live.token = client.resume_token();
                 live.server = server;
                 live.sender.committed(sent);
                 live.sender.set(SessionState::Connected);
@@ -148,8 +143,8 @@ impl Driver {
                     sender.set_tick(tick);
                 }
                 self.report.opened(&session);
-                let (info, avoided) = (client.session().clone(), Avoided::default());
-                self.live_session = Some(LiveSession { session, sender, info, server, avoided });
+                let (token, avoided) = (client.resume_token(), Avoided::default());
+                self.live_session = Some(LiveSession { session, sender, token, server, avoided });
             }
         }
         if let Some(LiveSession { sender, .. }) = &self.live_session {

@@ -1,9 +1,9 @@
 //! `Driver`: the background task of a `ZkConn`, which owns the session.
 //!
-//! Start at `Driver::run`, the event loop. It sends requests in order through the client crate,
-//! `zookeeper_client`, enforces deadlines, and delivers replies and events. Submodules handle replies
-//! (`answers`), reconnects and expiry (`life`), silent servers (`silence`), lost replies (`unresolved`), watches
-//! (`watching`), renewals (`leases`), the limit for ephemeral nodes (`ephemerals`) and shutdown (`end`).
+//! Start at `Driver::run`, the event loop. It sends requests in order through the client crate, enforces
+//! deadlines, and delivers replies and events. Submodules handle `replies`, reconnects and expiry (`lifecycle`),
+//! silent servers (`silence`), lost replies (`unresolved`), watches (`watching`), renewals (`leases`), the limit
+//! for ephemeral nodes (`ephemerals`) and `shutdown`.
 //!
 //! Replies and watch events of the client crate are polled in one set, which yields them in the
 //! order of their wake-ups. That is the order on the wire, so an event is delivered before any
@@ -29,15 +29,13 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use futures::task::noop_waker_ref;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use zookeeper_client as zk;
 
 use self::ephemerals::Ephemerals;
 use self::leases::Leases;
 use self::lifecycle::{Link, LiveSession};
 use self::shutdown::Closing;
 use self::silence::Silence;
-use super::client::adapter::{self as exec, Answer};
-use super::client::transport::Transport;
+use super::client::{Answer, ClientHandle, Transport};
 use super::dial::DialError;
 use super::dial::resolve::{Lookup, Names};
 use super::keeper::Keeper;
@@ -281,7 +279,7 @@ impl Driver {
         }
     }
 
-    fn start(&mut self, client: &Arc<zk::Client>, seq: u64, mut job: Job) {
+    fn start(&mut self, client: &ClientHandle, seq: u64, mut job: Job) {
         job.state.slot = None;
         if job.is_withdrawn() {
             return;
@@ -302,11 +300,7 @@ impl Driver {
         let sent = Deadline::now();
         self.last_sent = sent;
         let answered = move |answer| Signal::Answered { seq, sent, answer };
-        let request = match self.options.null_data && request.op.is_write() {
-            true => super::client::null_data::to_crate(&request),
-            false => request,
-        };
-        let answer = exec::run(client, request, job.state.watched, answered);
+        let answer = client.send(request, job.state.watched, answered);
         self.schedule_timer(job.request.deadline);
         if let Some(live) = &self.live_session {
             let pause = keep_alive_interval(&live.session);
@@ -390,7 +384,7 @@ impl Driver {
                 handler(driver, answer);
             })
         };
-        let task = exec::run(client, request, watched, answered);
+        let task = client.send(request, watched, answered);
         self.internal_in_flight += 1;
         self.expect_reply();
         self.start_task(task);

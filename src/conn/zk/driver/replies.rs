@@ -2,7 +2,7 @@
 
 use super::{Driver, Signal};
 use crate::conn::engine::outcome;
-use crate::conn::zk::client::adapter::Answer;
+use crate::conn::zk::client::Answer;
 use crate::conn::zk::queue::Job;
 use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
 

@@ -17,7 +17,7 @@ use futures::FutureExt as _;
 
 use super::lifecycle::Link;
 use super::{Driver, callback};
-use crate::conn::zk::client::traffic::Mark;
+use crate::conn::zk::client::Mark;
 use crate::conn::zk::dial::{Diagnosis, diagnose};
 use crate::model::Deadline;
 

@@ -11,9 +11,7 @@ use super::{Driver, callback};
 use crate::conn::Pending;
 use crate::conn::engine::outcome::{self, Outcome};
 use crate::conn::engine::owned_node::CallbackConn;
-use crate::conn::zk::client::adapter::{self as exec, commit};
-use crate::conn::zk::client::convert as translate;
-use crate::conn::zk::client::transport::Transport;
+use crate::conn::zk::client::{ClientHandle, Transport};
 use crate::conn::zk::queue::Job;
 use crate::model::{Error, ErrorKind, Request};
 
@@ -44,16 +42,7 @@ impl Driver {
         for (seq, request, zxid_before) in unresolved {
             let client = client.clone();
             let resolving = async move {
-                let outcome = match commit(&client, "/").await {
-                    Ok(()) => {
-                        let reader = CallbackConn(Arc::new(move |read: Request| {
-                            let answer = exec::run(&client, Arc::new(read), false, |answer| answer);
-                            Pending::new(answer.map_ok(|answer| answer.reply))
-                        }));
-                        outcome::resolve(&reader, &request, zxid_before).await
-                    }
-                    Err(err) => Err(translate::error(err)),
-                };
+                let outcome = resolve(client, &request, zxid_before).await;
                 callback(move |driver| driver.resolved(seq, outcome))
             };
             self.expect_reply();
@@ -92,4 +81,18 @@ impl Driver {
             job.fail(ErrorKind::OutcomeUnknown, "the connection broke and was closed");
         }
     }
+}
+
+/// Waits for a commit, so that the write can no longer be applied, and then reads its nodes.
+async fn resolve(
+    client: ClientHandle,
+    write: &Request,
+    zxid_before: i64,
+) -> Result<Outcome, Error> {
+    client.commit().await?;
+    let reader = CallbackConn(Arc::new(move |read: Request| {
+        let answer = client.send(Arc::new(read), false, |answer| answer);
+        Pending::new(answer.map_ok(|answer| answer.reply))
+    }));
+    outcome::resolve(&reader, write, zxid_before).await
 }

@@ -5,14 +5,12 @@
 
 use futures::FutureExt as _;
 use tokio::sync::oneshot;
-use zookeeper_client as zk;
 
 use super::replies::stat_in;
 use super::{Driver, MAX_IN_FLIGHT, callback};
-use crate::conn::zk::client::adapter::{Answer, Watcher};
-use crate::conn::zk::client::convert as translate;
+use crate::conn::zk::client::{Answer, NodeEvent, OneShotWatcher, ServerWatch, TreeWatcher};
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::watches::{OneShotId, PendingEvent};
+use crate::conn::zk::watches::OneShotId;
 use crate::model::{
     Error, ErrorKind, Event, EventKind, LeaveWatch, Loss, Op, Reply, TreeSender, TreeWatch, Watch,
     WatchKind, ZkPath,
@@ -49,7 +47,7 @@ impl Driver {
     ) -> Reply {
         let Answer { reply, watcher } = answer;
         let path = job.request.path.clone();
-        if let Some(Watcher::Tree(watcher)) = watcher {
+        if let Some(ServerWatch::Tree(watcher)) = watcher {
             let (sender, tree) = TreeWatch::channel(path.clone());
             let id = self.watches.tree_added(&path, sender.clone());
             self.follow_tree(path.clone(), id, Follower::Caller(sender), watcher);
@@ -60,7 +58,7 @@ impl Driver {
         let (sender, watch) = Watch::channel(path.clone());
         let id = self.watches.add_one_shot(&path, watch_kind, sender, stat_in(&reply));
         match watcher {
-            Some(Watcher::Once(watcher)) => {
+            Some(ServerWatch::Once(watcher)) => {
                 self.follow_once(id, watcher);
                 // A tree watch on the same path was set meanwhile.
                 if self.watches.has_tree(&path) {
@@ -87,7 +85,7 @@ impl Driver {
         for (path, id, sender) in self.watches.trees() {
             let at = path.clone();
             self.send_internal(Op::WatchTree, path.clone(), move |driver, answer| match answer {
-                Ok(Answer { watcher: Some(Watcher::Tree(watcher)), .. }) => {
+                Ok(Answer { watcher: Some(ServerWatch::Tree(watcher)), .. }) => {
                     sender.gap();
                     driver.follow_tree(at, id, Follower::Caller(sender), watcher);
                 }
@@ -147,7 +145,7 @@ impl Driver {
         let waiting = self.watches.seen_by_caller(&id);
         let missed = waiting.and_then(|before| id.watch_kind.missed(before, now));
         match answer {
-            Ok(Answer { watcher: Some(Watcher::Once(watcher)), .. })
+            Ok(Answer { watcher: Some(ServerWatch::Once(watcher)), .. })
                 if waiting.is_some() && missed.is_none() =>
             {
                 self.follow_once(id, watcher);
@@ -165,15 +163,15 @@ impl Driver {
     }
 
     /// Waits until a one-shot watch fires or is dropped.
-    fn follow_once(&mut self, id: OneShotId, watcher: zk::OneshotWatcher) {
+    fn follow_once(&mut self, id: OneShotId, watcher: OneShotWatcher) {
         let (withdrawal, can_remove) = (self.watches.withdrawal(&id), self.can_remove_watches());
         let waiting = async move {
-            let mut pending_event: PendingEvent = watcher.changed().boxed();
+            let mut pending_event = watcher.event();
             tokio::select! {
                 biased;
                 event = &mut pending_event => callback(move |driver| {
                     driver.watches.release(&id.path, id.watch_kind);
-                    if let Some(kind) = translate::event(&event) {
+                    if let Some(kind) = event {
                         driver.fire(&id, kind);
                     }
                 }),
@@ -204,12 +202,12 @@ impl Driver {
         path: ZkPath,
         id: u64,
         mut follower: Follower,
-        mut watcher: zk::PersistentWatcher,
+        mut watcher: TreeWatcher,
     ) {
         let waiting = async move {
-            let events = tokio::select! {
+            let batch = tokio::select! {
                 biased;
-                events = next_events(&mut watcher) => events,
+                batch = watcher.next_events() => batch,
                 () = follower.dropped() => return callback(move |driver| {
                     if let Follower::Caller(_) = follower
                         && let Some(stopped) = driver.watches.tree_withdrawn(&path, id)
@@ -219,28 +217,20 @@ impl Driver {
                 }),
             };
             callback(move |driver| {
-                for event in &events {
-                    if translate::is_end(event) {
-                        return;
-                    }
+                for event in &batch.events {
                     driver.tree_event(&path, id, &follower, event);
                 }
-                driver.follow_tree(path, id, follower, watcher);
+                if !batch.is_last {
+                    driver.follow_tree(path, id, follower, watcher);
+                }
             })
         };
         self.start_task(waiting.boxed());
     }
 
     /// Passes an event of a tree watch on to its caller, to leases and to one-shot watches.
-    fn tree_event(
-        &mut self,
-        path: &ZkPath,
-        id: u64,
-        follower: &Follower,
-        event: &zk::WatchedEvent,
-    ) {
-        let Some(kind) = translate::event(event) else { return };
-        let at = ZkPath::new(&event.path);
+    fn tree_event(&mut self, path: &ZkPath, id: u64, follower: &Follower, event: &NodeEvent) {
+        let (kind, at) = (event.kind, ZkPath::new(&event.path));
         if let Follower::Caller(sender) = follower {
             // A path that `ZkPath` rejects cannot be in an event, so the change is reported as a gap.
             match &at {
@@ -284,18 +274,4 @@ impl Driver {
             sender.fire(kind);
         }
     }
-}
-
-/// Returns all available events of a tree watch, at least one.
-///
-/// Polling the watcher after the end of the session would make the client crate panic.
-async fn next_events(watcher: &mut zk::PersistentWatcher) -> Vec<zk::WatchedEvent> {
-    let mut events = vec![watcher.changed().await];
-    while !events.last().is_some_and(translate::is_end) {
-        match watcher.changed().now_or_never() {
-            Some(event) => events.push(event),
-            None => break,
-        }
-    }
-    events
 }

@@ -23,6 +23,7 @@ use crate::serve::gateway::record::{Password, Position, Record, Tag};
 use crate::serve::gateway::relay::Relay;
 use crate::serve::gateway::shared::Phase;
 use crate::wire::raw::RawReply;
+use crate::wire::rules::create_flags;
 use crate::wire::server::watch_table::Watches;
 use crate::wire::{ErrorCode, OpCode, Request, Response};
 
@@ -322,8 +323,7 @@ impl Client {
             path: upstream.below_chroot(&self.password.record_path(number)),
             data: Some(self.password.seal(number, record).ok_or(Stop::Unavailable)?),
             acl: Some(vec![Acl::world(Perms::READ).into()]),
-            // Ephemeral.
-            flags: 1,
+            flags: create_flags::EPHEMERAL,
         };
         let code = self.call(index, create.clone()).await?.code;
         if code != ErrorCode::NO_NODE {

@@ -1,0 +1,145 @@
+//! The sessions, connections and watches of network clients, as part of the state of a `MemoryQuorum`.
+//!
+//! Committed changes notify these watches. The folder `served` executes the requests of these clients.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::access::{self, Identity};
+use super::transaction::Change;
+use crate::model::{Perms, Secret};
+use crate::wire::WatchEvent;
+use crate::wire::server::outbox::Outbox;
+use crate::wire::server::watch_table::Watches;
+
+/// The sessions and watches of all network clients, and the settings of the server.
+pub(crate) struct Served {
+    pub(crate) clients: HashMap<i64, Client>,
+    pub(crate) watches: Watches,
+    pub(crate) last_session: i64,
+    pub(crate) last_connection: u64,
+    pub(crate) settings: Settings,
+    pub(crate) received: u64,
+}
+
+/// The configuration of the in-memory server.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    /// ZooKeeper's `tickTime`. Session timeouts are 2 to 20 ticks, and sessions expire on a tick.
+    pub(crate) tick: Duration,
+    /// The digest identity that may do everything, as in an ACL.
+    pub(crate) super_digest: Option<String>,
+    /// The users of SASL, as `user:password`. Without any, servers have no SASL.
+    pub(crate) sasl_users: Vec<Secret>,
+    /// The maximum number of watched paths per client.
+    pub(crate) max_watches: usize,
+    /// The maximum total size of all paths and data, in bytes.
+    pub(crate) max_bytes: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Settings {
+            tick: Duration::from_secs(2),
+            super_digest: None,
+            sasl_users: Vec::new(),
+            max_watches: 1_000_000,
+            max_bytes: 4 << 30,
+        }
+    }
+}
+
+/// The session of a network client, which can outlive its connection.
+pub(crate) struct Client {
+    pub(crate) password: Bytes,
+    /// The session timeout in milliseconds.
+    pub(crate) timeout: i64,
+    /// The time of the client's last request.
+    pub(crate) last_request: i64,
+    /// `None` while the client is disconnected.
+    pub(crate) link: Option<Link>,
+}
+
+/// The current connection of a `Client`.
+pub(crate) struct Link {
+    pub(crate) connection: u64,
+    pub(crate) address: SocketAddr,
+    pub(crate) out: Arc<Outbox>,
+    pub(crate) identities: Arc<[Identity]>,
+    /// The nonce of a SASL exchange that has begun.
+    pub(crate) nonce: Option<String>,
+    pub(crate) received: u64,
+}
+
+/// The ids of a network connection and of the session that it has opened or resumed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attached {
+    pub(crate) session: i64,
+    pub(crate) connection: u64,
+}
+
+impl Default for Served {
+    fn default() -> Self {
+        // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is the
+        // server id.
+        let millis = i64::try_from(crate::model::wall_clock().as_millis()).unwrap_or_default();
+        let last_session = (1 << 56) | (((millis << 24).cast_unsigned() >> 8).cast_signed());
+        Served {
+            clients: HashMap::new(),
+            watches: Watches::default(),
+            last_session,
+            last_connection: 0,
+            settings: Settings::default(),
+            received: 0,
+        }
+    }
+}
+
+impl Served {
+    /// Sends `change` to the clients that watch it and may read the node.
+    pub(super) fn notify(&mut self, change: &Change, zxid: i64) {
+        let Change { event, acl } = change;
+        for session in self.watches.fire(event.path.as_str(), event.kind) {
+            if let Some(link) = self.clients.get(&session).and_then(|client| client.link.as_ref())
+                && access::allows(acl, Perms::READ, &link.identities)
+            {
+                link.out.event(zxid, &WatchEvent::of(event.kind, event.path.to_string()));
+            }
+        }
+    }
+
+    /// The connection, if it still has its session.
+    pub(crate) fn link(&mut self, attached: Attached) -> Option<&mut Link> {
+        self.client(attached)?.link.as_mut()
+    }
+
+    /// The client, if `attached` is still its connection.
+    pub(crate) fn client(&mut self, attached: Attached) -> Option<&mut Client> {
+        let client = self.clients.get_mut(&attached.session)?;
+        let link = client.link.as_ref()?;
+        (link.connection == attached.connection).then_some(client)
+    }
+
+    /// Whether there are users of SASL.
+    pub(crate) fn has_sasl(&self) -> bool {
+        !self.settings.sasl_users.is_empty()
+    }
+
+    /// The tick in milliseconds.
+    pub(crate) fn tick(&self) -> i64 {
+        i64::try_from(self.settings.tick.as_millis()).unwrap_or(i64::MAX / 64).max(1)
+    }
+}
+
+impl Link {
+    pub(crate) fn add_identities(&mut self, mut proved: Vec<Identity>) {
+        let mut identities = self.identities.to_vec();
+        proved.retain(|identity| !identities.contains(identity));
+        identities.extend(proved);
+        self.identities = identities.into();
+    }
+}

@@ -1,0 +1,69 @@
+//! Small rules of ZooKeeper that both the in-memory ensemble and the gateway follow.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use sha1::{Digest as _, Sha1};
+
+/// The longest TTL: servers store it in five bytes.
+pub(crate) const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
+
+/// The values of `flags` in a create request.
+#[cfg(any(test, feature = "serve"))]
+pub(crate) mod create_flags {
+    pub(crate) const PERSISTENT: i32 = 0;
+    pub(crate) const EPHEMERAL: i32 = 1;
+    pub(crate) const PERSISTENT_SEQUENTIAL: i32 = 2;
+    pub(crate) const EPHEMERAL_SEQUENTIAL: i32 = 3;
+    pub(crate) const CONTAINER: i32 = 4;
+    pub(crate) const TTL: i32 = 5;
+    pub(crate) const TTL_SEQUENTIAL: i32 = 6;
+
+    #[cfg(feature = "serve")]
+    pub(crate) fn is_ephemeral(flags: i32) -> bool {
+        matches!(flags, EPHEMERAL | EPHEMERAL_SEQUENTIAL)
+    }
+
+    #[cfg(feature = "serve")]
+    pub(crate) fn is_sequential(flags: i32) -> bool {
+        matches!(flags, PERSISTENT_SEQUENTIAL | EPHEMERAL_SEQUENTIAL | TTL_SEQUENTIAL)
+    }
+
+    pub(crate) fn has_ttl(flags: i32) -> bool {
+        matches!(flags, TTL | TTL_SEQUENTIAL)
+    }
+}
+
+/// Returns `/` for the empty path. Servers accept it in reads, and it precedes the slash of a top-level path.
+pub(crate) fn or_root(path: &str) -> &str {
+    if path.is_empty() { "/" } else { path }
+}
+
+/// Returns the id in an ACL for the `digest` credential `user:password`.
+pub(crate) fn digest_id(credential: &str) -> String {
+    let (user, hash) = (credential.split(':').next(), Sha1::digest(credential));
+    format!("{}:{}", user.unwrap_or_default(), STANDARD.encode(hash))
+}
+
+/// Parses an IPv4 address with the number of bits to compare.
+pub(crate) fn parse_network(text: &str) -> Option<(u32, u32)> {
+    let (address, bits) = match text.split_once('/') {
+        Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
+        None => (text, 32),
+    };
+    let mut parts = address.split('.').map(str::parse::<u8>);
+    let mut octet = || parts.next()?.ok();
+    let address = u32::from_be_bytes([octet()?, octet()?, octet()?, octet()?]);
+    parts.next().is_none().then_some((address, bits))
+}
+
+/// Whether `address` is in the network of an entry: `10.0.0.0/8`, or a single address.
+pub(crate) fn in_network(address: &str, expected: &str) -> bool {
+    let (Some((address, _)), Some((expected, bits))) =
+        (parse_network(address), parse_network(expected))
+    else {
+        return false;
+    };
+    // For /0, the shift by 32 gives `None`: no bit is compared.
+    let mask = u32::MAX.checked_shl(32 - bits).unwrap_or(0);
+    address & mask == expected & mask
+}
