@@ -16,7 +16,7 @@ use super::Shared;
 use super::four_letter_words::{self, Health};
 use super::socket::{self, Socket};
 use crate::conn::memory::served::Attached;
-use crate::wire::server::outbox::{End, Outbox};
+use crate::wire::server::outbox::{ConnectionEnd, Outbox};
 
 /// Accepts connections for as long as the server exists.
 pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
@@ -74,7 +74,7 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
             }
         }
         let end = out.take(&mut socket.output);
-        if end == End::Now {
+        if end == ConnectionEnd::Now {
             return Ok(());
         }
         if !socket.output.is_empty() {
@@ -89,7 +89,7 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
             }
             continue;
         }
-        if end == End::WhenSent {
+        if end == ConnectionEnd::WhenSent {
             return Ok(());
         }
         tokio::select! {

@@ -37,7 +37,7 @@ use self::allowed_hosts::AllowedHosts;
 pub use self::dns::Dns;
 pub use self::gateway::{Gateway, GatewayOptions};
 use crate::conn::memory::MemoryQuorum;
-use crate::conn::memory::served::Settings;
+use crate::conn::memory::served::ServedSettings;
 use crate::model::{Error, ErrorKind, Secret};
 
 /// A running server. Dropping it closes all connections.
@@ -102,7 +102,7 @@ pub struct ServerOptions {
     quorum: MemoryQuorum,
     /// The initial tree, as JSON.
     tree: String,
-    settings: Settings,
+    settings: ServedSettings,
     allowed_hosts: Vec<String>,
     limits: Limits,
 }
@@ -115,7 +115,7 @@ impl Server {
 
     /// A server for the nodes of `quorum`, which this process can use at the same time.
     pub fn of(quorum: MemoryQuorum) -> ServerOptions {
-        let (settings, limits) = (Settings::default(), Limits::default());
+        let (settings, limits) = (ServedSettings::default(), Limits::default());
         ServerOptions { quorum, tree: "{}".into(), settings, allowed_hosts: Vec::new(), limits }
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
-use super::jute::Record;
+use super::jute::JuteRecord;
 
 /// Special xids, which do not identify a request.
 pub mod xid {
@@ -123,7 +123,7 @@ impl fmt::Display for OpCode {
     }
 }
 
-impl Record for OpCode {
+impl JuteRecord for OpCode {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         i32::read(from)?.try_into()
     }
@@ -235,7 +235,7 @@ impl fmt::Display for ErrorCode {
     }
 }
 
-impl Record for ErrorCode {
+impl JuteRecord for ErrorCode {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         i32::read(from).map(ErrorCode)
     }

@@ -3,7 +3,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::error::WireError;
-use super::jute::{Hidden, Record, expect_end};
+use super::jute::{Hidden, JuteRecord, expect_end};
 
 /// The first payload of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,11 +47,11 @@ impl ConnectRequest {
     pub fn decode(mut payload: Bytes) -> Result<Self, WireError> {
         let from = &mut payload;
         Ok(ConnectRequest {
-            protocol_version: Record::read(from)?,
-            last_zxid_seen: Record::read(from)?,
-            timeout: Record::read(from)?,
-            session_id: Record::read(from)?,
-            passwd: Record::read(from)?,
+            protocol_version: JuteRecord::read(from)?,
+            last_zxid_seen: JuteRecord::read(from)?,
+            timeout: JuteRecord::read(from)?,
+            session_id: JuteRecord::read(from)?,
+            passwd: JuteRecord::read(from)?,
             read_only: read_only(from)?,
         })
     }
@@ -89,10 +89,10 @@ impl ConnectResponse {
     pub fn decode(mut payload: Bytes) -> Result<Self, WireError> {
         let from = &mut payload;
         Ok(ConnectResponse {
-            protocol_version: Record::read(from)?,
-            timeout: Record::read(from)?,
-            session_id: Record::read(from)?,
-            passwd: Record::read(from)?,
+            protocol_version: JuteRecord::read(from)?,
+            timeout: JuteRecord::read(from)?,
+            session_id: JuteRecord::read(from)?,
+            passwd: JuteRecord::read(from)?,
             read_only: read_only(from)?,
         })
     }

@@ -8,7 +8,7 @@ use super::code::{ErrorCode, OpCode, xid};
 use super::connect::{ConnectRequest, ConnectResponse};
 use super::error::WireError;
 use super::event::WatchEvent;
-use super::jute::{Record, decode_whole, expect_end};
+use super::jute::{JuteRecord, decode_whole, expect_end};
 use super::request::Request;
 use super::response::Response;
 

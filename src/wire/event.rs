@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
-use super::jute::Record;
+use super::jute::JuteRecord;
 #[cfg(any(test, feature = "serve"))]
 use crate::model::EventKind;
 
@@ -42,12 +42,12 @@ impl WatchEvent {
     }
 }
 
-impl Record for WatchEvent {
+impl JuteRecord for WatchEvent {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         Ok(WatchEvent {
-            kind: Record::read(from)?,
-            state: Record::read(from)?,
-            path: Record::read(from)?,
+            kind: JuteRecord::read(from)?,
+            state: JuteRecord::read(from)?,
+            path: JuteRecord::read(from)?,
         })
     }
 

@@ -7,13 +7,13 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::error::WireError;
 
 /// A value that can be encoded and decoded.
-pub(super) trait Record: Sized {
+pub(super) trait JuteRecord: Sized {
     fn read(from: &mut Bytes) -> Result<Self, WireError>;
     fn write(&self, to: &mut BytesMut);
 }
 
 /// Decodes a payload that is a single record.
-pub(super) fn decode_whole<T: Record>(mut payload: Bytes) -> Result<T, WireError> {
+pub(super) fn decode_whole<T: JuteRecord>(mut payload: Bytes) -> Result<T, WireError> {
     let record = T::read(&mut payload)?;
     expect_end(&payload)?;
     Ok(record)
@@ -44,7 +44,7 @@ fn write_length(length: usize, to: &mut BytesMut) {
     to.put_i32(i32::try_from(length).unwrap_or(i32::MAX));
 }
 
-impl Record for i32 {
+impl JuteRecord for i32 {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         ensure_remaining(from, 4)?;
         Ok(from.get_i32())
@@ -55,7 +55,7 @@ impl Record for i32 {
     }
 }
 
-impl Record for i64 {
+impl JuteRecord for i64 {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         ensure_remaining(from, 8)?;
         Ok(from.get_i64())
@@ -66,7 +66,7 @@ impl Record for i64 {
     }
 }
 
-impl Record for bool {
+impl JuteRecord for bool {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         ensure_remaining(from, 1)?;
         // As in Java, any other number is true, too.
@@ -79,7 +79,7 @@ impl Record for bool {
 }
 
 /// A `buffer`; null is `None`.
-impl Record for Option<Bytes> {
+impl JuteRecord for Option<Bytes> {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let Some(length) = read_length(from)? else { return Ok(None) };
         ensure_remaining(from, length)?;
@@ -98,7 +98,7 @@ impl Record for Option<Bytes> {
 }
 
 /// A `ustring`; null is `None`.
-impl Record for Option<String> {
+impl JuteRecord for Option<String> {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let Some(bytes) = Option::<Bytes>::read(from)? else { return Ok(None) };
         let text = std::str::from_utf8(&bytes).map_err(|_| WireError::Text)?;
@@ -114,7 +114,7 @@ impl Record for Option<String> {
 }
 
 /// A `ustring` that is never null.
-impl Record for String {
+impl JuteRecord for String {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         Option::<String>::read(from)?.ok_or(WireError::Null)
     }
@@ -126,7 +126,7 @@ impl Record for String {
 }
 
 /// A `vector`; null is `None`.
-impl<T: Record> Record for Option<Vec<T>> {
+impl<T: JuteRecord> JuteRecord for Option<Vec<T>> {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let Some(count) = read_length(from)? else { return Ok(None) };
         // Every element has at least a length, so a count that cannot fit is refused before memory
@@ -144,7 +144,7 @@ impl<T: Record> Record for Option<Vec<T>> {
 }
 
 /// A `vector` that is never null.
-impl<T: Record> Record for Vec<T> {
+impl<T: JuteRecord> JuteRecord for Vec<T> {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         Option::<Vec<T>>::read(from)?.ok_or(WireError::Null)
     }
@@ -173,7 +173,7 @@ impl fmt::Debug for Hidden {
     }
 }
 
-impl Record for Hidden {
+impl JuteRecord for Hidden {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         Option::<Bytes>::read(from).map(Hidden)
     }

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::code::{ErrorCode, OpCode};
 use super::error::WireError;
-use super::jute::Record;
+use super::jute::JuteRecord;
 use super::request::Request;
 use super::response::Response;
 
@@ -55,7 +55,7 @@ fn write_header(op: i32, done: bool, error: i32, to: &mut BytesMut) {
     error.write(to);
 }
 
-impl Record for MultiRequest {
+impl JuteRecord for MultiRequest {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let mut ops = Vec::new();
         while let Some(op) = read_header(from)? {
@@ -73,7 +73,7 @@ impl Record for MultiRequest {
     }
 }
 
-impl Record for MultiResult {
+impl JuteRecord for MultiResult {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let mut results = Vec::new();
         while let Some(op) = read_header(from)? {

@@ -5,7 +5,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use super::code::{ErrorCode, xid};
 use super::error::WireError;
 use super::event::WatchEvent;
-use super::jute::Record;
+use super::jute::JuteRecord;
 use super::response::Response;
 
 /// Returns the xid, the opcode and the body of a request.

@@ -3,23 +3,23 @@
 use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
-use super::jute::Record;
+use super::jute::JuteRecord;
 use crate::model::{self, Perms, Stat};
 
-impl Record for Stat {
+impl JuteRecord for Stat {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         Ok(Stat {
-            czxid: Record::read(from)?,
-            mzxid: Record::read(from)?,
-            ctime: Record::read(from)?,
-            mtime: Record::read(from)?,
-            version: Record::read(from)?,
-            cversion: Record::read(from)?,
-            aversion: Record::read(from)?,
-            ephemeral_owner: Record::read(from)?,
-            data_length: Record::read(from)?,
-            num_children: Record::read(from)?,
-            pzxid: Record::read(from)?,
+            czxid: JuteRecord::read(from)?,
+            mzxid: JuteRecord::read(from)?,
+            ctime: JuteRecord::read(from)?,
+            mtime: JuteRecord::read(from)?,
+            version: JuteRecord::read(from)?,
+            cversion: JuteRecord::read(from)?,
+            aversion: JuteRecord::read(from)?,
+            ephemeral_owner: JuteRecord::read(from)?,
+            data_length: JuteRecord::read(from)?,
+            num_children: JuteRecord::read(from)?,
+            pzxid: JuteRecord::read(from)?,
         })
     }
 
@@ -61,9 +61,9 @@ impl From<Acl> for model::Acl {
     }
 }
 
-impl Record for Acl {
+impl JuteRecord for Acl {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        let (perms, scheme) = (Record::read(from)?, Record::read(from)?);
+        let (perms, scheme) = (JuteRecord::read(from)?, JuteRecord::read(from)?);
         // Kazoo sends an empty identity as null.
         Ok(Acl { perms, scheme, id: Option::read(from)?.unwrap_or_default() })
     }
@@ -84,9 +84,9 @@ pub struct ClientInfo {
     pub user: Option<String>,
 }
 
-impl Record for ClientInfo {
+impl JuteRecord for ClientInfo {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        Ok(ClientInfo { scheme: Record::read(from)?, user: Record::read(from)? })
+        Ok(ClientInfo { scheme: JuteRecord::read(from)?, user: JuteRecord::read(from)? })
     }
 
     fn write(&self, to: &mut BytesMut) {
@@ -130,7 +130,7 @@ macro_rules! records {
                 #[allow(unreachable_patterns, unused_variables, reason = "made by a macro")]
                 match op {
                     $($crate::wire::OpCode::$variant => Ok($enum::$variant {
-                        $($field: $crate::wire::jute::Record::read(from)?,)*
+                        $($field: $crate::wire::jute::JuteRecord::read(from)?,)*
                     }),)*
                     other => Err($crate::wire::WireError::OpCode(other.number())),
                 }
@@ -140,7 +140,7 @@ macro_rules! records {
                 #[allow(unused_variables, reason = "made by a macro")]
                 match self {
                     $($enum::$variant { $($field,)* } => {
-                        $($crate::wire::jute::Record::write($field, to);)*
+                        $($crate::wire::jute::JuteRecord::write($field, to);)*
                     })*
                 }
             }

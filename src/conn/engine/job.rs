@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::meters::Meters;
-use super::outcome::{self, Outcome};
+use super::outcome::{self, WriteOutcome};
 use super::owned_node::{Call, unclaimed};
 use crate::conn::{Pending, Responder};
 use crate::model::{Error, ErrorKind, Reply, Request};
@@ -82,16 +82,16 @@ impl<S> Job<S> {
     }
 
     /// Answers a write whose reply was lost. Returns the job instead if the write must be sent again.
-    pub(crate) fn resolved(mut self, outcome: Result<Outcome, Error>) -> Option<Self> {
+    pub(crate) fn resolved(mut self, outcome: Result<WriteOutcome, Error>) -> Option<Self> {
         let broke = "the connection broke";
         match outcome {
-            Ok(Outcome::Applied(reply)) => self.answer(Ok(reply)),
-            Ok(Outcome::NotApplied) => return Some(self),
-            Ok(Outcome::Absent) => {
+            Ok(WriteOutcome::Applied(reply)) => self.answer(Ok(reply)),
+            Ok(WriteOutcome::NotApplied) => return Some(self),
+            Ok(WriteOutcome::Absent) => {
                 self.may_be_applied = true;
                 return Some(self);
             }
-            Ok(Outcome::Unknown(seen)) => {
+            Ok(WriteOutcome::Unknown(seen)) => {
                 self.fail(ErrorKind::OutcomeUnknown, format!("{broke}; {seen}"));
             }
             Err(_) => self.fail(ErrorKind::OutcomeUnknown, broke),

@@ -1,7 +1,7 @@
 //! Finds out whether a write was applied after its reply was lost.
 //!
 //! `ZkConn` and `MemoryConn` call `resolve` after a reconnect. It reads the affected nodes and returns an
-//! `Outcome`.
+//! `WriteOutcome`.
 //!
 //! The check runs after the quorum has committed something newer. So nothing that an earlier connection of
 //! the session sent can still be applied. ZooKeeper has one exception, which `ZkConn` avoids when it chooses a
@@ -19,7 +19,7 @@ use crate::model::{
 
 /// The outcome of a write, or of one operation.
 #[derive(Debug)]
-pub(crate) enum Outcome<T = Reply> {
+pub(crate) enum WriteOutcome<T = Reply> {
     /// It was applied; this is its result.
     Applied(T),
     /// It was not applied, so it can be sent again.
@@ -32,15 +32,15 @@ pub(crate) enum Outcome<T = Reply> {
     Unknown(String),
 }
 
-impl Outcome {
+impl WriteOutcome {
     /// The highest zxid in the reply of an applied write; otherwise 0.
     pub(crate) fn max_zxid(&self) -> i64 {
-        if let Outcome::Applied(reply) = self { max_zxid(reply) } else { 0 }
+        if let WriteOutcome::Applied(reply) = self { max_zxid(reply) } else { 0 }
     }
 }
 
 /// The outcome of one operation. If it created a node, with its path and stat.
-type Step = Outcome<(ZkPath, Stat)>;
+type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 
 /// Finds out whether `request` was applied, by reading through `conn`.
 ///
@@ -53,7 +53,7 @@ pub(crate) async fn resolve(
     conn: &dyn Conn,
     request: &Request,
     zxid_before: i64,
-) -> Result<Outcome, Error> {
+) -> Result<WriteOutcome, Error> {
     let is_single_write = match &request.op {
         // Checks and the retryable prefix can be repeated, so they do not count.
         Op::Multi(ops) => {
@@ -71,13 +71,13 @@ pub(crate) async fn resolve(
         Op::Delete { .. } => resolver.delete(path).await?,
         Op::SetAcl { version, .. } => resolver.set_acl(path, *version).await?,
         Op::Multi(ops) => return resolver.multi(ops).await,
-        op => Step::Unknown(format!("the outcome of {} cannot be checked", op.name())),
+        op => OpOutcome::Unknown(format!("the outcome of {} cannot be checked", op.name())),
     };
     Ok(match step {
-        Step::Applied((path, stat)) => Outcome::Applied(Reply::Created(path, stat)),
-        Step::NotApplied => Outcome::NotApplied,
-        Step::Absent => Outcome::Absent,
-        Step::Unknown(seen) => Outcome::Unknown(seen),
+        OpOutcome::Applied((path, stat)) => WriteOutcome::Applied(Reply::Created(path, stat)),
+        OpOutcome::NotApplied => WriteOutcome::NotApplied,
+        OpOutcome::Absent => WriteOutcome::Absent,
+        OpOutcome::Unknown(seen) => WriteOutcome::Unknown(seen),
     })
 }
 
@@ -115,9 +115,9 @@ impl Resolver<'_> {
         path: &ZkPath,
         data: &[u8],
         options: &CreateOptions,
-    ) -> Result<Step, Error> {
+    ) -> Result<OpOutcome, Error> {
         if self.is_directory_unchanged(path).await? {
-            return Ok(Step::NotApplied);
+            return Ok(OpOutcome::NotApplied);
         }
         if options.mode.is_sequential() {
             return self.create_sequential(path, data, options).await;
@@ -126,27 +126,29 @@ impl Resolver<'_> {
             return Ok(match &options.id {
                 // The node may have been created and deleted since. Sending again is still what the caller
                 // wants.
-                Some(_) if self.is_single_write => Step::Absent,
-                _ => Step::Unknown("there is no node now".into()),
+                Some(_) if self.is_single_write => OpOutcome::Absent,
+                _ => OpOutcome::Unknown("there is no node now".into()),
             });
         };
         if stat.czxid <= self.zxid_before {
-            return Ok(Step::NotApplied);
+            return Ok(OpOutcome::NotApplied);
         }
         if options.id.as_ref().is_some_and(|id| path.name().contains(&**id)) {
-            return Ok(Step::Applied((path.clone(), at_creation(&stat, data))));
+            return Ok(OpOutcome::Applied((path.clone(), at_creation(&stat, data))));
         }
         let Some((found, stat)) = self.data(path).await? else {
-            return Ok(Step::Unknown("the node cannot be read".into()));
+            return Ok(OpOutcome::Unknown("the node cannot be read".into()));
         };
         Ok(match &options.id {
             Some(id) if contains(&found, id) => {
-                Step::Applied((path.clone(), at_creation(&stat, data)))
+                OpOutcome::Applied((path.clone(), at_creation(&stat, data)))
             }
             // Our node may have existed before this one.
-            Some(_) => Step::Unknown("the node belongs to another client now".into()),
-            None if found == data => Step::Unknown("there is a node with the same data".into()),
-            None => Step::Unknown("there is a node with other data".into()),
+            Some(_) => OpOutcome::Unknown("the node belongs to another client now".into()),
+            None if found == data => {
+                OpOutcome::Unknown("there is a node with the same data".into())
+            }
+            None => OpOutcome::Unknown("there is a node with other data".into()),
         })
     }
 
@@ -155,15 +157,15 @@ impl Resolver<'_> {
         path: &ZkPath,
         data: &[u8],
         options: &CreateOptions,
-    ) -> Result<Step, Error> {
+    ) -> Result<OpOutcome, Error> {
         let Some(id) = &options.id else {
-            return Ok(Step::Unknown("its sequence number is not known".into()));
+            return Ok(OpOutcome::Unknown("its sequence number is not known".into()));
         };
         let parent = directory(path);
         let names = match self.conn.children(&parent).await {
             Ok(children) => children.names,
             Err(err) if err.kind() == ErrorKind::NoNode => {
-                return Ok(Step::Unknown("the directory is gone".into()));
+                return Ok(OpOutcome::Unknown("the directory is gone".into()));
             }
             Err(err) => return Err(err),
         };
@@ -175,14 +177,14 @@ impl Resolver<'_> {
         // The id in the name is enough, even if the node may not be read.
         for found in named.into_iter().map(|name| parent.child(name)) {
             if let Some(stat) = self.conn.exists(&found).await? {
-                return Ok(Step::Applied((found, at_creation(&stat, data))));
+                return Ok(OpOutcome::Applied((found, at_creation(&stat, data))));
             }
         }
         let mut may_be_ours = false;
         for found in rest.into_iter().map(|name| parent.child(name)) {
             match self.data(&found).await? {
                 Some((text, stat)) if contains(&text, id) => {
-                    return Ok(Step::Applied((found, at_creation(&stat, data))));
+                    return Ok(OpOutcome::Applied((found, at_creation(&stat, data))));
                 }
                 // The data may have had the id before it was changed.
                 Some((_, stat)) => {
@@ -195,64 +197,66 @@ impl Resolver<'_> {
             }
         }
         Ok(if may_be_ours {
-            Step::Unknown("a new node may be ours, but does not show its id".into())
+            OpOutcome::Unknown("a new node may be ours, but does not show its id".into())
         } else if self.is_single_write {
-            Step::Absent
+            OpOutcome::Absent
         } else {
-            Step::Unknown("no node has its id now".into())
+            OpOutcome::Unknown("no node has its id now".into())
         })
     }
 
-    async fn set(&self, path: &ZkPath, data: &[u8], version: Version) -> Result<Step, Error> {
+    async fn set(&self, path: &ZkPath, data: &[u8], version: Version) -> Result<OpOutcome, Error> {
         let Some((found, stat)) = self.data(path).await? else {
-            return Ok(Step::Unknown("the node is gone, or cannot be read".into()));
+            return Ok(OpOutcome::Unknown("the node is gone, or cannot be read".into()));
         };
         if stat.mzxid <= self.zxid_before {
-            return Ok(Step::NotApplied);
+            return Ok(OpOutcome::NotApplied);
         }
         let same_node = stat.czxid <= self.zxid_before;
         Ok(match version {
-            Version::Exact(expected) if same_node && stat.version == expected => Step::NotApplied,
+            Version::Exact(expected) if same_node && stat.version == expected => {
+                OpOutcome::NotApplied
+            }
             // Only one write creates the next version of a node, and it was not ours.
             Version::Exact(expected)
                 if same_node && stat.version == expected.wrapping_add(1) && found != data =>
             {
-                Step::NotApplied
+                OpOutcome::NotApplied
             }
             _ if found == data => {
-                Step::Unknown(format!("version {} has the same data", stat.version))
+                OpOutcome::Unknown(format!("version {} has the same data", stat.version))
             }
-            _ => Step::Unknown(format!("version {} has other data", stat.version)),
+            _ => OpOutcome::Unknown(format!("version {} has other data", stat.version)),
         })
     }
 
-    async fn delete(&self, path: &ZkPath) -> Result<Step, Error> {
+    async fn delete(&self, path: &ZkPath) -> Result<OpOutcome, Error> {
         Ok(match self.conn.exists(path).await? {
-            Some(stat) if stat.czxid <= self.zxid_before => Step::NotApplied,
-            Some(_) => Step::Unknown("there is another node now".into()),
-            None if self.is_directory_unchanged(path).await? => Step::NotApplied,
-            None => Step::Unknown("there is no node now".into()),
+            Some(stat) if stat.czxid <= self.zxid_before => OpOutcome::NotApplied,
+            Some(_) => OpOutcome::Unknown("there is another node now".into()),
+            None if self.is_directory_unchanged(path).await? => OpOutcome::NotApplied,
+            None => OpOutcome::Unknown("there is no node now".into()),
         })
     }
 
-    async fn set_acl(&self, path: &ZkPath, version: Version) -> Result<Step, Error> {
+    async fn set_acl(&self, path: &ZkPath, version: Version) -> Result<OpOutcome, Error> {
         let stat = self.conn.exists(path).await?;
         Ok(match (stat, version) {
             (Some(stat), Version::Exact(expected))
                 if stat.czxid <= self.zxid_before && stat.aversion == expected =>
             {
-                Step::NotApplied
+                OpOutcome::NotApplied
             }
-            (Some(stat), _) => Step::Unknown(format!("the ACL version is {}", stat.aversion)),
-            (None, _) => Step::Unknown("the node is gone".into()),
+            (Some(stat), _) => OpOutcome::Unknown(format!("the ACL version is {}", stat.aversion)),
+            (None, _) => OpOutcome::Unknown("the node is gone".into()),
         })
     }
 
     /// The outcome of a transaction. If it is known for one operation, it is known for all.
-    async fn multi(&self, ops: &[MultiOp]) -> Result<Outcome, Error> {
+    async fn multi(&self, ops: &[MultiOp]) -> Result<WriteOutcome, Error> {
         // Checks change nothing and can be repeated.
         if ops.iter().all(|op| matches!(op, MultiOp::Check { .. })) {
-            return Ok(Outcome::NotApplied);
+            return Ok(WriteOutcome::NotApplied);
         }
         let mut seen = String::new();
         for op in ops {
@@ -263,29 +267,29 @@ impl Resolver<'_> {
                 MultiOp::Check { .. } => continue,
             };
             match step {
-                Step::NotApplied => return Ok(Outcome::NotApplied),
-                Step::Applied((_, stat)) => return self.applied_multi(ops, stat.czxid).await,
-                Step::Absent => return Ok(Outcome::Absent),
-                Step::Unknown(what) => seen = format!("{}: {what}", op.path()),
+                OpOutcome::NotApplied => return Ok(WriteOutcome::NotApplied),
+                OpOutcome::Applied((_, stat)) => return self.applied_multi(ops, stat.czxid).await,
+                OpOutcome::Absent => return Ok(WriteOutcome::Absent),
+                OpOutcome::Unknown(what) => seen = format!("{}: {what}", op.path()),
             }
         }
-        Ok(Outcome::Unknown(seen))
+        Ok(WriteOutcome::Unknown(seen))
     }
 
     /// The reply to a multi that transaction `zxid` applied, as far as the servers still show it.
-    async fn applied_multi(&self, ops: &[MultiOp], zxid: i64) -> Result<Outcome, Error> {
+    async fn applied_multi(&self, ops: &[MultiOp], zxid: i64) -> Result<WriteOutcome, Error> {
         let mut replies = Vec::with_capacity(ops.len());
         for (index, op) in ops.iter().enumerate() {
             replies.push(match op {
                 MultiOp::Create { path, data, options } => {
                     match self.create(path, data, options).await? {
-                        Step::Applied((path, stat)) => {
+                        OpOutcome::Applied((path, stat)) => {
                             MultiReply::Created { path, stat: Some(stat) }
                         }
                         _ if index < self.retryable_prefix => MultiReply::Checked,
                         _ if options.mode.is_sequential() => {
                             let lost = "it was applied, but a sequence number is not known";
-                            return Ok(Outcome::Unknown(lost.into()));
+                            return Ok(WriteOutcome::Unknown(lost.into()));
                         }
                         _ => MultiReply::Created { path: path.clone(), stat: None },
                     }
@@ -301,14 +305,14 @@ impl Resolver<'_> {
                         let lost = format!(
                             "it was applied, but the resulting stat of {path} is not known"
                         );
-                        return Ok(Outcome::Unknown(lost));
+                        return Ok(WriteOutcome::Unknown(lost));
                     }
                 },
                 MultiOp::Delete { .. } => MultiReply::Deleted,
                 MultiOp::Check { .. } => MultiReply::Checked,
             });
         }
-        Ok(Outcome::Applied(Reply::Multi(replies)))
+        Ok(WriteOutcome::Applied(Reply::Multi(replies)))
     }
 }
 
@@ -343,7 +347,7 @@ fn contains(data: &[u8], id: &str) -> bool {
     data.windows(id.len().max(1)).any(|window| window == id.as_bytes())
 }
 
-/// Turns any error into `OutcomeUnknown`, for a write that was [`Absent`](Outcome::Absent) and sent again.
+/// Turns any error into `OutcomeUnknown`, for a write that was [`Absent`](WriteOutcome::Absent) and sent again.
 pub(crate) fn after_retry(request: &Request, answer: Result<Reply, Error>) -> Result<Reply, Error> {
     answer.map_err(|err| match err.kind() {
         ErrorKind::OutcomeUnknown => err,

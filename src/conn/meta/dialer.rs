@@ -15,7 +15,7 @@ use crate::conn::global::{GlobalConn, GlobalOptions};
 use crate::conn::memory::MemoryQuorum;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
-use crate::conn::zk::shared_session::Sessions;
+use crate::conn::zk::shared_session::SharedSessions;
 use crate::model::{Error, ErrorKind, ZkPath};
 
 /// Creates connections to cells with one kind of address.
@@ -71,13 +71,13 @@ impl fmt::Debug for CellConnection {
 
 /// The default list of dialers. For `give_up_after`, see [`SessionOptions`].
 pub(crate) fn defaults(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
-    vec![Arc::new(CellDialer { sessions: Sessions::default(), give_up_after })]
+    vec![Arc::new(CellDialer { sessions: SharedSessions::default(), give_up_after })]
 }
 
 /// Connects to cells with any address. Cells on the same servers share a session.
 #[derive(Debug)]
 struct CellDialer {
-    sessions: Sessions,
+    sessions: SharedSessions,
     give_up_after: Option<Duration>,
 }
 

@@ -1,6 +1,6 @@
 //! `ZkConn`: the connection to a real ZooKeeper quorum.
 //!
-//! A `ZkConn` puts calls into a `Queue`, and a background task, the `Driver`, sends them.
+//! A `ZkConn` puts calls into a `CallQueue`, and a background task, the `Driver`, sends them.
 //!
 //! | folder | job |
 //! |---|---|
@@ -38,9 +38,9 @@ use dial::resolve::Lookup;
 #[cfg(feature = "serve")]
 pub(crate) use dial::{servers, stream::Stream};
 use driver::Driver;
-use queue::Queue;
-use report::Report;
-use shared_session::Member;
+use queue::CallQueue;
+use report::SessionReporter;
+use shared_session::CellMembership;
 
 /// A connection to one quorum.
 ///
@@ -66,9 +66,9 @@ pub struct ZkConn {
     max_request: usize,
     /// The ACL of created nodes without one of their own.
     acl: Arc<[Acl]>,
-    queue: Queue,
+    queue: CallQueue,
     /// This cell's membership in a shared session; `None` if the connection has its own session.
-    member: Option<Arc<Member>>,
+    member: Option<Arc<CellMembership>>,
 }
 
 impl ZkConn {
@@ -101,8 +101,8 @@ impl ZkConn {
         let (chroot, hosts) = (Chroot::of(&hosts), Arc::new(hosts.without_chroot()));
         let cell = options.label.clone().unwrap_or_else(|| shown.clone());
         let meters = Arc::new(Meters::new(&cell));
-        let (queue, commands) = Queue::new(meters.clone());
-        let report = Report::new(cell, meters.clone());
+        let (queue, commands) = CallQueue::new(meters.clone());
+        let report = SessionReporter::new(cell, meters.clone());
         let driver =
             Driver::new(hosts.clone(), lookup, Arc::new(options), commands, report, meters);
         SESSION_IO
@@ -113,7 +113,12 @@ impl ZkConn {
     }
 
     /// A connection for one of the cells that share this session.
-    fn for_member(&self, member: Member, hosts: &Hosts, options: &SessionOptions) -> ZkConn {
+    fn for_member(
+        &self,
+        member: CellMembership,
+        hosts: &Hosts,
+        options: &SessionOptions,
+    ) -> ZkConn {
         ZkConn {
             hosts: self.hosts.clone(),
             chroot: Chroot::of(hosts),

@@ -1,6 +1,6 @@
 //! The bounded request queue between `ZkConn` handles and their driver task.
 //!
-//! Handles send each `Command` through a `Queue`. The driver keeps unsent calls in `Waiting`.
+//! Handles send each `Command` through a `CallQueue`. The driver keeps unsent calls in `UnsentCalls`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,20 +20,20 @@ const MAX_CALLS: usize = 64 * 1024;
 /// The limit for the total size of queued requests.
 const MAX_BYTES: usize = 256 << 20;
 /// Abandoned calls are removed after this many new calls or bytes.
-const SWEEP_AFTER: Load<usize> = Load { calls: 1024, bytes: 8 << 20 };
+const SWEEP_AFTER: QueueLoad<usize> = QueueLoad { calls: 1024, bytes: 8 << 20 };
 
 /// An amount of calls and bytes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Load<N> {
+struct QueueLoad<N> {
     calls: N,
     bytes: N,
 }
 
 /// The callers' end of the queue.
 #[derive(Clone)]
-pub(super) struct Queue {
+pub(super) struct CallQueue {
     commands: mpsc::UnboundedSender<Command>,
-    waiting: Arc<Load<AtomicUsize>>,
+    waiting: Arc<QueueLoad<AtomicUsize>>,
     meters: Arc<Meters>,
 }
 
@@ -64,13 +64,13 @@ pub(super) struct Sending {
 /// A reserved place in the queue, released on drop.
 #[derive(Debug)]
 pub(super) struct QueueSlot {
-    waiting: Arc<Load<AtomicUsize>>,
+    waiting: Arc<QueueLoad<AtomicUsize>>,
     bytes: usize,
 }
 
 impl QueueSlot {
     /// Reserves a place. Returns `None` if the queue is full.
-    fn take(waiting: &Arc<Load<AtomicUsize>>, bytes: usize) -> Option<Self> {
+    fn take(waiting: &Arc<QueueLoad<AtomicUsize>>, bytes: usize) -> Option<Self> {
         let calls = waiting.calls.fetch_add(1, Ordering::Relaxed);
         let before = waiting.bytes.fetch_add(bytes, Ordering::Relaxed);
         // If the queue is full, dropping `slot` undoes the additions.
@@ -86,10 +86,10 @@ impl Drop for QueueSlot {
     }
 }
 
-impl Queue {
-    pub(super) fn new(meters: Arc<Meters>) -> (Queue, mpsc::UnboundedReceiver<Command>) {
+impl CallQueue {
+    pub(super) fn new(meters: Arc<Meters>) -> (CallQueue, mpsc::UnboundedReceiver<Command>) {
         let (commands, receiver) = mpsc::unbounded_channel();
-        (Queue { commands, waiting: Arc::default(), meters }, receiver)
+        (CallQueue { commands, waiting: Arc::default(), meters }, receiver)
     }
 
     /// Queues `request` before it returns.
@@ -114,12 +114,12 @@ impl Queue {
 
     /// Returns a callback that queues requests without keeping the connection alive.
     fn weak_call(&self) -> Call {
-        let Queue { commands, waiting, meters } = self.clone();
+        let CallQueue { commands, waiting, meters } = self.clone();
         let commands = commands.downgrade();
         Arc::new(move |request| match commands.upgrade() {
             Some(commands) => {
                 let (waiting, meters) = (waiting.clone(), meters.clone());
-                Queue { commands, waiting, meters }.push(request)
+                CallQueue { commands, waiting, meters }.push(request)
             }
             None => Pending::ready(Err(request.error(ErrorKind::Closed))),
         })
@@ -138,8 +138,8 @@ impl Queue {
     }
 
     /// The same queue, with metrics for another cell.
-    pub(super) fn with_meters(&self, meters: Arc<Meters>) -> Queue {
-        Queue { meters, ..self.clone() }
+    pub(super) fn with_meters(&self, meters: Arc<Meters>) -> CallQueue {
+        CallQueue { meters, ..self.clone() }
     }
 
     /// Ends the session.
@@ -159,14 +159,14 @@ impl Queue {
 /// The second order finds overdue calls without a scan. So the long queue of an unreachable cell does not
 /// slow down the thread that all sessions share.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct UnsentCalls {
     calls: BTreeMap<u64, Job>,
     deadlines: BTreeSet<(Deadline, u64)>,
     /// New calls since abandoned ones were removed.
-    since_sweep: Load<usize>,
+    since_sweep: QueueLoad<usize>,
 }
 
-impl Waiting {
+impl UnsentCalls {
     /// Inserts a call at position `seq`.
     pub(super) fn insert(&mut self, seq: u64, job: Job) {
         self.since_sweep.calls += 1;
@@ -182,7 +182,7 @@ impl Waiting {
 
     /// Removes abandoned calls. In an outage they would fill the queue.
     fn sweep(&mut self) {
-        self.since_sweep = Load::default();
+        self.since_sweep = QueueLoad::default();
         let deadlines = &mut self.deadlines;
         self.calls.retain(|seq, job| {
             let stays = !job.is_withdrawn();
@@ -226,7 +226,7 @@ mod tests {
     use crate::model::Op;
 
     fn job(wait: u64) -> Job {
-        let (queue, mut commands) = Queue::new(Arc::new(Meters::new("nyc")));
+        let (queue, mut commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
         drop(
             queue.push(
                 Request::new(Op::Sync, ZkPath::root()).with_timeout(Duration::from_secs(wait)),
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn calls_leave_in_order_or_at_their_deadlines() {
-        let mut waiting = Waiting::default();
+        let mut waiting = UnsentCalls::default();
         for (seq, wait) in [(3, 0), (1, 60), (4, 30), (2, 0)] {
             waiting.insert(seq, job(wait));
         }
@@ -256,8 +256,8 @@ mod tests {
 
     #[test]
     fn abandoned_calls_do_not_fill_the_queue() {
-        let (queue, mut commands) = Queue::new(Arc::new(Meters::new("nyc")));
-        let mut waiting = Waiting::default();
+        let (queue, mut commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
+        let mut waiting = UnsentCalls::default();
         let request = Request::new(Op::Sync, ZkPath::root());
         let kept = queue.push(request.clone());
         for seq in 0..2 * MAX_CALLS as u64 {
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn queued_requests_are_limited_by_bytes() {
-        let (queue, _commands) = Queue::new(Arc::new(Meters::new("nyc")));
+        let (queue, _commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
         let data = bytes::Bytes::from(vec![0; 1 << 20]);
         let set = Op::Set { data, version: crate::model::Version::Any };
         let request = Request::new(set, ZkPath::root());
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn a_place_is_released_with_its_call() {
-        let (queue, mut commands) = Queue::new(Arc::new(Meters::new("nyc")));
+        let (queue, mut commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
         let request = Request::new(Op::Sync, ZkPath::root());
         let _answers: Vec<_> = (0..MAX_CALLS).map(|_| queue.push(request.clone())).collect();
         let refused = futures::FutureExt::now_or_never(queue.push(request.clone()));

@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
-use super::queue::Queue;
+use super::queue::CallQueue;
 use crate::conn::Pending;
 use crate::model::{Error, ErrorKind, MAX_REQUEST, Op, Read, ReadReply, Reply, Request};
 
@@ -28,7 +28,7 @@ const MAX_SINGLES_IN_FLIGHT: usize = 128;
 
 /// Answers `reads` in order. `max_request` also bounds the data of one node, and so sizes the first batch.
 pub(super) fn read_many(
-    queue: Queue,
+    queue: CallQueue,
     reads: Vec<Read>,
     template: &Request,
     max_request: usize,
@@ -109,7 +109,7 @@ fn is_exists(read: &Read) -> bool {
 
 /// The unsent reads of one `read_many` call, and the current batch size.
 struct Batches {
-    queue: Queue,
+    queue: CallQueue,
     /// The template for requests: their deadline and session.
     template: Request,
     /// Reads that were not sent yet, with their indexes in the reply.

@@ -37,7 +37,7 @@ macro_rules! report {
 }
 
 /// The logger of one `ZkConn`. It tracks the current outage and updates the session metrics.
-pub(super) struct Report {
+pub(super) struct SessionReporter {
     cell: Arc<str>,
     meters: Arc<Meters>,
     /// The gauge that counts the session now: connected or disconnected. `None` without a session.
@@ -63,9 +63,9 @@ struct Outage {
     is_reported: bool,
 }
 
-impl Report {
+impl SessionReporter {
     pub(super) fn new(cell: String, meters: Arc<Meters>) -> Self {
-        Report {
+        SessionReporter {
             cell: cell.into(),
             meters,
             session_gauge: None,
@@ -239,7 +239,7 @@ impl Report {
     }
 }
 
-impl Drop for Report {
+impl Drop for SessionReporter {
     fn drop(&mut self) {
         self.set_session_gauge(None);
     }

@@ -27,11 +27,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The shared sessions of a [`ConnCache`](crate::ConnCache).
 #[derive(Debug, Default)]
-pub(crate) struct Sessions(Mutex<Vec<Weak<Shared>>>);
+pub(crate) struct SharedSessions(Mutex<Vec<Weak<SharedSession>>>);
 
 /// A session and the cells that use it.
 #[derive(Debug)]
-struct Shared {
+struct SharedSession {
     conn: ZkConn,
     options: SessionOptions,
     regions: Mutex<Regions>,
@@ -48,8 +48,8 @@ struct Regions {
 
 /// One cell's membership in a shared session. Dropping it closes the cell in the background.
 #[derive(Debug)]
-pub(super) struct Member {
-    shared: Arc<Shared>,
+pub(super) struct CellMembership {
+    shared: Arc<SharedSession>,
     region: ZkPath,
     cell: Arc<str>,
     /// Whether the cell refuses calls.
@@ -58,7 +58,7 @@ pub(super) struct Member {
     ended: Arc<watch::Sender<bool>>,
 }
 
-impl Sessions {
+impl SharedSessions {
     /// Returns a connection for the cell with root `top`, relative to the chroot of `hosts`.
     ///
     /// It uses an existing session with the same servers and options, if there is one.
@@ -83,13 +83,13 @@ impl Sessions {
             None => {
                 let conn = ZkConn::with_hosts(hosts.without_chroot(), options.clone())?;
                 let regions = Mutex::new(Regions { taken: vec![region.clone()], open: 1 });
-                let shared = Arc::new(Shared { conn, options: options.clone(), regions });
+                let shared = Arc::new(SharedSession { conn, options: options.clone(), regions });
                 sessions.push(Arc::downgrade(&shared));
                 shared
             }
         };
         let cell = options.label.clone().unwrap_or_else(|| hosts.to_string());
-        let member = Member {
+        let member = CellMembership {
             shared: shared.clone(),
             region,
             cell: cell.into(),
@@ -100,7 +100,7 @@ impl Sessions {
     }
 }
 
-impl Shared {
+impl SharedSession {
     fn can_serve(&self, hosts: &Hosts, options: &SessionOptions) -> bool {
         self.conn.servers().has_servers_of(hosts) && self.options.opens_same_session(options)
     }
@@ -141,7 +141,7 @@ impl Shared {
     }
 }
 
-impl Member {
+impl CellMembership {
     pub(super) fn cell(&self) -> &str {
         &self.cell
     }
@@ -208,7 +208,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for CellMembership {
     fn drop(&mut self) {
         if !self.closed.load(Ordering::Acquire) {
             drop(self.close());

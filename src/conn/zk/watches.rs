@@ -47,19 +47,19 @@ struct OneShot {
 
 /// The driver's table of all one-shot and tree watches of a session, by path.
 #[derive(Default)]
-pub(super) struct Watches {
+pub(super) struct SessionWatches {
     one_shots: HashMap<ZkPath, Vec<OneShot>>,
     /// One-shot watches that the server has, or is about to get, per path and kind.
     on_server: HashMap<(ZkPath, WatchKind), usize>,
     bytes: usize,
-    trees: HashMap<ZkPath, Tree>,
+    trees: HashMap<ZkPath, TreeWatches>,
     next: u64,
     gauge: WatchGauge,
 }
 
 /// The tree watches on one path.
 #[derive(Default)]
-struct Tree {
+struct TreeWatches {
     /// The number of pending requests for a tree watch.
     adding: usize,
     /// Active tree watches, oldest first. The first one feeds the one-shot watches.
@@ -72,21 +72,21 @@ struct Tree {
     parked: Vec<(WatchKind, PendingEvent)>,
 }
 
-impl Tree {
+impl TreeWatches {
     /// Whether a tree watch is active or requested. Otherwise the entry only waits for cleanup.
     fn is_live(&self) -> bool {
         self.adding > 0 || !self.active.is_empty() || self.kept.is_some()
     }
 }
 
-impl Watches {
+impl SessionWatches {
     pub(super) fn new(gauge: WatchGauge) -> Self {
-        Watches { gauge, ..Watches::default() }
+        SessionWatches { gauge, ..SessionWatches::default() }
     }
 
     /// Drops all watches. Each reports the end of the session.
     pub(super) fn clear(&mut self) {
-        *self = Watches::new(self.gauge.clone());
+        *self = SessionWatches::new(self.gauge.clone());
     }
 
     /// Ends the watches at and below `region`, as at the end of their session.
@@ -206,7 +206,7 @@ impl Watches {
 
     /// Whether a tree watch on exactly `path` is active or requested.
     pub(super) fn has_tree(&self, path: &ZkPath) -> bool {
-        self.trees.get(path).is_some_and(Tree::is_live)
+        self.trees.get(path).is_some_and(TreeWatches::is_live)
     }
 
     pub(super) fn tree_requested(&mut self, path: &ZkPath) {
@@ -297,7 +297,7 @@ impl Watches {
     ///
     /// A repeat is needed if the tree watch is gone, or if an event came meanwhile: the reply may be older or
     /// newer than the event.
-    pub(super) fn feed_answered(&mut self, path: &ZkPath, read: u64) -> bool {
+    pub(super) fn feed_replied(&mut self, path: &ZkPath, read: u64) -> bool {
         let Some(tree) = self.trees.get_mut(path) else { return true };
         let raced = tree.reading.remove(&read).is_none_or(|(_, raced)| raced);
         raced || !tree.is_live()
@@ -356,7 +356,7 @@ impl Watches {
 
     /// The tree watches to set again.
     pub(super) fn trees(&self) -> Vec<(ZkPath, u64, TreeSender)> {
-        let of = |(path, tree): (&ZkPath, &Tree)| {
+        let of = |(path, tree): (&ZkPath, &TreeWatches)| {
             let each = |(id, sender, _): &(u64, TreeSender, _)| (path.clone(), *id, sender.clone());
             tree.active.iter().map(each).collect::<Vec<_>>()
         };
@@ -422,7 +422,7 @@ mod tests {
     }
 
     fn wait(
-        watches: &mut Watches,
+        watches: &mut SessionWatches,
         at: &ZkPath,
         watch_kind: WatchKind,
         seen: Option<Stat>,
@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn paths_are_counted_once_per_list() {
-        let mut watches = Watches::default();
+        let mut watches = SessionWatches::default();
         let long = path(&format!("/{}", "x".repeat(MAX_WATCHED_BYTES / 2)));
         assert!(watches.reserve(&long, WatchKind::Data));
         assert!(watches.reserve(&long, WatchKind::Data));
@@ -448,34 +448,34 @@ mod tests {
 
     #[test]
     fn an_event_during_a_fed_read_repeats_the_read() {
-        let (mut watches, at) = (Watches::default(), path("/a"));
+        let (mut watches, at) = (SessionWatches::default(), path("/a"));
         watches.tree_requested(&at);
         let (sender, _tree) = TreeWatch::channel(at.clone());
         let id = watches.tree_added(&at, sender);
         watches.feed_requested(&at, WatchKind::Data, 1);
         watches.feed_requested(&at, WatchKind::Children, 2);
         watches.on_tree_event(&at, id, EventKind::Created, "/a/below");
-        assert!(!watches.feed_answered(&at, 1));
-        assert!(watches.feed_answered(&at, 2));
+        assert!(!watches.feed_replied(&at, 1));
+        assert!(watches.feed_replied(&at, 2));
         watches.feed_requested(&at, WatchKind::Data, 3);
         watches.feed_requested(&at, WatchKind::Children, 4);
         watches.on_tree_event(&at, id, EventKind::DataChanged, "/a");
-        assert!(watches.feed_answered(&at, 3));
-        assert!(!watches.feed_answered(&at, 4));
+        assert!(watches.feed_replied(&at, 3));
+        assert!(!watches.feed_replied(&at, 4));
     }
 
     #[test]
     fn a_read_is_repeated_if_the_tree_watch_that_would_feed_it_failed() {
-        let (mut watches, at) = (Watches::default(), path("/a"));
+        let (mut watches, at) = (SessionWatches::default(), path("/a"));
         watches.tree_requested(&at);
         watches.feed_requested(&at, WatchKind::Data, 1);
         watches.tree_failed(&at);
-        assert!(watches.feed_answered(&at, 1));
+        assert!(watches.feed_replied(&at, 1));
     }
 
     #[tokio::test]
     async fn a_later_read_fires_watches_that_missed_a_change() {
-        let (mut watches, at) = (Watches::default(), path("/a"));
+        let (mut watches, at) = (SessionWatches::default(), path("/a"));
         let (_, unchanged) = wait(&mut watches, &at, WatchKind::Data, facts(5, 1));
         let (_, changed) = wait(&mut watches, &at, WatchKind::Data, facts(4, 1));
         let (_, more) = wait(&mut watches, &at, WatchKind::Children, facts(5, 0));
@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     fn a_dropped_tree_watch_is_kept_while_a_one_shot_watch_needs_it() {
-        let (mut watches, at) = (Watches::default(), path("/a"));
+        let (mut watches, at) = (SessionWatches::default(), path("/a"));
         assert!(watches.reserve(&at, WatchKind::Children));
         let (id, watch) = wait(&mut watches, &at, WatchKind::Children, facts(1, 1));
         let (sender, _tree) = TreeWatch::channel(at.clone());
@@ -502,7 +502,7 @@ mod tests {
 
     #[test]
     fn parked_watches_are_removed_with_the_tree_watch() {
-        let (mut watches, at) = (Watches::default(), path("/a"));
+        let (mut watches, at) = (SessionWatches::default(), path("/a"));
         let (sender, _tree) = TreeWatch::channel(at.clone());
         let tree = watches.tree_added(&at, sender);
         assert!(watches.reserve(&at, WatchKind::Data));
@@ -516,7 +516,7 @@ mod tests {
 
     #[test]
     fn after_a_break_only_needed_watches_are_set_again() {
-        let (mut watches, at, beside) = (Watches::default(), path("/a"), path("/b"));
+        let (mut watches, at, beside) = (SessionWatches::default(), path("/a"), path("/b"));
         let (sender, _tree) = TreeWatch::channel(at.clone());
         watches.tree_added(&at, sender);
         let (sender, gone) = TreeWatch::channel(beside.clone());

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::peer::{Mail, Peer};
 use crate::model::{Deadline, EventKind, Stat, ZkPath};
 use crate::wire::ErrorCode;
-use crate::wire::server::watch_table::{Kinds, List, WatchLists, Watches};
+use crate::wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
 /// The memory that a node takes besides its path and its data, in bytes.
 const NODE_OVERHEAD: usize = 400;
@@ -124,7 +124,7 @@ pub(super) struct Cache {
     nodes: HashMap<Arc<str>, Node>,
     /// The nodes that count in the budget, by the number of their last fetch's reply.
     by_age: BTreeMap<u64, Arc<str>>,
-    watches: Watches,
+    watches: WatchTable,
     subscribers: HashMap<i64, Subscriber>,
     bytes: u64,
     /// The bytes of all caches of the gateway.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::conn::zk::Stream;
-use crate::conn::zk::servers::{Server, Servers};
+use crate::conn::zk::servers::{ProbedServer, Servers};
 use crate::model::Deadline;
 use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
 use crate::serve::{Shared, connection};
@@ -177,7 +177,7 @@ async fn open_any(
         if !survey.full.is_empty() {
             on_full(explain_full(&survey.full));
         }
-        let mut order: Vec<&Server> = survey.servers.iter().collect();
+        let mut order: Vec<&ProbedServer> = survey.servers.iter().collect();
         fastrand::shuffle(&mut order);
         let (mut failures, mut is_silent) = (vec![survey.failures.clone()], false);
         let tried = Deadline::now();

@@ -15,20 +15,20 @@ use crate::wire::response::Response;
 /// The frames for one client, in order.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    waiting: Mutex<Waiting>,
+    unsent: Mutex<UnsentFrames>,
     /// Wakes the task that sends the frames.
     arrived: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct UnsentFrames {
     frames: BytesMut,
-    end: End,
+    end: ConnectionEnd,
 }
 
 /// Whether and when the connection ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum End {
+pub(crate) enum ConnectionEnd {
     #[default]
     Open,
     /// The connection ends when all frames are sent.
@@ -59,32 +59,32 @@ impl Outbox {
     /// Adds a watch event.
     pub(crate) fn event(&self, zxid: i64, event: &WatchEvent) {
         self.push(|to| raw::put_event(to, zxid, event));
-        let mut waiting = self.waiting.lock();
-        if waiting.frames.len() > Self::MAX_UNSENT_BYTES {
-            waiting.end = End::Now;
+        let mut unsent = self.unsent.lock();
+        if unsent.frames.len() > Self::MAX_UNSENT_BYTES {
+            unsent.end = ConnectionEnd::Now;
         }
-        drop(waiting);
+        drop(unsent);
         self.arrived.notify_one();
     }
 
     /// Ends the connection.
-    pub(crate) fn end(&self, end: End) {
-        let mut waiting = self.waiting.lock();
-        waiting.end = waiting.end.max(end);
-        drop(waiting);
+    pub(crate) fn end(&self, end: ConnectionEnd) {
+        let mut unsent = self.unsent.lock();
+        unsent.end = unsent.end.max(end);
+        drop(unsent);
         self.arrived.notify_one();
     }
 
     /// Moves all frames into `to`, which must be empty. Returns whether and when the connection ends.
-    pub(crate) fn take(&self, to: &mut BytesMut) -> End {
-        let mut waiting = self.waiting.lock();
-        std::mem::swap(&mut waiting.frames, to);
-        waiting.end
+    pub(crate) fn take(&self, to: &mut BytesMut) -> ConnectionEnd {
+        let mut unsent = self.unsent.lock();
+        std::mem::swap(&mut unsent.frames, to);
+        unsent.end
     }
 
     /// Returns the number of unsent bytes.
     pub(crate) fn len(&self) -> usize {
-        self.waiting.lock().frames.len()
+        self.unsent.lock().frames.len()
     }
 
     /// Waits until there may be new frames or an end.
@@ -94,7 +94,7 @@ impl Outbox {
 
     /// Whether the connection must end now.
     pub(crate) fn is_aborted(&self) -> bool {
-        self.waiting.lock().end == End::Now
+        self.unsent.lock().end == ConnectionEnd::Now
     }
 
     /// Waits until the connection must end now.
@@ -105,9 +105,9 @@ impl Outbox {
     }
 
     fn push(&self, write: impl FnOnce(&mut BytesMut)) {
-        let mut waiting = self.waiting.lock();
-        if waiting.end == End::Open {
-            write(&mut waiting.frames);
+        let mut unsent = self.unsent.lock();
+        if unsent.end == ConnectionEnd::Open {
+            write(&mut unsent.frames);
         }
     }
 }

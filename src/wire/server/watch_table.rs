@@ -150,14 +150,14 @@ impl WatchLists {
 
 /// All watches, by path and by session.
 #[derive(Debug, Default)]
-pub(crate) struct Watches {
+pub(crate) struct WatchTable {
     by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
     by_session: HashMap<i64, HashSet<Arc<str>>>,
     /// The number of recursive watches.
     recursive: usize,
 }
 
-impl Watches {
+impl WatchTable {
     /// The number of watched paths, counted for each session.
     pub(crate) fn count(&self) -> usize {
         self.by_session.values().map(HashSet::len).sum()

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::Link;
+use super::MemoryLink;
 use crate::conn::memory::quorum::MemoryQuorum;
-use crate::conn::memory::quorum::access::Identity;
+use crate::conn::memory::quorum::access::ClientIdentity;
 use crate::conn::memory::quorum::session_params::SessionParams;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, Pending};
@@ -49,7 +49,7 @@ use crate::model::{Acl, Auth, Reply, Request, Secret};
 /// | [`MemoryQuorum::advance`] | time passes; a session without a connection ends | `ended` |
 #[doc(alias = "fakezk")]
 pub struct MemoryConn {
-    pub(super) link: Arc<Link>,
+    pub(super) link: Arc<MemoryLink>,
     /// The ACL of created nodes without one of their own.
     acl: Vec<Acl>,
 }
@@ -84,14 +84,14 @@ impl MemoryQuorum {
     /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
     pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
         let acl = options.acl.clone();
-        MemoryConn { link: Link::open(self.clone(), options.into()), acl }
+        MemoryConn { link: MemoryLink::open(self.clone(), options.into()), acl }
     }
 
     /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
     pub fn connect_as_superuser(&self) -> MemoryConn {
         let mut params = SessionParams::from(SessionOptions::default());
-        params.identities.push(Identity::superuser());
-        MemoryConn { acl: params.options.acl.clone(), link: Link::open(self.clone(), params) }
+        params.identities.push(ClientIdentity::superuser());
+        MemoryConn { acl: params.options.acl.clone(), link: MemoryLink::open(self.clone(), params) }
     }
 }
 
@@ -129,7 +129,7 @@ impl fmt::Debug for MemoryConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryConn")
             .field("quorum", self.quorum())
-            .field("session", &self.link.inner().session)
+            .field("session", &self.link.state().session)
             .finish_non_exhaustive()
     }
 }

@@ -20,7 +20,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn fault_counts(&self) -> FaultCounts {
-        let mut counts = self.link.inner().counts.clone();
+        let mut counts = self.link.state().counts.clone();
         self.link.events.add_counts(&mut counts);
         counts
     }
@@ -43,7 +43,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn cut(&self) {
-        self.link.update(|link, inner| inner.counts.cut += u64::from(link.disconnect(inner)));
+        self.link.update(|link, state| state.counts.cut += u64::from(link.disconnect(state)));
     }
 
     /// Keeps the connection from being restored after it breaks, until [`join`](Self::join).
@@ -66,7 +66,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn refuse(&self) {
-        self.link.update(|_, inner| inner.faults.refusing = true);
+        self.link.update(|_, state| state.faults.refusing = true);
     }
 
     /// Breaks the connection until [`join`](Self::join), as if no server answered.
@@ -120,9 +120,9 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn join(&self) {
-        self.link.update(|link, inner| {
-            inner.faults.refusing = false;
-            link.reconnect(inner);
+        self.link.update(|link, state| {
+            state.faults.refusing = false;
+            link.reconnect(state);
         });
     }
 
@@ -147,7 +147,7 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn delay(&self, delay: Duration) {
-        self.link.update(|_, inner| inner.faults.delay = delay);
+        self.link.update(|_, state| state.faults.delay = delay);
     }
 
     // --- requests
@@ -174,7 +174,7 @@ impl MemoryConn {
     /// ```
     pub fn swallow_reply(&self, target: impl Into<Target>) {
         let target = target.into();
-        self.link.update(|_, inner| inner.faults.swallow.push(target));
+        self.link.update(|_, state| state.faults.swallow.push(target));
     }
 
     /// Loses the next matching request before it is applied, and breaks the connection as
@@ -196,7 +196,7 @@ impl MemoryConn {
     /// ```
     pub fn drop_request(&self, target: impl Into<Target>) {
         let target = target.into();
-        self.link.update(|_, inner| inner.faults.drop.push(target));
+        self.link.update(|_, state| state.faults.drop.push(target));
     }
 
     // --- events
@@ -261,9 +261,9 @@ impl MemoryConn {
     /// # Ok(()) }
     /// ```
     pub fn expire(&self) {
-        self.link.update(|link, inner| {
-            if link.quorum.expire(inner.session.id()) {
-                inner.count_end();
+        self.link.update(|link, state| {
+            if link.quorum.expire(state.session.id()) {
+                state.count_end();
             }
         });
     }

@@ -1,4 +1,4 @@
-//! `Link`: the simulated network link between a `MemoryConn` and its quorum, which tests can break.
+//! `MemoryLink`: the simulated network link between a `MemoryConn` and its quorum, which tests can break.
 //!
 //! | state before | method | state after |
 //! |---|---|---|
@@ -24,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::quorum::MemoryQuorum;
 use super::quorum::disconnected::Disconnected;
-use super::quorum::events::Events;
+use super::quorum::events::EventDelivery;
 use super::quorum::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::engine::job::Job;
@@ -43,18 +43,18 @@ const LOST_UNTIL_DEADLINE: &str = "the connection was lost until the deadline";
 const MAX_WAITING: usize = 64 * 1024;
 
 /// The simulated link of one `MemoryConn`. It passes calls to the quorum in order, and applies faults.
-struct Link {
+struct MemoryLink {
     quorum: MemoryQuorum,
     params: SessionParams,
-    events: Arc<Events>,
-    inner: Mutex<Inner>,
+    events: Arc<EventDelivery>,
+    state: Mutex<LinkState>,
 }
 
-/// The mutable state of a `Link`. Lock order: before the lock of the quorum.
-struct Inner {
+/// The mutable state of a `MemoryLink`. Lock order: before the lock of the quorum.
+struct LinkState {
     session: Session,
-    state: LinkState,
-    faults: Faults,
+    status: LinkStatus,
+    faults: InjectedFaults,
     counts: FaultCounts,
     /// Calls that wait to be executed, by sequence number.
     waiting: BTreeMap<u64, Job>,
@@ -71,8 +71,8 @@ struct Inner {
     counted_session: i64,
 }
 
-/// Whether a `Link` is connected, broken or closed.
-enum LinkState {
+/// Whether a `MemoryLink` is connected, broken or closed.
+enum LinkStatus {
     Up,
     /// The link is broken. Holds the client's side of the session; `None` if that has ended already.
     Lost(Option<Disconnected>),
@@ -89,7 +89,7 @@ struct DelayedReply {
 
 /// The injected faults.
 #[derive(Default)]
-struct Faults {
+struct InjectedFaults {
     /// Whether a broken link stays broken until `MemoryConn::join`.
     refusing: bool,
     /// How long each reply is delayed.
@@ -100,7 +100,7 @@ struct Faults {
     drop: Vec<Target>,
 }
 
-impl Link {
+impl MemoryLink {
     fn open(quorum: MemoryQuorum, params: SessionParams) -> Arc<Self> {
         let events = Arc::default();
         let session = quorum.open(&params, 1, &events);
@@ -108,10 +108,10 @@ impl Link {
             // A server closes the connection after credentials that it cannot check.
             quorum.state().end_session(session.id(), SessionState::Closed);
         }
-        let inner = Inner {
+        let state = LinkState {
             session,
-            state: LinkState::Up,
-            faults: Faults::default(),
+            status: LinkStatus::Up,
+            faults: InjectedFaults::default(),
             counts: FaultCounts::default(),
             waiting: BTreeMap::new(),
             delayed: VecDeque::new(),
@@ -121,43 +121,43 @@ impl Link {
             is_timer_running: false,
             counted_session: 0,
         };
-        let link = Arc::new(Link { quorum, params, events, inner: Mutex::new(inner) });
+        let link = Arc::new(MemoryLink { quorum, params, events, state: Mutex::new(state) });
         link.quorum.add_clock_listener(Arc::downgrade(&link));
         link
     }
 
     fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
-        let mut inner = self.inner();
-        if let Err(err) = self.check(&inner, &request) {
+        let mut state = self.state();
+        if let Err(err) = self.check(&state, &request) {
             return Pending::ready(Err(err));
         }
         if matches!(request.op, Op::EndSession) {
             let ended =
-                request.check_session(inner.session.id()).map(|()| self.end_session(&mut inner));
+                request.check_session(state.session.id()).map(|()| self.end_session(&mut state));
             return Pending::ready(ended.map(|()| Reply::Done));
         }
-        if inner.is_immediate() {
-            let answer = self.execute(&mut inner, &request);
+        if state.is_immediate() {
+            let answer = self.execute(&mut state, &request);
             return Pending::ready(unclaimed(
                 answer,
                 &request,
                 self.abandon_callback(&request).as_ref(),
             ));
         }
-        if inner.waiting.len() >= MAX_WAITING {
+        if state.waiting.len() >= MAX_WAITING {
             let detail = format!("{MAX_WAITING} requests are queued for this connection already");
             return Pending::ready(Err(request.error(ErrorKind::NotSent).with_detail(detail)));
         }
-        if matches!(inner.state, LinkState::Lost(_)) {
-            inner.counts.held += 1;
+        if matches!(state.status, LinkStatus::Lost(_)) {
+            state.counts.held += 1;
         }
         let abandon = self.abandon_callback(&request);
         let (job, pending) = Job::new(request, abandon);
-        inner.next_seq += 1;
-        let seq = inner.next_seq;
-        inner.waiting.insert(seq, job);
-        self.execute_waiting(&mut inner);
-        self.start_or_wake_timer(&mut inner);
+        state.next_seq += 1;
+        let seq = state.next_seq;
+        state.waiting.insert(seq, job);
+        self.execute_waiting(&mut state);
+        self.start_or_wake_timer(&mut state);
         pending
     }
 
@@ -171,9 +171,9 @@ impl Link {
         request.delete_if_abandoned.then(|| Arc::new(call) as Call)
     }
 
-    fn check(&self, inner: &Inner, request: &Request) -> Result<(), Error> {
+    fn check(&self, state: &LinkState, request: &Request) -> Result<(), Error> {
         request.check(largest_request(self.params.options.max_request))?;
-        if matches!(inner.state, LinkState::Closed) {
+        if matches!(state.status, LinkStatus::Closed) {
             return Err(request.error(ErrorKind::Closed));
         }
         if request.deadline.is_past() {
@@ -186,9 +186,9 @@ impl Link {
     }
 
     /// Executes the waiting calls in order, while the link is up.
-    fn execute_waiting(&self, inner: &mut Inner) {
-        while matches!(inner.state, LinkState::Up)
-            && let Some((seq, mut job)) = inner.waiting.pop_first()
+    fn execute_waiting(&self, state: &mut LinkState) {
+        while matches!(state.status, LinkStatus::Up)
+            && let Some((seq, mut job)) = state.waiting.pop_first()
         {
             if job.is_withdrawn() {
                 continue;
@@ -202,69 +202,69 @@ impl Link {
             let take_fault = |targets: &mut Vec<Target>| {
                 !targets.is_empty() && kind.is_some_and(|kind| take(targets, kind, &paths))
             };
-            job.zxid_before = inner.last_zxid;
-            if take_fault(&mut inner.faults.drop) {
-                inner.counts.dropped += 1;
-                inner.requeue(seq, job);
-                self.disconnect(inner);
+            job.zxid_before = state.last_zxid;
+            if take_fault(&mut state.faults.drop) {
+                state.counts.dropped += 1;
+                state.requeue(seq, job);
+                self.disconnect(state);
                 continue;
             }
-            let swallowed = take_fault(&mut inner.faults.swallow);
-            let before = inner.last_zxid;
-            let answer = self.execute(inner, &job.request);
+            let swallowed = take_fault(&mut state.faults.swallow);
+            let before = state.last_zxid;
+            let answer = self.execute(state, &job.request);
             if swallowed {
-                inner.last_zxid = before;
-                inner.counts.swallowed += 1;
+                state.last_zxid = before;
+                state.counts.swallowed += 1;
                 // Dropping the lost reply also withdraws any watch that the request has set.
                 drop(answer);
-                inner.requeue(seq, job);
-                self.disconnect(inner);
+                state.requeue(seq, job);
+                self.disconnect(state);
             } else {
-                inner.answer(seq, job, answer);
+                state.answer(seq, job, answer);
             }
         }
     }
 
     /// Executes a request, in a new session if the current one has ended.
-    fn execute(&self, inner: &mut Inner, request: &Request) -> Result<Reply, Error> {
+    fn execute(&self, state: &mut LinkState, request: &Request) -> Result<Reply, Error> {
         loop {
-            request.check_session(inner.session.id())?;
+            request.check_session(state.session.id())?;
             let answer =
-                self.quorum.state().execute(inner.session.id(), &request.op, &request.path);
+                self.quorum.state().execute(state.session.id(), &request.op, &request.path);
             match answer {
                 Err(err) if err.kind() == ErrorKind::SessionExpired => {
-                    self.open_next_session(inner)
+                    self.open_next_session(state)
                 }
                 answer => {
-                    inner.last_zxid = inner.last_zxid.max(answer.as_ref().map_or(0, max_zxid));
+                    state.last_zxid = state.last_zxid.max(answer.as_ref().map_or(0, max_zxid));
                     return answer;
                 }
             }
         }
     }
 
-    fn open_next_session(&self, inner: &mut Inner) {
-        let generation = inner.session.generation() + 1;
-        inner.session = self.quorum.open(&self.params, generation, &self.events);
+    fn open_next_session(&self, state: &mut LinkState) {
+        let generation = state.session.generation() + 1;
+        state.session = self.quorum.open(&self.params, generation, &self.events);
     }
 
     /// Applies `change` to the faults, the link or the session. Then executes the calls that can run now.
-    fn update(self: &Arc<Self>, change: impl FnOnce(&Link, &mut Inner)) {
-        let mut inner = self.inner();
-        change(self, &mut inner);
-        self.execute_waiting(&mut inner);
-        self.start_or_wake_timer(&mut inner);
+    fn update(self: &Arc<Self>, change: impl FnOnce(&MemoryLink, &mut LinkState)) {
+        let mut state = self.state();
+        change(self, &mut state);
+        self.execute_waiting(&mut state);
+        self.start_or_wake_timer(&mut state);
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
+    fn state(&self) -> MutexGuard<'_, LinkState> {
+        self.state.lock()
     }
 }
 
-impl Inner {
+impl LinkState {
     /// Whether a call can be answered before it returns.
     fn is_immediate(&self) -> bool {
-        matches!(self.state, LinkState::Up)
+        matches!(self.status, LinkStatus::Up)
             && self.waiting.is_empty()
             && self.delayed.is_empty()
             && self.faults.delay.is_zero()

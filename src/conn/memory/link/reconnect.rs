@@ -6,64 +6,64 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 
-use super::{Inner, Link, LinkState};
+use super::{LinkState, LinkStatus, MemoryLink};
 use crate::conn::Pending;
 use crate::conn::engine::outcome;
 use crate::conn::engine::owned_node::CallbackConn;
 use crate::model::{ErrorKind, Request, SessionState};
 
-impl Link {
+impl MemoryLink {
     /// Ends the session, also while the link is broken.
-    pub(super) fn end_session(&self, inner: &mut Inner) {
-        self.quorum.state().end_session(inner.session.id(), SessionState::Expired);
-        if let LinkState::Lost(client) = &mut inner.state
+    pub(super) fn end_session(&self, state: &mut LinkState) {
+        self.quorum.state().end_session(state.session.id(), SessionState::Expired);
+        if let LinkStatus::Lost(client) = &mut state.status
             && let Some(client) = client.take()
         {
             client.end(SessionState::Expired);
         }
     }
 
-    /// Breaks the link, and restores it at once unless `Faults::refusing` is set.
+    /// Breaks the link, and restores it at once unless `InjectedFaults::refusing` is set.
     ///
     /// Returns `false` if the link was not up.
-    pub(super) fn disconnect(&self, inner: &mut Inner) -> bool {
-        if !matches!(inner.state, LinkState::Up) {
+    pub(super) fn disconnect(&self, state: &mut LinkState) -> bool {
+        if !matches!(state.status, LinkStatus::Up) {
             return false;
         }
-        inner.state = LinkState::Lost(self.quorum.state().disconnect(inner.session.id()));
-        for it in std::mem::take(&mut inner.delayed) {
-            inner.requeue(it.seq, it.job);
+        state.status = LinkStatus::Lost(self.quorum.state().disconnect(state.session.id()));
+        for it in std::mem::take(&mut state.delayed) {
+            state.requeue(it.seq, it.job);
         }
-        if !inner.faults.refusing {
-            self.reconnect(inner);
+        if !state.faults.refusing {
+            self.reconnect(state);
         }
         true
     }
 
     /// Restores the link.
-    pub(super) fn reconnect(&self, inner: &mut Inner) {
-        let LinkState::Lost(client) = &mut inner.state else { return };
+    pub(super) fn reconnect(&self, state: &mut LinkState) {
+        let LinkStatus::Lost(client) = &mut state.status else { return };
         let client = client.take();
-        inner.state = LinkState::Up;
+        state.status = LinkStatus::Up;
         // Delayed events are delivered with the changes that were missed.
         self.events.flush();
-        let session = inner.session.id();
+        let session = state.session.id();
         let expired = client.and_then(|it| self.quorum.state().reconnect(session, it).err());
         if let Some(client) = expired {
             client.end(SessionState::Expired);
-            inner.count_end();
+            state.count_end();
         }
-        self.resolve_outcomes(inner);
+        self.resolve_outcomes(state);
     }
 
     /// Resolves the outcomes of writes whose replies were lost.
-    fn resolve_outcomes(&self, inner: &mut Inner) {
-        let mut unresolved = std::mem::take(&mut inner.unresolved);
+    fn resolve_outcomes(&self, state: &mut LinkState) {
+        let mut unresolved = std::mem::take(&mut state.unresolved);
         unresolved.retain(|_, job| job.is_needed());
-        if !unresolved.is_empty() && inner.session.state().is_over() {
-            self.open_next_session(inner);
+        if !unresolved.is_empty() && state.session.state().is_over() {
+            self.open_next_session(state);
         }
-        let (quorum, session) = (self.quorum.clone(), inner.session.id());
+        let (quorum, session) = (self.quorum.clone(), state.session.id());
         let reader = CallbackConn(Arc::new(move |request: Request| {
             Pending::ready(quorum.state().execute(session, &request.op, &request.path))
         }));
@@ -72,37 +72,37 @@ impl Link {
             let outcome = outcome::resolve(&reader, &job.request, job.zxid_before).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
-            inner.last_zxid =
-                inner.last_zxid.max(outcome.as_ref().map_or(0, outcome::Outcome::max_zxid));
-            inner.waiting.extend(job.resolved(outcome).map(|job| (seq, job)));
+            state.last_zxid =
+                state.last_zxid.max(outcome.as_ref().map_or(0, outcome::WriteOutcome::max_zxid));
+            state.waiting.extend(job.resolved(outcome).map(|job| (seq, job)));
         }
     }
 
     /// Ends the session and all waiting calls.
     pub(super) fn close(&self) {
-        let mut inner = self.inner();
-        let before = std::mem::replace(&mut inner.state, LinkState::Closed);
-        for mut it in std::mem::take(&mut inner.delayed) {
+        let mut state = self.state();
+        let before = std::mem::replace(&mut state.status, LinkStatus::Closed);
+        for mut it in std::mem::take(&mut state.delayed) {
             it.job.answer(it.answer);
         }
-        for (_, mut job) in std::mem::take(&mut inner.waiting) {
+        for (_, mut job) in std::mem::take(&mut state.waiting) {
             job.refuse();
         }
-        for (_, mut job) in std::mem::take(&mut inner.unresolved) {
+        for (_, mut job) in std::mem::take(&mut state.unresolved) {
             job.fail(ErrorKind::OutcomeUnknown, "the connection broke and was closed");
         }
         match before {
-            LinkState::Up => {
-                self.quorum.state().end_session(inner.session.id(), SessionState::Closed);
+            LinkStatus::Up => {
+                self.quorum.state().end_session(state.session.id(), SessionState::Closed);
             }
             // The quorum ends the session by its timeout.
-            LinkState::Lost(Some(client)) => client.end(SessionState::Closed),
-            LinkState::Lost(None) | LinkState::Closed => {}
+            LinkStatus::Lost(Some(client)) => client.end(SessionState::Closed),
+            LinkStatus::Lost(None) | LinkStatus::Closed => {}
         }
     }
 }
 
-impl Inner {
+impl LinkState {
     /// Counts the end of the session, once.
     pub(super) fn count_end(&mut self) {
         if self.counted_session != self.session.id() {

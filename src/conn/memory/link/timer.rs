@@ -5,9 +5,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::{Inner, LOST_UNTIL_DEADLINE, Link, LinkState};
+use super::{LOST_UNTIL_DEADLINE, LinkState, LinkStatus, MemoryLink};
 use crate::conn::memory::quorum::ClockListener;
-use crate::conn::memory::quorum::events::Events;
+use crate::conn::memory::quorum::events::EventDelivery;
 use crate::model::{Deadline, ErrorKind};
 use crate::runtime::background::SESSION_IO;
 
@@ -15,20 +15,20 @@ use crate::runtime::background::SESSION_IO;
 /// deadlines does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Link {
+impl MemoryLink {
     /// Wakes the timer task, or starts it if there is something to wait for.
-    pub(super) fn start_or_wake_timer(self: &Arc<Self>, inner: &mut Inner) {
-        if inner.is_timer_running {
+    pub(super) fn start_or_wake_timer(self: &Arc<Self>, state: &mut LinkState) {
+        if state.is_timer_running {
             // The task may be sleeping past a new, earlier deadline.
             return self.events.wake.notify_one();
         }
-        if self.check_due(inner).is_none() {
+        if self.check_due(state).is_none() {
             return;
         }
-        inner.is_timer_running = true;
+        state.is_timer_running = true;
         if let Err(why) = SESSION_IO.spawn(run_timer(Arc::downgrade(self), self.events.clone())) {
-            inner.is_timer_running = false;
-            for (_, mut job) in std::mem::take(&mut inner.waiting) {
+            state.is_timer_running = false;
+            for (_, mut job) in std::mem::take(&mut state.waiting) {
                 job.fail(ErrorKind::NotSent, why.clone());
             }
         }
@@ -37,12 +37,12 @@ impl Link {
     /// Times out calls and leases, and delivers the replies and events that are due.
     ///
     /// Returns when to check again; `None` if nothing is waiting.
-    fn check_due(&self, inner: &mut Inner) -> Option<Deadline> {
+    fn check_due(&self, state: &mut LinkState) -> Option<Deadline> {
         let mut next = None;
         let mut schedule = |deadline: Deadline| {
             next = Some(next.map_or(deadline, |next: Deadline| next.min(deadline)));
         };
-        inner.waiting.retain(|_, job| {
+        state.waiting.retain(|_, job| {
             let past = job.request.deadline.is_past();
             if past {
                 job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
@@ -51,22 +51,22 @@ impl Link {
             }
             !past
         });
-        let answers = inner.delayed.iter_mut().map(|it| &mut it.job);
-        for job in inner.unresolved.values_mut().chain(answers).filter(|job| !job.is_withdrawn()) {
+        let answers = state.delayed.iter_mut().map(|it| &mut it.job);
+        for job in state.unresolved.values_mut().chain(answers).filter(|job| !job.is_withdrawn()) {
             if job.request.deadline.is_past() {
                 job.unanswered("no answer by the deadline");
             } else {
                 schedule(job.request.deadline);
             }
         }
-        inner.unresolved.retain(|_, job| job.is_needed());
-        if matches!(inner.state, LinkState::Up) {
-            while inner.delayed.front().is_some_and(|it| it.due.is_past())
-                && let Some(mut it) = inner.delayed.pop_front()
+        state.unresolved.retain(|_, job| job.is_needed());
+        if matches!(state.status, LinkStatus::Up) {
+            while state.delayed.front().is_some_and(|it| it.due.is_past())
+                && let Some(mut it) = state.delayed.pop_front()
             {
                 it.job.answer(it.answer);
             }
-            if let Some(first) = inner.delayed.front() {
+            if let Some(first) = state.delayed.front() {
                 schedule(first.due);
             }
             if let Some(due) = self.events.check_due() {
@@ -76,7 +76,7 @@ impl Link {
                 schedule(Deadline::after(CHECK_INTERVAL));
             }
         }
-        if let LinkState::Lost(Some(client)) = &inner.state
+        if let LinkStatus::Lost(Some(client)) = &state.status
             && let Some(due) = client.check_due()
         {
             schedule(due);
@@ -86,28 +86,28 @@ impl Link {
 
     /// Runs `check_due` for the timer task, and records whether the task continues.
     fn tick(&self) -> Option<Deadline> {
-        let mut inner = self.inner();
-        let next = self.check_due(&mut inner);
-        inner.is_timer_running = next.is_some();
+        let mut state = self.state();
+        let next = self.check_due(&mut state);
+        state.is_timer_running = next.is_some();
         next
     }
 }
 
-impl ClockListener for Link {
+impl ClockListener for MemoryLink {
     fn clock_advanced(&self, by: Duration) {
-        let mut inner = self.inner();
-        for it in &mut inner.delayed {
+        let mut state = self.state();
+        for it in &mut state.delayed {
             it.due = it.due.minus(by);
         }
         self.events.clock_advanced(by);
-        if let LinkState::Lost(Some(client)) = &inner.state {
+        if let LinkStatus::Lost(Some(client)) = &state.status {
             client.clock_advanced(by);
         }
-        self.check_due(&mut inner);
+        self.check_due(&mut state);
     }
 }
 
-async fn run_timer(link: Weak<Link>, events: Arc<Events>) {
+async fn run_timer(link: Weak<MemoryLink>, events: Arc<EventDelivery>) {
     loop {
         let Some(next) = link.upgrade().and_then(|link| link.tick()) else { return };
         tokio::select! {

@@ -7,20 +7,20 @@ use crate::wire::rules::{digest_id, in_network, parse_network};
 
 /// An identity of a session in one scheme. Passwords are only kept as hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct ClientIdentity {
     pub(crate) scheme: &'static str,
     pub(crate) id: String,
 }
 
-impl Identity {
+impl ClientIdentity {
     /// Returns the `ip` identity that all in-process sessions have.
     pub(super) fn localhost() -> Self {
-        Identity { scheme: "ip", id: "127.0.0.1".into() }
+        ClientIdentity { scheme: "ip", id: "127.0.0.1".into() }
     }
 
     /// The identity that may do everything.
     pub(crate) fn superuser() -> Self {
-        Identity { scheme: "super", id: String::new() }
+        ClientIdentity { scheme: "super", id: String::new() }
     }
 
     /// Returns the identity that `secret` proves in `scheme`.
@@ -28,16 +28,16 @@ impl Identity {
     /// Returns `None` for an unknown scheme, or a digest secret that is not `user:password`.
     pub(super) fn authenticate(scheme: &str, secret: &str) -> Option<Self> {
         match scheme {
-            "digest" => secret.contains(':').then(|| Identity::digest(secret)),
+            "digest" => secret.contains(':').then(|| ClientIdentity::digest(secret)),
             // Servers accept any secret here and use the address of the client.
-            "ip" => Some(Identity::localhost()),
+            "ip" => Some(ClientIdentity::localhost()),
             _ => None,
         }
     }
 
     /// The identity of the credential `user:password`. Servers accept one without a password, too.
     pub(crate) fn digest(credential: &str) -> Self {
-        Identity { scheme: "digest", id: digest_id(credential) }
+        ClientIdentity { scheme: "digest", id: digest_id(credential) }
     }
 
     /// Whether the scheme `auth` in an ACL includes this identity.
@@ -55,7 +55,7 @@ impl Identity {
 }
 
 /// Refuses unless one of the identities `who` has one of the permissions `wanted`.
-pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[Identity]) -> Result<(), Error> {
+pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[ClientIdentity]) -> Result<(), Error> {
     if allows(acl, wanted, who) {
         return Ok(());
     }
@@ -63,7 +63,7 @@ pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[Identity]) -> Result<(), 
 }
 
 /// Whether one of the identities `who` has one of the permissions `wanted`.
-pub(crate) fn allows(acl: &[Acl], wanted: Perms, who: &[Identity]) -> bool {
+pub(crate) fn allows(acl: &[Acl], wanted: Perms, who: &[ClientIdentity]) -> bool {
     let has = |entry: &Acl| {
         entry.perms & wanted != Perms::NONE
             && (is_anyone(entry) || who.iter().any(|identity| identity.matches(entry)))
@@ -74,7 +74,11 @@ pub(crate) fn allows(acl: &[Acl], wanted: Perms, who: &[Identity]) -> bool {
 /// The ACL as servers store it: without duplicates, and with `auth` replaced by identities.
 ///
 /// Only servers with users for SASL know the scheme `sasl`.
-pub(super) fn fix_up(acl: &[Acl], who: &[Identity], has_sasl: bool) -> Result<Arc<[Acl]>, Error> {
+pub(super) fn fix_up(
+    acl: &[Acl],
+    who: &[ClientIdentity],
+    has_sasl: bool,
+) -> Result<Arc<[Acl]>, Error> {
     let refuse = |why: String| Error::from(ErrorKind::InvalidAcl).with_detail(why);
     let mut fixed: Vec<Acl> = Vec::with_capacity(acl.len());
     let mut seen: Vec<&Acl> = Vec::with_capacity(acl.len());
@@ -153,13 +157,13 @@ fn perm_names(perms: Perms) -> String {
 mod tests {
     use super::*;
 
-    fn digest(secret: &str) -> Identity {
-        Identity::authenticate("digest", secret).unwrap()
+    fn digest(secret: &str) -> ClientIdentity {
+        ClientIdentity::authenticate("digest", secret).unwrap()
     }
 
     #[test]
     fn acls_are_refused_as_by_servers() {
-        let own = [Identity::localhost()];
+        let own = [ClientIdentity::localhost()];
         let id = |scheme, id| vec![Acl::new(Perms::ALL, scheme, id)];
         for good in [
             id("world", "anyone"),
@@ -193,7 +197,7 @@ mod tests {
 
     #[test]
     fn auth_stands_for_every_authenticated_identity() {
-        let own = [Identity::localhost(), digest("a:1"), digest("b:2")];
+        let own = [ClientIdentity::localhost(), digest("a:1"), digest("b:2")];
         let list = [Acl::creator(Perms::READ), Acl::creator(Perms::READ)];
         let fixed = fix_up(&list, &own, false).unwrap();
         assert_eq!(
@@ -206,12 +210,12 @@ mod tests {
     fn one_of_the_wanted_permissions_is_enough() {
         let acl =
             [Acl::digest(Perms::ADMIN, "a", "1"), Acl::new(Perms::WRITE, "ip", "127.0.0.0/8")];
-        let me = [Identity::localhost()];
+        let me = [ClientIdentity::localhost()];
         assert!(allows(&acl, Perms::WRITE, &me));
         assert!(!allows(&acl, Perms::READ | Perms::ADMIN, &me));
         assert!(allows(&acl, Perms::READ | Perms::ADMIN, &[digest("a:1")]));
         assert!(!allows(&acl, Perms::ADMIN, &[digest("a:2")]));
-        assert!(allows(&acl, Perms::READ, &[Identity::superuser()]));
+        assert!(allows(&acl, Perms::READ, &[ClientIdentity::superuser()]));
         assert!(allows(&[Acl::new(Perms::READ, "ip", "1.2.3.4/0")], Perms::READ, &me));
         assert!(!allows(&[Acl::new(Perms::READ, "ip", "127.0.0.2")], Perms::READ, &me));
     }

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use super::state::State;
-use super::tree::Record;
-use super::watches::{Detached, Watcher};
+use super::state::QuorumState;
+use super::tree::DataNode;
+use super::watches::{Detached, LocalWatcher};
 use crate::model::{Deadline, SessionSender, SessionState};
 
 /// The client-side state of a disconnected session, including its watches and leases.
@@ -26,7 +26,7 @@ impl Disconnected {
     pub(crate) fn clock_advanced(&self, by: Duration) {
         self.sender.advance(by);
         for detached in &self.watches {
-            if let Watcher::Lease(sender) = &detached.registration.watcher {
+            if let LocalWatcher::Lease(sender) = &detached.registration.watcher {
                 sender.advance(by);
             }
         }
@@ -40,7 +40,7 @@ impl Disconnected {
     }
 }
 
-impl State {
+impl QuorumState {
     /// Disconnects the client of a session. Returns `None` if there is no such session.
     pub(crate) fn disconnect(&mut self, session: i64) -> Option<Disconnected> {
         self.expire_due();
@@ -54,9 +54,9 @@ impl State {
         sender.set(SessionState::Disconnected);
         let until = Deadline::after(timeout / 2);
         let watches =
-            self.watches.disconnect(session, |path| self.tree.get(path).map(Record::stat));
+            self.watches.disconnect(session, |path| self.tree.get(path).map(DataNode::stat));
         for detached in &watches {
-            if let Watcher::Lease(sender) = &detached.registration.watcher {
+            if let LocalWatcher::Lease(sender) = &detached.registration.watcher {
                 sender.disconnected(until);
             }
         }
@@ -84,7 +84,7 @@ impl State {
         sender.set(SessionState::Connected);
         client.sender = Some(sender);
         for detached in watches {
-            let now = self.tree.get(&detached.path).map(Record::stat);
+            let now = self.tree.get(&detached.path).map(DataNode::stat);
             self.watches.reconnect(detached, now);
         }
         Ok(())

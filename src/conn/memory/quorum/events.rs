@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::watches::Watcher;
+use super::watches::LocalWatcher;
 use crate::model::fault::FaultCounts;
 use crate::model::{Deadline, Event};
 
@@ -14,25 +14,25 @@ use crate::model::{Deadline, Event};
 ///
 /// Lock order: after the lock of the quorum. No other lock is taken under it.
 #[derive(Default)]
-pub(crate) struct Events {
-    delivery: Mutex<Delivery>,
+pub(crate) struct EventDelivery {
+    delivery: Mutex<EventFaults>,
     /// Wakes the timer task (`link/timer.rs`) when something is due earlier than before.
     pub(crate) wake: Notify,
 }
 
 /// The injected event faults, and the events that they currently delay.
 #[derive(Default)]
-struct Delivery {
+struct EventFaults {
     /// The delays of the next events, one for each.
     delays: VecDeque<Duration>,
     /// How many of the next events are delivered twice.
     duplicates: usize,
     /// Delayed events, with the time at which they are due.
-    held: Vec<(Deadline, Event, Watcher)>,
+    held: Vec<(Deadline, Event, LocalWatcher)>,
     counts: FaultCounts,
 }
 
-impl Events {
+impl EventDelivery {
     pub(crate) fn delay_next(&self, delay: Duration) {
         self.delivery.lock().delays.push_back(delay);
     }
@@ -49,7 +49,7 @@ impl Events {
     }
 
     /// Sends `event` to `watcher`, unless a fault delays it.
-    pub(super) fn send(&self, event: &Event, watcher: Watcher) {
+    pub(super) fn send(&self, event: &Event, watcher: LocalWatcher) {
         let mut delivery = self.delivery.lock();
         if let Some(delay) = delivery.delays.pop_front() {
             delivery.counts.late += 1;
@@ -59,7 +59,7 @@ impl Events {
         if delivery.duplicates > 0 {
             delivery.duplicates -= 1;
             delivery.counts.doubled += 1;
-            if let Watcher::Tree(sender) = &watcher {
+            if let LocalWatcher::Tree(sender) = &watcher {
                 sender.changed(event.clone());
             }
         }
@@ -95,11 +95,11 @@ impl Events {
     }
 }
 
-fn deliver(event: &Event, watcher: Watcher) {
+fn deliver(event: &Event, watcher: LocalWatcher) {
     match watcher {
-        Watcher::Once(sender) => sender.fire(event.kind),
-        Watcher::Tree(sender) => sender.changed(event.clone()),
+        LocalWatcher::Once(sender) => sender.fire(event.kind),
+        LocalWatcher::Tree(sender) => sender.changed(event.clone()),
         // A lease is lost at once, whatever happens to events.
-        Watcher::Lease(_) => {}
+        LocalWatcher::Lease(_) => {}
     }
 }

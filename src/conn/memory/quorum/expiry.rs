@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::state::State;
+use super::state::QuorumState;
 use crate::model::{Mode, SessionState, ZkPath};
 use crate::wire::rules::MAX_TTL_MILLIS;
 
@@ -101,7 +101,7 @@ impl ExpiryIndex {
 /// The interval of container checks in milliseconds: the default of servers.
 pub(super) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
 
-impl State {
+impl QuorumState {
     /// Ends a session with its watches and ephemeral nodes. Returns `false` if there is no such
     /// session.
     pub(crate) fn end_session(&mut self, session: i64, final_state: SessionState) -> bool {

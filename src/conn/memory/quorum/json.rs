@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 
-use super::state::State;
+use super::state::QuorumState;
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Version, ZkPath,
 };
@@ -20,7 +20,7 @@ use crate::model::{
 pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>, Error> {
     let fail = |detail: String| Error::new("load", source, ErrorKind::Input).with_detail(detail);
     let expected = "expected an object of paths and values, as in {\"/zk/nyc/motd\": \"hello\"}";
-    let entries: Entries = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+    let entries: JsonEntries = serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|err| fail(format!("{err}; {expected}")))?;
     let mut nodes = BTreeMap::new();
     for (key, value) in entries.0 {
@@ -39,7 +39,7 @@ pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>
     Ok(nodes)
 }
 
-impl State {
+impl QuorumState {
     /// Creates nodes, parents first. Missing parents become empty nodes.
     pub(crate) fn fill(&mut self, nodes: BTreeMap<ZkPath, String>) -> Result<(), Error> {
         for (path, data) in nodes {
@@ -69,24 +69,24 @@ impl State {
 }
 
 /// The entries of an object in order. A map of `serde_json` would drop duplicate keys.
-struct Entries(Vec<(String, Value)>);
+struct JsonEntries(Vec<(String, Value)>);
 
-impl<'de> Deserialize<'de> for Entries {
+impl<'de> Deserialize<'de> for JsonEntries {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Pairs;
         impl<'de> Visitor<'de> for Pairs {
-            type Value = Entries;
+            type Value = JsonEntries;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonEntries, A::Error> {
                 let mut entries = Vec::new();
                 while let Some(entry) = map.next_entry()? {
                     entries.push(entry);
                 }
-                Ok(Entries(entries))
+                Ok(JsonEntries(entries))
             }
         }
         deserializer.deserialize_map(Pairs)

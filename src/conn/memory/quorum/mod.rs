@@ -1,7 +1,7 @@
 //! `MemoryQuorum`: an in-process stand-in for a ZooKeeper ensemble.
 //!
 //! This file has the public handle, which advances the clock and expires sessions. The nodes, sessions and watches
-//! are in `State`, under one lock. `link` adds the methods that open connections, `served` the server side.
+//! are in `QuorumState`, under one lock. `link` adds the methods that open connections, `served` the server side.
 
 pub(super) mod access;
 mod clock;
@@ -26,9 +26,9 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::{Deadline, Error, ErrorKind, IntoPath, Session, SessionState};
-use events::Events;
+use events::EventDelivery;
 use session_params::SessionParams;
-use state::{Client, State};
+use state::{LocalClient, QuorumState};
 
 /// A quorum in this process, with ZooKeeper's semantics.
 ///
@@ -46,14 +46,14 @@ use state::{Client, State};
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct MemoryQuorum(Arc<Shared>);
+pub struct MemoryQuorum(Arc<SharedQuorum>);
 
 /// The data that all clones of a `MemoryQuorum` share.
-struct Shared {
+struct SharedQuorum {
     /// The name in messages: a number, or the file from which the quorum was loaded.
     name: String,
     last_session: AtomicI64,
-    state: Mutex<State>,
+    state: Mutex<QuorumState>,
     listeners: Mutex<Vec<Weak<dyn ClockListener>>>,
 }
 
@@ -111,12 +111,12 @@ impl MemoryQuorum {
     fn with_name(file: Option<String>) -> Self {
         static QUORUMS: AtomicI64 = AtomicI64::new(0);
         let number = QUORUMS.fetch_add(1, Ordering::Relaxed) + 1;
-        MemoryQuorum(Arc::new(Shared {
+        MemoryQuorum(Arc::new(SharedQuorum {
             name: file.unwrap_or_else(|| format!("#{number}")),
             // Different quorums of a process never share session ids, so that confusing them is
             // detected.
             last_session: AtomicI64::new((1 << 56) | ((number & 0xff_ffff) << 32)),
-            state: Mutex::new(State::new()),
+            state: Mutex::new(QuorumState::new()),
             listeners: Mutex::default(),
         }))
     }
@@ -180,7 +180,7 @@ impl MemoryQuorum {
         &self,
         params: &SessionParams,
         generation: u64,
-        events: &Arc<Events>,
+        events: &Arc<EventDelivery>,
     ) -> Session {
         let id = self.0.last_session.fetch_add(1, Ordering::Relaxed) + 1;
         let timeout = params.options.session_timeout;
@@ -190,7 +190,7 @@ impl MemoryQuorum {
         let mut state = self.state();
         let version = state.version.map(|part| part.to_string()).join(".");
         sender.on_version_request(move || std::future::ready(Some(version.clone())));
-        state.open(Client {
+        state.open(LocalClient {
             session: session.clone(),
             identities: params.identities.clone().into(),
             events: events.clone(),
@@ -210,7 +210,7 @@ impl MemoryQuorum {
     }
 
     /// Locks the state of the quorum.
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, QuorumState> {
         self.0.state.lock()
     }
 

@@ -9,26 +9,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::access::{self, Identity};
-use super::transaction::Change;
+use super::access::{self, ClientIdentity};
+use super::transaction::NodeChange;
 use crate::model::{Perms, Secret};
 use crate::wire::WatchEvent;
 use crate::wire::server::outbox::Outbox;
-use crate::wire::server::watch_table::Watches;
+use crate::wire::server::watch_table::WatchTable;
 
 /// The sessions and watches of all network clients, and the settings of the server.
-pub(crate) struct Served {
-    pub(crate) clients: HashMap<i64, Client>,
-    pub(crate) watches: Watches,
+pub(crate) struct NetworkClients {
+    pub(crate) clients: HashMap<i64, NetworkClient>,
+    pub(crate) watches: WatchTable,
     pub(crate) last_session: i64,
     pub(crate) last_connection: u64,
-    pub(crate) settings: Settings,
+    pub(crate) settings: ServedSettings,
     pub(crate) received: u64,
 }
 
 /// The configuration of the in-memory server.
 #[derive(Clone, Debug)]
-pub(crate) struct Settings {
+pub(crate) struct ServedSettings {
     /// ZooKeeper's `tickTime`. Session timeouts are 2 to 20 ticks, and sessions expire on a tick.
     pub(crate) tick: Duration,
     /// The digest identity that may do everything, as in an ACL.
@@ -41,9 +41,9 @@ pub(crate) struct Settings {
     pub(crate) max_bytes: usize,
 }
 
-impl Default for Settings {
+impl Default for ServedSettings {
     fn default() -> Self {
-        Settings {
+        ServedSettings {
             tick: Duration::from_secs(2),
             super_digest: None,
             sasl_users: Vec::new(),
@@ -54,22 +54,22 @@ impl Default for Settings {
 }
 
 /// The session of a network client, which can outlive its connection.
-pub(crate) struct Client {
+pub(crate) struct NetworkClient {
     pub(crate) password: Bytes,
     /// The session timeout in milliseconds.
     pub(crate) timeout: i64,
     /// The time of the client's last request.
     pub(crate) last_request: i64,
     /// `None` while the client is disconnected.
-    pub(crate) link: Option<Link>,
+    pub(crate) link: Option<NetworkLink>,
 }
 
-/// The current connection of a `Client`.
-pub(crate) struct Link {
+/// The current connection of a `NetworkClient`.
+pub(crate) struct NetworkLink {
     pub(crate) connection: u64,
     pub(crate) address: SocketAddr,
     pub(crate) out: Arc<Outbox>,
-    pub(crate) identities: Arc<[Identity]>,
+    pub(crate) identities: Arc<[ClientIdentity]>,
     /// The nonce of a SASL exchange that has begun.
     pub(crate) nonce: Option<String>,
     pub(crate) received: u64,
@@ -82,27 +82,27 @@ pub(crate) struct Attached {
     pub(crate) connection: u64,
 }
 
-impl Default for Served {
+impl Default for NetworkClients {
     fn default() -> Self {
         // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is the
         // server id.
         let millis = i64::try_from(crate::model::wall_clock().as_millis()).unwrap_or_default();
         let last_session = (1 << 56) | (((millis << 24).cast_unsigned() >> 8).cast_signed());
-        Served {
+        NetworkClients {
             clients: HashMap::new(),
-            watches: Watches::default(),
+            watches: WatchTable::default(),
             last_session,
             last_connection: 0,
-            settings: Settings::default(),
+            settings: ServedSettings::default(),
             received: 0,
         }
     }
 }
 
-impl Served {
+impl NetworkClients {
     /// Sends `change` to the clients that watch it and may read the node.
-    pub(super) fn notify(&mut self, change: &Change, zxid: i64) {
-        let Change { event, acl } = change;
+    pub(super) fn notify(&mut self, change: &NodeChange, zxid: i64) {
+        let NodeChange { event, acl } = change;
         for session in self.watches.fire(event.path.as_str(), event.kind) {
             if let Some(link) = self.clients.get(&session).and_then(|client| client.link.as_ref())
                 && access::allows(acl, Perms::READ, &link.identities)
@@ -113,12 +113,12 @@ impl Served {
     }
 
     /// The connection, if it still has its session.
-    pub(crate) fn link(&mut self, attached: Attached) -> Option<&mut Link> {
+    pub(crate) fn link(&mut self, attached: Attached) -> Option<&mut NetworkLink> {
         self.client(attached)?.link.as_mut()
     }
 
     /// The client, if `attached` is still its connection.
-    pub(crate) fn client(&mut self, attached: Attached) -> Option<&mut Client> {
+    pub(crate) fn client(&mut self, attached: Attached) -> Option<&mut NetworkClient> {
         let client = self.clients.get_mut(&attached.session)?;
         let link = client.link.as_ref()?;
         (link.connection == attached.connection).then_some(client)
@@ -135,8 +135,8 @@ impl Served {
     }
 }
 
-impl Link {
-    pub(crate) fn add_identities(&mut self, mut proved: Vec<Identity>) {
+impl NetworkLink {
+    pub(crate) fn add_identities(&mut self, mut proved: Vec<ClientIdentity>) {
         let mut identities = self.identities.to_vec();
         proved.retain(|identity| !identities.contains(identity));
         identities.extend(proved);

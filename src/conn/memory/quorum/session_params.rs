@@ -1,6 +1,6 @@
 //! `SessionParams`: the options and checked credentials with which a `MemoryConn` opens its sessions.
 
-use super::access::Identity;
+use super::access::ClientIdentity;
 use crate::cells::MAX_SESSION_TIMEOUT;
 use crate::conn::options::SessionOptions;
 
@@ -9,7 +9,7 @@ use crate::conn::options::SessionOptions;
 pub(crate) struct SessionParams {
     /// The options without the secrets, of which only hashes are kept.
     pub(crate) options: SessionOptions,
-    pub(crate) identities: Vec<Identity>,
+    pub(crate) identities: Vec<ClientIdentity>,
     /// If set, every call fails with `AuthFailed` and this reason.
     pub(crate) auth_failure: Option<String>,
 }
@@ -18,10 +18,10 @@ impl From<SessionOptions> for SessionParams {
     fn from(mut options: SessionOptions) -> Self {
         // The timeout is never encoded here, so one that is too long is clamped instead of refused.
         options.session_timeout = options.session_timeout.min(MAX_SESSION_TIMEOUT);
-        let (mut identities, mut auth_failure) = (vec![Identity::localhost()], None);
+        let (mut identities, mut auth_failure) = (vec![ClientIdentity::localhost()], None);
         for auth in std::mem::take(&mut options.auth) {
             let scheme = &auth.scheme;
-            match Identity::authenticate(scheme, auth.secret.expose()) {
+            match ClientIdentity::authenticate(scheme, auth.secret.expose()) {
                 Some(identity) if identities.contains(&identity) => {}
                 Some(identity) => identities.push(identity),
                 None => {

@@ -1,74 +1,74 @@
-//! `State`: the nodes, sessions and watches of a `MemoryQuorum`.
+//! `QuorumState`: the nodes, sessions and watches of a `MemoryQuorum`.
 //!
-//! `State::execute` runs each operation that a `MemoryConn` sends.
+//! `QuorumState::execute` runs each operation that a `MemoryConn` sends.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::access::{self, Identity};
+use super::access::{self, ClientIdentity};
 use super::clock::Clock;
-use super::events::Events;
+use super::events::EventDelivery;
 use super::expiry::CONTAINER_CHECK_INTERVAL;
 #[cfg(any(test, feature = "serve"))]
-use super::network_clients::Served;
+use super::network_clients::NetworkClients;
 use super::transaction::Transaction;
-use super::tree::{Record, Stamp, Tree};
-use super::watches::{Registration, WatchScope, Watcher, Watches};
+use super::tree::{DataNode, DataTree, TxnStamp};
+use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
 use crate::model::{
     Children, Deadline, Error, ErrorKind, Lease, LeaseFrom, MultiOp, Op, Perms, Reply, Session,
     SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
 /// A session on the quorum.
-pub(super) struct Client {
+pub(super) struct LocalClient {
     pub(super) session: Session,
-    pub(super) identities: Arc<[Identity]>,
-    pub(super) events: Arc<Events>,
+    pub(super) identities: Arc<[ClientIdentity]>,
+    pub(super) events: Arc<EventDelivery>,
     /// `None` while the client is disconnected; `Disconnected` holds the sender then.
     pub(super) sender: Option<SessionSender>,
-    /// The session's entry in [`State::expiry_queue`] while the client is disconnected.
+    /// The session's entry in [`QuorumState::expiry_queue`] while the client is disconnected.
     pub(super) expiry_key: Option<(i64, i64)>,
 }
 
 /// The mutable state of a quorum, protected by one lock.
-pub(crate) struct State {
-    pub(crate) tree: Tree,
-    pub(super) clients: HashMap<i64, Client>,
+pub(crate) struct QuorumState {
+    pub(crate) tree: DataTree,
+    pub(super) clients: HashMap<i64, LocalClient>,
     /// The expiry time and id of each disconnected session, earliest first.
     pub(super) expiry_queue: BTreeSet<(i64, i64)>,
-    pub(super) watches: Watches,
+    pub(super) watches: LocalWatches,
     pub(crate) clock: Clock,
     pub(crate) zxid: i64,
     /// Clients that speak ZooKeeper's protocol.
     #[cfg(any(test, feature = "serve"))]
-    pub(crate) served: Served,
+    pub(crate) served: NetworkClients,
     /// The version of ZooKeeper that the quorum follows.
     pub(crate) version: [u32; 3],
     /// When to check containers next.
     pub(super) next_container_check: i64,
 }
 
-impl State {
+impl QuorumState {
     pub(super) fn new() -> Self {
         let mut clock = Clock::new();
         let next_container_check = clock.now().saturating_add(CONTAINER_CHECK_INTERVAL);
-        State {
-            tree: Tree::new(),
+        QuorumState {
+            tree: DataTree::new(),
             clients: HashMap::new(),
             expiry_queue: BTreeSet::new(),
-            watches: Watches::default(),
+            watches: LocalWatches::default(),
             clock,
             zxid: 0,
             #[cfg(any(test, feature = "serve"))]
-            served: Served::default(),
+            served: NetworkClients::default(),
             version: [3, 8, 0],
             next_container_check,
         }
     }
 
     /// Adds a session. As on a server, opening a session uses a zxid.
-    pub(super) fn open(&mut self, client: Client) {
+    pub(super) fn open(&mut self, client: LocalClient) {
         self.expire_due();
         self.stamp();
         self.clients.insert(client.session.id(), client);
@@ -113,14 +113,14 @@ impl State {
                     Err(err) if err.kind() == ErrorKind::NoAuth && self.exists_needs_read() => {
                         return Err(err);
                     }
-                    _ => self.tree.get(path).map(Record::stat),
+                    _ => self.tree.get(path).map(DataNode::stat),
                 };
                 Reply::Exists(stat, self.watch(session, op, path))
             }
             Op::Acl => self.acl(session, path)?,
             Op::WatchTree => {
                 let (sender, tree) = TreeWatch::channel(path.clone());
-                self.add_watcher(WatchScope::Tree, session, path, Watcher::Tree(sender));
+                self.add_watcher(WatchScope::Tree, session, path, LocalWatcher::Tree(sender));
                 Reply::Tree(tree)
             }
             Op::Create { data, options } => {
@@ -153,7 +153,7 @@ impl State {
             Op::Multi(ops) => self.multi(session, ops)?,
             // All clients share one state, so no read is ever old.
             Op::Sync => Reply::Done,
-            // `Link::call` handles this operation.
+            // `MemoryLink::call` handles this operation.
             Op::EndSession => return Err(ErrorKind::Unsupported.into()),
             Op::Lease { from, czxid } => self.lease(session, path, *from, *czxid)?,
             Op::Session => Reply::Session(client_of(&self.clients, session)?.session.clone()),
@@ -199,7 +199,7 @@ impl State {
             LeaseFrom::Nothing => Lease::unrenewed(path.clone(), own),
             _ => Lease::channel(path.clone(), own, None),
         };
-        self.add_watcher(WatchScope::Tree, session, path, Watcher::Lease(sender));
+        self.add_watcher(WatchScope::Tree, session, path, LocalWatcher::Lease(sender));
         Ok(Reply::Lease(lease))
     }
 
@@ -211,7 +211,7 @@ impl State {
         }
     }
 
-    fn read(&self, session: i64, path: &ZkPath) -> Result<&Record, Error> {
+    fn read(&self, session: i64, path: &ZkPath) -> Result<&DataNode, Error> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::READ, identities(&self.clients, session))?;
         Ok(record)
@@ -221,11 +221,17 @@ impl State {
     fn watch(&mut self, session: i64, op: &Op, path: &ZkPath) -> Option<Watch> {
         let scope = WatchScope::Once(op.watch_kind()?);
         let (sender, watch) = Watch::channel(path.clone());
-        self.add_watcher(scope, session, path, Watcher::Once(sender));
+        self.add_watcher(scope, session, path, LocalWatcher::Once(sender));
         Some(watch)
     }
 
-    fn add_watcher(&mut self, scope: WatchScope, session: i64, path: &ZkPath, watcher: Watcher) {
+    fn add_watcher(
+        &mut self,
+        scope: WatchScope,
+        session: i64,
+        path: &ZkPath,
+        watcher: LocalWatcher,
+    ) {
         if let Some(client) = self.clients.get(&session) {
             let events = client.events.clone();
             self.watches.add(scope, path, Registration { session, events, watcher });
@@ -240,7 +246,7 @@ impl State {
         work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         match session {
-            None => self.write_as(&[Identity::superuser()], 0, work),
+            None => self.write_as(&[ClientIdentity::superuser()], 0, work),
             Some(session) => {
                 let client = self.clients.get(&session);
                 let who = client.map(|client| client.identities.clone()).unwrap_or_default();
@@ -252,7 +258,7 @@ impl State {
     /// As [`write`](Self::write), with the identities `who`. Ephemeral nodes belong to `session`.
     pub(crate) fn write_as<T, E>(
         &mut self,
-        who: &[Identity],
+        who: &[ClientIdentity],
         session: i64,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
@@ -272,16 +278,16 @@ impl State {
     }
 
     /// Allocates the zxid and the time of a new transaction.
-    pub(crate) fn stamp(&mut self) -> Stamp {
+    pub(crate) fn stamp(&mut self) -> TxnStamp {
         self.zxid += 1;
-        Stamp { zxid: self.zxid, time: self.clock.now() }
+        TxnStamp { zxid: self.zxid, time: self.clock.now() }
     }
 }
 
-fn client_of(clients: &HashMap<i64, Client>, session: i64) -> Result<&Client, Error> {
+fn client_of(clients: &HashMap<i64, LocalClient>, session: i64) -> Result<&LocalClient, Error> {
     clients.get(&session).ok_or_else(|| ErrorKind::SessionExpired.into())
 }
 
-fn identities(clients: &HashMap<i64, Client>, session: i64) -> &[Identity] {
+fn identities(clients: &HashMap<i64, LocalClient>, session: i64) -> &[ClientIdentity] {
     clients.get(&session).map(|client| &*client.identities).unwrap_or_default()
 }

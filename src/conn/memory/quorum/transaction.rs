@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::access::{self, Identity};
+use super::access::{self, ClientIdentity};
 use super::expiry::Lifetime;
-use super::tree::{Record, Stamp, Tree, Undo};
+use super::tree::{DataNode, DataTree, TxnStamp, Undo};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Stat,
     Version, ZkPath, null,
@@ -18,7 +18,7 @@ use crate::wire::rules::or_root;
 
 /// An event, and the ACL that decides which sessions may see it.
 #[derive(Debug)]
-pub(super) struct Change {
+pub(super) struct NodeChange {
     pub(super) event: Event,
     pub(super) acl: Arc<[Acl]>,
 }
@@ -27,25 +27,30 @@ pub(super) struct Change {
 /// undoes them.
 #[derive(Debug)]
 pub(crate) struct Transaction<'a> {
-    tree: &'a mut Tree,
+    tree: &'a mut DataTree,
     /// The identities that access control checks.
-    who: &'a [Identity],
+    who: &'a [ClientIdentity],
     pub(crate) session: i64,
     /// Whether ACLs may name users of SASL.
     pub(super) has_sasl: bool,
-    stamp: Stamp,
+    stamp: TxnStamp,
     undo_log: Vec<Undo>,
-    changes: Vec<Change>,
+    changes: Vec<NodeChange>,
 }
 
 impl<'a> Transaction<'a> {
-    pub(super) fn new(tree: &'a mut Tree, who: &'a [Identity], session: i64, stamp: Stamp) -> Self {
+    pub(super) fn new(
+        tree: &'a mut DataTree,
+        who: &'a [ClientIdentity],
+        session: i64,
+        stamp: TxnStamp,
+    ) -> Self {
         let (undo_log, changes) = (Vec::new(), Vec::new());
         Transaction { tree, who, session, has_sasl: false, stamp, undo_log, changes }
     }
 
     /// Keeps the changes, and returns their events in order.
-    pub(super) fn commit(mut self) -> Vec<Change> {
+    pub(super) fn commit(mut self) -> Vec<NodeChange> {
         for undo in std::mem::take(&mut self.undo_log) {
             self.tree.commit(undo);
         }
@@ -108,7 +113,7 @@ impl<'a> Transaction<'a> {
             return Err(ErrorKind::NoChildrenForEphemerals.into());
         }
         let parent_acl = parent_record.acl.clone();
-        let record = Record::new(data, acl.clone(), lifetime, self.stamp);
+        let record = DataNode::new(data, acl.clone(), lifetime, self.stamp);
         let stat = record.stat();
         self.undo_log.extend(self.tree.insert(&path, &parent, record));
         self.record_event(EventKind::Created, &path, acl);
@@ -192,7 +197,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn record_event(&mut self, kind: EventKind, path: &ZkPath, acl: Arc<[Acl]>) {
-        self.changes.push(Change { event: Event::new(kind, path.clone()), acl });
+        self.changes.push(NodeChange { event: Event::new(kind, path.clone()), acl });
     }
 }
 

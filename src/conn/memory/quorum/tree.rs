@@ -1,4 +1,4 @@
-//! `Tree`: the node store of a `MemoryQuorum`, with one `Record` per path.
+//! `DataTree`: the node store of a `MemoryQuorum`, with one `DataNode` per path.
 //!
 //! Inserting, removing or setting a node returns an `Undo`, with which a failed transaction rolls back.
 
@@ -12,7 +12,7 @@ use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
 
 /// The number and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stamp {
+pub(crate) struct TxnStamp {
     pub(super) zxid: i64,
     /// Milliseconds since 1970.
     pub(super) time: i64,
@@ -20,7 +20,7 @@ pub(crate) struct Stamp {
 
 /// A stored node: its data, ACL, children and stat fields.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct DataNode {
     /// `None` is null, which is not the same as empty data.
     pub(crate) data: Option<Bytes>,
     pub(crate) acl: Arc<[Acl]>,
@@ -30,7 +30,7 @@ pub(crate) struct Record {
     /// How many children were created so far. `cversion` is derived from it.
     pub(super) creates: i32,
     /// The next sequence number. It equals `creates` except during a transaction, in which it may
-    /// wrap; see [`Tree::commit`].
+    /// wrap; see [`DataTree::commit`].
     pub(super) next: i32,
     pub(super) mtime: i64,
     czxid: i64,
@@ -40,14 +40,14 @@ pub(crate) struct Record {
     children: BTreeSet<Box<str>>,
 }
 
-impl Record {
+impl DataNode {
     pub(super) fn new(
         data: Option<Bytes>,
         acl: Arc<[Acl]>,
         lifetime: Lifetime,
-        stamp: Stamp,
+        stamp: TxnStamp,
     ) -> Self {
-        Record {
+        DataNode {
             data,
             acl,
             lifetime,
@@ -106,31 +106,36 @@ impl Record {
 #[derive(Debug)]
 pub(super) enum Undo {
     Insert { path: ZkPath, creates: i32, next: i32, pzxid: i64 },
-    Remove { path: ZkPath, record: Box<Record>, pzxid: i64 },
+    Remove { path: ZkPath, record: Box<DataNode>, pzxid: i64 },
     Set { path: ZkPath, data: Option<Bytes>, mzxid: i64, mtime: i64 },
 }
 
 /// All nodes by path. Every node except `/` has its parent here.
 #[derive(Debug)]
-pub(crate) struct Tree {
-    pub(crate) nodes: HashMap<ZkPath, Record>,
+pub(crate) struct DataTree {
+    pub(crate) nodes: HashMap<ZkPath, DataNode>,
     pub(crate) expiry: ExpiryIndex,
     /// The total size of all paths and data in bytes.
     #[allow(dead_code, reason = "only a server limits it")]
     pub(crate) bytes: usize,
 }
 
-impl Tree {
+impl DataTree {
     /// The nodes of a new server.
     pub(crate) fn new() -> Self {
         let open: Arc<[Acl]> = Acl::open().into();
-        let fresh = |children: &[&str]| Record {
+        let fresh = |children: &[&str]| DataNode {
             children: children.iter().map(|name| (*name).into()).collect(),
-            ..Record::new(Some(Bytes::new()), open.clone(), Lifetime::Persistent, Stamp::default())
+            ..DataNode::new(
+                Some(Bytes::new()),
+                open.clone(),
+                Lifetime::Persistent,
+                TxnStamp::default(),
+            )
         };
         let system = ZkPath::root().child("zookeeper");
         let config =
-            Record { acl: vec![Acl::world(Perms::READ)].into(), aversion: -1, ..fresh(&[]) };
+            DataNode { acl: vec![Acl::world(Perms::READ)].into(), aversion: -1, ..fresh(&[]) };
         let nodes = HashMap::from([
             (ZkPath::root(), fresh(&["zookeeper"])),
             (system.child("quota"), fresh(&[])),
@@ -138,14 +143,14 @@ impl Tree {
             (system, fresh(&["config", "quota"])),
         ]);
         let bytes = nodes.iter().map(|(path, record)| record.size(path)).sum();
-        Tree { nodes, expiry: ExpiryIndex::new(), bytes }
+        DataTree { nodes, expiry: ExpiryIndex::new(), bytes }
     }
 
-    pub(crate) fn get(&self, path: impl AsRef<str>) -> Option<&Record> {
+    pub(crate) fn get(&self, path: impl AsRef<str>) -> Option<&DataNode> {
         self.nodes.get(path.as_ref())
     }
 
-    pub(super) fn get_mut(&mut self, path: &ZkPath) -> Option<&mut Record> {
+    pub(super) fn get_mut(&mut self, path: &ZkPath) -> Option<&mut DataNode> {
         self.nodes.get_mut(path)
     }
 
@@ -155,7 +160,7 @@ impl Tree {
         &mut self,
         path: &ZkPath,
         parent: &ZkPath,
-        record: Record,
+        record: DataNode,
     ) -> Option<Undo> {
         let parent_record = self.nodes.get_mut(parent)?;
         let undo = Undo::Insert {
@@ -191,7 +196,12 @@ impl Tree {
     }
 
     /// Replaces the data of a node.
-    pub(super) fn set(&mut self, path: &ZkPath, data: Option<Bytes>, stamp: Stamp) -> Option<Undo> {
+    pub(super) fn set(
+        &mut self,
+        path: &ZkPath,
+        data: Option<Bytes>,
+        stamp: TxnStamp,
+    ) -> Option<Undo> {
         let record = self.nodes.get_mut(path)?;
         self.bytes -= record.size(path);
         let data = std::mem::replace(&mut record.data, data);
@@ -253,7 +263,7 @@ impl Tree {
         }
     }
 
-    fn parent_mut(&mut self, path: &ZkPath) -> Option<&mut Record> {
+    fn parent_mut(&mut self, path: &ZkPath) -> Option<&mut DataNode> {
         self.nodes.get_mut(&path.parent()?)
     }
 }

@@ -1,35 +1,35 @@
-//! `Watches`: the table of all watches and leases on a `MemoryQuorum`, which committed changes notify.
+//! `LocalWatches`: the table of all watches and leases on a `MemoryQuorum`, which committed changes notify.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::access::{self, Identity};
-use super::events::Events;
-use super::transaction::Change;
+use super::access::{self, ClientIdentity};
+use super::events::EventDelivery;
+use super::transaction::NodeChange;
 use crate::model::{
     Deadline, Event, EventKind, LeaseSender, Loss, Perms, Stat, TreeSender, WatchKind, WatchSender,
     ZkPath,
 };
 
 /// The sender of a watch or a lease. Dropping it reports the end of the session.
-pub(super) enum Watcher {
+pub(super) enum LocalWatcher {
     Once(WatchSender),
     Tree(TreeSender),
     Lease(LeaseSender),
 }
 
-impl Watcher {
+impl LocalWatcher {
     fn is_withdrawn(&self) -> bool {
         match self {
-            Watcher::Once(sender) => sender.is_withdrawn(),
-            Watcher::Tree(sender) => sender.is_withdrawn(),
-            Watcher::Lease(sender) => sender.is_released(),
+            LocalWatcher::Once(sender) => sender.is_withdrawn(),
+            LocalWatcher::Tree(sender) => sender.is_withdrawn(),
+            LocalWatcher::Lease(sender) => sender.is_released(),
         }
     }
 
     /// Ends a lease that was not renewed in time. Returns when to check again.
     pub(super) fn check_due(&self) -> Option<Deadline> {
-        let Watcher::Lease(sender) = self else { return None };
+        let LocalWatcher::Lease(sender) = self else { return None };
         let until = sender.valid_until().filter(|_| !sender.is_released())?;
         if until.is_past() {
             sender.lose(Loss::Unproven);
@@ -42,12 +42,12 @@ impl Watcher {
     fn reconnected(&self, before: Option<Stat>, now: Option<Stat>) {
         self.check_due();
         match self {
-            Watcher::Once(_) => {}
-            Watcher::Tree(sender) => sender.gap(),
-            Watcher::Lease(sender) if before.map(|it| it.czxid) == now.map(|it| it.czxid) => {
+            LocalWatcher::Once(_) => {}
+            LocalWatcher::Tree(sender) => sender.gap(),
+            LocalWatcher::Lease(sender) if before.map(|it| it.czxid) == now.map(|it| it.czxid) => {
                 sender.connected();
             }
-            Watcher::Lease(sender) => sender.lose(Loss::Deleted),
+            LocalWatcher::Lease(sender) => sender.lose(Loss::Deleted),
         }
     }
 }
@@ -55,16 +55,20 @@ impl Watcher {
 /// A watch or lease, with its session and the events of its connection.
 pub(super) struct Registration {
     pub(super) session: i64,
-    pub(super) events: Arc<Events>,
-    pub(super) watcher: Watcher,
+    pub(super) events: Arc<EventDelivery>,
+    pub(super) watcher: LocalWatcher,
 }
 
 impl Registration {
     /// Sends `event` to a watch on everything at and below `path`, or to a lease on `path`.
     fn notify(&self, path: &ZkPath, event: &Event) {
         match &self.watcher {
-            Watcher::Tree(sender) => self.events.send(event, Watcher::Tree(sender.clone())),
-            Watcher::Lease(sender) if event.kind == EventKind::Deleted && event.path == *path => {
+            LocalWatcher::Tree(sender) => {
+                self.events.send(event, LocalWatcher::Tree(sender.clone()))
+            }
+            LocalWatcher::Lease(sender)
+                if event.kind == EventKind::Deleted && event.path == *path =>
+            {
                 sender.lose(Loss::Deleted);
             }
             _ => {}
@@ -94,7 +98,7 @@ pub(super) struct Detached {
 
 /// All watches and leases of a quorum.
 #[derive(Default)]
-pub(super) struct Watches {
+pub(super) struct LocalWatches {
     registrations: HashMap<(WatchScope, ZkPath), Vec<Registration>>,
     /// The number of registrations, including those whose receivers were dropped.
     pub(super) count: usize,
@@ -103,7 +107,7 @@ pub(super) struct Watches {
     prune_at: usize,
 }
 
-impl Watches {
+impl LocalWatches {
     const MIN_PRUNE_AT: usize = 64;
 
     pub(super) fn add(&mut self, scope: WatchScope, path: &ZkPath, registration: Registration) {
@@ -168,13 +172,13 @@ impl Watches {
     /// `identities` returns the identities of a session.
     pub(super) fn notify<'a>(
         &mut self,
-        change: &Change,
-        identities: impl Fn(i64) -> &'a [Identity],
+        change: &NodeChange,
+        identities: impl Fn(i64) -> &'a [ClientIdentity],
     ) {
         if self.count == 0 {
             return;
         }
-        let Change { event, acl } = change;
+        let NodeChange { event, acl } = change;
         let may_read = |registration: &Registration| {
             access::allows(acl, Perms::READ, identities(registration.session))
         };

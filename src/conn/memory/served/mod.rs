@@ -12,22 +12,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::quorum::access::Identity;
+use super::quorum::access::ClientIdentity;
 use super::quorum::expiry::Lifetime;
-pub(crate) use super::quorum::network_clients::{Attached, Settings};
-use super::quorum::network_clients::{Client, Link};
-use super::quorum::state::State;
+pub(crate) use super::quorum::network_clients::{Attached, ServedSettings};
+use super::quorum::network_clients::{NetworkClient, NetworkLink};
+use super::quorum::state::QuorumState;
 use super::quorum::transaction::is_system_node;
-use super::quorum::tree::Tree;
+use super::quorum::tree::DataTree;
 use super::quorum::{MemoryQuorum, json};
 use crate::model::{Error, ZkPath};
-use crate::wire::server::outbox::{End, Outbox};
+use crate::wire::server::outbox::{ConnectionEnd, Outbox};
 use crate::wire::server::status::{ServerStatus, TreeStatus};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
 
 impl MemoryQuorum {
     /// Sets how network clients are served.
-    pub(crate) fn set_served_settings(&self, settings: Settings) {
+    pub(crate) fn set_served_settings(&self, settings: ServedSettings) {
         self.state().served.settings = settings;
     }
 
@@ -51,7 +51,7 @@ impl MemoryQuorum {
                 let served = &mut state.served;
                 served.last_session += 1;
                 let password = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
-                let client = Client { password, timeout, last_request: now, link: None };
+                let client = NetworkClient { password, timeout, last_request: now, link: None };
                 served.clients.insert(served.last_session, client);
                 served.last_session
             }
@@ -70,11 +70,11 @@ impl MemoryQuorum {
             return None;
         };
         (client.timeout, client.last_request) = (timeout, now);
-        let link = Link {
+        let link = NetworkLink {
             connection,
             address,
             out: out.clone(),
-            identities: [Identity { scheme: "ip", id: address.ip().to_string() }].into(),
+            identities: [ClientIdentity { scheme: "ip", id: address.ip().to_string() }].into(),
             nonce: None,
             received: 0,
         };
@@ -89,7 +89,7 @@ impl MemoryQuorum {
         out.payload(&response.encode());
         if let Some(older) = older {
             served.watches.end(session);
-            older.out.end(End::Now);
+            older.out.end(ConnectionEnd::Now);
         }
         Some(Attached { session, connection })
     }
@@ -108,18 +108,19 @@ impl MemoryQuorum {
         let mut state = self.state();
         state.expire_due();
         let (now, tick) = (state.clock.now(), state.served.tick());
-        let is_due =
-            |client: &Client| ((client.last_request + client.timeout) / tick + 1) * tick <= now;
+        let is_due = |client: &NetworkClient| {
+            ((client.last_request + client.timeout) / tick + 1) * tick <= now
+        };
         let due = state.served.clients.iter().filter(|(_, client)| is_due(client));
         let due: Vec<i64> = due.map(|(session, _)| *session).collect();
         for session in due {
-            state.end_served_session(session, End::Now);
+            state.end_served_session(session, ConnectionEnd::Now);
         }
     }
 
     /// Ends the session of a network client. Returns whether there was one.
     pub(crate) fn end_served_session(&self, session: i64) -> bool {
-        self.state().end_served_session(session, End::Now)
+        self.state().end_served_session(session, ConnectionEnd::Now)
     }
 
     /// Closes the connection of `session`, or all connections. Returns their number. Sessions stay open.
@@ -129,7 +130,7 @@ impl MemoryQuorum {
         let links = clients
             .filter(|(id, _)| session.is_none_or(|session| session == **id))
             .filter_map(|(_, client)| client.link.as_ref());
-        links.map(|link| link.out.end(End::Now)).count()
+        links.map(|link| link.out.end(ConnectionEnd::Now)).count()
     }
 
     /// The sessions of network clients.
@@ -148,7 +149,7 @@ impl MemoryQuorum {
         paths.sort_unstable_by(|one, other| other.cmp(one));
         state.delete_nodes(&paths);
         // Numbers of sequential nodes begin again, too.
-        state.tree = Tree::new();
+        state.tree = DataTree::new();
         state.fill(nodes)
     }
 
@@ -175,16 +176,16 @@ impl MemoryQuorum {
     }
 }
 
-impl State {
+impl QuorumState {
     /// Ends a session with its watches and its ephemeral nodes, and then its connection.
-    fn end_served_session(&mut self, session: i64, end: End) -> bool {
+    fn end_served_session(&mut self, session: i64, end: ConnectionEnd) -> bool {
         if !self.served.clients.contains_key(&session) {
             return false;
         }
         let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
         self.delete_nodes(&paths);
         self.served.watches.end(session);
-        if let Some(Client { link: Some(link), .. }) = self.served.clients.remove(&session) {
+        if let Some(NetworkClient { link: Some(link), .. }) = self.served.clients.remove(&session) {
             link.out.end(end);
         }
         true

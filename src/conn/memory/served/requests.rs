@@ -1,6 +1,6 @@
 //! Executes the wire requests of network clients on a `MemoryQuorum`, with ZooKeeper's replies and errors.
 //!
-//! `MemoryQuorum::answer` is the entry point. Requests of a `MemoryConn` use `State::execute` instead.
+//! `MemoryQuorum::answer` is the entry point. Requests of a `MemoryConn` use `QuorumState::execute` instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +9,15 @@ use bytes::Bytes;
 
 use super::{Attached, sasl};
 use crate::conn::memory::quorum::MemoryQuorum;
-use crate::conn::memory::quorum::access::{self, Identity};
+use crate::conn::memory::quorum::access::{self, ClientIdentity};
 use crate::conn::memory::quorum::expiry::Lifetime;
-use crate::conn::memory::quorum::state::State;
+use crate::conn::memory::quorum::state::QuorumState;
 use crate::conn::memory::quorum::transaction::Transaction;
-use crate::conn::memory::quorum::tree::Record;
+use crate::conn::memory::quorum::tree::DataNode;
 use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
 use crate::wire::rules::create_flags::{self, CONTAINER, TTL, TTL_SEQUENTIAL, has_ttl};
 use crate::wire::rules::{MAX_TTL_MILLIS, or_root};
-use crate::wire::server::outbox::{End, Outbox};
+use crate::wire::server::outbox::{ConnectionEnd, Outbox};
 use crate::wire::server::watch_table::{Kinds, WatchLists};
 use crate::wire::{
     Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
@@ -27,31 +27,33 @@ use crate::wire::{
 /// The session and the identities of the client that sent a request.
 struct Caller {
     session: i64,
-    identities: Arc<[Identity]>,
+    identities: Arc<[ClientIdentity]>,
 }
 
 impl MemoryQuorum {
     /// Answers the payload of a request. The reply is in `out` when this returns.
     pub(crate) fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
-        let Ok((xid, op, payload)) = raw::split_request(payload) else { return out.end(End::Now) };
+        let Ok((xid, op, payload)) = raw::split_request(payload) else {
+            return out.end(ConnectionEnd::Now);
+        };
         let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let request = known.map(|op| Request::decode_start(op, payload));
         let mut state = self.state();
         state.expire_due();
         let now = state.clock.now();
         // The session has ended, or has moved to another connection.
-        let Some(client) = state.served.client(from) else { return out.end(End::Now) };
+        let Some(client) = state.served.client(from) else { return out.end(ConnectionEnd::Now) };
         if !matches!(known, Some(OpCode::Auth | OpCode::Sasl)) {
             client.last_request = now;
         }
-        let Some(link) = client.link.as_mut() else { return out.end(End::Now) };
+        let Some(link) = client.link.as_mut() else { return out.end(ConnectionEnd::Now) };
         link.received += 1;
         let caller = Caller { session: from.session, identities: link.identities.clone() };
         state.served.received += 1;
         match request {
             None => {
                 out.reply(xid, -1, &Err(ErrorCode::UNIMPLEMENTED));
-                out.end(End::WhenSent);
+                out.end(ConnectionEnd::WhenSent);
             }
             Some(Err(_)) => out.reply(xid, state.zxid, &Err(ErrorCode::MARSHALLING)),
             Some(Ok(Request::Ping {})) => out.reply(xid::PING, state.zxid, &Ok(Response::Ping {})),
@@ -59,21 +61,21 @@ impl MemoryQuorum {
                 let done = state.authenticate(from, &scheme, &auth);
                 out.reply(xid, 0, &done);
                 if done.is_err() {
-                    out.end(End::WhenSent);
+                    out.end(ConnectionEnd::WhenSent);
                 }
             }
             Some(Ok(Request::Sasl { token })) => match state.sasl(from, &token) {
                 Ok(token) => out.reply(xid, 0, &Ok(Response::Sasl { token })),
                 Err(_) => {
                     out.sasl_failed(xid);
-                    out.end(End::WhenSent);
+                    out.end(ConnectionEnd::WhenSent);
                 }
             },
             Some(Ok(Request::CloseSession {})) => {
                 // Events for the session's ephemeral nodes come before the reply, and nothing after it.
                 let closed = state.close(&caller);
                 out.reply(xid, state.zxid, &Ok(closed));
-                out.end(End::WhenSent);
+                out.end(ConnectionEnd::WhenSent);
             }
             Some(Ok(request)) => {
                 let result = state.reply(&caller, request);
@@ -83,7 +85,7 @@ impl MemoryQuorum {
     }
 }
 
-impl State {
+impl QuorumState {
     fn close(&mut self, caller: &Caller) -> Response {
         let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(caller.session).cloned().collect();
         self.delete_nodes(&paths);
@@ -101,7 +103,7 @@ impl State {
         let mut proved = match scheme {
             "digest" => {
                 let credential = auth.0.as_deref().unwrap_or_default();
-                vec![Identity::digest(&String::from_utf8_lossy(credential))]
+                vec![ClientIdentity::digest(&String::from_utf8_lossy(credential))]
             }
             // Accepted, and without effect: the address is known.
             "ip" => Vec::new(),
@@ -109,7 +111,7 @@ impl State {
         };
         let superuser = self.served.settings.super_digest.as_deref();
         if proved.iter().any(|identity| superuser == Some(&*identity.id)) {
-            proved.push(Identity::superuser());
+            proved.push(ClientIdentity::superuser());
         }
         if let Some(link) = self.served.link(from) {
             link.add_identities(proved);
@@ -137,7 +139,7 @@ impl State {
             Some(nonce) => {
                 let checked = sasl::check(&String::from_utf8_lossy(token), &nonce, &users);
                 let (user, proof) = checked.ok_or(ErrorCode::AUTH_FAILED)?;
-                link.add_identities(vec![Identity { scheme: "sasl", id: user }]);
+                link.add_identities(vec![ClientIdentity { scheme: "sasl", id: user }]);
                 proof
             }
         };
@@ -153,13 +155,13 @@ impl State {
                 response
             }
             Request::Exists { path, watch } => {
-                let found = self.readable(caller, &path).map(Record::stat);
+                let found = self.readable(caller, &path).map(DataNode::stat);
                 if found == Err(ErrorCode::NO_AUTH) && self.exists_needs_read() {
                     return Err(ErrorCode::NO_AUTH);
                 }
                 // `exists` also leaves a watch on a node that does not exist.
                 self.watch_if(watch, caller, &path, Kinds::DATA)?;
-                let stat = self.tree.get(or_root(&path)).map(Record::stat);
+                let stat = self.tree.get(or_root(&path)).map(DataNode::stat);
                 Response::Exists { stat: stat.ok_or(ErrorCode::NO_NODE)? }
             }
             Request::GetChildren { path, watch } => {
@@ -340,7 +342,7 @@ impl State {
         Ok(Response::Multi { results: MultiResult(results) })
     }
 
-    fn readable(&self, caller: &Caller, path: &str) -> Result<&Record, ErrorCode> {
+    fn readable(&self, caller: &Caller, path: &str) -> Result<&DataNode, ErrorCode> {
         let record = self.tree.get(or_root(path)).ok_or(ErrorCode::NO_NODE)?;
         let may = access::allows(&record.acl, Perms::READ, &caller.identities);
         may.then_some(record).ok_or(ErrorCode::NO_AUTH)
@@ -367,7 +369,7 @@ impl State {
     fn restore_watches(&mut self, caller: &Caller, request: Request) -> Result<(), ErrorCode> {
         let (lists, since) = WatchLists::of(request).unwrap_or_default();
         for (list, path) in lists.into_paths() {
-            match list.missed(self.tree.get(or_root(&path)).map(Record::stat), since) {
+            match list.missed(self.tree.get(or_root(&path)).map(DataNode::stat), since) {
                 None => self.watch_if(true, caller, &path, list.kinds())?,
                 Some(kind) => {
                     let client = self.served.clients.get(&caller.session);
@@ -461,7 +463,7 @@ fn expected_version(version: i32) -> Version {
 }
 
 /// The id without the hash of a password.
-fn user(identity: &Identity) -> &str {
+fn user(identity: &ClientIdentity) -> &str {
     match identity.scheme {
         "digest" => identity.id.split(':').next().unwrap_or_default(),
         _ => &identity.id,

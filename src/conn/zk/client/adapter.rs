@@ -16,14 +16,14 @@ use crate::model::{
 };
 
 /// A reply, and the watcher that the client crate returned with it.
-pub(crate) struct Answer {
+pub(crate) struct ServerReply {
     pub(crate) reply: Reply,
     pub(crate) watcher: Option<ServerWatch>,
 }
 
-impl From<Reply> for Answer {
+impl From<Reply> for ServerReply {
     fn from(reply: Reply) -> Self {
-        Answer { reply, watcher: None }
+        ServerReply { reply, watcher: None }
     }
 }
 
@@ -87,7 +87,7 @@ impl ClientHandle {
         &self,
         mut request: Arc<Request>,
         watched: bool,
-        finish: impl FnOnce(Result<Answer, Error>) -> T + Send + 'static,
+        finish: impl FnOnce(Result<ServerReply, Error>) -> T + Send + 'static,
     ) -> BoxFuture<'static, T> {
         if self.has_null_data && request.op.is_write() {
             request = null_data::to_crate(&request);
@@ -102,7 +102,7 @@ fn run<T: 'static>(
     client: &Arc<zk::Client>,
     request: Arc<Request>,
     watched: bool,
-    finish: impl FnOnce(Result<Answer, Error>) -> T + Send + 'static,
+    finish: impl FnOnce(Result<ServerReply, Error>) -> T + Send + 'static,
 ) -> BoxFuture<'static, T> {
     let path = request.path.as_str();
     match &request.op {
@@ -140,7 +140,7 @@ fn run<T: 'static>(
 fn reply_to<T>(
     answer: Result<T, zk::Error>,
     reply: impl FnOnce(T) -> Reply,
-) -> Result<Answer, Error> {
+) -> Result<ServerReply, Error> {
     answer.map(|answer| reply(answer).into()).map_err(error)
 }
 
@@ -148,7 +148,7 @@ async fn run_other(
     client: &zk::Client,
     request: Arc<Request>,
     watched: bool,
-) -> Result<Answer, Error> {
+) -> Result<ServerReply, Error> {
     let path = request.path.as_str();
     match &request.op {
         Op::Get(_) if watched => {
@@ -172,7 +172,7 @@ async fn run_other(
             let watcher = client.watch(path, zk::AddWatchMode::PersistentRecursive).await;
             let watcher = Some(ServerWatch::Tree(TreeWatcher(watcher.map_err(error)?)));
             // The driver replaces this reply by the stream of events.
-            Ok(Answer { reply: Reply::Done, watcher })
+            Ok(ServerReply { reply: Reply::Done, watcher })
         }
         Op::Create { data, options } => {
             let acl = convert::acl_to_crate(&options.acl);
@@ -245,7 +245,7 @@ async fn check(client: &zk::Client, path: &str) -> Result<(), zk::MultiWriteErro
 
 /// Sends one multi-read. ZooKeeper has no `exists` in it, so the data is read instead. If that is
 /// not allowed, the caller must send a single `exists`.
-async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<Answer, Error> {
+async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<ServerReply, Error> {
     let mut reader = client.new_multi_reader();
     for read in reads {
         match read {
@@ -278,7 +278,7 @@ async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<Answer, Error>
     Ok(Reply::Many(replies).into())
 }
 
-async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Answer, Error> {
+async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<ServerReply, Error> {
     let mut writer = client.new_multi_writer();
     for (index, op) in ops.iter().enumerate() {
         let at = |err| error(err).with_index(index);
@@ -320,8 +320,8 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Answer, Error> {
     Ok(Reply::Multi(replies).into())
 }
 
-fn with_watch(reply: Reply, watcher: zk::OneshotWatcher) -> Answer {
-    Answer { reply, watcher: Some(ServerWatch::Once(OneShotWatcher(watcher))) }
+fn with_watch(reply: Reply, watcher: zk::OneshotWatcher) -> ServerReply {
+    ServerReply { reply, watcher: Some(ServerWatch::Once(OneShotWatcher(watcher))) }
 }
 
 fn node(data: Vec<u8>, stat: &zk::Stat) -> Node {

@@ -39,9 +39,9 @@ mod transport;
 mod tunnel;
 mod watchers;
 
-pub(super) use adapter::{Answer, ClientHandle, ResumeToken};
+pub(super) use adapter::{ClientHandle, ResumeToken, ServerReply};
 pub(super) use convert::ConnectError;
-pub(super) use traffic::Mark;
+pub(super) use traffic::TrafficMark;
 pub(super) use transport::{BreakCause, Transport};
 pub(super) use tunnel::Tunnel;
 pub(super) use watchers::{NodeEvent, OneShotWatcher, PendingEvent, ServerWatch, TreeWatcher};

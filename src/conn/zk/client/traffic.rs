@@ -29,7 +29,7 @@ pub(crate) struct Traffic {
 
 /// The state of a `Traffic` at one moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct TrafficMark {
     at: Deadline,
     wakeups: u64,
 }
@@ -56,12 +56,12 @@ impl Traffic {
         self.wakeups.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn mark(&self) -> Mark {
-        Mark { at: Deadline::now(), wakeups: self.wakeups.load(Ordering::Relaxed) }
+    pub(crate) fn mark(&self) -> TrafficMark {
+        TrafficMark { at: Deadline::now(), wakeups: self.wakeups.load(Ordering::Relaxed) }
     }
 
     /// Whether bytes have arrived since `mark`. One or two packets can go unnoticed.
-    pub(crate) fn has_arrived_since(&self, mark: Mark, session_timeout: Duration) -> bool {
+    pub(crate) fn has_arrived_since(&self, mark: TrafficMark, session_timeout: Duration) -> bool {
         let tick = (session_timeout / TICKS_PER_TIMEOUT).as_millis().max(1);
         let most_ticks = mark.at.elapsed().as_millis() / tick + 1;
         u128::from(self.mark().wakeups - mark.wakeups) > most_ticks

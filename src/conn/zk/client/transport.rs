@@ -33,7 +33,7 @@ pub(crate) struct Transport {
     states: zk::StateWatcher,
     /// Lets the task go on after a break.
     allow_reconnect: oneshot::Sender<()>,
-    _task: Task,
+    _task: ClientTask,
     _tunnel: Option<Tunnel>,
 }
 
@@ -46,9 +46,9 @@ pub(crate) enum BreakCause {
 }
 
 /// The task of the client crate, aborted on drop.
-struct Task(AbortHandle);
+struct ClientTask(AbortHandle);
 
-impl Drop for Task {
+impl Drop for ClientTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -124,7 +124,7 @@ impl Transport {
             states: client.state_watcher(),
             client: ClientHandle { client: Arc::new(client), has_null_data: options.null_data },
             allow_reconnect,
-            _task: Task(task.abort_handle()),
+            _task: ClientTask(task.abort_handle()),
             _tunnel: tunnel,
         })
     }

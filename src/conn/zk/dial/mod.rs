@@ -25,9 +25,9 @@ use crate::conn::options::SessionOptions;
 use crate::model::{Deadline, ErrorKind};
 use crate::runtime::background::SESSION_IO;
 use probe::{
-    Avoided, Candidate, HostFailures, PROBE_INTERVAL, ProbeResult, Survey, probe_once, survey,
+    Avoided, Candidate, HostFailures, PROBE_INTERVAL, ProbeResult, ProbeSummary, probe_once, survey,
 };
-use resolve::Names;
+use resolve::HostResolver;
 use tls::Encryption;
 
 /// The longest time for one dial. Callers have their own, usually earlier, deadlines.
@@ -90,8 +90,8 @@ impl DialError {
 
     /// Makes a failure of TLS or of a proxy transient, unless this is the first session. The settings have
     /// worked before, so a certificate is probably being replaced.
-    fn transient_unless_first(self, wanted: &Wanted) -> Self {
-        if self.kind != ErrorKind::AuthFailed || matches!(wanted, Wanted::First) {
+    fn transient_unless_first(self, wanted: &WantedSession) -> Self {
+        if self.kind != ErrorKind::AuthFailed || matches!(wanted, WantedSession::First) {
             return self;
         }
         DialError { kind: ErrorKind::NotSent, advice: "check the certificates and proxies", ..self }
@@ -99,7 +99,7 @@ impl DialError {
 }
 
 /// Which session to ask for.
-pub(super) enum Wanted {
+pub(super) enum WantedSession {
     /// The first session of a connection.
     First,
     /// A new session after another one has ended.
@@ -108,17 +108,17 @@ pub(super) enum Wanted {
     Resume(ResumeToken, Duration),
 }
 
-impl Wanted {
+impl WantedSession {
     fn timeout(&self, options: &SessionOptions) -> Duration {
         match self {
-            Wanted::Resume(_, granted) => *granted,
-            Wanted::First | Wanted::Next => options.session_timeout,
+            WantedSession::Resume(_, granted) => *granted,
+            WantedSession::First | WantedSession::Next => options.session_timeout,
         }
     }
 
     /// Whether `client` has resumed the session with a shorter timeout than before.
     fn is_shortened_by(&self, client: &ClientHandle) -> bool {
-        matches!(self, Wanted::Resume(session, granted)
+        matches!(self, WantedSession::Resume(session, granted)
             if client.session_id() == session.session_id() && client.session_timeout() < *granted)
     }
 }
@@ -128,24 +128,24 @@ impl Wanted {
 /// Except for the first session, it waits for a commit of the quorum. So later reads are never
 /// older than earlier ones, even if another server answers them.
 pub(super) async fn dial(
-    names: &Names,
+    resolver: &HostResolver,
     options: &SessionOptions,
-    wanted: Wanted,
+    wanted: WantedSession,
     avoided: &Avoided,
 ) -> Result<Dialled, DialError> {
-    timeout(DIAL_TIMEOUT, dial_untimed(names, options, wanted, avoided)).await.unwrap_or_else(
+    timeout(DIAL_TIMEOUT, dial_untimed(resolver, options, wanted, avoided)).await.unwrap_or_else(
         |_| {
             let mut refusals = HostFailures::default();
-            names.hosts().for_each(|host| refusals.add(host, ProbeResult::Silent));
+            resolver.hosts().for_each(|host| refusals.add(host, ProbeResult::Silent));
             Err(DialError::not_sent(&refusals))
         },
     )
 }
 
 async fn dial_untimed(
-    names: &Names,
+    resolver: &HostResolver,
     options: &SessionOptions,
-    wanted: Wanted,
+    wanted: WantedSession,
     avoided: &Avoided,
 ) -> Result<Dialled, DialError> {
     let encryption = encryption(options).await.map_err(|why| {
@@ -156,7 +156,11 @@ async fn dial_untimed(
     // a failure or silence.
     let mut unprobed = pin!(
         async {
-            let only = if let Wanted::First = wanted { names.only_address().await } else { None };
+            let only = if let WantedSession::First = wanted {
+                resolver.only_address().await
+            } else {
+                None
+            };
             let (host, address) = only?;
             let server = Candidate { host: host.into(), address, took: Duration::ZERO };
             open(&server, encryption, options, &wanted).await.ok()
@@ -166,15 +170,15 @@ async fn dial_untimed(
     if let Ok(Some(dialled)) = timeout(PROBE_INTERVAL, &mut unprobed).await {
         return Ok(dialled);
     }
-    let Survey { mut candidates, mut failures, .. } = tokio::select! {
+    let ProbeSummary { mut candidates, mut failures, .. } = tokio::select! {
         Some(dialled) = unprobed => return Ok(dialled),
-        survey = survey(names, encryption, avoided) => survey,
+        survey = survey(resolver, encryption, avoided) => survey,
     };
     for (round, wait) in RESUME_TIMEOUTS.into_iter().enumerate() {
         if round > 0 {
             // The silent server may be a replaced leader, and the others may serve by now.
             let tried = candidates;
-            Survey { candidates, failures, .. } = survey(names, encryption, avoided).await;
+            ProbeSummary { candidates, failures, .. } = survey(resolver, encryption, avoided).await;
             candidates.sort_by_key(|found| {
                 (avoided.rank(found), tried.iter().any(|it| it.address == found.address))
             });
@@ -185,8 +189,8 @@ async fn dial_untimed(
                 continue;
             }
             let wait = match wanted {
-                Wanted::Resume(..) => wait,
-                Wanted::First | Wanted::Next => wait * NEW_SESSION_FACTOR,
+                WantedSession::Resume(..) => wait,
+                WantedSession::First | WantedSession::Next => wait * NEW_SESSION_FACTOR,
             };
             // The client crate would give up later than this, without a reason.
             let wait = (wait + *took * 4).min(wanted.timeout(options) / 3);
@@ -230,7 +234,7 @@ pub(super) enum Diagnosis {
 /// Probes `server` and the others. `server` may take `grace` longer to answer than they do.
 pub(super) async fn diagnose(
     server: &Candidate,
-    names: &Names,
+    resolver: &HostResolver,
     options: &SessionOptions,
     grace: Duration,
 ) -> Diagnosis {
@@ -243,10 +247,10 @@ pub(super) async fn diagnose(
         }
     };
     let has_successor = async {
-        if names.only_address().await.is_some_and(|(_, only)| only == server.address) {
+        if resolver.only_address().await.is_some_and(|(_, only)| only == server.address) {
             return None;
         }
-        let found = survey(names, encryption.as_ref(), &Avoided::default()).await;
+        let found = survey(resolver, encryption.as_ref(), &Avoided::default()).await;
         let other = found.candidates.iter().find(|other| other.address != server.address)?;
         sleep(grace + other.took * 4).await;
         Some(())
@@ -260,13 +264,18 @@ pub(super) async fn diagnose(
 }
 
 /// Asks the servers for their versions. Callers may use any runtime.
-pub(super) async fn version(names: Arc<Names>, options: Arc<SessionOptions>) -> Option<String> {
+pub(super) async fn version(
+    resolver: Arc<HostResolver>,
+    options: Arc<SessionOptions>,
+) -> Option<String> {
     let (sender, version) = oneshot::channel();
     let ask = async move {
         if let Ok(encryption) = encryption(&options).await
-            && let Ok(found) =
-                timeout(VERSION_TIMEOUT, survey(&names, encryption.as_ref(), &Avoided::default()))
-                    .await
+            && let Ok(found) = timeout(
+                VERSION_TIMEOUT,
+                survey(&resolver, encryption.as_ref(), &Avoided::default()),
+            )
+            .await
         {
             // Fails if the caller is gone.
             let _ = sender.send(found.version);
@@ -288,7 +297,7 @@ async fn open(
     server: &Candidate,
     encryption: Option<&Encryption>,
     options: &SessionOptions,
-    wanted: &Wanted,
+    wanted: &WantedSession,
 ) -> Result<Dialled, ConnectError> {
     let mut tunnel = None;
     if encryption.is_some() || options.null_data {
@@ -296,13 +305,13 @@ async fn open(
         let connect = move || stream::connect(server.clone(), encryption.clone());
         tunnel = Some(Tunnel::open(connect, options.null_data).await?);
     }
-    let resume = if let Wanted::Resume(token, _) = wanted { Some(token) } else { None };
+    let resume = if let WantedSession::Resume(token, _) = wanted { Some(token) } else { None };
     let mut sent = Deadline::now();
     let mut transport =
         Transport::connect(server.address, tunnel, options, wanted.timeout(options), resume)
             .await?;
     let is_shortened = wanted.is_shortened_by(&transport.client);
-    if !matches!(wanted, Wanted::First) && !is_shortened {
+    if !matches!(wanted, WantedSession::First) && !is_shortened {
         sent = Deadline::now();
         transport.commit().await?;
     }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::resolve::{Names, error_text};
+use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
 use crate::model::Deadline;
 
@@ -167,7 +167,7 @@ impl Avoided {
 
 /// The results of all probes.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct ProbeSummary {
     /// Addresses to connect to, in random order to spread clients. If none confirmed that it
     /// serves, those that at least listen.
     pub(super) candidates: Vec<Candidate>,
@@ -184,12 +184,12 @@ pub(super) struct Survey {
 /// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
 /// It waits longer for others if an `avoided` server answers, and lists that one last.
 pub(super) async fn survey(
-    names: &Names,
+    resolver: &HostResolver,
     encryption: Option<&Encryption>,
     avoided: &Avoided,
-) -> Survey {
+) -> ProbeSummary {
     let start = Instant::now();
-    let mut looked_up: FuturesUnordered<_> = names.addresses().collect();
+    let mut looked_up: FuturesUnordered<_> = resolver.addresses().collect();
     let (mut probes, mut known) = (FuturesUnordered::new(), HashSet::new());
     let (mut answers, mut is_serving, mut stop_at) = (Vec::new(), false, None);
     let (mut failures, mut recovering) = (HostFailures::default(), FuturesUnordered::new());
@@ -257,7 +257,7 @@ pub(super) async fn survey(
     candidates.sort_by_key(|found| avoided.rank(found));
     versions.sort_unstable();
     versions.dedup();
-    Survey {
+    ProbeSummary {
         candidates,
         failures,
         hung_up,

@@ -24,41 +24,41 @@ pub(crate) fn system() -> Lookup {
 }
 
 /// The hosts of one quorum, and their resolver.
-pub(crate) struct Names {
-    names: Vec<Arc<Name>>,
+pub(crate) struct HostResolver {
+    hosts: Vec<Arc<ResolvedHost>>,
     lookup: Lookup,
 }
 
-impl Names {
+impl HostResolver {
     pub(crate) fn new(hosts: &Hosts, lookup: Lookup) -> Arc<Self> {
         let name = |host: &String| {
             let (host, last_lookup) = (host.clone(), watch::Sender::default());
-            Arc::new(Name { host, is_resolving: AtomicBool::new(false), last_lookup })
+            Arc::new(ResolvedHost { host, is_resolving: AtomicBool::new(false), last_lookup })
         };
-        Arc::new(Names { names: hosts.hosts().iter().map(name).collect(), lookup })
+        Arc::new(HostResolver { hosts: hosts.hosts().iter().map(name).collect(), lookup })
     }
 
-    /// Returns `Names` for other `hosts`, with the same resolver.
+    /// Returns `HostResolver` for other `hosts`, with the same resolver.
     pub(crate) fn with_hosts(&self, hosts: &Hosts) -> Arc<Self> {
         Self::new(hosts, self.lookup.clone())
     }
 
     pub(super) fn hosts(&self) -> impl Iterator<Item = &str> {
-        self.names.iter().map(|name| name.host.as_str())
+        self.hosts.iter().map(|name| name.host.as_str())
     }
 
     /// Resolves each host. An error is the text of the failure.
     pub(super) fn addresses(
         &self,
     ) -> impl Iterator<Item = impl Future<Output = (String, Result<Vec<SocketAddr>, String>)>> {
-        self.names
+        self.hosts
             .iter()
             .map(|name| async { (name.host.clone(), name.addresses(&self.lookup).await) })
     }
 
     /// The only address, and its host. `None` if there are several or none.
     pub(super) async fn only_address(&self) -> Option<(&str, SocketAddr)> {
-        let [name] = &self.names[..] else { return None };
+        let [name] = &self.hosts[..] else { return None };
         match name.addresses(&self.lookup).await.as_deref() {
             Ok([address]) => Some((&name.host, *address)),
             _ => None,
@@ -67,7 +67,7 @@ impl Names {
 }
 
 /// One host, with the state of its lookup.
-struct Name {
+struct ResolvedHost {
     host: String,
     is_resolving: AtomicBool,
     last_lookup: watch::Sender<LastLookup>,
@@ -81,7 +81,7 @@ struct LastLookup {
     error: Option<String>,
 }
 
-impl Name {
+impl ResolvedHost {
     /// Resolves the name.
     ///
     /// A resolver may hang for minutes. So each name has at most one lookup, which continues after
@@ -166,8 +166,8 @@ mod tests {
         })
     }
 
-    async fn look_up(names: &Names) -> Result<Vec<SocketAddr>, String> {
-        names.addresses().next().unwrap().await.1
+    async fn look_up(resolver: &HostResolver) -> Result<Vec<SocketAddr>, String> {
+        resolver.addresses().next().unwrap().await.1
     }
 
     fn address(n: u8) -> Vec<SocketAddr> {
@@ -178,18 +178,19 @@ mod tests {
     async fn a_name_keeps_its_addresses_while_the_resolver_fails() {
         let away = io::Error::other("failed to lookup: Temporary failure in name resolution");
         let lookup = answers(vec![Ok(address(1)), Ok(address(2)), Err(away)]);
-        let names = Names::new(&"zk".parse().unwrap(), lookup);
-        assert_eq!(look_up(&names).await, Ok(address(1)));
-        assert_eq!(look_up(&names).await, Ok(address(2)), "looked up each time");
-        assert_eq!(look_up(&names).await, Ok(address(2)), "a temporary error");
-        assert_eq!(look_up(&names).await, Ok(address(2)), "no reply");
+        let resolver = HostResolver::new(&"zk".parse().unwrap(), lookup);
+        assert_eq!(look_up(&resolver).await, Ok(address(1)));
+        assert_eq!(look_up(&resolver).await, Ok(address(2)), "looked up each time");
+        assert_eq!(look_up(&resolver).await, Ok(address(2)), "a temporary error");
+        assert_eq!(look_up(&resolver).await, Ok(address(2)), "no reply");
     }
 
     #[tokio::test]
     async fn the_addresses_of_a_removed_name_are_not_used() {
         let gone = io::Error::other("failed to lookup: Name or service not known");
-        let names = Names::new(&"zk".parse().unwrap(), answers(vec![Ok(address(1)), Err(gone)]));
-        assert_eq!(look_up(&names).await, Ok(address(1)));
-        assert!(look_up(&names).await.unwrap_err().contains("not known"));
+        let resolver =
+            HostResolver::new(&"zk".parse().unwrap(), answers(vec![Ok(address(1)), Err(gone)]));
+        assert_eq!(look_up(&resolver).await, Ok(address(1)));
+        assert!(look_up(&resolver).await.unwrap_err().contains("not known"));
     }
 }

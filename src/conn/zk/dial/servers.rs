@@ -11,24 +11,24 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::probe::{Avoided, Candidate, HostFailures, ProbeResult, survey};
-use super::resolve::{self, Names};
+use super::resolve::{self, HostResolver};
 use super::stream::{self, Stream};
 use super::tls::Encryption;
 use crate::model::{Deadline, Hosts, Tls};
 
 /// The servers of one ensemble.
 pub(crate) struct Servers {
-    names: Arc<Names>,
+    resolver: Arc<HostResolver>,
     tls: Option<Tls>,
     /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
-    last: Mutex<Option<Arc<Surveyed>>>,
+    last: Mutex<Option<Arc<ProbedEnsemble>>>,
 }
 
 /// The result of probing all servers.
-pub(crate) struct Surveyed {
+pub(crate) struct ProbedEnsemble {
     finished: Deadline,
     /// The servers worth connecting to.
-    pub(crate) servers: Vec<Server>,
+    pub(crate) servers: Vec<ProbedServer>,
     /// The hosts that close connections at once, as they do when `maxClientCnxns` is reached.
     pub(crate) full: Vec<String>,
     /// Why the other hosts cannot be used.
@@ -36,28 +36,32 @@ pub(crate) struct Surveyed {
 }
 
 /// One address of one host.
-pub(crate) struct Server {
+pub(crate) struct ProbedServer {
     candidate: Candidate,
     encryption: Option<Encryption>,
 }
 
 impl Servers {
     pub(crate) fn new(hosts: &Hosts, tls: Option<Tls>) -> Self {
-        Servers { names: Names::new(hosts, resolve::system()), tls, last: Mutex::default() }
+        Servers {
+            resolver: HostResolver::new(hosts, resolve::system()),
+            tls,
+            last: Mutex::default(),
+        }
     }
 
     /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.
-    pub(crate) async fn survey(&self, since: Deadline, wait: Duration) -> Arc<Surveyed> {
+    pub(crate) async fn survey(&self, since: Deadline, wait: Duration) -> Arc<ProbedEnsemble> {
         let mut last = self.last.lock().await;
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
         }
         let probed = timeout(wait, self.probe()).await.unwrap_or_else(|_| {
             let mut failures = HostFailures::default();
-            self.names.hosts().for_each(|host| failures.add(host, ProbeResult::Silent));
+            self.resolver.hosts().for_each(|host| failures.add(host, ProbeResult::Silent));
             Err(failures.to_string())
         });
-        let surveyed = probed.unwrap_or_else(|failures| Surveyed {
+        let surveyed = probed.unwrap_or_else(|failures| ProbedEnsemble {
             finished: Deadline::now(),
             servers: Vec::new(),
             full: Vec::new(),
@@ -66,14 +70,14 @@ impl Servers {
         last.insert(Arc::new(surveyed)).clone()
     }
 
-    async fn probe(&self) -> Result<Surveyed, String> {
+    async fn probe(&self) -> Result<ProbedEnsemble, String> {
         let encryption = match &self.tls {
             None => None,
             Some(tls) => Some(Encryption::load(tls.clone()).await?),
         };
-        let found = survey(&self.names, encryption.as_ref(), &Avoided::default()).await;
-        let server = |candidate| Server { candidate, encryption: encryption.clone() };
-        Ok(Surveyed {
+        let found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
+        let server = |candidate| ProbedServer { candidate, encryption: encryption.clone() };
+        Ok(ProbedEnsemble {
             finished: Deadline::now(),
             servers: found.candidates.into_iter().map(server).collect(),
             full: found.hung_up,
@@ -82,7 +86,7 @@ impl Servers {
     }
 }
 
-impl Server {
+impl ProbedServer {
     pub(crate) fn host(&self) -> &str {
         &self.candidate.host
     }

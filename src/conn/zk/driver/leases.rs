@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::conn::Pending;
-use crate::conn::zk::client::Answer;
+use crate::conn::zk::client::ServerReply;
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::report::Report;
+use crate::conn::zk::report::SessionReporter;
 use crate::model::{
     Deadline, Error, ErrorKind, EventKind, Lease, LeaseFrom, LeaseSender, LeaveWatch, Loss,
     MultiOp, Op, Reply, Request, Session, Version, ZkPath,
@@ -40,7 +40,7 @@ const SWEEP_INTERVAL_PER_NODE: Duration = Duration::from_micros(25);
 /// All leases of a session, and the schedule of their renewal.
 #[derive(Default)]
 pub(super) struct Leases {
-    by_path: HashMap<ZkPath, Vec<Entry>>,
+    by_path: HashMap<ZkPath, Vec<LeaseEntry>>,
     next_id: u64,
     /// When the next renewal is due.
     due: Option<Deadline>,
@@ -54,7 +54,7 @@ pub(super) struct Leases {
 }
 
 /// One lease on a node.
-struct Entry {
+struct LeaseEntry {
     id: u64,
     /// The transaction that created the node, if known.
     czxid: Option<i64>,
@@ -65,7 +65,7 @@ struct Entry {
     watch: Option<oneshot::Sender<()>>,
 }
 
-impl Entry {
+impl LeaseEntry {
     /// Whether the lease is renewed and not released.
     fn is_held(&self) -> bool {
         self.checked.is_some() && !self.sender.is_released()
@@ -88,7 +88,7 @@ impl Leases {
         held.map(|(path, _)| path.clone()).collect()
     }
 
-    fn entries(&self) -> impl Iterator<Item = (&ZkPath, &Entry)> {
+    fn entries(&self) -> impl Iterator<Item = (&ZkPath, &LeaseEntry)> {
         self.by_path.iter().flat_map(|(path, entries)| entries.iter().map(move |it| (path, it)))
     }
 
@@ -206,7 +206,7 @@ impl Driver {
         leases.to_watch.insert((at, id), path.clone());
         let entries = leases.by_path.entry(path.clone()).or_default();
         entries.retain(|entry| !entry.sender.is_released());
-        entries.push(Entry { id, czxid, checked, sender, watch: None });
+        entries.push(LeaseEntry { id, czxid, checked, sender, watch: None });
         self.schedule_timer(at);
     }
 
@@ -279,7 +279,7 @@ impl Driver {
         });
     }
 
-    fn renewed(&mut self, sent: Deadline, paths: &[ZkPath], answer: Result<Answer, Error>) {
+    fn renewed(&mut self, sent: Deadline, paths: &[ZkPath], answer: Result<ServerReply, Error>) {
         self.leases.is_renewing = false;
         let Some(live) = &self.live_session else { return };
         match answer {
@@ -372,7 +372,13 @@ impl Driver {
 }
 
 /// Ends a lease. Reports the loss unless the lease was released before.
-fn lose(report: &Report, session: Option<&Session>, path: &ZkPath, entry: &Entry, why: Loss) {
+fn lose(
+    report: &SessionReporter,
+    session: Option<&Session>,
+    path: &ZkPath,
+    entry: &LeaseEntry,
+    why: Loss,
+) {
     if entry.is_held() {
         report.lease_lost(session, path, why);
     }

@@ -1,6 +1,6 @@
 //! The session life cycle in the `ZkConn` driver: connect, disconnect, reconnect with backoff, and expiry.
 //!
-//! `Link` is the state of the network connection. `LiveSession` is the session, which can outlive a `Link`.
+//! `ServerLink` is the state of the network connection. `LiveSession` is the session, which can outlive a `ServerLink`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::ephemerals::Ephemerals;
 use super::{Driver, Signal, callback};
 use crate::conn::zk::client::{BreakCause, ClientHandle, ResumeToken, Transport};
 use crate::conn::zk::dial::probe::{Avoided, Candidate};
-use crate::conn::zk::dial::{DialError, Dialled, Wanted, dial, version};
+use crate::conn::zk::dial::{DialError, Dialled, WantedSession, dial, version};
 use crate::model::{Deadline, ErrorKind, Hosts, Session, SessionSender, SessionState};
 
 /// The delay between dials is this, doubled for each failure in a row, with jitter.
@@ -24,7 +24,7 @@ const MAX_DIAL_DELAY: Duration = Duration::from_millis(500);
 
 /// The connection to a server.
 #[derive(Default)]
-pub(super) enum Link {
+pub(super) enum ServerLink {
     /// Not connected, and not trying.
     #[default]
     Idle,
@@ -50,13 +50,13 @@ impl LiveSession {
     }
 }
 
-impl Link {
+impl ServerLink {
     /// Waits until a dial finishes or the connection breaks. Never returns while idle. Cancel-safe.
     pub(super) async fn next(&mut self) -> Signal {
         match self {
-            Link::Idle => std::future::pending().await,
-            Link::Dialling(dialling) => dialling.await,
-            Link::Up(transport) => {
+            ServerLink::Idle => std::future::pending().await,
+            ServerLink::Dialling(dialling) => dialling.await,
+            ServerLink::Up(transport) => {
                 let cause = transport.broken().await;
                 callback(move |driver| driver.on_link_down(cause))
             }
@@ -66,7 +66,7 @@ impl Link {
     /// Returns the client while it is connected.
     pub(super) fn client(&self) -> Option<&ClientHandle> {
         match self {
-            Link::Up(Transport { client, .. }) if client.is_connected() => Some(client),
+            ServerLink::Up(Transport { client, .. }) if client.is_connected() => Some(client),
             _ => None,
         }
     }
@@ -76,7 +76,7 @@ impl Driver {
     /// Gives up the session, and closes it on the server if one is connected.
     pub(super) fn end_session(&mut self) {
         self.drain();
-        if let Link::Up(transport) = std::mem::take(&mut self.link) {
+        if let ServerLink::Up(transport) = std::mem::take(&mut self.link) {
             tokio::spawn(tokio::time::timeout(Deadline::DEFAULT, transport.close()));
         }
         self.disconnected();
@@ -94,21 +94,21 @@ impl Driver {
 
     pub(super) fn dial(&mut self) {
         self.report.dialling(&self.hosts);
-        let (names, options) = (self.names.clone(), self.options.clone());
+        let (resolver, options) = (self.resolver.clone(), self.options.clone());
         let wanted = match &self.live_session {
-            Some(live) => Wanted::Resume(live.token.clone(), live.session.timeout()),
-            None if self.generation > 0 => Wanted::Next,
-            None => Wanted::First,
+            Some(live) => WantedSession::Resume(live.token.clone(), live.session.timeout()),
+            None if self.generation > 0 => WantedSession::Next,
+            None => WantedSession::First,
         };
         let avoided = self.live_session.as_ref().map(|live| live.avoided.clone());
         let dialling = async move {
-            let dialled = dial(&names, &options, wanted, &avoided.unwrap_or_default()).await;
+            let dialled = dial(&resolver, &options, wanted, &avoided.unwrap_or_default()).await;
             callback(|driver| match dialled {
                 Ok(dialled) => driver.dialled(dialled),
                 Err(err) => driver.dial_failed(err),
             })
         };
-        self.link = Link::Dialling(dialling.boxed());
+        self.link = ServerLink::Dialling(dialling.boxed());
     }
 
     fn dialled(&mut self, dialled: Dialled) {
@@ -151,10 +151,10 @@ impl Driver {
             if self.keeper.is_some() {
                 sender.mark_keeper();
             }
-            let (names, options) = (self.names.clone(), self.options.clone());
-            sender.on_version_request(move || version(names.clone(), options.clone()));
+            let (resolver, options) = (self.resolver.clone(), self.options.clone());
+            sender.on_version_request(move || version(resolver.clone(), options.clone()));
         }
-        self.link = Link::Up(transport);
+        self.link = ServerLink::Up(transport);
         self.renew();
         self.restore_watches();
     }
@@ -171,14 +171,14 @@ impl Driver {
 
     /// Replaces the server list. An open connection switches later, in `try_switch_servers`.
     pub(super) fn move_to(&mut self, hosts: Arc<Hosts>) {
-        self.names = self.names.with_hosts(&hosts);
+        self.resolver = self.resolver.with_hosts(&hosts);
         self.hosts = hosts;
         self.unreachable_since = None;
         self.failed_dials = 0;
         match self.link {
-            Link::Idle => {}
-            Link::Up(..) => self.is_move_pending = true,
-            Link::Dialling(_) => self.dial(),
+            ServerLink::Idle => {}
+            ServerLink::Up(..) => self.is_move_pending = true,
+            ServerLink::Dialling(_) => self.dial(),
         }
     }
 
@@ -188,7 +188,7 @@ impl Driver {
             return false;
         }
         self.is_move_pending = false;
-        if matches!(self.link, Link::Up(..)) {
+        if matches!(self.link, ServerLink::Up(..)) {
             self.disconnected();
             self.dial();
         }
@@ -208,13 +208,13 @@ impl Driver {
     fn dial_after(&mut self, delay: Duration) {
         let pause = sleep(delay.mul_f64(0.5 + fastrand::f64() / 2.0));
         let paused = |driver: &mut Driver| {
-            driver.link = Link::Idle;
+            driver.link = ServerLink::Idle;
             // An existing session needs a connection even if there are no calls.
             if driver.live_session.is_some() {
                 driver.dial();
             }
         };
-        self.link = Link::Dialling(pause.map(move |()| callback(paused)).boxed());
+        self.link = ServerLink::Dialling(pause.map(move |()| callback(paused)).boxed());
     }
 
     /// Schedules the next dial.
@@ -254,7 +254,7 @@ impl Driver {
         self.drain();
         // Polling the client crate's watchers after its task has ended would panic.
         self.running = FuturesUnordered::new();
-        self.link = Link::Idle;
+        self.link = ServerLink::Idle;
         self.is_move_pending = false;
         self.needs_reconnect = false;
         self.silence = None;
@@ -277,7 +277,7 @@ impl Driver {
 
     /// Handles the end of the session. Its watches and leases are dropped, which reports the end to callers.
     fn on_session_end(&mut self) {
-        self.link = Link::Idle;
+        self.link = ServerLink::Idle;
         self.watches.clear();
         self.ephemerals = Ephemerals::default();
         let leases = std::mem::take(&mut self.leases);

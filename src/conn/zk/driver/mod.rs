@@ -32,16 +32,16 @@ use tokio::time::{Instant, sleep_until};
 
 use self::ephemerals::Ephemerals;
 use self::leases::Leases;
-use self::lifecycle::{Link, LiveSession};
+use self::lifecycle::{LiveSession, ServerLink};
 use self::shutdown::Closing;
 use self::silence::Silence;
-use super::client::{Answer, ClientHandle, Transport};
+use super::client::{ClientHandle, ServerReply, Transport};
 use super::dial::DialError;
-use super::dial::resolve::{Lookup, Names};
+use super::dial::resolve::{HostResolver, Lookup};
 use super::keeper::Keeper;
-use super::queue::{Command, Job, Waiting};
-use super::report::Report;
-use super::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId, Watches};
+use super::queue::{Command, Job, UnsentCalls};
+use super::report::SessionReporter;
+use super::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId, SessionWatches};
 use crate::conn::engine::meters::Meters;
 use crate::conn::options::SessionOptions;
 use crate::model::{
@@ -56,7 +56,7 @@ const MAX_SLEEP: Duration = Duration::from_secs(3600);
 /// A completion that the driver must handle, such as a reply or a watch event.
 enum Signal {
     /// A call was answered.
-    Answered { seq: u64, sent: Deadline, answer: Result<Answer, Error> },
+    Replied { seq: u64, sent: Deadline, answer: Result<ServerReply, Error> },
     /// Any other completion, with the function that handles it.
     Callback(Box<dyn FnOnce(&mut Driver) + Send>),
 }
@@ -68,11 +68,11 @@ fn callback(handler: impl FnOnce(&mut Driver) + Send + 'static) -> Signal {
 /// The state of the event loop of one `ZkConn`. The submodules add its handlers.
 pub(super) struct Driver {
     hosts: Arc<Hosts>,
-    names: Arc<Names>,
+    resolver: Arc<HostResolver>,
     options: Arc<SessionOptions>,
     commands: mpsc::UnboundedReceiver<Command>,
     /// Calls that have not been sent, in call order.
-    queue: Waiting,
+    queue: UnsentCalls,
     /// Calls that have been sent and not answered.
     sent: HashMap<u64, Job>,
     /// The number of the driver's own requests that have been sent and not answered.
@@ -92,14 +92,14 @@ pub(super) struct Driver {
     next_seq: u64,
     /// Pending replies and active watches.
     running: FuturesUnordered<BoxFuture<'static, Signal>>,
-    link: Link,
+    link: ServerLink,
     /// The features of the last server, if it is ClickHouse Keeper.
     keeper: Option<Keeper>,
     /// Whether to move to other servers when no request is pending.
     is_move_pending: bool,
     /// The current session; `None` before the first one, and after a session has ended.
     live_session: Option<LiveSession>,
-    watches: Watches,
+    watches: SessionWatches,
     /// One-shot watches that the new connection has not requested yet. No call is sent meanwhile.
     to_restore: Option<Vec<OneShotId>>,
     leases: Leases,
@@ -119,7 +119,7 @@ pub(super) struct Driver {
     closing: Option<Closing>,
     /// Whether the last clone of the connection was dropped.
     is_dropped: bool,
-    report: Report,
+    report: SessionReporter,
     meters: Arc<Meters>,
 }
 
@@ -129,15 +129,15 @@ impl Driver {
         lookup: Lookup,
         options: Arc<SessionOptions>,
         commands: mpsc::UnboundedReceiver<Command>,
-        report: Report,
+        report: SessionReporter,
         meters: Arc<Meters>,
     ) -> Self {
         Driver {
-            names: Names::new(&hosts, lookup),
+            resolver: HostResolver::new(&hosts, lookup),
             hosts,
             options,
             commands,
-            queue: Waiting::default(),
+            queue: UnsentCalls::default(),
             sent: HashMap::new(),
             internal_in_flight: 0,
             replies: 0,
@@ -147,11 +147,11 @@ impl Driver {
             last_zxid: 0,
             next_seq: 0,
             running: FuturesUnordered::new(),
-            link: Link::Idle,
+            link: ServerLink::Idle,
             keeper: None,
             is_move_pending: false,
             live_session: None,
-            watches: Watches::new(meters.watches.clone()),
+            watches: SessionWatches::new(meters.watches.clone()),
             to_restore: None,
             leases: Leases::default(),
             ephemerals: Ephemerals::default(),
@@ -256,7 +256,7 @@ impl Driver {
             return;
         }
         // Only a server can resolve lost replies, and everything else waits for that.
-        if !self.unresolved.is_empty() && matches!(self.link, Link::Idle) {
+        if !self.unresolved.is_empty() && matches!(self.link, ServerLink::Idle) {
             return self.dial();
         }
         self.restore_one_shots();
@@ -268,7 +268,7 @@ impl Driver {
             && !self.needs_reconnect
         {
             let Some(client) = self.link.client().cloned() else {
-                if matches!(self.link, Link::Idle) {
+                if matches!(self.link, ServerLink::Idle) {
                     self.dial();
                 }
                 return;
@@ -299,8 +299,8 @@ impl Driver {
         job.zxid_before = self.last_zxid;
         let sent = Deadline::now();
         self.last_sent = sent;
-        let answered = move |answer| Signal::Answered { seq, sent, answer };
-        let answer = client.send(request, job.state.watched, answered);
+        let on_reply = move |answer| Signal::Replied { seq, sent, answer };
+        let answer = client.send(request, job.state.watched, on_reply);
         self.schedule_timer(job.request.deadline);
         if let Some(live) = &self.live_session {
             let pause = keep_alive_interval(&live.session);
@@ -371,20 +371,20 @@ impl Driver {
         &mut self,
         op: Op,
         path: ZkPath,
-        handler: impl FnOnce(&mut Driver, Result<Answer, Error>) + Send + 'static,
+        handler: impl FnOnce(&mut Driver, Result<ServerReply, Error>) + Send + 'static,
     ) {
-        // `Link::client` is not used here: a client that has just lost its connection must give `handler` an
+        // `ServerLink::client` is not used here: a client that has just lost its connection must give `handler` an
         // error.
-        let Link::Up(Transport { client, .. }) = &self.link else { return };
+        let ServerLink::Up(Transport { client, .. }) = &self.link else { return };
         let (watched, request) = (op.watch_kind().is_some(), Arc::new(Request::new(op, path)));
-        let answered = move |answer| {
+        let on_reply = move |answer| {
             callback(move |driver| {
                 driver.internal_in_flight -= 1;
                 driver.replies += 1;
                 handler(driver, answer);
             })
         };
-        let task = client.send(request, watched, answered);
+        let task = client.send(request, watched, on_reply);
         self.internal_in_flight += 1;
         self.expect_reply();
         self.start_task(task);

@@ -2,7 +2,7 @@
 
 use super::{Driver, Signal};
 use crate::conn::engine::outcome;
-use crate::conn::zk::client::Answer;
+use crate::conn::zk::client::ServerReply;
 use crate::conn::zk::queue::Job;
 use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
 
@@ -12,12 +12,12 @@ const MAX_REREADS: u32 = 3;
 impl Driver {
     pub(super) fn handle_signal(&mut self, signal: Signal) {
         match signal {
-            Signal::Answered { seq, sent, answer } => self.on_answer(seq, sent, answer),
+            Signal::Replied { seq, sent, answer } => self.on_reply(seq, sent, answer),
             Signal::Callback(handler) => handler(self),
         }
     }
 
-    fn on_answer(&mut self, seq: u64, sent: Deadline, answer: Result<Answer, Error>) {
+    fn on_reply(&mut self, seq: u64, sent: Deadline, answer: Result<ServerReply, Error>) {
         let Some(mut job) = self.sent.remove(&seq) else { return };
         self.replies += 1;
         self.ephemerals.unreserve(&job.request);
@@ -29,9 +29,9 @@ impl Driver {
         // A "fed" watch has no watch of its own on the server: it fires from the recursive watch on `path`.
         let fed = !job.state.watched && watch_kind.is_some();
         // An event came during the read, or the recursive watch has ended.
-        let raced = fed && self.watches.feed_answered(&path, seq);
+        let raced = fed && self.watches.feed_replied(&path, seq);
         if job.state.watched
-            && !matches!(&answer, Ok(Answer { watcher: Some(_), .. }))
+            && !matches!(&answer, Ok(ServerReply { watcher: Some(_), .. }))
             && let Some(watch_kind) = watch_kind
         {
             self.watches.release(&path, watch_kind);

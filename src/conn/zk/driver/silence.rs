@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 
-use super::lifecycle::Link;
+use super::lifecycle::ServerLink;
 use super::{Driver, callback};
-use crate::conn::zk::client::Mark;
+use crate::conn::zk::client::TrafficMark;
 use crate::conn::zk::dial::{Diagnosis, diagnose};
 use crate::model::Deadline;
 
@@ -36,7 +36,7 @@ const MAX_SMALL_REQUESTS: usize = 4 * 1024;
 
 /// A time without replies while requests are pending.
 pub(super) struct Silence {
-    start: Mark,
+    start: TrafficMark,
     /// `Driver::replies` at the start.
     replies: u64,
     checks: u32,
@@ -49,7 +49,7 @@ impl Driver {
     /// Starts to measure silence, unless that is being done. Call it when a request is sent.
     pub(super) fn expect_reply(&mut self) {
         if self.silence.is_none()
-            && let Link::Up(transport) = &self.link
+            && let ServerLink::Up(transport) = &self.link
         {
             let (start, next_check) = (transport.traffic.mark(), Deadline::after(CHECK_INTERVAL));
             self.silence = Some(Silence {
@@ -99,7 +99,7 @@ impl Driver {
     }
 
     fn is_silent(&self) -> bool {
-        let (Some(silence), Link::Up(transport)) = (&self.silence, &self.link) else {
+        let (Some(silence), ServerLink::Up(transport)) = (&self.silence, &self.link) else {
             return false;
         };
         let timeout = transport.client.session_timeout();
@@ -122,20 +122,20 @@ impl Driver {
     }
 
     /// Probes the servers. The result counts if the silence that began at `start` still lasts.
-    fn probe_servers(&mut self, start: Mark, grace: Duration) {
+    fn probe_servers(&mut self, start: TrafficMark, grace: Duration) {
         let Some(server) = self.live_session.as_ref().map(|live| live.server.clone()) else {
             return;
         };
-        let (names, options) = (self.names.clone(), self.options.clone());
+        let (resolver, options) = (self.resolver.clone(), self.options.clone());
         let probing = async move {
-            let diagnosis = diagnose(&server, &names, &options, grace).await;
+            let diagnosis = diagnose(&server, &resolver, &options, grace).await;
             callback(move |driver| driver.diagnosed(start, diagnosis))
         };
         self.is_probing = true;
         self.start_task(probing.boxed());
     }
 
-    fn diagnosed(&mut self, start: Mark, diagnosis: Diagnosis) {
+    fn diagnosed(&mut self, start: TrafficMark, diagnosis: Diagnosis) {
         self.is_probing = false;
         let is_silent = self.is_silent();
         let Some(silence) = self.silence.as_mut().filter(|now| is_silent && now.start == start)

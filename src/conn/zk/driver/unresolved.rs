@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use futures::{FutureExt as _, TryFutureExt as _};
 
-use super::lifecycle::Link;
+use super::lifecycle::ServerLink;
 use super::{Driver, callback};
 use crate::conn::Pending;
-use crate::conn::engine::outcome::{self, Outcome};
+use crate::conn::engine::outcome::{self, WriteOutcome};
 use crate::conn::engine::owned_node::CallbackConn;
 use crate::conn::zk::client::{ClientHandle, Transport};
 use crate::conn::zk::queue::Job;
@@ -32,7 +32,7 @@ impl Driver {
     /// Checks on the current server which unresolved writes were applied.
     pub(super) fn resolve_outcomes(&mut self) {
         self.unresolved.retain(|_, job| job.is_needed());
-        let Link::Up(Transport { client, .. }) = &self.link else { return };
+        let ServerLink::Up(Transport { client, .. }) = &self.link else { return };
         let client = client.clone();
         let unresolved: Vec<_> = self
             .unresolved
@@ -50,7 +50,7 @@ impl Driver {
         }
     }
 
-    fn resolved(&mut self, seq: u64, outcome: Result<Outcome, Error>) {
+    fn resolved(&mut self, seq: u64, outcome: Result<WriteOutcome, Error>) {
         // The outcome is resolved after the next reconnect. A gateway reports this without a break.
         if outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::ConnectionLoss) {
             self.needs_reconnect = true;
@@ -59,16 +59,16 @@ impl Driver {
         let Some(job) = self.unresolved.remove(&seq) else { return };
         self.replies += 1;
         let name = match &outcome {
-            Ok(Outcome::Applied(_)) => "applied",
-            Ok(Outcome::NotApplied) => "not applied",
-            Ok(Outcome::Absent) => "absent",
-            Ok(Outcome::Unknown(_)) | Err(_) => UNKNOWN,
+            Ok(WriteOutcome::Applied(_)) => "applied",
+            Ok(WriteOutcome::NotApplied) => "not applied",
+            Ok(WriteOutcome::Absent) => "absent",
+            Ok(WriteOutcome::Unknown(_)) | Err(_) => UNKNOWN,
         };
         self.report.resolved(&job.request, name);
-        if let Ok(Outcome::Applied(reply)) = &outcome {
+        if let Ok(WriteOutcome::Applied(reply)) = &outcome {
             self.ephemerals.applied(&job.request, reply);
         }
-        self.last_zxid = self.last_zxid.max(outcome.as_ref().map_or(0, Outcome::max_zxid));
+        self.last_zxid = self.last_zxid.max(outcome.as_ref().map_or(0, WriteOutcome::max_zxid));
         if let Some(job) = job.resolved(outcome) {
             self.requeue(seq, job);
         }
@@ -88,7 +88,7 @@ async fn resolve(
     client: ClientHandle,
     write: &Request,
     zxid_before: i64,
-) -> Result<Outcome, Error> {
+) -> Result<WriteOutcome, Error> {
     client.commit().await?;
     let reader = CallbackConn(Arc::new(move |read: Request| {
         let answer = client.send(Arc::new(read), false, |answer| answer);

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::replies::stat_in;
 use super::{Driver, MAX_IN_FLIGHT, callback};
-use crate::conn::zk::client::{Answer, NodeEvent, OneShotWatcher, ServerWatch, TreeWatcher};
+use crate::conn::zk::client::{NodeEvent, OneShotWatcher, ServerReply, ServerWatch, TreeWatcher};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::watches::OneShotId;
 use crate::model::{
@@ -41,11 +41,11 @@ impl Driver {
     pub(super) fn with_watch(
         &mut self,
         job: &Job,
-        answer: Answer,
+        answer: ServerReply,
         fed: bool,
         raced: bool,
     ) -> Reply {
-        let Answer { reply, watcher } = answer;
+        let ServerReply { reply, watcher } = answer;
         let path = job.request.path.clone();
         if let Some(ServerWatch::Tree(watcher)) = watcher {
             let (sender, tree) = TreeWatch::channel(path.clone());
@@ -85,7 +85,7 @@ impl Driver {
         for (path, id, sender) in self.watches.trees() {
             let at = path.clone();
             self.send_internal(Op::WatchTree, path.clone(), move |driver, answer| match answer {
-                Ok(Answer { watcher: Some(ServerWatch::Tree(watcher)), .. }) => {
+                Ok(ServerReply { watcher: Some(ServerWatch::Tree(watcher)), .. }) => {
                     sender.gap();
                     driver.follow_tree(at, id, Follower::Caller(sender), watcher);
                 }
@@ -127,7 +127,7 @@ impl Driver {
     }
 
     /// Fires a restored one-shot watch if its node has changed. Otherwise waits for its event.
-    fn on_watch_restored(&mut self, id: OneShotId, answer: Result<Answer, Error>) {
+    fn on_watch_restored(&mut self, id: OneShotId, answer: Result<ServerReply, Error>) {
         let now = match &answer {
             Ok(answer) => stat_in(&answer.reply),
             Err(err) => match err.kind() {
@@ -145,7 +145,7 @@ impl Driver {
         let waiting = self.watches.seen_by_caller(&id);
         let missed = waiting.and_then(|before| id.watch_kind.missed(before, now));
         match answer {
-            Ok(Answer { watcher: Some(ServerWatch::Once(watcher)), .. })
+            Ok(ServerReply { watcher: Some(ServerWatch::Once(watcher)), .. })
                 if waiting.is_some() && missed.is_none() =>
             {
                 self.follow_once(id, watcher);
@@ -252,7 +252,9 @@ impl Driver {
         if self.watches.has_one_shots(&path) {
             self.send_internal(Op::Exists(LeaveWatch::No), path.clone(), move |driver, answer| {
                 match answer {
-                    Ok(Answer { reply, .. }) => driver.watches.fire_missed(&path, stat_in(&reply)),
+                    Ok(ServerReply { reply, .. }) => {
+                        driver.watches.fire_missed(&path, stat_in(&reply))
+                    }
                     Err(err) if driver.is_break(&err) => {}
                     Err(_) => driver.watches.fire_all(&path),
                 }

@@ -33,7 +33,7 @@ use super::relay::{Incoming, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
 use crate::model::{CellName, Deadline};
 use crate::serve::four_letter_words::Health;
 use crate::serve::socket::Socket;
-use crate::wire::server::watch_table::Watches;
+use crate::wire::server::watch_table::WatchTable;
 use crate::wire::{
     ConnectRequest, ConnectResponse, ErrorCode, Hidden, OpCode, Request, Response, WatchEvent, raw,
     xid,
@@ -89,7 +89,7 @@ struct Client {
     credentials: Vec<Request>,
     /// Whether the client has sent a `sync` for all cells. Cells that it uses later must catch up first.
     has_synced_all: bool,
-    watches_above: Watches,
+    watches_above: WatchTable,
     /// At least the number of watched paths.
     watch_estimate: usize,
 
@@ -166,7 +166,7 @@ impl Client {
             },
             credentials: Vec::new(),
             has_synced_all: false,
-            watches_above: Watches::default(),
+            watches_above: WatchTable::default(),
             watch_estimate: 0,
             now,
             last_heard: now,

@@ -11,7 +11,7 @@ use crate::serve::gateway::paths::{Mount, Translation};
 use crate::serve::gateway::record::Record;
 use crate::serve::gateway::relay::Relay;
 use crate::wire::raw::{self, RawReply};
-use crate::wire::server::watch_table::{Kinds, WatchLists, Watches};
+use crate::wire::server::watch_table::{Kinds, WatchLists, WatchTable};
 use crate::wire::{ErrorCode, OpCode, Request, WatchEvent};
 
 /// How one client reaches one cell.
@@ -34,7 +34,7 @@ pub(super) struct Session {
     /// Whether the session may own ephemeral nodes, and is resumed after a reconnect.
     pub(super) has_record: bool,
     /// The client's watches here, by the client's paths. They tell the spellings of the cell apart.
-    pub(super) watches: Watches,
+    pub(super) watches: WatchTable,
     /// The spelling of the latest event.
     pub(super) last_spelling: usize,
     /// The newest zxid in a reply. The shared link may lag behind it.

@@ -24,7 +24,7 @@ use crate::serve::gateway::relay::Relay;
 use crate::serve::gateway::shared::Phase;
 use crate::wire::raw::RawReply;
 use crate::wire::rules::create_flags;
-use crate::wire::server::watch_table::Watches;
+use crate::wire::server::watch_table::WatchTable;
 use crate::wire::{ErrorCode, OpCode, Request, Response};
 
 /// The pause between two attempts to open a session.
@@ -162,7 +162,7 @@ impl Client {
         route.session = Some(Box::new(Session {
             record: Record { cell: upstream.name().into(), session: granted.session_id, password },
             has_record: false,
-            watches: Watches::default(),
+            watches: WatchTable::default(),
             last_spelling: 0,
             zxid: 0,
             awaited: 0,
