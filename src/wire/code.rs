@@ -1,4 +1,4 @@
-//! Numbers of the protocol: operations, errors and special xids.
+//! The protocol's numeric codes: opcodes, error codes and special xids.
 
 use std::fmt;
 
@@ -93,7 +93,7 @@ op_codes! {
     RemoveWatches = 18, "removeWatches";
     /// Creates a container node.
     CreateContainer = 19, "createContainer";
-    /// Creates a node with a time to live.
+    /// Creates a node with a TTL.
     CreateTtl = 21, "createTTL";
     /// Several reads, each with its own result.
     MultiRead = 22, "multiRead";
@@ -200,7 +200,7 @@ error_codes! {
     NOT_EMPTY = -111, "NotEmpty";
     /// The session has ended.
     SESSION_EXPIRED = -112, "SessionExpired";
-    /// A callback that cannot be called.
+    /// The callback is invalid.
     INVALID_CALLBACK = -113, "InvalidCallback";
     /// The ACL is invalid.
     INVALID_ACL = -114, "InvalidACL";

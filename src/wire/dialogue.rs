@@ -12,7 +12,7 @@ use super::jute::{JuteRecord, decode_whole, expect_end};
 use super::request::Request;
 use super::response::Response;
 
-/// A frame of a client.
+/// A frame from a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClientFrame {
@@ -27,7 +27,7 @@ pub enum ClientFrame {
     },
 }
 
-/// A frame of a server.
+/// A frame from a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ServerFrame {
@@ -163,7 +163,7 @@ impl Dialogue {
 
     /// Returns the xid and opcode of each request without a reply, oldest first.
     ///
-    /// The opcode is a raw number, because it may be no known [`OpCode`].
+    /// The opcode is a raw number, because it may not be a known [`OpCode`].
     pub fn pending(&self) -> impl Iterator<Item = (i32, i32)> + '_ {
         self.pending.iter().copied()
     }

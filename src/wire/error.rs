@@ -31,9 +31,9 @@ pub enum WireError {
     #[error("null where a value is needed")]
     Null,
     /// A string that is not UTF-8.
-    #[error("a text that is not UTF-8")]
+    #[error("a string that is not UTF-8")]
     Text,
-    /// An unknown operation, or one that is not allowed here.
+    /// An unknown operation, or an operation that is not allowed here.
     #[error("unknown operation {0}")]
     OpCode(i32),
     /// A reply without a request.

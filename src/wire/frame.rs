@@ -4,10 +4,10 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::error::WireError;
 
-/// The default limit for frames of clients (`jute.maxbuffer`), plus headers.
+/// The default limit for frames from clients (`jute.maxbuffer`), plus headers.
 pub const FROM_CLIENT: usize = 0xf_ffff + 1024;
 
-/// The limit for frames of servers. Lists may be longer than any request.
+/// The limit for frames from servers. Lists may be longer than any request.
 pub const FROM_SERVER: usize = 256 << 20;
 
 /// Removes the first payload from `stream`. Returns `None` while it is incomplete.
@@ -41,13 +41,13 @@ pub fn next(stream: &mut BytesMut, limit: usize) -> Result<Option<Bytes>, WireEr
 /// Puts the length in front of a payload.
 pub fn framed(payload: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(4 + payload.len());
-    // Longer payloads cannot be encoded; the receiver refuses this length.
+    // Longer payloads cannot be encoded; the receiver rejects this length.
     frame.put_i32(i32::try_from(payload.len()).unwrap_or(i32::MIN));
     frame.put_slice(payload);
     frame.freeze()
 }
 
-/// The four-letter word at the start of a connection, if there is one instead of a frame.
+/// The four-letter word at the start of a connection, if the client sent it instead of a frame.
 ///
 /// As the length of a frame it would be above all limits.
 ///

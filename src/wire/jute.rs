@@ -129,7 +129,7 @@ impl JuteRecord for String {
 impl<T: JuteRecord> JuteRecord for Option<Vec<T>> {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         let Some(count) = read_length(from)? else { return Ok(None) };
-        // Every element has at least a length, so a count that cannot fit is refused before memory
+        // Every element has at least a length, so a count that cannot fit is rejected before memory
         // is allocated.
         ensure_remaining(from, count.saturating_mul(4))?;
         (0..count).map(|_| T::read(from)).collect::<Result<_, _>>().map(Some)

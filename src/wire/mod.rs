@@ -2,8 +2,8 @@
 //!
 //! A connection is a stream of [frames](frame): a length and a payload. The first payload each way
 //! is a [`ConnectRequest`] and a [`ConnectResponse`]; afterwards clients send a header (an `xid`
-//! and an [`OpCode`]) with a [`Request`], and servers answer a header (the same `xid`, a zxid, an
-//! [`ErrorCode`]) with a [`Response`], or send a [`WatchEvent`]. The format of a reply
+//! and an [`OpCode`]) with a [`Request`], and servers reply with a header (the same `xid`, a zxid, an
+//! [`ErrorCode`]) and a [`Response`], or send a [`WatchEvent`]. The format of a reply
 //! depends on its request, so decoding both directions needs a [`Dialogue`] per connection.
 //!
 //! This module does no I/O, never panics on invalid bytes, and allocates memory only for bytes that
@@ -12,13 +12,13 @@
 //! ```
 //! # fn main() -> Result<(), zkcells::wire::WireError> {
 //! use zkcells::wire::{ClientFrame, Dialogue, Request, Response, ServerFrame};
-//! let ask = Request::Exists { path: "/motd".into(), watch: false };
+//! let request = Request::Exists { path: "/motd".into(), watch: false };
 //! let mut dialogue = Dialogue::connected();
-//! let sent = ClientFrame::Request { xid: 7, request: ask.clone() }.encode();
-//! assert_eq!(dialogue.client(sent)?, ClientFrame::Request { xid: 7, request: ask });
+//! let sent = ClientFrame::Request { xid: 7, request: request.clone() }.encode();
+//! assert_eq!(dialogue.client(sent)?, ClientFrame::Request { xid: 7, request });
 //! let stat = zkcells::Stat::default();
-//! let answer = ServerFrame::Reply { xid: 7, zxid: 1, result: Ok(Response::Exists { stat }) };
-//! assert_eq!(dialogue.server(answer.encode())?, answer);
+//! let reply = ServerFrame::Reply { xid: 7, zxid: 1, result: Ok(Response::Exists { stat }) };
+//! assert_eq!(dialogue.server(reply.encode())?, reply);
 //! # Ok(()) }
 //! ```
 

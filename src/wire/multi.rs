@@ -8,13 +8,13 @@ use super::jute::JuteRecord;
 use super::request::Request;
 use super::response::Response;
 
-/// The operation number in the last header, and in that of a failed operation.
+/// The operation number in the last header, and in the header of a failed operation.
 const NO_OP: i32 = -1;
 
 /// The operations of a multi, or the reads of a multi-read.
 ///
 /// Writes are `create`, `create2`, `createContainer`, `createTTL`, `delete`, `setData` and `check`;
-/// reads are `getData` and `getChildren`. Servers refuse a mixture.
+/// reads are `getData` and `getChildren`. Servers reject a mix of both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MultiRequest(pub Vec<Request>);
 
@@ -90,7 +90,7 @@ impl JuteRecord for MultiResult {
             match result {
                 Ok(response) => {
                     write_header(response.op().number(), false, 0, to);
-                    // Unlike a single reply, this one has no stat.
+                    // Unlike a single reply, this result has no stat.
                     if response.op() != OpCode::Check {
                         response.write(to);
                     }

@@ -109,7 +109,7 @@ mod relayed {
             Response::read(op, &mut self.body.clone()).map_err(|_| ErrorCode::MARSHALLING)
         }
 
-        /// Splits a body that ends in a `Stat`, as those of `exists`, `getData` and `getChildren2` do.
+        /// Splits a body that ends in a `Stat`, as the replies to `exists`, `getData` and `getChildren2` do.
         pub(crate) fn split_stat(&self) -> Result<(Bytes, Stat), ErrorCode> {
             if self.code != ErrorCode::OK {
                 return Err(self.code);

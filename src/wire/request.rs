@@ -20,7 +20,7 @@ records! {
             /// The ACL.
             acl: Option<Vec<Acl>>,
             /// 0 persistent, 1 ephemeral, 2 persistent sequential, 3 ephemeral sequential,
-            /// 4 container, 5 with a time to live, 6 the same, sequential.
+            /// 4 container, 5 with a TTL, 6 sequential with a TTL.
             flags: i32,
         },
         /// Deletes a node.
@@ -148,7 +148,7 @@ records! {
             /// Like `flags` of `Create`.
             flags: i32,
         },
-        /// Creates a node with a time to live.
+        /// Creates a node with a TTL.
         CreateTtl {
             /// The path.
             path: String,
@@ -158,7 +158,7 @@ records! {
             acl: Option<Vec<Acl>>,
             /// Like `flags` of `Create`.
             flags: i32,
-            /// The time to live in milliseconds.
+            /// The TTL in milliseconds.
             ttl: i64,
         },
         /// Several reads, each with its own result.
@@ -172,7 +172,7 @@ records! {
             kind: i32,
             /// The scheme.
             scheme: String,
-            /// The secret.
+            /// The credentials.
             auth: Hidden,
         },
         /// Sets the watches of a session again, after a reconnect.
@@ -266,7 +266,7 @@ impl Request {
         Request::read_fields(op, from)
     }
 
-    /// The path; for a multi that of its first operation. `None` if there is none.
+    /// The path; for a multi, the path of its first operation. `None` if there is none.
     pub fn path(&self) -> Option<&str> {
         match self {
             Request::Multi { ops } | Request::MultiRead { ops } => {

@@ -58,7 +58,7 @@ records! {
             /// The path of the request.
             path: String,
         },
-        /// The server answers.
+        /// The server is alive.
         Ping {},
         /// The children.
         GetChildren2 {
@@ -73,7 +73,7 @@ records! {
             stat: Stat,
         },
         /// The results of the operations. If one fails, the reply as a whole is still a success:
-        /// every result is an error then, and that of the failed operation is the reason.
+        /// every result is an error then, and the error of the failed operation is the cause.
         Multi {
             /// One result per operation.
             results: MultiResult,
@@ -103,7 +103,7 @@ records! {
             /// The stat.
             stat: Stat,
         },
-        /// The created node with a time to live.
+        /// The created node with a TTL.
         CreateTtl {
             /// The path, with the number of a sequential node.
             path: String,

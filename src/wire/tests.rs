@@ -52,7 +52,7 @@ fn part() -> impl Strategy<Value = (Request, Response)> {
     (ask, text(), texts(), stat(), 0..9).prop_map(|(ask, made, children, stat, which)| {
         let (path, data, acl, number, ttl) = ask;
         let (version, flags, watch) = (number, number, number % 2 == 0);
-        let answered = data.clone();
+        let stored = data.clone();
         match which {
             0 => (Request::Create { path, data, acl, flags }, Response::Create { path: made }),
             1 => (
@@ -70,7 +70,7 @@ fn part() -> impl Strategy<Value = (Request, Response)> {
             4 => (Request::Delete { path, version }, Response::Delete {}),
             5 => (Request::SetData { path, data, version }, Response::SetData { stat }),
             6 => (Request::Check { path, version }, Response::Check { stat: Stat::default() }),
-            7 => (Request::GetData { path, watch }, Response::GetData { data: answered, stat }),
+            7 => (Request::GetData { path, watch }, Response::GetData { data: stored, stat }),
             _ => (Request::GetChildren { path, watch }, Response::GetChildren { children }),
         }
     })
@@ -80,11 +80,11 @@ fn part() -> impl Strategy<Value = (Request, Response)> {
 fn other() -> impl Strategy<Value = (Request, Response)> {
     let ask = (text(), any::<bool>(), any::<i32>(), any::<i64>(), hidden());
     let lists = (texts(), texts(), texts(), texts(), texts());
-    let answer = (stat(), acls(), data(), proptest::option::of(text()));
-    (ask, lists, answer, 0..20).prop_map(|(ask, lists, answer, which)| {
+    let reply = (stat(), acls(), data(), proptest::option::of(text()));
+    (ask, lists, reply, 0..20).prop_map(|(ask, lists, reply, which)| {
         let (path, watch, number, relative_zxid, token) = ask;
         let (data, exist, child, persistent, recursive) = lists;
-        let (stat, acl, bytes, words) = answer;
+        let (stat, acl, bytes, words) = reply;
         let names = data.clone();
         match which {
             0 => (Request::Exists { path, watch }, Response::Exists { stat }),
@@ -145,8 +145,8 @@ fn many() -> impl Strategy<Value = (Request, Response)> {
     (parts, any::<bool>()).prop_map(|(parts, write)| {
         let (ops, results) = parts
             .into_iter()
-            .map(|((op, answer), error)| {
-                (op, error.map_or(Ok(answer), |error| Err(ErrorCode(error))))
+            .map(|((op, reply), error)| {
+                (op, error.map_or(Ok(reply), |error| Err(ErrorCode(error))))
             })
             .unzip();
         let (ops, results) = (MultiRequest(ops), MultiResult(results));
@@ -167,7 +167,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn a_dialogue_comes_back_as_it_was(
+    fn a_dialogue_survives_a_round_trip(
         exchanges in proptest::collection::vec((exchange(), any::<Option<i32>>()), 1..6),
         first in any::<i32>(),
         zxid in any::<i64>(),
@@ -206,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn connecting_comes_back_as_it_was(
+    fn a_handshake_survives_a_round_trip(
         zxid in any::<i64>(),
         timeout in any::<i32>(),
         session_id in any::<i64>(),
@@ -221,16 +221,16 @@ proptest! {
             passwd: passwd.clone(),
             read_only,
         };
-        let answer =
+        let reply =
             ConnectResponse { protocol_version: 0, timeout, session_id, passwd, read_only };
-        let (ask, answer) = (ClientFrame::Connect(ask), ServerFrame::Connected(answer));
+        let (ask, reply) = (ClientFrame::Connect(ask), ServerFrame::Connected(reply));
         let mut dialogue = Dialogue::new();
         prop_assert_eq!(dialogue.client(ask.encode()).unwrap(), ask);
-        prop_assert_eq!(dialogue.server(answer.encode()).unwrap(), answer);
+        prop_assert_eq!(dialogue.server(reply.encode()).unwrap(), reply);
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused(
+    fn any_bytes_are_read_or_rejected(
         payloads in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..60), 0..8),
     ) {
         let mut dialogue = Dialogue::new();
@@ -241,7 +241,7 @@ proptest! {
     }
 
     #[test]
-    fn any_body_is_read_or_refused_by_every_operation(
+    fn any_body_is_read_or_rejected_by_every_operation(
         body in proptest::collection::vec(prop_oneof![Just(0_u8), Just(255), any::<u8>()], 0..60),
     ) {
         let body = Bytes::from(body);
@@ -284,7 +284,7 @@ fn every_operation_is_covered() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn errors_say_what_is_wrong() {
     let decode = |op, bytes: &'static [u8]| Request::decode(op, Bytes::from_static(bytes));
     let wrong = |op, bytes| decode(op, bytes).unwrap_err();
     assert_eq!(wrong(OpCode::Sync, b"\0\0\0\x09/x"), WireError::Short { missing: 7 });
@@ -314,13 +314,13 @@ fn what_is_wrong_is_named() {
 }
 
 #[test]
-fn proofs_of_identity_are_not_shown() {
+fn credentials_are_not_shown() {
     let auth = Request::Auth { kind: 0, scheme: "digest".into(), auth: b"app:secret"[..].into() };
     assert_eq!(format!("{auth:?}"), r#"Auth { kind: 0, scheme: "digest", auth: *** }"#);
 }
 
 #[test]
-fn bytes_are_those_of_zookeeper() {
+fn the_encoding_matches_zookeeper() {
     // `create /a` with data `x`, open ACL, ephemeral; as Java's client sends it.
     let create = ClientFrame::Request {
         xid: 1,

@@ -59,7 +59,7 @@ async fn unknown_authority_is_named() {
     let server = Secured::shared().await;
     let other = crate::support::secured::Authority::new();
     let tls = server.tls().with_ca(other.file("ca.pem"));
-    assert_refused(server, tls, "has signed its certificate").await;
+    assert_refused(server, tls, "its certificate is not signed by a CA").await;
 }
 
 #[tokio::test]

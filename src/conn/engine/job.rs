@@ -19,7 +19,7 @@ pub(crate) struct Job<S = ()> {
     pub(crate) zxid_before: i64,
     /// The meters that count the reply, and the time of the call.
     pub(crate) meter: Option<(Arc<Meters>, Instant)>,
-    /// `None` after the reply. A call that timed out is answered before the server does.
+    /// `None` after the reply. A call that times out gets its error before the server replies.
     responder: Option<Responder<Reply>>,
     /// Sends the deletes if the reply is not claimed. `None` unless the request deletes abandoned nodes.
     abandon: Option<Call>,
@@ -47,19 +47,19 @@ impl<S: Default> Job<S> {
 }
 
 impl<S> Job<S> {
-    /// Sends the reply to the caller. Only the first one counts.
-    pub(crate) fn answer(&mut self, answer: Result<Reply, Error>) {
-        let answer = unclaimed(answer, &self.request, self.abandon.as_ref());
+    /// Sends the reply to the caller. Only the first reply counts.
+    pub(crate) fn answer(&mut self, result: Result<Reply, Error>) {
+        let result = unclaimed(result, &self.request, self.abandon.as_ref());
         if let Some(responder) = self.responder.take() {
-            let answer = if self.may_be_applied {
-                outcome::after_retry(&self.request, answer)
+            let result = if self.may_be_applied {
+                outcome::after_retry(&self.request, result)
             } else {
-                answer
+                result
             };
             if let Some((meters, called)) = &self.meter {
-                meters.answered(self.request.op.name(), called.elapsed(), &answer);
+                meters.answered(self.request.op.name(), called.elapsed(), &result);
             }
-            responder.send(answer);
+            responder.send(result);
         }
     }
 
@@ -68,7 +68,7 @@ impl<S> Job<S> {
         self.answer(Err(err));
     }
 
-    /// Refuses the call, because the connection is closed.
+    /// Rejects the call, because the connection is closed.
     pub(crate) fn refuse(&mut self) {
         let err = self.request.error(ErrorKind::Closed);
         self.answer(Err(err));

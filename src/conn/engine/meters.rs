@@ -47,9 +47,9 @@ impl Meters {
     }
 
     /// Counts a reply that came `took` after the call.
-    pub(crate) fn answered<T>(&self, op: &'static str, took: Duration, answer: &Result<T, Error>) {
+    pub(crate) fn answered<T>(&self, op: &'static str, took: Duration, result: &Result<T, Error>) {
         self.update_op(op, |meters| {
-            let outcome = match answer {
+            let outcome = match result {
                 Ok(_) => &meters.ok,
                 Err(err) => match err.kind() {
                     ErrorKind::NotSent
@@ -125,12 +125,12 @@ impl Drop for ActiveWatch {
 
 fn describe() {
     use metrics::{describe_counter as counter, describe_gauge as gauge};
-    gauge!("zkcells_sessions_connected", "sessions that a server answers");
-    gauge!("zkcells_sessions_disconnected", "sessions that no server answers at present");
+    gauge!("zkcells_sessions_connected", "connected sessions");
+    gauge!("zkcells_sessions_disconnected", "disconnected sessions");
     counter!("zkcells_sessions_opened_total", "sessions opened");
     gauge!("zkcells_watches", "active watches");
     counter!("zkcells_operations_ok_total", "operations that succeeded");
-    counter!("zkcells_operations_refused_total", "operations that a server refused");
+    counter!("zkcells_operations_refused_total", "operations that a server rejected");
     counter!("zkcells_operations_not_sent_total", "operations that no server received");
     counter!("zkcells_operations_unknown_total", "operations whose reply was lost or late");
     counter!("zkcells_retries_total", "operations sent again");

@@ -7,7 +7,7 @@
 //! the session sent can still be applied. ZooKeeper has one exception, which `ZkConn` avoids when it chooses a
 //! server (see `Avoided`).
 //!
-//! The proofs compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
+//! The checks compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
 //! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
 
 use bytes::Bytes;
@@ -48,7 +48,7 @@ type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 ///
 /// # Errors
 ///
-/// Those of `conn`, except missing nodes.
+/// The errors of `conn`, except `NoNode`.
 pub(crate) async fn resolve(
     conn: &dyn Conn,
     request: &Request,
@@ -92,7 +92,7 @@ struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    /// Data and stat of a node, if it exists and may be read.
+    /// Data and stat of a node, if it exists and is readable.
     async fn data(&self, path: &ZkPath) -> Result<Option<(Bytes, Stat)>, Error> {
         match self.conn.get(path).await {
             Ok(node) => Ok(Some((node.data, node.stat))),
@@ -101,11 +101,11 @@ impl Resolver<'_> {
         }
     }
 
-    /// Whether the parent of `path` has neither got nor lost a child since the write was sent.
-    async fn is_directory_unchanged(&self, path: &ZkPath) -> Result<bool, Error> {
+    /// Whether the parent of `path` has neither gained nor lost a child since the write was sent.
+    async fn is_parent_unchanged(&self, path: &ZkPath) -> Result<bool, Error> {
         Ok(self
             .conn
-            .exists(directory(path))
+            .exists(parent_of(path))
             .await?
             .is_some_and(|stat| stat.pzxid <= self.zxid_before))
     }
@@ -116,7 +116,7 @@ impl Resolver<'_> {
         data: &[u8],
         options: &CreateOptions,
     ) -> Result<OpOutcome, Error> {
-        if self.is_directory_unchanged(path).await? {
+        if self.is_parent_unchanged(path).await? {
             return Ok(OpOutcome::NotApplied);
         }
         if options.mode.is_sequential() {
@@ -143,12 +143,12 @@ impl Resolver<'_> {
             Some(id) if contains(&found, id) => {
                 OpOutcome::Applied((path.clone(), at_creation(&stat, data)))
             }
-            // Our node may have existed before this one.
+            // Our node may have existed before the current node.
             Some(_) => OpOutcome::Unknown("the node belongs to another client now".into()),
             None if found == data => {
                 OpOutcome::Unknown("there is a node with the same data".into())
             }
-            None => OpOutcome::Unknown("there is a node with other data".into()),
+            None => OpOutcome::Unknown("there is a node with different data".into()),
         })
     }
 
@@ -161,11 +161,11 @@ impl Resolver<'_> {
         let Some(id) = &options.id else {
             return Ok(OpOutcome::Unknown("its sequence number is not known".into()));
         };
-        let parent = directory(path);
+        let parent = parent_of(path);
         let names = match self.conn.children(&parent).await {
             Ok(children) => children.names,
             Err(err) if err.kind() == ErrorKind::NoNode => {
-                return Ok(OpOutcome::Unknown("the directory is gone".into()));
+                return Ok(OpOutcome::Unknown("the parent is gone".into()));
             }
             Err(err) => return Err(err),
         };
@@ -174,7 +174,7 @@ impl Resolver<'_> {
             .iter()
             .filter(|name| name.starts_with(stem))
             .partition(|name| name.contains(&**id));
-        // The id in the name is enough, even if the node may not be read.
+        // The id in the name is enough, even if the node is unreadable.
         for found in named.into_iter().map(|name| parent.child(name)) {
             if let Some(stat) = self.conn.exists(&found).await? {
                 return Ok(OpOutcome::Applied((found, at_creation(&stat, data))));
@@ -226,7 +226,7 @@ impl Resolver<'_> {
             _ if found == data => {
                 OpOutcome::Unknown(format!("version {} has the same data", stat.version))
             }
-            _ => OpOutcome::Unknown(format!("version {} has other data", stat.version)),
+            _ => OpOutcome::Unknown(format!("version {} has different data", stat.version)),
         })
     }
 
@@ -234,7 +234,7 @@ impl Resolver<'_> {
         Ok(match self.conn.exists(path).await? {
             Some(stat) if stat.czxid <= self.zxid_before => OpOutcome::NotApplied,
             Some(_) => OpOutcome::Unknown("there is another node now".into()),
-            None if self.is_directory_unchanged(path).await? => OpOutcome::NotApplied,
+            None if self.is_parent_unchanged(path).await? => OpOutcome::NotApplied,
             None => OpOutcome::Unknown("there is no node now".into()),
         })
     }
@@ -339,7 +339,7 @@ pub(crate) fn at_creation(stat: &Stat, data: &[u8]) -> Stat {
 }
 
 /// The parent of `path`, also for the prefix of a sequential node.
-fn directory(path: &ZkPath) -> ZkPath {
+fn parent_of(path: &ZkPath) -> ZkPath {
     path.parent().unwrap_or_else(ZkPath::root)
 }
 
@@ -348,8 +348,8 @@ fn contains(data: &[u8], id: &str) -> bool {
 }
 
 /// Turns any error into `OutcomeUnknown`, for a write that was [`Absent`](WriteOutcome::Absent) and sent again.
-pub(crate) fn after_retry(request: &Request, answer: Result<Reply, Error>) -> Result<Reply, Error> {
-    answer.map_err(|err| match err.kind() {
+pub(crate) fn after_retry(request: &Request, result: Result<Reply, Error>) -> Result<Reply, Error> {
+    result.map_err(|err| match err.kind() {
         ErrorKind::OutcomeUnknown => err,
         _ => request
             .error(ErrorKind::OutcomeUnknown)

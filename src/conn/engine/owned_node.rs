@@ -1,6 +1,6 @@
 //! `OwnedNode`: a handle that deletes its node when dropped. Recipes use it to clean up their nodes.
 //!
-//! The deletion goes on in the background until the node is gone or its session is over.
+//! The deletion continues in the background until the node is gone or its session is over.
 
 use std::fmt;
 use std::pin::Pin;
@@ -23,7 +23,7 @@ use crate::model::{
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
 
-/// The pauses between attempts to delete a node.
+/// The backoff between attempts to delete a node.
 const DELETE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// A node that is deleted when this is dropped.
@@ -46,7 +46,7 @@ struct Owned {
     lease: Option<Lease>,
     /// Writes for the transaction that deletes the node. They are left out once their deadline has passed.
     release_write: Option<(Multi, Option<Deadline>)>,
-    /// Notified when the deletion is refused.
+    /// Notified when the deletion is denied.
     denied: Arc<Notify>,
     /// Dropped after the deletion.
     _cleanup: Option<Box<dyn fmt::Debug + Send + Sync>>,
@@ -99,7 +99,7 @@ impl OwnedNode {
                 return Ok((node, path, stat));
             }
             // Servers before 3.8.2 do not return the stat for a multi. The node exists, so no error of this
-            // read may look like a refusal.
+            // read may look like a rejection.
             match conn.exists(&path).await {
                 Ok(Some(stat)) => Ok((node.with_stat(&stat), path, stat)),
                 Ok(None) => Err(Error::new("multi", &path, ErrorKind::Revoked)),
@@ -167,7 +167,7 @@ impl OwnedNode {
         self
     }
 
-    /// A lease that is not renewed and reports the end of the node. `None` if the cell does not answer.
+    /// A lease that is not renewed and reports the end of the node. `None` if the cell does not respond.
     pub(crate) async fn watch(&mut self) -> Option<Lease> {
         let node = self.0.as_mut()?;
         if node.lease.is_none() {
@@ -176,7 +176,7 @@ impl OwnedNode {
         node.lease.clone()
     }
 
-    /// Sets the lease that reports the end of the node, unless there is one already.
+    /// Sets the lease that reports the end of the node, unless a lease is already set.
     ///
     /// Once the lease reports a deletion, the node is treated as by [`confirm_gone`](Self::confirm_gone).
     pub(crate) fn set_lease(&mut self, lease: &Lease) {
@@ -221,7 +221,7 @@ impl OwnedNode {
     /// Such a report can be about an earlier node of the same name. A node that stays blocks all other
     /// clients, so it is deleted if the read finds it. Another node of that name is left alone.
     pub(crate) fn confirm_gone(&mut self) {
-        // Without a `czxid`, the read cannot tell the node from a later one of this session.
+        // Without a `czxid`, the read cannot tell the node from a later node of this session.
         let Some(node) = self.0.take().filter(|node| node.stat.czxid > 0) else { return };
         let denied = Arc::new(Notify::new());
         let node = Owned { release_write: None, denied: denied.clone(), ..node };
@@ -244,7 +244,7 @@ impl OwnedNode {
     ///
     /// # Cancel safety
     ///
-    /// The deletion goes on in the background when the future is dropped.
+    /// The deletion continues in the background when the future is dropped.
     pub(crate) fn delete(&mut self) -> Deletion {
         let lease = self.0.as_ref().and_then(|node| node.lease.as_ref());
         if lease.and_then(Lease::loss) == Some(Loss::Deleted) {
@@ -254,7 +254,7 @@ impl OwnedNode {
     }
 }
 
-/// The deletion of an owned node. If this is dropped before the end, it goes on in the background.
+/// The deletion of an owned node. If this is dropped before the end, it continues in the background.
 #[must_use = "the result tells who deleted the node"]
 pub(crate) struct Deletion(Option<BoxFuture<'static, Removed>>);
 
@@ -313,7 +313,7 @@ impl Owned {
         }
     }
 
-    /// Reads the stat after all earlier requests of the session, even those of an earlier connection.
+    /// Reads the stat after all earlier requests of the session, including requests on an earlier connection.
     async fn read(&self) -> Result<Option<Stat>, Error> {
         let synced = self.conn.sync(&self.path);
         let read = self.conn.exists(&self.path);
@@ -334,7 +334,7 @@ impl Owned {
         let (mut delays, mut may_have_deleted, mut was_denied) = (DELETE_BACKOFF, false, false);
         loop {
             let is_attempt = pending_delete.is_some();
-            let answer = match pending_delete.take() {
+            let result = match pending_delete.take() {
                 Some(pending_delete) => pending_delete.await,
                 None => match self.read().await {
                     Ok(Some(stat)) if self.is_same_node(&stat) => {
@@ -347,9 +347,9 @@ impl Owned {
                     Err(err) => Err(err),
                 },
             };
-            let Err(err) = answer else { return Removed::ByOwner };
+            let Err(err) = result else { return Removed::ByOwner };
             match err.kind() {
-                // The release write was refused, so the node is deleted without it.
+                // The release write was rejected, so the node is deleted without it.
                 _ if err.index().is_some_and(|index| index > 0) => {
                     warn!(target: "zkcells::recipes", reason = %err, "released without its record");
                     self.release_write = None;
@@ -380,15 +380,15 @@ impl Owned {
 /// A callback that sends a request, for a connection's own requests such as cleanup.
 pub(crate) type Call = Arc<dyn Fn(Request) -> Pending<Reply> + Send + Sync>;
 
-/// Wraps `answer` so that dropping it unclaimed deletes the nodes that `request` created.
+/// Wraps `result` so that dropping it unclaimed deletes the nodes that `request` created.
 ///
 /// `call` is `None` unless the request [deletes abandoned nodes](Request::delete_if_abandoned).
 pub(crate) fn unclaimed(
-    answer: Result<Reply, Error>,
+    result: Result<Reply, Error>,
     request: &Request,
     call: Option<&Call>,
 ) -> Result<Reply, Error> {
-    let (Ok(reply), Some(call)) = (&answer, call) else { return answer };
+    let (Ok(reply), Some(call)) = (&result, call) else { return result };
     let stat_of =
         |stat: Option<Stat>| stat.unwrap_or_else(|| owner_only_stat(request.session.unwrap_or(0)));
     let created: Vec<(ZkPath, Stat)> = match (reply, &request.op) {
@@ -404,7 +404,7 @@ pub(crate) fn unclaimed(
             });
             created.collect()
         }
-        _ => return answer,
+        _ => return result,
     };
     let conn: Arc<dyn Conn> = Arc::new(CallbackConn(call.clone()));
     let abandon = move || {
@@ -412,7 +412,7 @@ pub(crate) fn unclaimed(
             drop(OwnedNode::from_parts(conn.clone(), None, &path, &stat));
         }
     };
-    answer.map(|reply| Reply::Unclaimed(Unclaimed::new(reply, abandon)))
+    result.map(|reply| Reply::Unclaimed(Unclaimed::new(reply, abandon)))
 }
 
 /// An adapter that implements `Conn` with a `Call`.

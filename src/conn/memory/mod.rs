@@ -1,4 +1,4 @@
-//! A quorum in memory with ZooKeeper's semantics, and a connection to it.
+//! An in-memory ensemble with ZooKeeper's semantics, and a connection to it.
 //!
 //! [`MemoryQuorum`] is the server: nodes, sessions, watches, and a clock that tests can advance.
 //! Its reference is ZooKeeper 3.8 with TTL nodes enabled. [`MemoryConn`] is a session on it.
@@ -13,7 +13,7 @@
 //!
 //! - There are no quotas.
 //! - A `multi` returns the [`Stat`](crate::Stat) of created nodes, as servers do since 3.8.2.
-//! - TTL nodes are deleted exactly when they expire, not at the next check of a server.
+//! - TTL nodes are deleted exactly when they expire, not at a server's next periodic check.
 //! - Dropping a connection closes its session at once, unless the connection is lost.
 //! - Expired nodes and sessions end at the next call or [`advance`](MemoryQuorum::advance). Their
 //!   watches fire then.

@@ -38,14 +38,14 @@ async fn json_gives_nodes_and_their_parents() {
 }
 
 #[test]
-fn bad_json_is_refused_with_key_and_expectation() {
+fn bad_json_is_rejected_with_key_and_expectation() {
     let line = |text: &str| MemoryQuorum::from_json(text).unwrap_err().to_string();
     for (text, expected) in [
         ("[]", "expected an object of paths and values"),
         ("{\"/a\": 1", "EOF while parsing"),
-        (r#"{"zk/nyc": 1}"#, r#"key "zk/nyc": it must start with /; expected a whole path"#),
+        (r#"{"zk/nyc": 1}"#, r#"key "zk/nyc": it must start with /; expected an absolute path"#),
         (r#"{"/a/": 1}"#, r#"key "/a/": it must not end with /"#),
-        (r#"{"/a": 1, "/a": 2}"#, r#"key "/a" is there twice"#),
+        (r#"{"/a": 1, "/a": 2}"#, r#"key "/a" appears twice"#),
     ] {
         let line = line(text);
         assert!(line.starts_with("load JSON text: cannot be used: "), "{line}");

@@ -25,7 +25,7 @@ impl Chroot {
         (!rebase.is_identity()).then(|| Arc::new(Chroot { rebase, exists }))
     }
 
-    /// Maps the caller's paths to those of the servers.
+    /// Maps the caller's paths to server paths.
     pub(super) fn rebase(&self) -> &Rebase {
         &self.rebase
     }
@@ -55,39 +55,40 @@ impl ZkConn {
         let ancestors: Vec<_> =
             ancestors.iter().rev().map(|path| enqueue_subrequest(create(), path)).collect();
         let check = request.subrequest(Op::Exists(LeaveWatch::No), chroot.rebase.to().clone());
-        let answer = rebase::call(&chroot.rebase, request, |request| self.enqueue(request));
+        let result = rebase::call(&chroot.rebase, request, |request| self.enqueue(request));
         let (conn, chroot) = (self.clone(), chroot.clone());
         Pending::new(async move {
-            let answer = answer.await;
-            // Kept until here: dropped earlier, unsent requests would be cancelled. Their errors
-            // show in `answer`.
+            let result = result.await;
+            // Dropping these earlier would cancel the unsent requests. Their errors show in `result`.
             drop(ancestors);
-            let lacks_node = |err: &Error| err.kind() == ErrorKind::NoNode;
-            let lacks_any = match &answer {
+            let is_no_node = |err: &Error| err.kind() == ErrorKind::NoNode;
+            let has_no_node = match &result {
                 Ok(Reply::Many(found)) => {
-                    found.iter().filter_map(|one| one.as_ref().err()).any(lacks_node)
+                    found.iter().filter_map(|one| one.as_ref().err()).any(is_no_node)
                 }
-                answer => answer.as_ref().err().is_some_and(lacks_node),
+                result => result.as_ref().err().is_some_and(is_no_node),
             };
-            if !lacks_any {
-                return answer;
+            if !has_no_node {
+                return result;
             }
             if !matches!(conn.enqueue(check).await, Ok(Reply::Exists(None, _))) {
                 chroot.exists.store(true, Ordering::Relaxed);
-                return answer;
+                return result;
             }
-            let explain = |err: Error| match lacks_node(&err) {
-                true => err.with_detail(format!(
+            let explain = |err: Error| {
+                if !is_no_node(&err) {
+                    return err;
+                }
+                err.with_detail(format!(
                     "the chroot {} is not on its servers; check the address",
                     chroot.rebase.to()
-                )),
-                false => err,
+                ))
             };
-            match answer {
+            match result {
                 Ok(Reply::Many(found)) => {
                     Ok(Reply::Many(found.into_iter().map(|one| one.map_err(explain)).collect()))
                 }
-                answer => answer.map_err(explain),
+                result => result.map_err(explain),
             }
         })
     }

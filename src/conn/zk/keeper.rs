@@ -1,13 +1,13 @@
-//! Recognizes ClickHouse Keeper, and refuses the requests that it lacks.
+//! Recognizes ClickHouse Keeper, and rejects the requests that it does not support.
 //!
 //! Keeper closes the connection on such a request, which looks like a network fault. So its feature flags are
-//! read first. All of this follows Keeper's source; it has run against an imitation only.
+//! read first. All of this follows Keeper's source; it has been tested against an imitation only.
 
 use super::client::{ClientHandle, ConnectError};
 use crate::model::{Error, ErrorKind, Mode, MultiOp, Op, Request};
 
-/// Keeper counts sessions from 1. ZooKeeper's ids have the server's number and a time above this limit, so
-/// its clients need not ask.
+/// Keeper counts sessions from 1. ZooKeeper's ids have the server's number and a time above this limit, so its
+/// clients skip the check.
 const MAX_SESSION_ID: i64 = 1 << 32;
 
 /// A feature flag of Keeper: its position, and its name in `keeper_server.feature_flags`.

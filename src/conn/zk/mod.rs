@@ -1,4 +1,4 @@
-//! `ZkConn`: the connection to a real ZooKeeper quorum.
+//! `ZkConn`: the connection to a real ZooKeeper ensemble.
 //!
 //! A `ZkConn` puts calls into a `CallQueue`, and a background task, the `Driver`, sends them.
 //!
@@ -42,7 +42,7 @@ use queue::CallQueue;
 use report::SessionReporter;
 use shared_session::CellMembership;
 
-/// A connection to one quorum.
+/// A connection to one ensemble.
 ///
 /// It dials on first use, and again when a session has ended. Sessions run on a background thread
 /// of this process, so callers may use any runtime. Dropping the last clone ends the session in the
@@ -64,7 +64,7 @@ pub struct ZkConn {
     chroot: Option<Arc<Chroot>>,
     /// The largest request in bytes.
     max_request: usize,
-    /// The ACL of created nodes without one of their own.
+    /// The default ACL of created nodes.
     acl: Arc<[Acl]>,
     queue: CallQueue,
     /// This cell's membership in a shared session; `None` if the connection has its own session.
@@ -76,7 +76,7 @@ impl ZkConn {
     ///
     /// # Errors
     ///
-    /// `Config` if `hosts` is no connect string or the session timeout is not valid, `NotSent` if
+    /// `Config` if `hosts` is not a connect string or the session timeout is not valid, `NotSent` if
     /// this process cannot start a thread.
     pub fn new(hosts: &str, options: SessionOptions) -> Result<Self, Error> {
         Self::with_hosts(hosts.parse()?, options)
@@ -131,16 +131,16 @@ impl ZkConn {
 
     /// Connects and opens a session.
     ///
-    /// Unreachable or unresolvable hosts do not matter if another one answers.
+    /// Unreachable or unresolvable hosts do not matter if another host responds.
     ///
     /// # Errors
     ///
-    /// `Config` if `hosts` is no connect string, `NotSent` if no server accepts the connection
+    /// `Config` if `hosts` is not a connect string, `NotSent` if no server accepts the connection
     /// within 10 s, `AuthFailed` if a server rejects the credentials.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future ends the dial, and a session that was opened by it.
+    /// Dropping the future cancels the dial, and closes the session if it was opened.
     #[doc(alias = "DialZkTimeout")]
     pub async fn connect(hosts: &str, options: SessionOptions) -> Result<Self, Error> {
         let conn = Self::new(hosts, options)?;
@@ -148,11 +148,11 @@ impl ZkConn {
         Ok(conn)
     }
 
-    /// Moves the connection to other servers of the same quorum. Returns `false` if the chroot
+    /// Moves the connection to other servers of the same ensemble. Returns `false` if the chroot
     /// differs.
     ///
     /// Pending calls are answered, and the session keeps its ephemeral nodes and watches. If the
-    /// servers turn out to be another quorum, the session ends and a new one is opened.
+    /// servers turn out to be another ensemble, the session ends and a new session is opened.
     pub fn move_to(&self, hosts: Hosts) -> bool {
         if hosts != self.address() {
             if hosts.chroot() != self.address().chroot() {
@@ -184,13 +184,13 @@ impl Conn for ZkConn {
             return Pending::ready(Err(err));
         }
         let shows_session = matches!(request.op, Op::Session | Op::Lease { .. });
-        let answer = match &self.chroot {
+        let result = match &self.chroot {
             None => self.enqueue(request),
             Some(chroot) => self.call_in_chroot(chroot, request),
         };
         match &self.member {
-            Some(member) if shows_session => member.bind_to_cell(answer),
-            _ => answer,
+            Some(member) if shows_session => member.bind_to_cell(result),
+            _ => result,
         }
     }
 

@@ -15,7 +15,7 @@ use crate::conn::engine::owned_node::Call;
 use crate::conn::{Pending, Responder};
 use crate::model::{Deadline, Error, ErrorKind, Hosts, Reply, Request, ZkPath};
 
-/// The limit for queued calls. Further ones fail with `NotSent`.
+/// The maximum number of queued calls. Further calls fail with `NotSent`.
 const MAX_CALLS: usize = 64 * 1024;
 /// The limit for the total size of queued requests.
 const MAX_BYTES: usize = 256 << 20;
@@ -61,7 +61,7 @@ pub(super) struct Sending {
     pub(super) was_ignored: bool,
 }
 
-/// A reserved place in the queue, released on drop.
+/// A reserved slot in the queue, released on drop.
 #[derive(Debug)]
 pub(super) struct QueueSlot {
     waiting: Arc<QueueLoad<AtomicUsize>>,
@@ -69,7 +69,7 @@ pub(super) struct QueueSlot {
 }
 
 impl QueueSlot {
-    /// Reserves a place. Returns `None` if the queue is full.
+    /// Reserves a slot. Returns `None` if the queue is full.
     fn take(waiting: &Arc<QueueLoad<AtomicUsize>>, bytes: usize) -> Option<Self> {
         let calls = waiting.calls.fetch_add(1, Ordering::Relaxed);
         let before = waiting.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -133,7 +133,7 @@ impl CallQueue {
 
     /// Ends all watches and leases at and below `region`.
     pub(super) fn end_region(&self, region: ZkPath) {
-        // A closed connection has none.
+        // A closed connection has no watches or leases.
         let _ = self.commands.send(Command::EndRegion(region));
     }
 
@@ -264,8 +264,8 @@ mod tests {
             if let Ok(Command::Call(job)) = commands.try_recv() {
                 waiting.insert(seq, job);
             }
-            let answer = futures::FutureExt::now_or_never(queue.push(request.clone()));
-            assert!(answer.is_none(), "refused after {seq}: {answer:?}");
+            let result = futures::FutureExt::now_or_never(queue.push(request.clone()));
+            assert!(result.is_none(), "refused after {seq}: {result:?}");
         }
         assert!(
             waiting.calls.len() <= SWEEP_AFTER.calls
@@ -282,7 +282,7 @@ mod tests {
         let set = Op::Set { data, version: crate::model::Version::Any };
         let request = Request::new(set, ZkPath::root());
         let most = MAX_BYTES / request.wire_size();
-        let _answers: Vec<_> = (0..most).map(|_| queue.push(request.clone())).collect();
+        let _pending: Vec<_> = (0..most).map(|_| queue.push(request.clone())).collect();
         let refused = futures::FutureExt::now_or_never(queue.push(request));
         assert_eq!(refused.unwrap().unwrap_err().kind(), ErrorKind::NotSent);
         // A small request still fits.
@@ -291,10 +291,10 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_released_with_its_call() {
+    fn a_slot_is_released_with_its_call() {
         let (queue, mut commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
         let request = Request::new(Op::Sync, ZkPath::root());
-        let _answers: Vec<_> = (0..MAX_CALLS).map(|_| queue.push(request.clone())).collect();
+        let _pending: Vec<_> = (0..MAX_CALLS).map(|_| queue.push(request.clone())).collect();
         let refused = futures::FutureExt::now_or_never(queue.push(request.clone()));
         assert_eq!(refused.unwrap().unwrap_err().kind(), ErrorKind::NotSent);
         drop(commands.try_recv());

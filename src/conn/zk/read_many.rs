@@ -10,20 +10,20 @@ use super::queue::CallQueue;
 use crate::conn::Pending;
 use crate::model::{Error, ErrorKind, MAX_REQUEST, Op, Read, ReadReply, Reply, Request};
 
-/// The limit for reads in the first multi-read, before the size of replies is known.
+/// The maximum number of reads in the first multi-read, before the size of replies is known.
 const MAX_FIRST_BATCH: usize = 32;
-/// The limit for reads in any multi-read.
+/// The maximum number of reads in any multi-read.
 const MAX_BATCH: usize = 256;
-/// The limit for multi-reads that were sent and not answered yet.
+/// The maximum number of multi-reads in flight.
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
-/// A multi-read is full when its paths exceed this size. Far below the limit of servers.
+/// A multi-read is full when its paths exceed this size. It is far below `jute.maxbuffer`.
 const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// The reply size that the batch size aims at.
 const TARGET_REPLY_BYTES: usize = 512 * 1024;
 /// If nodes have more data than this, `exists` is sent alone, because a multi-read would return the
 /// data.
 const LARGE_NODE_BYTES: usize = 4 * 1024;
-/// The limit for single reads that were sent and not answered yet.
+/// The maximum number of single reads in flight.
 const MAX_SINGLES_IN_FLIGHT: usize = 128;
 
 /// Answers `reads` in order. `max_request` also bounds the data of one node, and so sizes the first batch.
@@ -50,12 +50,12 @@ pub(super) fn read_many(
     let mut in_flight = FuturesUnordered::new();
     in_flight.extend(batches.next());
     Pending::new(async move {
-        while let Some((reads, answer)) = in_flight.next().await {
-            match answer {
+        while let Some((reads, result)) = in_flight.next().await {
+            match result {
                 Ok(Reply::Many(found)) => {
                     batches.adapt_size(&found);
                     for ((index, read), reply) in reads.into_iter().zip(found) {
-                        // In a multi-read, `exists` reads the data and so needs `READ`. Older servers answer
+                        // In a multi-read, `exists` reads the data and so needs `READ`. Older servers allow
                         // a single `exists` without it.
                         match &reply {
                             Err(err) if is_exists(&read) && err.kind() == ErrorKind::NoAuth => {
@@ -143,8 +143,8 @@ impl Batches {
         }
         let path = batch.first()?.1.path().clone();
         let reads = batch.iter().map(|(_, read)| read.clone()).collect();
-        let answer = self.queue.push(self.template.subrequest(Op::ReadMany(reads), path));
-        Some(async move { (batch, answer.await) }.boxed())
+        let result = self.queue.push(self.template.subrequest(Op::ReadMany(reads), path));
+        Some(async move { (batch, result.await) }.boxed())
     }
 
     /// Adapts the size of the next multi-reads to the last reply.

@@ -1,9 +1,9 @@
-//! Log events and metrics about the life of a connection.
+//! Log events and metrics about the life cycle of a connection.
 //!
 //! Events have the cell, the operation and the session, but never data or secrets. Paths appear at level
 //! debug only. The exception is lost leases, whose owners need the paths to find them.
 //!
-//! At level info an outage is two lines: one when the cell is lost, one when it is back.
+//! At level info an outage is two lines: one when the cell is lost, one when it recovers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ struct LostLeases {
     paths: Vec<ZkPath>,
 }
 
-/// A time in which no server of the cell answers.
+/// A period in which no server of the cell responds.
 struct Outage {
     since: Deadline,
     /// Why the last dial failed.
@@ -87,7 +87,7 @@ impl SessionReporter {
         report!(self, DEBUG, "dial failed", reason = err.why.clone());
     }
 
-    /// Reports that the first dial of a connection failed. The address may have a typing error.
+    /// Reports that the first dial of a connection failed. The address may have a typo.
     pub(super) fn unreached(&mut self, err: &DialError) {
         self.outage().is_reported = true;
         let (reason, advice) = (err.why.clone(), err.advice);
@@ -132,7 +132,7 @@ impl SessionReporter {
         );
     }
 
-    pub(super) fn attached(&mut self, session: &Session) {
+    pub(super) fn resumed(&mut self, session: &Session) {
         self.set_session_gauge(Some(self.meters.connected.clone()));
         self.end_outage();
         report!(self, DEBUG, "attached again", session = id(session));
@@ -140,7 +140,7 @@ impl SessionReporter {
 
     /// Reports that the session has ended, and with it the leases on `paths`.
     ///
-    /// Either a server has expired the session, or `Op::EndSession` has given it up.
+    /// Either a server has expired the session, or `Op::EndSession` has abandoned it.
     pub(super) fn expired(&mut self, session: &Session, paths: Vec<ZkPath>) {
         self.set_session_gauge(None);
         self.end_outage();
@@ -217,7 +217,7 @@ impl SessionReporter {
         })
     }
 
-    /// Ends the current outage, because a server answers. Logs the end if the start was logged.
+    /// Ends the current outage, because a server responds. Logs the end if the start was logged.
     fn end_outage(&mut self) {
         let Some(outage) = self.outage.take().filter(|outage| outage.is_reported) else { return };
         report!(self, INFO, "cell back", away_ms = millis(outage.since.elapsed()));

@@ -40,7 +40,7 @@ struct SharedSession {
 /// The root nodes of the cells that use one session.
 #[derive(Debug, Default)]
 struct Regions {
-    /// Regions of open cells, and of closed ones that are not cleared yet.
+    /// Regions of open cells, and of closed cells that are not cleared yet.
     taken: Vec<ZkPath>,
     /// The number of open cells.
     open: usize,
@@ -52,7 +52,7 @@ pub(super) struct CellMembership {
     shared: Arc<SharedSession>,
     region: ZkPath,
     cell: Arc<str>,
-    /// Whether the cell refuses calls.
+    /// Whether the cell rejects calls.
     closed: AtomicBool,
     /// Becomes `true` when the session has ended for this cell.
     ended: Arc<watch::Sender<bool>>,
@@ -146,19 +146,19 @@ impl CellMembership {
         &self.cell
     }
 
-    /// Refuses calls after the cell was closed.
+    /// Rejects calls after the cell was closed.
     pub(super) fn check(&self, request: &Request) -> Result<(), Error> {
-        match self.closed.load(Ordering::Acquire) {
-            true => Err(request.error(ErrorKind::Closed)),
-            false => Ok(()),
+        if self.closed.load(Ordering::Acquire) {
+            return Err(request.error(ErrorKind::Closed));
         }
+        Ok(())
     }
 
-    /// Gives sessions and leases in `answer` the name of this cell, and ends them when it is
+    /// Gives sessions and leases in `result` the name of this cell, and ends them when it is
     /// closed.
-    pub(super) fn bind_to_cell(&self, answer: Pending<Reply>) -> Pending<Reply> {
+    pub(super) fn bind_to_cell(&self, result: Pending<Reply>) -> Pending<Reply> {
         let (cell, ended) = (self.cell.clone(), self.ended.subscribe());
-        answer.and_then(move |reply| {
+        result.and_then(move |reply| {
             Ok(match reply {
                 Reply::Session(session) => Reply::Session(session.for_cell(cell, ended)),
                 Reply::Lease(lease) => Reply::Lease(lease.for_cell(cell, ended)),
@@ -187,7 +187,7 @@ impl CellMembership {
         Pending::new(async move {
             tokio::select! {
                 cleared = cleared => cleared,
-                // No server answers. The ephemeral nodes are deleted when one does.
+                // The cell is down. The ephemeral nodes are deleted when it recovers.
                 () = background::sleep(CLOSE_TIMEOUT) => Ok(()),
             }
         })

@@ -46,7 +46,7 @@ fn connection(addresses: Vec<SocketAddr>) -> (ZkConn, Addresses) {
 
 /// Breaks the connection and waits until the session has noticed.
 async fn cut(proxies: &[&FaultProxy], session: &Session) {
-    // It may be connected again before anyone looks, so the wait begins before the break.
+    // It may be connected again before the test looks, so the wait begins before the break.
     let cut = async { proxies.iter().for_each(|proxy| proxy.cut()) };
     soon("the break", async { tokio::join!(biased; session.disconnected(), cut) }).await;
 }

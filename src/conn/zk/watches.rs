@@ -4,16 +4,16 @@
 //! All one-shot watches are kept here, with the state of the node that the caller saw. After a
 //! reconnect, each is set again by another read, and fires if the node has changed meanwhile.
 //!
-//! ZooKeeper treats one-shot and tree watches of a session on the same path as one entry:
+//! ZooKeeper treats one-shot and recursive watches of a session on the same path as one entry:
 //!
-//! - A tree watch is lost when a `get` or `exists` sets a one-shot watch on its path
+//! - A recursive watch is lost when a `get` or `exists` sets a one-shot watch on its path
 //!   ([ZOOKEEPER-4466](https://issues.apache.org/jira/browse/ZOOKEEPER-4466)).
-//! - A children watch is lost when a tree watch is set.
+//! - A children watch is lost when a recursive watch is set.
 //! - Removing one of them removes the other.
 //!
-//! So while a path has a tree watch, its one-shot watches are *fed* from the events of the tree
-//! watch. New ones are not set on the server. Old ones that are no longer needed are *parked*
-//! instead of removed, and the tree watch is *kept* until no watch on the path is needed.
+//! So while a path has a recursive watch, its one-shot watches are *fed* from the events of the recursive watch.
+//! New one-shot watches are not set on the server. Existing ones that are no longer needed are *parked* instead
+//! of removed, and the recursive watch is *kept* until no watch on the path is needed.
 
 use std::collections::HashMap;
 
@@ -23,7 +23,7 @@ use super::client::PendingEvent;
 use crate::conn::engine::meters::{ActiveWatch, WatchGauge};
 use crate::model::{EventKind, Stat, TreeSender, WatchKind, WatchSender, ZkPath};
 
-/// The limit for one-shot watches in a session. After a reconnect, calls wait until each has been set again.
+/// The maximum number of one-shot watches in a session. After a reconnect, calls wait until each has been set again.
 pub(super) const MAX_WATCHES: usize = 200_000;
 /// The limit for the total length of their paths.
 pub(super) const MAX_WATCHED_BYTES: usize = 32 << 20;
@@ -45,7 +45,7 @@ struct OneShot {
     _active: ActiveWatch,
 }
 
-/// The driver's table of all one-shot and tree watches of a session, by path.
+/// The driver's table of all one-shot and recursive watches of a session, by path.
 #[derive(Default)]
 pub(super) struct SessionWatches {
     one_shots: HashMap<ZkPath, Vec<OneShot>>,
@@ -57,14 +57,14 @@ pub(super) struct SessionWatches {
     gauge: WatchGauge,
 }
 
-/// The tree watches on one path.
+/// The recursive watches on one path.
 #[derive(Default)]
 struct TreeWatches {
-    /// The number of pending requests for a tree watch.
+    /// The number of pending requests for a recursive watch.
     adding: usize,
-    /// Active tree watches, oldest first. The first one feeds the one-shot watches.
+    /// Active recursive watches, oldest first. The first feeds the one-shot watches.
     active: Vec<(u64, TreeSender, ActiveWatch)>,
-    /// A tree watch that its caller has dropped, and that now only feeds one-shot watches.
+    /// A recursive watch that its caller has dropped, and that now only feeds one-shot watches.
     kept: Option<(u64, oneshot::Sender<()>)>,
     /// Pending reads whose watches will be fed, and whether an event has come since each was sent.
     reading: HashMap<u64, (WatchKind, bool)>,
@@ -73,7 +73,7 @@ struct TreeWatches {
 }
 
 impl TreeWatches {
-    /// Whether a tree watch is active or requested. Otherwise the entry only waits for cleanup.
+    /// Whether a recursive watch is active or requested. Otherwise the entry only waits for cleanup.
     fn is_live(&self) -> bool {
         self.adding > 0 || !self.active.is_empty() || self.kept.is_some()
     }
@@ -123,7 +123,7 @@ impl SessionWatches {
         true
     }
 
-    /// Notes that the server has one watch less: it fired, was removed, or was never set.
+    /// Notes that the server has one fewer watch: it fired, was removed, or was never set.
     pub(super) fn release(&mut self, path: &ZkPath, watch_kind: WatchKind) {
         self.decrement(path, watch_kind);
         self.remove_if_unused(path);
@@ -150,7 +150,7 @@ impl SessionWatches {
         let id = OneShotId { path: path.clone(), watch_kind, number: self.next_number() };
         let active = self.gauge.track();
         let at = self.one_shots.entry(path.clone()).or_default();
-        // Watches that their callers have dropped are removed on the way.
+        // Watches that their callers have dropped are removed here, too.
         at.retain(|once| !once.sender.is_withdrawn());
         at.push(OneShot { id: id.clone(), sender, seen, _active: active });
         id
@@ -188,9 +188,9 @@ impl SessionWatches {
         }
     }
 
-    /// Keeps the server-side watch of a dropped one-shot watch, if removing it would remove a tree watch.
+    /// Keeps the server-side watch of a dropped one-shot watch, if removing it would remove a recursive watch.
     ///
-    /// Returns `watcher` if the path has no tree watch, so that the caller can drop it.
+    /// Returns `watcher` if the path has no recursive watch, so that the caller can drop it.
     pub(super) fn park(&mut self, id: &OneShotId, watcher: PendingEvent) -> Option<PendingEvent> {
         match self.trees.get_mut(&id.path) {
             None => Some(watcher),
@@ -204,7 +204,7 @@ impl SessionWatches {
 
     // --- tree watches -------------------------------------------------------------------------
 
-    /// Whether a tree watch on exactly `path` is active or requested.
+    /// Whether a recursive watch on exactly `path` is active or requested.
     pub(super) fn has_tree(&self, path: &ZkPath) -> bool {
         self.trees.get(path).is_some_and(TreeWatches::is_live)
     }
@@ -213,7 +213,7 @@ impl SessionWatches {
         self.trees.entry(path.clone()).or_default().adding += 1;
     }
 
-    /// Adds an active tree watch and returns its number.
+    /// Adds an active recursive watch and returns its number.
     pub(super) fn tree_added(&mut self, path: &ZkPath, sender: TreeSender) -> u64 {
         let (id, active) = (self.next_number(), self.gauge.track());
         let tree = self.trees.entry(path.clone()).or_default();
@@ -222,7 +222,7 @@ impl SessionWatches {
         id
     }
 
-    /// Handles a failed request for a tree watch.
+    /// Handles a failed request for a recursive watch.
     ///
     /// Reads that relied on it must be repeated. One-shot watches that relied on it fire, so that
     /// their callers read again.
@@ -236,9 +236,9 @@ impl SessionWatches {
         self.fire_all(path);
     }
 
-    /// Ends tree watch `id`, which the server has lost.
+    /// Ends recursive watch `id`, which the server has lost.
     ///
-    /// If no other tree watch feeds the one-shot watches on the path, they fire, so that their
+    /// If no other recursive watch feeds the one-shot watches on the path, they fire, so that their
     /// callers read again.
     pub(super) fn tree_lost(&mut self, path: &ZkPath, id: u64) {
         let Some(tree) = self.trees.get_mut(path) else { return };
@@ -249,9 +249,9 @@ impl SessionWatches {
         self.remove_if_unused(path);
     }
 
-    /// Removes tree watch `id`, which its caller has dropped.
+    /// Removes recursive watch `id`, which its caller has dropped.
     ///
-    /// If no other tree watch is left on `path`, returns a receiver. Keep the watch on the server until the
+    /// If no other recursive watch is left on `path`, returns a receiver. Keep the watch on the server until the
     /// receiver resolves, because one-shot watches may still need it.
     pub(super) fn tree_withdrawn(
         &mut self,
@@ -269,7 +269,7 @@ impl SessionWatches {
         kept
     }
 
-    /// Fires the one-shot watches affected by an event of tree watch `id` on `path`.
+    /// Fires the one-shot watches affected by an event of recursive watch `id` on `path`.
     pub(super) fn on_tree_event(&mut self, path: &ZkPath, id: u64, kind: EventKind, at: &str) {
         let Some(tree) = self.trees.get_mut(path) else { return };
         let feeder = tree.active.first().map(|(id, ..)| *id);
@@ -295,8 +295,8 @@ impl SessionWatches {
 
     /// Notes the reply to a read whose watch will be fed. Returns whether the read must be repeated.
     ///
-    /// A repeat is needed if the tree watch is gone, or if an event came meanwhile: the reply may be older or
-    /// newer than the event.
+    /// A repeat is needed if the recursive watch is gone, or if an event came meanwhile: the reply may be older
+    /// or newer than the event.
     pub(super) fn feed_replied(&mut self, path: &ZkPath, read: u64) -> bool {
         let Some(tree) = self.trees.get_mut(path) else { return true };
         let raced = tree.reading.remove(&read).is_none_or(|(_, raced)| raced);
@@ -354,7 +354,7 @@ impl SessionWatches {
         self.one_shots.retain(|_, at| !at.is_empty());
     }
 
-    /// The tree watches to set again.
+    /// The recursive watches to set again.
     pub(super) fn trees(&self) -> Vec<(ZkPath, u64, TreeSender)> {
         let of = |(path, tree): (&ZkPath, &TreeWatches)| {
             let each = |(id, sender, _): &(u64, TreeSender, _)| (path.clone(), *id, sender.clone());
@@ -363,7 +363,7 @@ impl SessionWatches {
         self.trees.iter().flat_map(of).collect()
     }
 
-    /// All one-shot watches: those that are fed, and those to set again.
+    /// All one-shot watches: first the fed watches, then the watches to set again.
     pub(super) fn one_shots(&self) -> (Vec<OneShotId>, Vec<OneShotId>) {
         let ids = self.one_shots.values().flatten().map(|once| once.id.clone());
         ids.partition(|id| self.trees.contains_key(&id.path))
@@ -387,7 +387,7 @@ impl SessionWatches {
     }
 }
 
-/// The event that a one-shot watch on `path` gets for an event of the tree watch.
+/// The event that a one-shot watch on `path` gets for an event of the recursive watch.
 fn event_for(path: &ZkPath, watch_kind: WatchKind, kind: EventKind, at: &str) -> Option<EventKind> {
     let own = at == path.as_str();
     match (watch_kind, kind) {
@@ -417,7 +417,7 @@ mod tests {
         ZkPath::new(text).unwrap()
     }
 
-    fn facts(set: i64, children: i64) -> Option<Stat> {
+    fn stat(set: i64, children: i64) -> Option<Stat> {
         Some(Stat { czxid: 1, mzxid: set, pzxid: children, ..Stat::default() })
     }
 
@@ -476,10 +476,10 @@ mod tests {
     #[tokio::test]
     async fn a_later_read_fires_watches_that_missed_a_change() {
         let (mut watches, at) = (SessionWatches::default(), path("/a"));
-        let (_, unchanged) = wait(&mut watches, &at, WatchKind::Data, facts(5, 1));
-        let (_, changed) = wait(&mut watches, &at, WatchKind::Data, facts(4, 1));
-        let (_, more) = wait(&mut watches, &at, WatchKind::Children, facts(5, 0));
-        watches.fire_missed(&at, facts(5, 1));
+        let (_, unchanged) = wait(&mut watches, &at, WatchKind::Data, stat(5, 1));
+        let (_, changed) = wait(&mut watches, &at, WatchKind::Data, stat(4, 1));
+        let (_, more) = wait(&mut watches, &at, WatchKind::Children, stat(5, 0));
+        watches.fire_missed(&at, stat(5, 1));
         assert_eq!(changed.await.kind, EventKind::DataChanged);
         assert_eq!(more.await.kind, EventKind::ChildrenChanged);
         assert!(unchanged.now_or_never().is_none());
@@ -489,7 +489,7 @@ mod tests {
     fn a_dropped_tree_watch_is_kept_while_a_one_shot_watch_needs_it() {
         let (mut watches, at) = (SessionWatches::default(), path("/a"));
         assert!(watches.reserve(&at, WatchKind::Children));
-        let (id, watch) = wait(&mut watches, &at, WatchKind::Children, facts(1, 1));
+        let (id, watch) = wait(&mut watches, &at, WatchKind::Children, stat(1, 1));
         let (sender, _tree) = TreeWatch::channel(at.clone());
         let tree = watches.tree_added(&at, sender);
         let mut stopped = watches.tree_withdrawn(&at, tree).unwrap();
@@ -506,7 +506,7 @@ mod tests {
         let (sender, _tree) = TreeWatch::channel(at.clone());
         let tree = watches.tree_added(&at, sender);
         assert!(watches.reserve(&at, WatchKind::Data));
-        let (id, watch) = wait(&mut watches, &at, WatchKind::Data, facts(1, 1));
+        let (id, watch) = wait(&mut watches, &at, WatchKind::Data, stat(1, 1));
         drop((watch, watches.take(&id)));
         assert!(watches.park(&id, std::future::pending().boxed()).is_none());
         assert_eq!(watches.on_server.len(), 1);

@@ -172,7 +172,7 @@ impl WatchTable {
         self.set(session, path, old.with(kinds));
     }
 
-    /// Removes some kinds of watches. Returns whether there was one.
+    /// Removes some kinds of watches. Returns whether any of them existed.
     pub(crate) fn remove(&mut self, session: i64, path: &str, kinds: Kinds) -> bool {
         let old = self.kinds_of(session, path);
         self.set(session, path, old.without(kinds));

@@ -1,4 +1,4 @@
-//! `MemoryConn`: a connection to an in-memory quorum, for tests and examples that run without a server.
+//! `MemoryConn`: a connection to an in-memory ensemble, for tests and examples that run without a server.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,9 +13,8 @@ use crate::model::{Acl, Auth, Reply, Request, Secret};
 
 /// A session on a [`MemoryQuorum`].
 ///
-/// Every call is answered before it returns, unless a test has injected a fault. After the end of a
-/// session, the next call opens another one, of a higher generation. Dropping the connection closes
-/// it.
+/// Every call is answered before it returns, unless a test has injected a fault. After a session has ended, the
+/// next call opens a new session with a higher generation. Dropping the connection closes it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -31,9 +30,9 @@ use crate::model::{Acl, Auth, Reply, Request, Secret};
 ///
 /// # Faults
 ///
-/// Tests inject faults with the methods below, which are named like those of the fault proxy for
-/// real servers. [`fault_counts`](Self::fault_counts) counts them: assert those numbers, so that a
-/// test fails if its fault did not happen.
+/// Tests inject faults with the methods below, which have the same names as in the fault proxy for real servers.
+/// [`fault_counts`](Self::fault_counts) counts them: assert those numbers, so that a test fails if its fault did
+/// not happen.
 ///
 /// | method | fault | counter |
 /// |---|---|---|
@@ -43,24 +42,24 @@ use crate::model::{Acl, Auth, Reply, Request, Secret};
 /// | [`delay`](Self::delay) | replies are delayed | [`delayed`](crate::model::fault::FaultCounts::delayed) |
 /// | [`swallow_reply`](Self::swallow_reply) | a request is applied, its reply is lost | [`swallowed`](crate::model::fault::FaultCounts::swallowed) |
 /// | [`drop_request`](Self::drop_request) | a request is lost before it is applied | [`dropped`](crate::model::fault::FaultCounts::dropped) |
-/// | [`late_event`](Self::late_event) | a watch event comes after later replies | [`late`](crate::model::fault::FaultCounts::late) |
-/// | [`duplicate_event`](Self::duplicate_event) | a watch event comes twice | [`doubled`](crate::model::fault::FaultCounts::doubled) |
-/// | [`expire`](Self::expire) | the session ends | [`ended`](crate::model::fault::FaultCounts::ended) |
-/// | [`MemoryQuorum::advance`] | time passes; a session without a connection ends | `ended` |
+/// | [`late_event`](Self::late_event) | a watch event arrives after later replies | [`late`](crate::model::fault::FaultCounts::late) |
+/// | [`duplicate_event`](Self::duplicate_event) | a watch event arrives twice | [`doubled`](crate::model::fault::FaultCounts::doubled) |
+/// | [`expire`](Self::expire) | the session expires | [`ended`](crate::model::fault::FaultCounts::ended) |
+/// | [`MemoryQuorum::advance`] | time passes; a disconnected session expires | `ended` |
 #[doc(alias = "fakezk")]
 pub struct MemoryConn {
     pub(super) link: Arc<MemoryLink>,
-    /// The ACL of created nodes without one of their own.
+    /// The default ACL of created nodes.
     acl: Vec<Acl>,
 }
 
 impl MemoryConn {
-    /// A connection to a new quorum.
+    /// A connection to a new ensemble.
     pub fn new() -> Self {
         MemoryQuorum::new().connect()
     }
 
-    /// Returns the quorum of this connection.
+    /// Returns the ensemble of this connection.
     pub fn quorum(&self) -> &MemoryQuorum {
         &self.link.quorum
     }
@@ -75,7 +74,7 @@ impl MemoryQuorum {
     /// Like [`connect`](Self::connect), with credentials: schemes and secrets, for example
     /// `("digest", "alice:secret")`.
     ///
-    /// If the quorum does not know a scheme, all calls fail with `AuthFailed`.
+    /// If the ensemble does not know a scheme, all calls fail with `AuthFailed`.
     pub fn connect_as(&self, auth: &[(&str, &str)]) -> MemoryConn {
         let auth = auth.iter().map(|(scheme, secret)| Auth::new(*scheme, Secret::new(*secret)));
         self.connect_with(auth.fold(SessionOptions::default(), SessionOptions::with_auth))
@@ -87,7 +86,7 @@ impl MemoryQuorum {
         MemoryConn { link: MemoryLink::open(self.clone(), options.into()), acl }
     }
 
-    /// Opens a session that no access list restricts, like that of the superuser of ZooKeeper.
+    /// Opens a session of ZooKeeper's superuser, which no ACL restricts.
     pub fn connect_as_superuser(&self) -> MemoryConn {
         let mut params = SessionParams::from(SessionOptions::default());
         params.identities.push(ClientIdentity::superuser());

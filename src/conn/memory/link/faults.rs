@@ -1,4 +1,4 @@
-//! Faults that tests can inject into a connection to a quorum in memory.
+//! Faults that tests can inject into a `MemoryConn`.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl MemoryConn {
 
     /// Breaks the connection and restores it at once.
     ///
-    /// The session continues with its ephemeral nodes. Tree watches report a gap, and delayed
+    /// The session continues with its ephemeral nodes. Recursive watches report a gap, and delayed
     /// replies are lost. After [`refuse`](Self::refuse), the connection is not restored until
     /// [`join`](Self::join).
     ///
@@ -69,11 +69,11 @@ impl MemoryConn {
         self.link.update(|_, state| state.faults.refusing = true);
     }
 
-    /// Breaks the connection until [`join`](Self::join), as if no server answered.
+    /// Breaks the connection until [`join`](Self::join), as if all servers were down.
     ///
     /// Calls wait, and fail with `NotSent` at their deadlines, in real time. The session is
     /// `Disconnected`, and watches wait. Leases are lost as [`Unproven`](crate::Loss::Unproven)
-    /// after half a session timeout, and the session ends after a whole one, in real time or when
+    /// after half a session timeout, and the session expires after a full timeout, in real time or when
     /// the [clock is advanced](crate::MemoryQuorum::advance).
     ///
     /// ```
@@ -101,7 +101,7 @@ impl MemoryConn {
 
     /// Restores the connection, and lets it be restored automatically from now on.
     ///
-    /// One-shot watches report what they missed, and tree watches report a gap. The outcomes of
+    /// One-shot watches report what they missed, and recursive watches report a gap. The outcomes of
     /// writes with lost replies are resolved. Then the waiting calls are executed in order. If the
     /// session has ended meanwhile, the connection learns of it now.
     ///
@@ -130,8 +130,8 @@ impl MemoryConn {
     ///
     /// A `delay` of zero turns the fault off for later calls.
     ///
-    /// Watch events are not delayed. The delay uses the clock of the quorum, so a test can advance
-    /// it instead of waiting. Deadlines of calls use real time.
+    /// Watch events are not delayed. The delay uses the ensemble's clock, so a test can advance
+    /// it instead of waiting. Call deadlines use real time.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -157,7 +157,7 @@ impl MemoryConn {
     ///
     /// The call then behaves as with [`ZkConn`](crate::ZkConn): a read is repeated. For a write,
     /// the outcome is resolved after the reconnect, or `OutcomeUnknown` if the nodes cannot tell.
-    /// `sync` and `lease` count as checks, as on the wire. Each call of this method affects one
+    /// `sync` and `lease` count as checks, as on the wire. Each call to this method affects one
     /// request.
     ///
     /// ```
@@ -182,7 +182,7 @@ impl MemoryConn {
     ///
     /// The connection cannot tell this from a lost reply, so it does the same as after
     /// [`swallow_reply`](Self::swallow_reply). A request that was certainly not applied is sent
-    /// again. Each call of this method affects one request.
+    /// again. Each call to this method affects one request.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -201,9 +201,9 @@ impl MemoryConn {
 
     // --- events
 
-    /// Delays the next watch event by this much, on the clock of the quorum.
+    /// Delays the next watch event by this much, on the ensemble's clock.
     ///
-    /// Later events and replies overtake it, also those that show the change. Each call of this
+    /// Later events and replies overtake it, even replies that show the change. Each call to this
     /// method affects one event.
     ///
     /// ```
@@ -226,8 +226,8 @@ impl MemoryConn {
 
     /// Delivers the next watch event twice.
     ///
-    /// A one-shot watch fires once all the same; a tree watch reports the change twice. Each call
-    /// of this method affects one event.
+    /// A one-shot watch still fires only once; a recursive watch reports the change twice. Each call to this
+    /// method affects one event.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -246,7 +246,7 @@ impl MemoryConn {
 
     // --- the session
 
-    /// Ends this session as servers do after its timeout. The next call opens another one.
+    /// Expires this session, as a server does after the session timeout. The next call opens a new session.
     ///
     /// A [lost](Self::lose_connection) connection learns of the expiry when it is restored.
     ///
@@ -298,8 +298,8 @@ mod tests {
         CreateOptions::from(mode).with_id("6f1a")
     }
 
-    fn is_unknown<T: std::fmt::Debug>(answer: Result<T, Error>) {
-        let err = answer.unwrap_err();
+    fn is_unknown<T: std::fmt::Debug>(result: Result<T, Error>) {
+        let err = result.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
     }
 

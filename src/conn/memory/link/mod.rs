@@ -1,4 +1,4 @@
-//! `MemoryLink`: the simulated network link between a `MemoryConn` and its quorum, which tests can break.
+//! `MemoryLink`: the simulated network link between a `MemoryConn` and its ensemble, which tests can break.
 //!
 //! | state before | method | state after |
 //! |---|---|---|
@@ -42,7 +42,7 @@ const LOST_UNTIL_DEADLINE: &str = "the connection was lost until the deadline";
 /// The maximum number of waiting calls, as with [`ZkConn`](crate::ZkConn).
 const MAX_WAITING: usize = 64 * 1024;
 
-/// The simulated link of one `MemoryConn`. It passes calls to the quorum in order, and applies faults.
+/// The simulated link of one `MemoryConn`. It passes calls to the ensemble in order, and applies faults.
 struct MemoryLink {
     quorum: MemoryQuorum,
     params: SessionParams,
@@ -50,7 +50,7 @@ struct MemoryLink {
     state: Mutex<LinkState>,
 }
 
-/// The mutable state of a `MemoryLink`. Lock order: before the lock of the quorum.
+/// The mutable state of a `MemoryLink`. Lock order: before the ensemble's lock.
 struct LinkState {
     session: Session,
     status: LinkStatus,
@@ -83,7 +83,7 @@ enum LinkStatus {
 struct DelayedReply {
     seq: u64,
     job: Job,
-    answer: Result<Reply, Error>,
+    result: Result<Reply, Error>,
     due: Deadline,
 }
 
@@ -137,9 +137,9 @@ impl MemoryLink {
             return Pending::ready(ended.map(|()| Reply::Done));
         }
         if state.is_immediate() {
-            let answer = self.execute(&mut state, &request);
+            let result = self.execute(&mut state, &request);
             return Pending::ready(unclaimed(
-                answer,
+                result,
                 &request,
                 self.abandon_callback(&request).as_ref(),
             ));
@@ -211,16 +211,16 @@ impl MemoryLink {
             }
             let swallowed = take_fault(&mut state.faults.swallow);
             let before = state.last_zxid;
-            let answer = self.execute(state, &job.request);
+            let result = self.execute(state, &job.request);
             if swallowed {
                 state.last_zxid = before;
                 state.counts.swallowed += 1;
                 // Dropping the lost reply also withdraws any watch that the request has set.
-                drop(answer);
+                drop(result);
                 state.requeue(seq, job);
                 self.disconnect(state);
             } else {
-                state.answer(seq, job, answer);
+                state.answer(seq, job, result);
             }
         }
     }
@@ -229,15 +229,15 @@ impl MemoryLink {
     fn execute(&self, state: &mut LinkState, request: &Request) -> Result<Reply, Error> {
         loop {
             request.check_session(state.session.id())?;
-            let answer =
+            let result =
                 self.quorum.state().execute(state.session.id(), &request.op, &request.path);
-            match answer {
+            match result {
                 Err(err) if err.kind() == ErrorKind::SessionExpired => {
                     self.open_next_session(state)
                 }
-                answer => {
-                    state.last_zxid = state.last_zxid.max(answer.as_ref().map_or(0, max_zxid));
-                    return answer;
+                result => {
+                    state.last_zxid = state.last_zxid.max(result.as_ref().map_or(0, max_zxid));
+                    return result;
                 }
             }
         }
@@ -273,17 +273,17 @@ impl LinkState {
     }
 
     /// Sends a reply now, or queues it in `delayed` if there is a delay or an earlier delayed reply.
-    fn answer(&mut self, seq: u64, mut job: Job, answer: Result<Reply, Error>) {
+    fn answer(&mut self, seq: u64, mut job: Job, result: Result<Reply, Error>) {
         let due = self.delayed.back().map(|last| last.due);
-        // A real connection answers `Op::Session` without a server, so that reply is never delayed.
+        // A real connection replies to `Op::Session` without a server, so that reply is never delayed.
         let local = matches!(job.request.op, Op::Session);
         if local || due.is_none() && self.faults.delay.is_zero() {
-            return job.answer(answer);
+            return job.answer(result);
         }
         self.counts.delayed += 1;
         let own = Deadline::after(self.faults.delay);
         let due = due.map_or(own, |due| due.max(own));
-        self.delayed.push_back(DelayedReply { seq, job, answer, due });
+        self.delayed.push_back(DelayedReply { seq, job, result, due });
     }
 
     /// Queues a call whose reply was lost: a read in `waiting`, a write in `unresolved`.

@@ -68,7 +68,7 @@ impl MemoryLink {
             Pending::ready(quorum.state().execute(session, &request.op, &request.path))
         }));
         for (seq, job) in unresolved {
-            // Never pending: the quorum answers at once.
+            // Never pending: the ensemble answers at once.
             let outcome = outcome::resolve(&reader, &job.request, job.zxid_before).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
@@ -83,7 +83,7 @@ impl MemoryLink {
         let mut state = self.state();
         let before = std::mem::replace(&mut state.status, LinkStatus::Closed);
         for mut it in std::mem::take(&mut state.delayed) {
-            it.job.answer(it.answer);
+            it.job.answer(it.result);
         }
         for (_, mut job) in std::mem::take(&mut state.waiting) {
             job.refuse();
@@ -95,7 +95,7 @@ impl MemoryLink {
             LinkStatus::Up => {
                 self.quorum.state().end_session(state.session.id(), SessionState::Closed);
             }
-            // The quorum ends the session by its timeout.
+            // The ensemble ends the session by its timeout.
             LinkStatus::Lost(Some(client)) => client.end(SessionState::Closed),
             LinkStatus::Lost(None) | LinkStatus::Closed => {}
         }

@@ -11,8 +11,7 @@ use crate::conn::memory::quorum::events::EventDelivery;
 use crate::model::{Deadline, ErrorKind};
 use crate::runtime::background::SESSION_IO;
 
-/// The longest time between two checks. Timers stop while the machine is suspended; the clock of
-/// deadlines does not.
+/// The longest time between two checks. Timers stop while the machine is suspended; the clock of `Deadline` does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl MemoryLink {
@@ -51,10 +50,10 @@ impl MemoryLink {
             }
             !past
         });
-        let answers = state.delayed.iter_mut().map(|it| &mut it.job);
-        for job in state.unresolved.values_mut().chain(answers).filter(|job| !job.is_withdrawn()) {
+        let delayed = state.delayed.iter_mut().map(|it| &mut it.job);
+        for job in state.unresolved.values_mut().chain(delayed).filter(|job| !job.is_withdrawn()) {
             if job.request.deadline.is_past() {
-                job.unanswered("no answer by the deadline");
+                job.unanswered("no reply by the deadline");
             } else {
                 schedule(job.request.deadline);
             }
@@ -64,7 +63,7 @@ impl MemoryLink {
             while state.delayed.front().is_some_and(|it| it.due.is_past())
                 && let Some(mut it) = state.delayed.pop_front()
             {
-                it.job.answer(it.answer);
+                it.job.answer(it.result);
             }
             if let Some(first) = state.delayed.front() {
                 schedule(first.due);

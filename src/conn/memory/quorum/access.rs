@@ -18,12 +18,12 @@ impl ClientIdentity {
         ClientIdentity { scheme: "ip", id: "127.0.0.1".into() }
     }
 
-    /// The identity that may do everything.
+    /// Returns the superuser identity, which passes all ACL checks.
     pub(crate) fn superuser() -> Self {
         ClientIdentity { scheme: "super", id: String::new() }
     }
 
-    /// Returns the identity that `secret` proves in `scheme`.
+    /// Returns the identity that `secret` authenticates in `scheme`.
     ///
     /// Returns `None` for an unknown scheme, or a digest secret that is not `user:password`.
     pub(super) fn authenticate(scheme: &str, secret: &str) -> Option<Self> {
@@ -35,7 +35,7 @@ impl ClientIdentity {
         }
     }
 
-    /// The identity of the credential `user:password`. Servers accept one without a password, too.
+    /// The identity of the credential `user:password`. Servers also accept a credential without a password.
     pub(crate) fn digest(credential: &str) -> Self {
         ClientIdentity { scheme: "digest", id: digest_id(credential) }
     }
@@ -54,7 +54,7 @@ impl ClientIdentity {
     }
 }
 
-/// Refuses unless one of the identities `who` has one of the permissions `wanted`.
+/// Fails with `NoAuth` unless one of the identities `who` has one of the permissions `wanted`.
 pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[ClientIdentity]) -> Result<(), Error> {
     if allows(acl, wanted, who) {
         return Ok(());
@@ -71,15 +71,15 @@ pub(crate) fn allows(acl: &[Acl], wanted: Perms, who: &[ClientIdentity]) -> bool
     acl.is_empty() || acl.iter().any(has) || who.iter().any(|id| id.scheme == "super")
 }
 
-/// The ACL as servers store it: without duplicates, and with `auth` replaced by identities.
+/// The ACL as servers store it: without duplicates, and with `auth` replaced with the session's identities.
 ///
-/// Only servers with users for SASL know the scheme `sasl`.
+/// Only servers with SASL users accept the scheme `sasl`.
 pub(super) fn fix_up(
     acl: &[Acl],
     who: &[ClientIdentity],
     has_sasl: bool,
 ) -> Result<Arc<[Acl]>, Error> {
-    let refuse = |why: String| Error::from(ErrorKind::InvalidAcl).with_detail(why);
+    let invalid = |why: String| Error::from(ErrorKind::InvalidAcl).with_detail(why);
     let mut fixed: Vec<Acl> = Vec::with_capacity(acl.len());
     let mut seen: Vec<&Acl> = Vec::with_capacity(acl.len());
     for entry in acl {
@@ -95,19 +95,19 @@ pub(super) fn fix_up(
                     authenticated.map(|id| Acl::new(entry.perms, id.scheme, id.id.clone())),
                 );
                 if fixed.len() == before {
-                    return Err(refuse("auth needs an identity, and the session has none".into()));
+                    return Err(invalid("the scheme auth needs an authenticated session".into()));
                 }
             }
             "sasl" if has_sasl => fixed.push(entry.clone()),
             _ if is_well_formed(entry) => fixed.push(entry.clone()),
             "world" | "digest" | "ip" => {
-                return Err(refuse(format!("{}:{} is malformed", entry.scheme, entry.id)));
+                return Err(invalid(format!("{}:{} is malformed", entry.scheme, entry.id)));
             }
-            scheme => return Err(refuse(format!("unknown scheme {scheme}"))),
+            scheme => return Err(invalid(format!("unknown scheme {scheme}"))),
         }
     }
     if fixed.is_empty() {
-        return Err(refuse("the list is empty".into()));
+        return Err(invalid("the list is empty".into()));
     }
     Ok(fixed.into())
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn acls_are_refused_as_by_servers() {
+    fn invalid_acls_are_rejected_as_by_zookeeper() {
         let own = [ClientIdentity::localhost()];
         let id = |scheme, id| vec![Acl::new(Perms::ALL, scheme, id)];
         for good in [

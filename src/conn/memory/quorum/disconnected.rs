@@ -1,6 +1,6 @@
 //! Disconnects and reconnects the session of a `MemoryConn`, and keeps its watches in between.
 //!
-//! As with servers, the quorum forgets the watches of a lost connection. After a reconnect the
+//! As with servers, the ensemble forgets the watches of a lost connection. After a reconnect the
 //! client sets them again, and compares the nodes to find what they missed.
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Disconnected {
         self.watches.iter().filter_map(|detached| detached.registration.watcher.check_due()).min()
     }
 
-    /// Moves deadlines, because the clock of the quorum was advanced.
+    /// Moves deadlines, because the ensemble's clock was advanced.
     pub(crate) fn clock_advanced(&self, by: Duration) {
         self.sender.advance(by);
         for detached in &self.watches {

@@ -12,7 +12,7 @@ use crate::model::{Deadline, Event};
 
 /// The events of one connection.
 ///
-/// Lock order: after the lock of the quorum. No other lock is taken under it.
+/// Lock order: after the ensemble's lock. No other lock is taken under it.
 #[derive(Default)]
 pub(crate) struct EventDelivery {
     delivery: Mutex<EventFaults>,

@@ -41,7 +41,7 @@ impl Lifetime {
     }
 }
 
-/// Servers store a time to live in five bytes; `Request::check` refuses longer ones.
+/// Converts a TTL to milliseconds. `Request::check` has rejected TTLs above the maximum.
 fn millis(ttl: Duration) -> i64 {
     i64::try_from(ttl.as_millis()).map_or(MAX_TTL_MILLIS, |millis| millis.min(MAX_TTL_MILLIS))
 }
@@ -98,7 +98,7 @@ impl ExpiryIndex {
     }
 }
 
-/// The interval of container checks in milliseconds: the default of servers.
+/// The interval of container checks in milliseconds: ZooKeeper's default.
 pub(super) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
 
 impl QuorumState {

@@ -26,14 +26,14 @@ pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>
     for (key, value) in entries.0 {
         let path = ZkPath::new(&key).map_err(|err| {
             let why = err.detail().unwrap_or_default();
-            fail(format!("key {key:?}: {why}; expected a whole path such as \"/zk/nyc/motd\""))
+            fail(format!("key {key:?}: {why}; expected an absolute path such as \"/zk/nyc/motd\""))
         })?;
         let data = match value {
             Value::String(text) => text,
             other => other.to_string(),
         };
         if nodes.insert(path, data).is_some() {
-            return Err(fail(format!("key {key:?} is there twice; expected each path once")));
+            return Err(fail(format!("key {key:?} appears twice; expected each path once")));
         }
     }
     Ok(nodes)

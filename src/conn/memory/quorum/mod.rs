@@ -1,7 +1,8 @@
 //! `MemoryQuorum`: an in-process stand-in for a ZooKeeper ensemble.
 //!
-//! This file has the public handle, which advances the clock and expires sessions. The nodes, sessions and watches
-//! are in `QuorumState`, under one lock. `link` adds the methods that open connections, `served` the server side.
+//! This file has the public handle, which advances the clock and expires sessions. The nodes, sessions and
+//! watches are in `QuorumState`, under one lock. `link` adds the methods that open connections, `served` the
+//! server side.
 
 pub(super) mod access;
 mod clock;
@@ -30,9 +31,9 @@ use events::EventDelivery;
 use session_params::SessionParams;
 use state::{LocalClient, QuorumState};
 
-/// A quorum in this process, with ZooKeeper's semantics.
+/// An in-process ensemble with ZooKeeper's semantics.
 ///
-/// Clones refer to the same quorum. It exists while any clone or connection does.
+/// Clones refer to the same ensemble. It exists while any clone or connection does.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -50,7 +51,7 @@ pub struct MemoryQuorum(Arc<SharedQuorum>);
 
 /// The data that all clones of a `MemoryQuorum` share.
 struct SharedQuorum {
-    /// The name in messages: a number, or the file from which the quorum was loaded.
+    /// The name in messages: a number, or the file from which the ensemble was loaded.
     name: String,
     last_session: AtomicI64,
     state: Mutex<QuorumState>,
@@ -59,17 +60,17 @@ struct SharedQuorum {
 
 /// The link of a `MemoryConn`, as far as the ensemble knows it.
 pub(super) trait ClockListener: Send + Sync {
-    /// Shortens delays and leases by `by`. Called without the lock of the ensemble.
+    /// Shortens delays and leases by `by`. Called without the ensemble's lock.
     fn clock_advanced(&self, by: Duration);
 }
 
 impl MemoryQuorum {
-    /// A new quorum with only `/` and `/zookeeper`.
+    /// A new ensemble with only `/` and `/zookeeper`.
     pub fn new() -> Self {
         Self::with_name(None)
     }
 
-    /// Creates a quorum from a JSON object of paths and values.
+    /// Creates an ensemble from a JSON object of paths and values.
     ///
     /// Strings are stored as text, other values as compact JSON. Missing parents become empty
     /// nodes. Paths are those on the server, for example `/zk/nyc/vt/tablets/100`.
@@ -101,7 +102,8 @@ impl MemoryQuorum {
 
     /// Simulates `version` of ZooKeeper instead of 3.8.0. Sessions opened from now on report that version.
     ///
-    /// For a [`MemoryConn`](crate::MemoryConn), only `exists` changes: since 3.8.4 and 3.9.2, it needs the permission `READ`.
+    /// For a [`MemoryConn`](crate::MemoryConn), only `exists` changes: since 3.8.4 and 3.9.2, it needs the
+    /// permission `READ`.
     #[must_use]
     pub fn with_version(self, version: [u32; 3]) -> Self {
         self.state().version = version;
@@ -113,8 +115,7 @@ impl MemoryQuorum {
         let number = QUORUMS.fetch_add(1, Ordering::Relaxed) + 1;
         MemoryQuorum(Arc::new(SharedQuorum {
             name: file.unwrap_or_else(|| format!("#{number}")),
-            // Different quorums of a process never share session ids, so that confusing them is
-            // detected.
+            // Different ensembles of a process never share session ids, so that mixing them up is detected.
             last_session: AtomicI64::new((1 << 56) | ((number & 0xff_ffff) << 32)),
             state: Mutex::new(QuorumState::new()),
             listeners: Mutex::default(),
@@ -131,14 +132,14 @@ impl MemoryQuorum {
         Ok(quorum)
     }
 
-    /// Advances the clock of the quorum, and deletes the containers and TTL nodes that expire by
+    /// Advances the ensemble's clock, and deletes the containers and TTL nodes that expire by
     /// then.
     ///
     /// Disconnected sessions expire after their timeout, and their leases after half of it. Replies
     /// that a connection [delays](crate::MemoryConn::delay) come when they are due. Connected sessions do
     /// not expire.
     ///
-    /// The clock shows real time plus everything that was advanced. Deadlines of calls use real
+    /// The clock shows real time plus all advances. Call deadlines use real
     /// time only.
     pub fn advance(&self, by: Duration) {
         self.state().advance(by);
@@ -148,16 +149,16 @@ impl MemoryQuorum {
         }
     }
 
-    /// Ends a session as servers do after its timeout. Returns `false` if there is no such session.
+    /// Expires a session, as a server does after the session timeout. Returns `false` if there is no such session.
     ///
-    /// Its ephemeral nodes are deleted and its watches report `SessionEnded`. Later calls of its
-    /// connection get a new session, of a higher generation. A connection that is
-    /// [lost](crate::MemoryConn::lose_connection) learns of it when it is restored.
+    /// Its ephemeral nodes are deleted and its watches report `SessionEnded`. Later calls on its connection get a
+    /// new session with a higher generation. A connection that is [lost](crate::MemoryConn::lose_connection)
+    /// learns of it when it is restored.
     pub fn expire(&self, session: i64) -> bool {
         self.state().end_session(session, SessionState::Expired)
     }
 
-    /// Sets the number of the next sequential node below `parent`, as if so many had been created.
+    /// Sets the number of the next sequential node below `parent`, as if that many had been created.
     ///
     /// For tests of counter overflow. As in 3.8.0, numbers wrap after `i32::MAX` only within one multi.
     ///
@@ -209,7 +210,7 @@ impl MemoryQuorum {
         listeners.push(listener);
     }
 
-    /// Locks the state of the quorum.
+    /// Locks the state of the ensemble.
     pub(super) fn state(&self) -> MutexGuard<'_, QuorumState> {
         self.0.state.lock()
     }

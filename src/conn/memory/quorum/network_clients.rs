@@ -31,9 +31,9 @@ pub(crate) struct NetworkClients {
 pub(crate) struct ServedSettings {
     /// ZooKeeper's `tickTime`. Session timeouts are 2 to 20 ticks, and sessions expire on a tick.
     pub(crate) tick: Duration,
-    /// The digest identity that may do everything, as in an ACL.
+    /// The `digest` id of the superuser, in the format of an ACL.
     pub(crate) super_digest: Option<String>,
-    /// The users of SASL, as `user:password`. Without any, servers have no SASL.
+    /// The SASL users, as `user:password`. If there are none, SASL is disabled.
     pub(crate) sasl_users: Vec<Secret>,
     /// The maximum number of watched paths per client.
     pub(crate) max_watches: usize,
@@ -124,7 +124,7 @@ impl NetworkClients {
         (link.connection == attached.connection).then_some(client)
     }
 
-    /// Whether there are users of SASL.
+    /// Whether there are SASL users.
     pub(crate) fn has_sasl(&self) -> bool {
         !self.settings.sasl_users.is_empty()
     }
@@ -136,10 +136,10 @@ impl NetworkClients {
 }
 
 impl NetworkLink {
-    pub(crate) fn add_identities(&mut self, mut proved: Vec<ClientIdentity>) {
+    pub(crate) fn add_identities(&mut self, mut added: Vec<ClientIdentity>) {
         let mut identities = self.identities.to_vec();
-        proved.retain(|identity| !identities.contains(identity));
-        identities.extend(proved);
+        added.retain(|identity| !identities.contains(identity));
+        identities.extend(added);
         self.identities = identities.into();
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct SessionParams {
 
 impl From<SessionOptions> for SessionParams {
     fn from(mut options: SessionOptions) -> Self {
-        // The timeout is never encoded here, so one that is too long is clamped instead of refused.
+        // The timeout is never encoded here, so a timeout that is too long is clamped instead of rejected.
         options.session_timeout = options.session_timeout.min(MAX_SESSION_TIMEOUT);
         let (mut identities, mut auth_failure) = (vec![ClientIdentity::localhost()], None);
         for auth in std::mem::take(&mut options.auth) {
@@ -26,7 +26,7 @@ impl From<SessionOptions> for SessionParams {
                 Some(identity) => identities.push(identity),
                 None => {
                     let why = "expected digest and user:password";
-                    let why = format!("cannot use the identity of scheme {scheme}; {why}");
+                    let why = format!("cannot authenticate with scheme {scheme}; {why}");
                     auth_failure = Some(why);
                 }
             }

@@ -20,7 +20,7 @@ use crate::model::{
     SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
-/// A session on the quorum.
+/// A session on the ensemble.
 pub(super) struct LocalClient {
     pub(super) session: Session,
     pub(super) identities: Arc<[ClientIdentity]>,
@@ -31,7 +31,7 @@ pub(super) struct LocalClient {
     pub(super) expiry_key: Option<(i64, i64)>,
 }
 
-/// The mutable state of a quorum, protected by one lock.
+/// The mutable state of an ensemble, protected by one lock.
 pub(crate) struct QuorumState {
     pub(crate) tree: DataTree,
     pub(super) clients: HashMap<i64, LocalClient>,
@@ -43,7 +43,7 @@ pub(crate) struct QuorumState {
     /// Clients that speak ZooKeeper's protocol.
     #[cfg(any(test, feature = "serve"))]
     pub(crate) served: NetworkClients,
-    /// The version of ZooKeeper that the quorum follows.
+    /// The version of ZooKeeper that the ensemble follows.
     pub(crate) version: [u32; 3],
     /// When to check containers next.
     pub(super) next_container_check: i64,
@@ -91,7 +91,7 @@ impl QuorumState {
 
     fn answer(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
         let client = self.clients.get(&session).ok_or(ErrorKind::SessionExpired)?;
-        // As with servers: a commit of the quorum proves that the session is alive, a read does not.
+        // As with servers: a quorum commit proves that the session is alive, a read does not.
         if let Some(sender) = &client.sender
             && (op.is_write() || matches!(op, Op::Sync))
         {
@@ -151,7 +151,7 @@ impl QuorumState {
                 Reply::Many(each.collect())
             }
             Op::Multi(ops) => self.multi(session, ops)?,
-            // All clients share one state, so no read is ever old.
+            // All clients share one state, so no read is ever stale.
             Op::Sync => Reply::Done,
             // `MemoryLink::call` handles this operation.
             Op::EndSession => return Err(ErrorKind::Unsupported.into()),
@@ -255,14 +255,14 @@ impl QuorumState {
         }
     }
 
-    /// As [`write`](Self::write), with the identities `who`. Ephemeral nodes belong to `session`.
+    /// Like [`write`](Self::write), with the identities `who`. Ephemeral nodes belong to `session`.
     pub(crate) fn write_as<T, E>(
         &mut self,
         who: &[ClientIdentity],
         session: i64,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
-        // Servers assign the zxid before they check a write, so refused writes use one, too.
+        // Servers assign the zxid before they check a write, so rejected writes use a zxid, too.
         let stamp = self.stamp();
         let mut transaction = Transaction::new(&mut self.tree, who, session, stamp);
         #[cfg(any(test, feature = "serve"))]

@@ -23,7 +23,7 @@ pub(super) struct NodeChange {
     pub(super) acl: Arc<[Acl]>,
 }
 
-/// Writes of one session under one transaction number. Dropping it without [`commit`](Self::commit)
+/// Writes of one session under one zxid. Dropping it without [`commit`](Self::commit)
 /// undoes them.
 #[derive(Debug)]
 pub(crate) struct Transaction<'a> {
@@ -31,7 +31,7 @@ pub(crate) struct Transaction<'a> {
     /// The identities that access control checks.
     who: &'a [ClientIdentity],
     pub(crate) session: i64,
-    /// Whether ACLs may name users of SASL.
+    /// Whether ACLs may name SASL users.
     pub(super) has_sasl: bool,
     stamp: TxnStamp,
     undo_log: Vec<Undo>,
@@ -99,9 +99,10 @@ impl<'a> Transaction<'a> {
         let acl = access::fix_up(acl, self.who, self.has_sasl)?;
         let parent_record = self.tree.get(or_root(parent)).ok_or(ErrorKind::NoNode)?;
         access::check(&parent_record.acl, Perms::CREATE, self.who)?;
-        let path = match is_sequential {
-            true => ZkPath::new(format!("{path}{:010}", parent_record.next)),
-            false => ZkPath::new(path),
+        let path = if is_sequential {
+            ZkPath::new(format!("{path}{:010}", parent_record.next))
+        } else {
+            ZkPath::new(path)
         };
         let path = path.map_err(|_| ErrorKind::BadArguments)?;
         // Invariant: the new path is valid, so its parent is, too. Only `/` has none, and it exists.

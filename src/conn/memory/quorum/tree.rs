@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::expiry::{ExpiryIndex, Lifetime};
 use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
 
-/// The number and time of a transaction.
+/// The zxid and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TxnStamp {
     pub(super) zxid: i64,

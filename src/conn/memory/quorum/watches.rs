@@ -96,7 +96,7 @@ pub(super) struct Detached {
     pub(super) registration: Registration,
 }
 
-/// All watches and leases of a quorum.
+/// All watches and leases of an ensemble.
 #[derive(Default)]
 pub(super) struct LocalWatches {
     registrations: HashMap<(WatchScope, ZkPath), Vec<Registration>>,

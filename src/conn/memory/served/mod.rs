@@ -1,6 +1,6 @@
-//! The server side of an in-memory quorum: sessions, requests and watches of network clients.
+//! The server side of an in-memory ensemble: sessions, requests and watches of network clients.
 //!
-//! The clients speak ZooKeeper's protocol. Requests run under the lock of the quorum, and replies and events
+//! The clients speak ZooKeeper's protocol. Requests run under the ensemble's lock, and replies and events
 //! enter the [`Outbox`] of a connection under that lock. This preserves ZooKeeper's order: an event comes
 //! before any reply that shows the change, and after the reply that has set the watch.
 
@@ -46,7 +46,7 @@ impl MemoryQuorum {
         let timeout = i64::from(request.timeout).clamp(2 * tick, 20 * tick);
         let session = match request.session_id {
             0 => {
-                // Servers open a session by a transaction.
+                // Opening a session uses a zxid.
                 state.stamp();
                 let served = &mut state.served;
                 served.last_session += 1;
@@ -94,7 +94,7 @@ impl MemoryQuorum {
         Some(Attached { session, connection })
     }
 
-    /// Forgets a connection with its watches. The session goes on until its timeout.
+    /// Forgets a connection with its watches. The session survives until its timeout.
     pub(crate) fn detach(&self, attached: Attached) {
         let mut state = self.state();
         if let Some(client) = state.served.client(attached) {
@@ -118,7 +118,7 @@ impl MemoryQuorum {
         }
     }
 
-    /// Ends the session of a network client. Returns whether there was one.
+    /// Ends the session of a network client. Returns whether it existed.
     pub(crate) fn end_served_session(&self, session: i64) -> bool {
         self.state().end_served_session(session, ConnectionEnd::Now)
     }
@@ -138,8 +138,8 @@ impl MemoryQuorum {
         self.state().served.clients.keys().copied().collect()
     }
 
-    /// Deletes all nodes, and creates those of `text`, which is as in [`from_json`](Self::from_json).
-    /// Sessions go on, and their watches fire.
+    /// Deletes all nodes, and loads `text`, which has the format of [`from_json`](Self::from_json). Sessions
+    /// survive, and their watches fire.
     pub(crate) fn reset(&self, text: &str) -> Result<(), Error> {
         let nodes = json::parse(text, "JSON text")?;
         let mut state = self.state();
@@ -148,7 +148,7 @@ impl MemoryQuorum {
             state.tree.nodes.keys().filter(is_deletable).cloned().collect();
         paths.sort_unstable_by(|one, other| other.cmp(one));
         state.delete_nodes(&paths);
-        // Numbers of sequential nodes begin again, too.
+        // Sequence numbers restart, too.
         state.tree = DataTree::new();
         state.fill(nodes)
     }

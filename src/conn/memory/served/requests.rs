@@ -31,7 +31,7 @@ struct Caller {
 }
 
 impl MemoryQuorum {
-    /// Answers the payload of a request. The reply is in `out` when this returns.
+    /// Executes the request in `payload`. The reply is in `out` when this returns.
     pub(crate) fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
         let Ok((xid, op, payload)) = raw::split_request(payload) else {
             return out.end(ConnectionEnd::Now);
@@ -100,7 +100,7 @@ impl QuorumState {
         scheme: &str,
         auth: &Hidden,
     ) -> Result<Response, ErrorCode> {
-        let mut proved = match scheme {
+        let mut authenticated = match scheme {
             "digest" => {
                 let credential = auth.0.as_deref().unwrap_or_default();
                 vec![ClientIdentity::digest(&String::from_utf8_lossy(credential))]
@@ -110,16 +110,16 @@ impl QuorumState {
             _ => return Err(ErrorCode::AUTH_FAILED),
         };
         let superuser = self.served.settings.super_digest.as_deref();
-        if proved.iter().any(|identity| superuser == Some(&*identity.id)) {
-            proved.push(ClientIdentity::superuser());
+        if authenticated.iter().any(|identity| superuser == Some(&*identity.id)) {
+            authenticated.push(ClientIdentity::superuser());
         }
         if let Some(link) = self.served.link(from) {
-            link.add_identities(proved);
+            link.add_identities(authenticated);
         }
         Ok(Response::Auth {})
     }
 
-    /// Answers a message of a SASL exchange.
+    /// Replies to a message of a SASL exchange.
     fn sasl(&mut self, from: Attached, token: &Hidden) -> Result<Hidden, ErrorCode> {
         if !self.served.has_sasl() {
             return Ok(Hidden(None));
@@ -127,7 +127,7 @@ impl QuorumState {
         let users = self.served.settings.sasl_users.clone();
         let link = self.served.link(from).ok_or(ErrorCode::AUTH_FAILED)?;
         let token = token.0.as_deref().unwrap_or_default();
-        let answer = match link.nonce.take() {
+        let message = match link.nonce.take() {
             // Servers allow only one successful exchange per connection.
             None if link.identities.iter().any(|known| known.scheme == "sasl") => {
                 return Err(ErrorCode::AUTH_FAILED);
@@ -138,12 +138,12 @@ impl QuorumState {
             }
             Some(nonce) => {
                 let checked = sasl::check(&String::from_utf8_lossy(token), &nonce, &users);
-                let (user, proof) = checked.ok_or(ErrorCode::AUTH_FAILED)?;
+                let (user, rspauth) = checked.ok_or(ErrorCode::AUTH_FAILED)?;
                 link.add_identities(vec![ClientIdentity { scheme: "sasl", id: user }]);
-                proof
+                rspauth
             }
         };
-        Ok(Hidden::from(answer.as_bytes()))
+        Ok(Hidden::from(message.as_bytes()))
     }
 
     fn reply(&mut self, caller: &Caller, request: Request) -> Result<Response, ErrorCode> {
@@ -181,9 +181,10 @@ impl QuorumState {
                 if !may(Perms::READ | Perms::ADMIN) {
                     return Err(ErrorCode::NO_AUTH);
                 }
-                let acl = match may(Perms::ADMIN) {
-                    true => record.acl.to_vec(),
-                    false => access::without_hashes(&record.acl),
+                let acl = if may(Perms::ADMIN) {
+                    record.acl.to_vec()
+                } else {
+                    access::without_hashes(&record.acl)
                 };
                 let acl = acl.into_iter().map(Acl::from).collect();
                 Response::GetAcl { acl, stat: record.stat() }
@@ -365,7 +366,7 @@ impl QuorumState {
         Ok(())
     }
 
-    /// Sets the watches of an earlier connection again. Those that have missed a change fire at once.
+    /// Sets the watches of an earlier connection again. Watches that have missed a change fire at once.
     fn restore_watches(&mut self, caller: &Caller, request: Request) -> Result<(), ErrorCode> {
         let (lists, since) = WatchLists::of(request).unwrap_or_default();
         for (list, path) in lists.into_paths() {
@@ -439,7 +440,7 @@ fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<model::Acl> {
     acl.unwrap_or_default().into_iter().map(model::Acl::from).collect()
 }
 
-/// The mode that `flags` and a time to live in milliseconds mean. -1 is no time to live.
+/// Returns the mode for `flags` and a TTL in milliseconds; -1 means no TTL.
 fn create_mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
     let is_ttl = has_ttl(flags);
     if is_ttl && !(1..=MAX_TTL_MILLIS).contains(&ttl) || !is_ttl && ttl >= 0 {
@@ -462,7 +463,7 @@ fn expected_version(version: i32) -> Version {
     if version == -1 { Version::Any } else { Version::Exact(version) }
 }
 
-/// The id without the hash of a password.
+/// Returns the id without its password hash.
 fn user(identity: &ClientIdentity) -> &str {
     match identity.scheme {
         "digest" => identity.id.split(':').next().unwrap_or_default(),

@@ -11,22 +11,23 @@ pub(super) fn challenge(nonce: &str) -> String {
     format!("realm=\"{REALM}\",nonce=\"{nonce}\",charset=utf-8,algorithm=md5-sess")
 }
 
-/// Checks the answer to a [`challenge`]. Returns the user, and the message that proves to the client that
+/// Checks the response to a [`challenge`]. Returns the user, and the message that proves to the client that
 /// the server knows the password, too.
-pub(super) fn check(answer: &str, nonce: &str, users: &[Secret]) -> Option<(String, String)> {
-    let user = field(answer, "username")?;
+pub(super) fn check(response: &str, nonce: &str, users: &[Secret]) -> Option<(String, String)> {
+    let user = field(response, "username")?;
     let known = users
         .iter()
         .find(|known| known.expose().split_once(':').is_some_and(|(known, _)| known == user))?;
-    let matches_challenge = field(answer, "realm")? == REALM && field(answer, "nonce")? == nonce;
-    let is_proved = proof(answer, known, "AUTHENTICATE")? == field(answer, "response")?;
-    let rspauth = proof(answer, known, "")?;
-    (matches_challenge && is_proved).then(|| (user, format!("rspauth={rspauth}")))
+    let matches_challenge =
+        field(response, "realm")? == REALM && field(response, "nonce")? == nonce;
+    let is_authentic = digest(response, known, "AUTHENTICATE")? == field(response, "response")?;
+    let rspauth = digest(response, known, "")?;
+    (matches_challenge && is_authentic).then(|| (user, format!("rspauth={rspauth}")))
 }
 
-/// The hash that proves knowledge of the password in `credential`, which is `user:password`.
-fn proof(answer: &str, credential: &Secret, method: &str) -> Option<String> {
-    let field = |name| field(answer, name);
+/// Computes the hash that proves knowledge of the password in `credential`, which is `user:password`.
+fn digest(response: &str, credential: &Secret, method: &str) -> Option<String> {
+    let field = |name| field(response, name);
     let (user, password) = credential.expose().split_once(':')?;
     let (nonce, cnonce) = (field("nonce")?, field("cnonce")?);
     let secret = md5::compute(format!("{user}:{}:{password}", field("realm")?));
@@ -80,9 +81,9 @@ mod tests {
     #[test]
     fn the_example_of_the_standard_is_computed() {
         let credential = Secret::new("chris:secret");
-        let proof = |method| proof(EXAMPLE, &credential, method).unwrap();
-        assert_eq!(Some(proof("AUTHENTICATE")), field(EXAMPLE, "response"));
-        assert_eq!(proof(""), "ea40f60335c427b5527b84dbabcdfffd");
+        let digest = |method| digest(EXAMPLE, &credential, method).unwrap();
+        assert_eq!(Some(digest("AUTHENTICATE")), field(EXAMPLE, "response"));
+        assert_eq!(digest(""), "ea40f60335c427b5527b84dbabcdfffd");
         assert_eq!(check(EXAMPLE, "OA6MG9tEQGm2hh", &[credential]), None, "another realm");
     }
 

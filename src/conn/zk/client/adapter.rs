@@ -64,7 +64,7 @@ impl ClientHandle {
         self.client.state() == zk::SessionState::SyncConnected
     }
 
-    /// Waits for a commit of the quorum. Later reads of this session show all writes confirmed before.
+    /// Waits for a quorum commit. Later reads of this session show all writes that were acknowledged before.
     pub(crate) async fn commit(&self) -> Result<(), Error> {
         commit(&self.client, "/").await.map_err(error)
     }
@@ -96,8 +96,8 @@ impl ClientHandle {
     }
 }
 
-/// Frequent operations have their own futures, because a shared future would be as large as that of the
-/// largest operation.
+/// Frequent operations have their own futures, because a shared future would be as large as the largest operation
+/// needs.
 fn run<T: 'static>(
     client: &Arc<zk::Client>,
     request: Arc<Request>,
@@ -107,28 +107,28 @@ fn run<T: 'static>(
     let path = request.path.as_str();
     match &request.op {
         Op::Get(_) if !watched => {
-            let answer = client.get_data(path);
+            let result = client.get_data(path);
             let reply = |(data, stat)| Reply::Node(node(data, &stat), None);
-            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
+            result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
         Op::Children(_) if !watched => {
-            let answer = client.get_children(path);
+            let result = client.get_children(path);
             let reply = |(names, stat)| Reply::Children(children(names, &stat), None);
-            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
+            result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
         Op::Exists(_) if !watched => {
-            let answer = client.check_stat(path);
+            let result = client.check_stat(path);
             let reply = |stat: Option<_>| Reply::Exists(stat.as_ref().map(convert::stat), None);
-            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
+            result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
         Op::Set { data, version } => {
-            let answer = client.set_data(path, data, expected_version(version.number()));
+            let result = client.set_data(path, data, expected_version(version.number()));
             let reply = |stat| Reply::Stat(convert::stat(&stat));
-            answer.map(move |answer| finish(reply_to(answer, reply))).boxed()
+            result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
         Op::Delete { version } => {
-            let answer = client.delete(path, expected_version(version.number()));
-            answer.map(move |answer| finish(reply_to(answer, |()| Reply::Done))).boxed()
+            let result = client.delete(path, expected_version(version.number()));
+            result.map(move |result| finish(reply_to(result, |()| Reply::Done))).boxed()
         }
         _ => {
             let client = client.clone();
@@ -138,10 +138,10 @@ fn run<T: 'static>(
 }
 
 fn reply_to<T>(
-    answer: Result<T, zk::Error>,
+    result: Result<T, zk::Error>,
     reply: impl FnOnce(T) -> Reply,
 ) -> Result<ServerReply, Error> {
-    answer.map(|answer| reply(answer).into()).map_err(error)
+    result.map(|result| reply(result).into()).map_err(error)
 }
 
 async fn run_other(
@@ -171,7 +171,7 @@ async fn run_other(
         Op::WatchTree => {
             let watcher = client.watch(path, zk::AddWatchMode::PersistentRecursive).await;
             let watcher = Some(ServerWatch::Tree(TreeWatcher(watcher.map_err(error)?)));
-            // The driver replaces this reply by the stream of events.
+            // The driver replaces this reply with the stream of events.
             Ok(ServerReply { reply: Reply::Done, watcher })
         }
         Op::Create { data, options } => {
@@ -224,7 +224,7 @@ async fn run_other(
     }
 }
 
-/// Waits for a commit of the quorum. Later reads of this session show all writes confirmed before.
+/// Waits for a quorum commit. Later reads of this session show all writes that were acknowledged before.
 ///
 /// ZooKeeper's own `sync` does not involve the quorum if the leader itself serves the session, and
 /// a deposed leader still answers it. A multi with one check is a proposal like any write, even if

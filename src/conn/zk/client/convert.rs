@@ -1,4 +1,4 @@
-//! Converts errors, stats and ACLs between the types of `zookeeper-client` and those of this crate.
+//! Converts errors, stats and ACLs between the client crate's types and ours.
 
 use zookeeper_client as zk;
 
@@ -35,7 +35,7 @@ pub(super) fn local_error(why: impl ToString) -> ConnectError {
 /// Converts an error of the client crate. Operation and path are missing.
 ///
 /// The kind `ConnectionLoss` means that the connection broke or the session ended, so the request
-/// may have been applied or not. The client crate reports that in several ways: `ConnectionLoss` at the end
+/// may or may not have been applied. The client crate reports that in several ways: `ConnectionLoss` at the end
 /// of the stream, `Custom` for a reset or a silent server, and the state of the session if that
 /// ended.
 pub(super) fn error(err: zk::Error) -> Error {
@@ -53,7 +53,8 @@ pub(super) fn error(err: zk::Error) -> Error {
         E::QuotaExceeded => ErrorKind::QuotaExceeded,
         E::Unimplemented => ErrorKind::Unsupported,
         E::Throttled => {
-            return Error::from(ErrorKind::NotSent).with_detail("the server throttles");
+            return Error::from(ErrorKind::NotSent)
+                .with_detail("the server is throttling requests");
         }
         E::BadArguments(why) => {
             return Error::from(ErrorKind::BadArguments).with_detail((*why).to_string());
@@ -89,8 +90,8 @@ pub(super) fn stat(stat: &zk::Stat) -> Stat {
 }
 
 /// The stat of a create in a multi; `None` from servers before 3.8.2.
-pub(super) fn stat_if_present(stat_of: &zk::Stat) -> Option<Stat> {
-    if stat_of.is_invalid() { None } else { Some(stat(stat_of)) }
+pub(super) fn stat_if_present(theirs: &zk::Stat) -> Option<Stat> {
+    if theirs.is_invalid() { None } else { Some(stat(theirs)) }
 }
 
 pub(super) fn sorted(mut names: Vec<String>) -> Vec<String> {
@@ -150,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_errors_of_a_broken_connection_leave_the_outcome_open() {
+    fn all_errors_of_a_broken_connection_mean_connection_loss() {
         let io = std::io::Error::from_raw_os_error(104);
         let broken = [
             zk::Error::ConnectionLoss,
@@ -162,7 +163,7 @@ mod tests {
             assert_eq!(error(err.clone()).kind(), ErrorKind::ConnectionLoss, "{err}");
         }
         // A reset arrives as `Custom`, which cannot be created here. Everything that is not in the
-        // list of refusals is classified by its kind.
+        // list of rejections is classified by its kind.
         assert_eq!(io.kind(), std::io::ErrorKind::ConnectionReset);
         assert_eq!(error(zk::Error::NoNode).kind(), ErrorKind::NoNode);
     }

@@ -10,7 +10,7 @@
 //! | may report a session as closed without asking a server | `close` gives up before that can happen | `transport` |
 //! | does not set `TCP_NODELAY`, so two concurrent requests take two round trips | its socket is found by descriptor number | `socket` |
 //! | reports complete replies only, so a slow connection looks like a silent one | the wake-ups of its task are counted | `traffic` |
-//! | cannot verify a TLS name other than the host, and hides why a handshake failed | it connects to a local port that leads through our own TLS connection | `tunnel` |
+//! | cannot verify a TLS name other than the host, and hides why a handshake failed | it connects to a local port that forwards to our own TLS connection | `tunnel` |
 //! | connects by TCP only, so other users could reach that port | the tunnel accepts only sockets of the same user | `socket_owner` |
 //! | reads and writes null data as empty data | it gets a placeholder, which the tunnel exchanges for null | `null_data` |
 //! | reports a broken connection by many different errors | all of them become `ConnectionLoss` | `convert` |

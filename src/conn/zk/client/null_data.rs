@@ -97,7 +97,7 @@ async fn forward(
     }
 }
 
-/// Replaces placeholders by null, and returns their number.
+/// Replaces placeholders with null, and returns their number.
 fn restore_null(request: &mut wire::Request) -> usize {
     use wire::Request::{Create, Create2, CreateContainer, CreateTtl, Multi, SetData};
     match request {
@@ -111,7 +111,7 @@ fn restore_null(request: &mut wire::Request) -> usize {
     }
 }
 
-/// Replaces null by placeholders, and returns their number.
+/// Replaces null with placeholders, and returns their number.
 fn replace_null(response: &mut Response) -> usize {
     match response {
         Response::GetData { data: data @ None, .. } => {

@@ -14,7 +14,7 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
 /// The user who owns the open socket `local`, which is connected to `remote`.
 ///
-/// Closed sockets do not count: the system shows them as those of user 0.
+/// Closed sockets do not count: the kernel reports user 0 as their owner.
 pub(super) async fn of(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     let (SocketAddr::V4(local), SocketAddr::V4(remote)) = (local, remote) else { return Ok(None) };
     if let Some(user) = from_netlink(local, remote) {
@@ -38,7 +38,7 @@ fn from_netlink(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
     request.put_u16(remote.port());
     for address in [local, remote] {
         request.put_slice(&address.ip().octets());
-        request.put_bytes(0, 12); // room for IPv6
+        request.put_bytes(0, 12); // padding for IPv6
     }
     request.put_u32_ne(0); // any interface
     request.put_bytes(0xff, 8); // no cookie

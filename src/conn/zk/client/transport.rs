@@ -1,7 +1,7 @@
 //! `Transport`: one abortable connection to one server through `zookeeper-client` (the client crate).
 //!
 //! The client crate would reconnect by itself: with delays that double without a limit, executing old
-//! requests late, and without tree watches. So each of its clients serves one connection only. When
+//! requests late, and without recursive watches. So each of its clients serves one connection only. When
 //! that breaks, the client crate's task is aborted, with everything it had queued, and the session is
 //! resumed with a new client. To control the task, this module catches it when the client crate spawns it.
 
@@ -31,7 +31,7 @@ pub(crate) struct Transport {
     pub(crate) traffic: Arc<Traffic>,
     /// Has seen no change since the client connected.
     states: zk::StateWatcher,
-    /// Lets the task go on after a break.
+    /// Lets the task continue after the connection breaks.
     allow_reconnect: oneshot::Sender<()>,
     _task: ClientTask,
     _tunnel: Option<Tunnel>,
@@ -64,7 +64,7 @@ impl spawns_core::Spawn for Catcher {
     }
 }
 
-/// Runs the task of the client crate until its connection breaks, and further only if that is allowed.
+/// Runs the task of the client crate until its connection breaks, and continues only if `allowed` resolves.
 async fn run_until_break(
     task: spawns_core::Task,
     mut states: zk::StateWatcher,
@@ -129,7 +129,7 @@ impl Transport {
         })
     }
 
-    /// Waits for a commit of the quorum, as part of a dial.
+    /// Waits for a quorum commit, as part of a dial.
     pub(crate) async fn commit(&mut self) -> Result<(), ConnectError> {
         tokio::select! {
             biased;

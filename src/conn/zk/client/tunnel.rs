@@ -17,7 +17,7 @@ use super::{null_data, socket_owner};
 /// The size of the buffers of a tunnel, in each direction.
 pub(super) const BUFFER_SIZE: usize = 64 * 1024;
 
-/// A local port that leads to a server. Dropping it breaks the connection.
+/// A local port that forwards to a server. Dropping it breaks the connection.
 pub(crate) struct Tunnel {
     pub(super) address: SocketAddr,
     pub(super) traffic: Arc<Traffic>,

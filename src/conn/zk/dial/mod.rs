@@ -39,9 +39,9 @@ const RESUME_TIMEOUTS: [Duration; 4] = [
     Duration::from_secs(2),
     Duration::from_secs(4),
 ];
-/// In how many rounds an avoided server is left out while a better one is silent.
+/// The number of rounds in which an avoided server is skipped while a better one is silent.
 const AVOIDING_ROUNDS: usize = 2;
-/// How many times longer than a resumed session a new session may take.
+/// Opening a new session may take this many times longer than resuming a session.
 ///
 /// Repeating the request for a new session would leave an unused session on the servers.
 const NEW_SESSION_FACTOR: u32 = 3;
@@ -57,7 +57,7 @@ pub(super) struct Dialled {
     /// The send time of the last request that the quorum has committed.
     pub(super) sent: Deadline,
     /// Whether the server has shortened the session timeout. The driver must learn that without delay, so
-    /// nothing was committed, and the connection is of no use.
+    /// nothing was committed, and the connection must not be used.
     pub(super) is_shortened: bool,
     pub(super) keeper: Option<Keeper>,
 }
@@ -75,12 +75,12 @@ pub(super) struct DialError {
 }
 
 impl DialError {
-    fn not_sent(refusals: &HostFailures) -> Self {
+    fn not_sent(failures: &HostFailures) -> Self {
         DialError {
-            kind: if refusals.are_final() { ErrorKind::AuthFailed } else { ErrorKind::NotSent },
-            why: refusals.to_string(),
-            advice: refusals.advice(),
-            is_refusal: refusals.are_all_refused(),
+            kind: if failures.are_final() { ErrorKind::AuthFailed } else { ErrorKind::NotSent },
+            why: failures.to_string(),
+            advice: failures.advice(),
+            is_refusal: failures.are_all_refused(),
         }
     }
 
@@ -102,7 +102,7 @@ impl DialError {
 pub(super) enum WantedSession {
     /// The first session of a connection.
     First,
-    /// A new session after another one has ended.
+    /// A new session after the previous session has ended.
     Next,
     /// The session of the broken connection, with the shortest timeout that it was ever granted.
     Resume(ResumeToken, Duration),
@@ -125,8 +125,8 @@ impl WantedSession {
 
 /// Gets a session from one of the hosts.
 ///
-/// Except for the first session, it waits for a commit of the quorum. So later reads are never
-/// older than earlier ones, even if another server answers them.
+/// Except for the first session, it waits for a quorum commit. So later reads never show older data than
+/// earlier reads, even on another server.
 pub(super) async fn dial(
     resolver: &HostResolver,
     options: &SessionOptions,
@@ -135,9 +135,9 @@ pub(super) async fn dial(
 ) -> Result<Dialled, DialError> {
     timeout(DIAL_TIMEOUT, dial_untimed(resolver, options, wanted, avoided)).await.unwrap_or_else(
         |_| {
-            let mut refusals = HostFailures::default();
-            resolver.hosts().for_each(|host| refusals.add(host, ProbeResult::Silent));
-            Err(DialError::not_sent(&refusals))
+            let mut failures = HostFailures::default();
+            resolver.hosts().for_each(|host| failures.add(host, ProbeResult::Silent));
+            Err(DialError::not_sent(&failures))
         },
     )
 }
@@ -194,7 +194,7 @@ async fn dial_untimed(
             };
             // The client crate would give up later than this, without a reason.
             let wait = (wait + *took * 4).min(wanted.timeout(options) / 3);
-            let answer = match timeout(wait, open(server, encryption, options, &wanted)).await {
+            let result = match timeout(wait, open(server, encryption, options, &wanted)).await {
                 Ok(Ok(dialled)) => return Ok(dialled),
                 Ok(Err(ConnectError::AuthFailed)) => {
                     let why = format!("{host} rejected the credentials");
@@ -212,7 +212,7 @@ async fn dial_untimed(
                     ProbeResult::Silent
                 }
             };
-            failures.add(host, answer);
+            failures.add(host, result);
         }
         if !is_silent {
             break;
@@ -223,15 +223,15 @@ async fn dial_untimed(
 
 /// What probes show about the server of a silent connection.
 pub(super) enum Diagnosis {
-    /// It answers on a new connection.
+    /// It responds on a new connection.
     Responsive,
-    /// It does not answer, and another server serves.
+    /// It does not respond, and another server is serving.
     Replaceable,
-    /// No server answers.
+    /// No server responds.
     Unknown,
 }
 
-/// Probes `server` and the others. `server` may take `grace` longer to answer than they do.
+/// Probes `server` and the others. `server` may take `grace` longer to respond than the others.
 pub(super) async fn diagnose(
     server: &Candidate,
     resolver: &HostResolver,
@@ -239,7 +239,7 @@ pub(super) async fn diagnose(
     grace: Duration,
 ) -> Diagnosis {
     let Ok(encryption) = encryption(options).await else { return Diagnosis::Unknown };
-    let answers = async {
+    let responds = async {
         let result = probe_once(server.address, &server.host, encryption.as_ref()).await;
         // The host is down or unreachable.
         if let ProbeResult::Refused(_) = result {
@@ -257,7 +257,7 @@ pub(super) async fn diagnose(
     };
     tokio::select! {
         biased;
-        () = answers => Diagnosis::Responsive,
+        () = responds => Diagnosis::Responsive,
         Some(()) = has_successor => Diagnosis::Replaceable,
         () = sleep(DIAGNOSIS_TIMEOUT) => Diagnosis::Unknown,
     }

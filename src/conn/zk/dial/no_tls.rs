@@ -1,4 +1,4 @@
-//! Takes the place of `tls` in builds without that feature.
+//! Replaces `tls` in builds without that feature.
 
 use std::io;
 

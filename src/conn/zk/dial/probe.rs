@@ -1,7 +1,7 @@
-//! Probes all addresses of a quorum at once, so that `dial` can pick a working server or explain a failure.
+//! Probes all addresses of an ensemble at once, so that `dial` can pick a working server or explain a failure.
 //!
 //! A host may have several addresses, and any of them may be silent, for example after a machine
-//! has died. The probe is `srvr`, the only four-letter word that servers answer by default.
+//! has died. The probe is `srvr`, the only four-letter word that servers enable by default.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -20,16 +20,16 @@ use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
 use crate::model::Deadline;
 
-/// How long to wait for further addresses after one has answered.
+/// How long to wait for further addresses after the first has responded.
 const SERVING_GRACE: Duration = Duration::from_millis(100);
-/// How long to wait for further addresses after a poor one: it is avoided, or does not answer the probe.
+/// How long to wait for further addresses after a response from an address that is avoided or does not confirm
+/// that it serves.
 const LISTENING_GRACE: Duration = Duration::from_secs(1);
 /// How long an address may be silent before it is probed again on a new connection.
 ///
-/// A connection made while its server started, or through a host that died, may stay silent for
-/// ever.
+/// A connection made while its server started, or through a host that died, may stay silent forever.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a server that may hold a write is avoided. A leader gives up a silent follower after `syncLimit`,
+/// How long a server that may hold a write is avoided. A leader drops a silent follower after `syncLimit`,
 /// usually 10 s.
 const AVOID_FOR: Duration = Duration::from_secs(60);
 
@@ -64,7 +64,7 @@ impl fmt::Display for ProbeResult {
             ProbeResult::Serves(_) => f.write_str("serves"),
             ProbeResult::Listens => f.write_str("listens"),
             ProbeResult::HungUp => f.write_str("hung up at once"),
-            ProbeResult::Silent => f.write_str("no answer"),
+            ProbeResult::Silent => f.write_str("no response"),
             ProbeResult::NoQuorum => f.write_str("has no quorum"),
             ProbeResult::Foreign(what) => f.write_str(what),
             ProbeResult::TlsFailed(why) => f.write_str(why),
@@ -80,15 +80,15 @@ impl fmt::Display for ProbeResult {
 pub(super) struct HostFailures(Vec<(String, ProbeResult)>);
 
 impl HostFailures {
-    pub(super) fn add(&mut self, host: &str, answer: ProbeResult) {
-        let failure = (host.to_string(), answer);
+    pub(super) fn add(&mut self, host: &str, result: ProbeResult) {
+        let failure = (host.to_string(), result);
         if !self.0.contains(&failure) {
             self.0.push(failure);
         }
     }
 
-    /// Whether every host refuses connections or has no address. Then the address may have a typing
-    /// error, or the servers do not run.
+    /// Whether every host refuses connections or has no address. Then the address may have a typo, or the servers
+    /// are down.
     pub(super) fn are_all_refused(&self) -> bool {
         self.0.iter().all(|(_, result)| {
             matches!(result, ProbeResult::Refused(_) | ProbeResult::Unresolved(_))
@@ -96,7 +96,7 @@ impl HostFailures {
     }
 
     /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
-    /// protocol. Another attempt would end in the same way.
+    /// protocol. A retry would fail in the same way.
     pub(super) fn are_final(&self) -> bool {
         let is_final = |result: &ProbeResult| {
             matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
@@ -106,12 +106,12 @@ impl HostFailures {
 
     /// Returns advice for the user that fits these failures.
     pub(super) fn advice(&self) -> &'static str {
-        let any = |answer| self.0.iter().any(|(_, result)| *result == answer);
+        let any = |wanted| self.0.iter().any(|(_, result)| *result == wanted);
         if any(ProbeResult::HungUp) {
-            "the limit of connections for one address (maxClientCnxns) may be reached, or there is no \
-             quorum: open fewer connections, or raise the limit"
+            "the connection limit per client address (maxClientCnxns) may be reached, or there is \
+             no quorum: open fewer connections, or raise the limit"
         } else if any(ProbeResult::NoQuorum) {
-            "start more servers of this quorum"
+            "start more servers of this ensemble"
         } else if self.are_final() {
             ""
         } else {
@@ -138,11 +138,11 @@ pub(crate) struct Candidate {
     pub(super) took: Duration,
 }
 
-/// Servers that may still hold a write of the session, the latest last. They are asked only if others fail.
+/// Servers that may still hold a write of the session, most recent last. They are tried only if others fail.
 ///
-/// A follower that is cut off from its leader passes on later what it has received. The leader refuses such a
-/// write, because the session has moved. But if a request to resume the session follows it, the leader may
-/// handle that one first, and then applies the write.
+/// A follower that is cut off from its leader forwards its pending writes later. The leader rejects such a write,
+/// because the session has moved. But if a request to resume the session follows it, the leader may handle that
+/// request first, and then apply the write.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Avoided(Vec<(Candidate, Deadline)>);
 
@@ -168,8 +168,8 @@ impl Avoided {
 /// The results of all probes.
 #[derive(Default)]
 pub(super) struct ProbeSummary {
-    /// Addresses to connect to, in random order to spread clients. If none confirmed that it
-    /// serves, those that at least listen.
+    /// Addresses to connect to, in random order to spread clients. If no server confirmed that it is serving, the
+    /// addresses that accept connections.
     pub(super) candidates: Vec<Candidate>,
     pub(super) failures: HostFailures,
     /// The hosts that closed the probe's connection without a reply.
@@ -182,7 +182,7 @@ pub(super) struct ProbeSummary {
 /// Probes every address of every host at once.
 ///
 /// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
-/// It waits longer for others if an `avoided` server answers, and lists that one last.
+/// It waits longer for others if an `avoided` server responds, and lists that server last.
 pub(super) async fn survey(
     resolver: &HostResolver,
     encryption: Option<&Encryption>,
@@ -191,7 +191,7 @@ pub(super) async fn survey(
     let start = Instant::now();
     let mut looked_up: FuturesUnordered<_> = resolver.addresses().collect();
     let (mut probes, mut known) = (FuturesUnordered::new(), HashSet::new());
-    let (mut answers, mut is_serving, mut stop_at) = (Vec::new(), false, None);
+    let (mut results, mut is_serving, mut stop_at) = (Vec::new(), false, None);
     let (mut failures, mut recovering) = (HostFailures::default(), FuturesUnordered::new());
     while !(looked_up.is_empty() && probes.is_empty()) {
         tokio::select! {
@@ -202,14 +202,14 @@ pub(super) async fn survey(
                 }) {
                     let host = host.clone();
                     probes.push(async move {
-                        let answer = probe_address(address, &host, encryption).await;
-                        (Candidate { host, address, took: start.elapsed() }, answer)
+                        let result = probe_address(address, &host, encryption).await;
+                        (Candidate { host, address, took: start.elapsed() }, result)
                     });
                 },
                 Err(why) => failures.add(&host, ProbeResult::Unresolved(why)),
             },
-            Some((found, answer)) = probes.next() => {
-                match answer {
+            Some((found, result)) = probes.next() => {
+                match result {
                     ProbeResult::Serves(_) if avoided.contains(&found) => {
                         is_serving = true;
                         stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
@@ -226,31 +226,31 @@ pub(super) async fn survey(
                     }
                     _ => {}
                 }
-                answers.push((found, answer));
+                results.push((found, result));
             }
-            Some((found, answer)) = recovering.next() => {
-                is_serving |= matches!(answer, ProbeResult::Serves(_));
+            Some((found, result)) = recovering.next() => {
+                is_serving |= matches!(result, ProbeResult::Serves(_));
                 stop_at = Some(Instant::now() + SERVING_GRACE);
-                answers.retain(|(earlier, _)| earlier.address != found.address);
-                answers.push((found, answer));
+                results.retain(|(earlier, _)| earlier.address != found.address);
+                results.push((found, result));
             }
             () = sleep_until(stop_at.unwrap_or(start)), if stop_at.is_some() => break,
         }
     }
-    let is_listening = answers.iter().any(|(_, answer)| *answer == ProbeResult::Listens);
-    let hung_up = answers.iter().filter(|(_, answer)| *answer == ProbeResult::HungUp);
+    let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
+    let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
     let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
     let (mut candidates, mut versions) = (Vec::new(), Vec::new());
-    for (found, answer) in answers {
-        match answer {
+    for (found, result) in results {
+        match result {
             ProbeResult::Serves(version) => {
                 candidates.push(found);
                 versions.extend(version);
             }
             ProbeResult::Listens if !is_serving => candidates.push(found),
-            // Some proxies do not pass the probe on.
+            // Some proxies do not forward the probe.
             ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
-            answer => failures.add(&found.host, answer),
+            result => failures.add(&found.host, result),
         }
     }
     fastrand::shuffle(&mut candidates);
@@ -272,9 +272,9 @@ async fn probe_until_up(
 ) -> (Candidate, ProbeResult) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        let answer = probe_address(found.address, &found.host, encryption).await;
-        if matches!(answer, ProbeResult::Serves(_) | ProbeResult::Listens) {
-            return (found, answer);
+        let result = probe_address(found.address, &found.host, encryption).await;
+        if matches!(result, ProbeResult::Serves(_) | ProbeResult::Listens) {
+            return (found, result);
         }
     }
 }
@@ -298,11 +298,11 @@ async fn probe_address(
         probes.push(probe_once(address, host, encryption));
         tokio::select! {
             answered = timeout(PROBE_INTERVAL, probes.next()) => {
-                if let Ok(Some(answer)) = answered {
-                    return answer;
+                if let Ok(Some(result)) = answered {
+                    return result;
                 }
             }
-            answer = &mut foreign => return answer,
+            result = &mut foreign => return result,
         }
     }
 }
@@ -346,10 +346,8 @@ pub(super) async fn probe_once(
 
 /// The result of a probe whose encrypted connection failed.
 fn tls_failure(encryption: &Encryption, err: &io::Error) -> ProbeResult {
-    match encryption.is_final(err) {
-        true => ProbeResult::TlsFailed(encryption.explain(err)),
-        false => ProbeResult::Refused(encryption.explain(err)),
-    }
+    let why = encryption.explain(err);
+    if encryption.is_final(err) { ProbeResult::TlsFailed(why) } else { ProbeResult::Refused(why) }
 }
 
 /// Sends `request` and reads the reply, until it shows another protocol or the connection ends.
@@ -386,7 +384,7 @@ fn protocol(reply: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Finds out the protocol of a silent server. Never returns if it is not known.
+/// Detects the protocol of a silent server. Never returns if it is not known.
 ///
 /// HTTP servers wait for a whole request, and TLS servers for a handshake.
 async fn identify(address: SocketAddr) -> ProbeResult {

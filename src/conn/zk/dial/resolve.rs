@@ -23,7 +23,7 @@ pub(crate) fn system() -> Lookup {
     Arc::new(|host| async move { Ok(tokio::net::lookup_host(host).await?.collect()) }.boxed())
 }
 
-/// The hosts of one quorum, and their resolver.
+/// The hosts of one ensemble, and the function that resolves them.
 pub(crate) struct HostResolver {
     hosts: Vec<Arc<ResolvedHost>>,
     lookup: Lookup,
@@ -38,7 +38,7 @@ impl HostResolver {
         Arc::new(HostResolver { hosts: hosts.hosts().iter().map(name).collect(), lookup })
     }
 
-    /// Returns `HostResolver` for other `hosts`, with the same resolver.
+    /// Returns a resolver for other `hosts`, with the same lookup function.
     pub(crate) fn with_hosts(&self, hosts: &Hosts) -> Arc<Self> {
         Self::new(hosts, self.lookup.clone())
     }
@@ -47,7 +47,7 @@ impl HostResolver {
         self.hosts.iter().map(|name| name.host.as_str())
     }
 
-    /// Resolves each host. An error is the text of the failure.
+    /// Resolves each host. An error is a message for the user.
     pub(super) fn addresses(
         &self,
     ) -> impl Iterator<Item = impl Future<Output = (String, Result<Vec<SocketAddr>, String>)>> {
@@ -102,10 +102,10 @@ impl ResolvedHost {
             });
         }
         // Invariant: the sender lives as long as `self`.
-        let answered = async { drop(last_lookup.changed().await) };
+        let finished = async { drop(last_lookup.changed().await) };
         if before.is_empty() {
-            answered.await;
-        } else if timeout(LOOKUP_TIMEOUT, answered).await.is_err() {
+            finished.await;
+        } else if timeout(LOOKUP_TIMEOUT, finished).await.is_err() {
             return Ok(before);
         }
         let LastLookup { addresses, error } = self.last_lookup.borrow().clone();
@@ -125,7 +125,7 @@ impl LastLookup {
                 error
             }
             Err(err) => {
-                // The addresses of a removed name may belong to another quorum by now. After a
+                // The addresses of a removed name may belong to another ensemble by now. After a
                 // temporary failure they are still good.
                 if !is_temporary(&err) {
                     self.addresses.clear();
@@ -158,10 +158,10 @@ mod tests {
     use super::*;
 
     /// A resolver that returns these results in order, and then hangs.
-    fn answers(answers: Vec<io::Result<Vec<SocketAddr>>>) -> Lookup {
-        let answers = Mutex::new(answers.into_iter());
-        Arc::new(move |_| match answers.lock().next() {
-            Some(answer) => std::future::ready(answer).boxed(),
+    fn results(results: Vec<io::Result<Vec<SocketAddr>>>) -> Lookup {
+        let results = Mutex::new(results.into_iter());
+        Arc::new(move |_| match results.lock().next() {
+            Some(result) => std::future::ready(result).boxed(),
             None => std::future::pending().boxed(),
         })
     }
@@ -176,8 +176,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_keeps_its_addresses_while_the_resolver_fails() {
-        let away = io::Error::other("failed to lookup: Temporary failure in name resolution");
-        let lookup = answers(vec![Ok(address(1)), Ok(address(2)), Err(away)]);
+        let down = io::Error::other("failed to lookup: Temporary failure in name resolution");
+        let lookup = results(vec![Ok(address(1)), Ok(address(2)), Err(down)]);
         let resolver = HostResolver::new(&"zk".parse().unwrap(), lookup);
         assert_eq!(look_up(&resolver).await, Ok(address(1)));
         assert_eq!(look_up(&resolver).await, Ok(address(2)), "looked up each time");
@@ -189,7 +189,7 @@ mod tests {
     async fn the_addresses_of_a_removed_name_are_not_used() {
         let gone = io::Error::other("failed to lookup: Name or service not known");
         let resolver =
-            HostResolver::new(&"zk".parse().unwrap(), answers(vec![Ok(address(1)), Err(gone)]));
+            HostResolver::new(&"zk".parse().unwrap(), results(vec![Ok(address(1)), Err(gone)]));
         assert_eq!(look_up(&resolver).await, Ok(address(1)));
         assert!(look_up(&resolver).await.unwrap_err().contains("not known"));
     }

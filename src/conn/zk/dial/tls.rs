@@ -19,7 +19,7 @@ use crate::model::{Secret, Tls};
 /// A larger file is not a list of certificates.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
-/// Makes encrypted connections to the servers of one quorum.
+/// Makes encrypted connections to the servers of one ensemble.
 #[derive(Clone)]
 pub(super) struct Encryption {
     connector: TlsConnector,
@@ -36,7 +36,7 @@ impl Encryption {
         read.await.map_err(|err| err.to_string())?
     }
 
-    /// Encrypts `stream`, which leads to `host`, after verifying the server.
+    /// Does the TLS handshake with `host` on `stream`, and verifies the server.
     pub(super) async fn handshake(
         &self,
         host: &str,
@@ -55,7 +55,7 @@ impl Encryption {
             || err.get_ref().is_some_and(|err| err.is::<TlsError>())
     }
 
-    /// The reason of a failed handshake, or of an error right after it.
+    /// Explains a failed handshake, or an error right after it.
     pub(super) fn explain(&self, err: &io::Error) -> String {
         let source = err.get_ref().and_then(|err| err.downcast_ref::<TlsError>());
         match source {
@@ -84,13 +84,13 @@ impl Encryption {
 
     fn explain_certificate(&self, why: &CertificateError) -> String {
         match why {
-            // The second error means another authority of the same name.
+            // The second error means another CA with the same name.
             CertificateError::UnknownIssuer | CertificateError::BadSignature => match &self
                 .settings
                 .ca
             {
-                Some(ca) => format!("no authority in {} has signed its certificate", ca.display()),
-                None => "no authority of this system has signed its certificate; set tls.ca".into(),
+                Some(ca) => format!("its certificate is not signed by a CA in {}", ca.display()),
+                None => "its certificate is not signed by a CA of this system; set tls.ca".into(),
             },
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
                 "its certificate has expired".into()
@@ -158,7 +158,7 @@ fn client_config(settings: &Tls) -> Result<ClientConfig, String> {
             let with = builder.with_client_auth_cert(chain, read);
             with.map_err(|err| format!("{} and {}: {err}", cert.display(), key.display()))
         }
-        _ => Err("tls.cert and tls.key belong together; one is missing".into()),
+        _ => Err("tls.cert and tls.key must be set together".into()),
     }
 }
 

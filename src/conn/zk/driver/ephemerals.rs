@@ -20,7 +20,7 @@ const SEQUENCE_DIGITS: usize = 10;
 pub(super) struct Ephemerals {
     paths: HashSet<ZkPath>,
     bytes: usize,
-    /// The bytes of creates that were sent and not answered.
+    /// The bytes of the creates in flight.
     reserved: usize,
     /// Whether the server is being asked for the real list. No call is sent meanwhile.
     pub(super) is_listing: bool,
@@ -78,7 +78,7 @@ impl Ephemerals {
 }
 
 impl Driver {
-    /// Reserves room for the ephemeral nodes of `job`, and returns it if it may be sent now.
+    /// Reserves space for the ephemeral nodes of `job`, and returns it if it may be sent now.
     ///
     /// Otherwise the call fails, or waits until the server has listed the nodes that still exist.
     pub(super) fn reserve_ephemerals(&mut self, seq: u64, mut job: Job) -> Option<Job> {
@@ -98,11 +98,11 @@ impl Driver {
         }
         (ephemerals.is_listing, ephemerals.listed_for) = (true, self.next_seq);
         self.queue.insert(seq, job);
-        self.send_internal(Op::Ephemerals, ZkPath::root(), |driver, answer| {
+        self.send_internal(Op::Ephemerals, ZkPath::root(), |driver, result| {
             let ephemerals = &mut driver.ephemerals;
             ephemerals.is_listing = false;
-            // A server that cannot list them leaves the estimate, which is not too low.
-            if let Ok(Reply::Paths(paths)) = answer.map(|answer| answer.reply) {
+            // If the server cannot list them, the estimate stays. It is never too low.
+            if let Ok(Reply::Paths(paths)) = result.map(|result| result.reply) {
                 ephemerals.bytes = paths.iter().map(size).sum();
                 ephemerals.paths = paths.into_iter().collect();
             }
@@ -115,7 +115,7 @@ fn size(path: &ZkPath) -> usize {
     LENGTH_PREFIX + path.as_str().len()
 }
 
-/// The most bytes that the ephemeral nodes of `request` can need.
+/// The maximum number of bytes that the ephemeral nodes of `request` can need.
 fn needed_by(request: &Request) -> usize {
     let of_step = |op: &MultiOp| match op {
         MultiOp::Create { path, options, .. } if options.mode.is_ephemeral() => {

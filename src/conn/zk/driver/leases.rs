@@ -1,8 +1,7 @@
-//! Renews and ends the leases of a `ZkConn`. A lease proves until a deadline that a node and its session
-//! live.
+//! Renews and ends the leases of a `ZkConn`. A lease proves that a node and its session are alive until a deadline.
 //!
-//! In every twelfth of the session timeout, one committed write renews all leases. It checks the leased nodes,
-//! in turn if there are many. Each node is also watched, so a deletion ends its lease at once. A lease that is
+//! In every twelfth of the session timeout, one committed write renews all leases. It checks the leased nodes, in
+//! rotation if there are many. Each node is also watched, so a deletion ends its lease at once. A lease that is
 //! released soon needs neither a check nor a watch.
 
 use std::collections::{BTreeMap, HashMap};
@@ -28,9 +27,9 @@ const RENEWALS_PER_TIMEOUT: u32 = 12;
 /// How long after its start a lease gets a watch.
 const WATCH_DELAY: Duration = Duration::from_millis(50);
 /// The longest time between two checks of deadlines. Timers stop while the machine is suspended;
-/// the clock of deadlines does not.
+/// the clock of `Deadline` does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The limit for nodes that one renewal write checks.
+/// The maximum number of nodes that one renewal checks.
 const MAX_CHECKS_PER_WRITE: usize = 1000;
 /// The limit for the total length of their paths, far below the largest request.
 const MAX_CHECKED_BYTES: usize = 128 * 1024;
@@ -44,11 +43,11 @@ pub(super) struct Leases {
     next_id: u64,
     /// When the next renewal is due.
     due: Option<Deadline>,
-    /// Whether a renewal was sent and not answered.
+    /// Whether a renewal is in flight.
     pub(super) is_renewing: bool,
     /// When to look for expired and released leases. No lease expires earlier.
     next_sweep: Option<Deadline>,
-    /// The leases that have no watch, by the time at which they get one.
+    /// The leases that have no watch, ordered by when their watch is due.
     to_watch: BTreeMap<(Deadline, u64), ZkPath>,
     watching: FuturesUnordered<BoxFuture<'static, (ZkPath, u64, WatchOutcome)>>,
 }
@@ -274,15 +273,15 @@ impl Driver {
         let sent = Deadline::now();
         let check = |path: &ZkPath| MultiOp::Check { path: path.clone(), version: Version::Any };
         let checks = Op::Multi(paths.iter().map(check).collect());
-        self.send_internal(checks, ZkPath::root(), move |driver, answer| {
-            driver.renewed(sent, &paths, answer);
+        self.send_internal(checks, ZkPath::root(), move |driver, result| {
+            driver.renewed(sent, &paths, result);
         });
     }
 
-    fn renewed(&mut self, sent: Deadline, paths: &[ZkPath], answer: Result<ServerReply, Error>) {
+    fn renewed(&mut self, sent: Deadline, paths: &[ZkPath], result: Result<ServerReply, Error>) {
         self.leases.is_renewing = false;
         let Some(live) = &self.live_session else { return };
-        match answer {
+        match result {
             Ok(_) => {
                 live.sender.committed(sent);
                 let until = live.session.valid_until();
@@ -293,10 +292,10 @@ impl Driver {
                     }
                 }
             }
-            // A broken connection proves nothing. The next one renews at once.
+            // A broken connection proves nothing. The next connection renews at once.
             Err(err) if err.kind() == ErrorKind::ConnectionLoss => {}
             Err(err) => {
-                // The node is gone or may not be read. Check the others again.
+                // The node is gone or unreadable. Check the others again.
                 if let Some(path) = err.index().and_then(|index| paths.get(index)) {
                     let is_gone = err.kind() == ErrorKind::NoNode;
                     self.end_leases(path, if is_gone { Loss::Deleted } else { Loss::Unproven });
@@ -334,7 +333,7 @@ impl Driver {
             let czxid = entry.czxid;
             let mut request = Request::new(Op::Exists(LeaveWatch::Yes), path.clone());
             request.session = Some(session);
-            let (mut job, answer) = Job::new(request, None);
+            let (mut job, result) = Job::new(request, None);
             job.meter = Some((self.meters.clone(), Instant::now()));
             self.next_seq += 1;
             self.queue.insert(self.next_seq, job);
@@ -343,7 +342,7 @@ impl Driver {
                     tokio::select! {
                         biased;
                         _ = withdrawn => (path, id, WatchOutcome::Withdrawn),
-                        watched = await_change(answer, czxid) => (path, id, watched),
+                        watched = await_change(result, czxid) => (path, id, watched),
                     }
                 }
                 .boxed(),
@@ -385,9 +384,9 @@ fn lose(
     entry.sender.lose(why);
 }
 
-/// Waits for the watch in `answer` to fire. A node with another `czxid` counts as gone.
-async fn await_change(answer: Pending<Reply>, czxid: Option<i64>) -> WatchOutcome {
-    match answer.await {
+/// Waits for the watch in `result` to fire. A node with another `czxid` counts as gone.
+async fn await_change(result: Pending<Reply>, czxid: Option<i64>) -> WatchOutcome {
+    match result.await {
         Ok(Reply::Exists(Some(stat), Some(watch)))
             if czxid.is_none_or(|czxid| czxid == stat.czxid) =>
         {
@@ -402,7 +401,7 @@ async fn await_change(answer: Pending<Reply>, czxid: Option<i64>) -> WatchOutcom
         Err(err) if matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::Closed) => {
             WatchOutcome::Withdrawn
         }
-        // Without a watch (no `READ`, or too many watches), renewals detect the end of the node.
+        // Without a watch (no `READ`, or too many watches), renewals detect the deletion of the node.
         Err(_) => WatchOutcome::Failed,
     }
 }

@@ -17,7 +17,7 @@ use crate::conn::zk::dial::probe::{Avoided, Candidate};
 use crate::conn::zk::dial::{DialError, Dialled, WantedSession, dial, version};
 use crate::model::{Deadline, ErrorKind, Hosts, Session, SessionSender, SessionState};
 
-/// The delay between dials is this, doubled for each failure in a row, with jitter.
+/// The initial backoff between dials. It doubles with each consecutive failure, and has jitter.
 const BASE_DIAL_DELAY: Duration = Duration::from_millis(50);
 /// The longest delay between dials. It limits how long a restarted server waits for clients.
 const MAX_DIAL_DELAY: Duration = Duration::from_millis(500);
@@ -73,7 +73,7 @@ impl ServerLink {
 }
 
 impl Driver {
-    /// Gives up the session, and closes it on the server if one is connected.
+    /// Abandons the session, and closes it on the server if one is connected.
     pub(super) fn end_session(&mut self) {
         self.drain();
         if let ServerLink::Up(transport) = std::mem::take(&mut self.link) {
@@ -124,7 +124,7 @@ impl Driver {
         self.keeper = keeper;
         let id = client.session_id();
         if self.live_session.as_ref().is_some_and(|live| live.session.id() != id) {
-            // The server gave another session, so the old one has ended.
+            // The server returned a different session, so the previous session has ended.
             self.on_session_end();
         }
         match &mut self.live_session {
@@ -133,7 +133,7 @@ impl Driver {
                 live.server = server;
                 live.sender.committed(sent);
                 live.sender.set(SessionState::Connected);
-                self.report.attached(&live.session);
+                self.report.resumed(&live.session);
             }
             None => {
                 self.generation += 1;
@@ -159,7 +159,7 @@ impl Driver {
         self.restore_watches();
     }
 
-    /// Makes the session and its leases count on `timeout`, granted to a request that was sent at `sent`.
+    /// Makes the session and its leases use `timeout`, granted to a request that was sent at `sent`.
     fn shorten_timeout(&mut self, timeout: Duration, sent: Deadline) {
         let Some(live) = &self.live_session else { return };
         live.sender.shorten_timeout(timeout, sent);
@@ -196,7 +196,7 @@ impl Driver {
     }
 
     /// Replaces a connection that is up but does not work: its server is silent or has lost the quorum, or
-    /// the task of the client crate has died. Pauses first, because the next one may fail at once, too.
+    /// the task of the client crate has died. Pauses first, because the next connection may fail at once, too.
     pub(super) fn reconnect_if_unhealthy(&mut self) {
         if std::mem::take(&mut self.needs_reconnect) && self.link.client().is_some() {
             self.disconnected();
@@ -204,7 +204,7 @@ impl Driver {
         }
     }
 
-    /// Pauses for `delay` or down to half of it, and then dials if a connection is needed.
+    /// Waits between half of `delay` and all of it, and then dials if a connection is needed.
     fn dial_after(&mut self, delay: Duration) {
         let pause = sleep(delay.mul_f64(0.5 + fastrand::f64() / 2.0));
         let paused = |driver: &mut Driver| {
@@ -219,8 +219,8 @@ impl Driver {
 
     /// Schedules the next dial.
     ///
-    /// Queued calls wait until their deadlines. They fail now if authentication failed, or if a quorum that
-    /// has never answered refuses connections for `give_up_after`.
+    /// Queued calls wait until their deadlines. They fail now if authentication failed, or if an ensemble that
+    /// has never responded refuses connections for `give_up_after`.
     fn dial_failed(&mut self, err: DialError) {
         self.report.dial_failed(&err);
         self.failed_dials += 1;

@@ -48,15 +48,15 @@ use crate::model::{
     Deadline, Error, ErrorKind, Hosts, LeaveWatch, Op, Reply, Request, Session, ZkPath,
 };
 
-/// The limit for requests that were sent and not answered yet.
+/// The maximum number of requests in flight.
 const MAX_IN_FLIGHT: usize = 256;
 /// Tokio's timers are bounded; deadlines are not.
 const MAX_SLEEP: Duration = Duration::from_secs(3600);
 
 /// A completion that the driver must handle, such as a reply or a watch event.
 enum Signal {
-    /// A call was answered.
-    Replied { seq: u64, sent: Deadline, answer: Result<ServerReply, Error> },
+    /// The reply to a call has arrived.
+    Replied { seq: u64, sent: Deadline, result: Result<ServerReply, Error> },
     /// Any other completion, with the function that handles it.
     Callback(Box<dyn FnOnce(&mut Driver) + Send>),
 }
@@ -73,9 +73,9 @@ pub(super) struct Driver {
     commands: mpsc::UnboundedReceiver<Command>,
     /// Calls that have not been sent, in call order.
     queue: UnsentCalls,
-    /// Calls that have been sent and not answered.
+    /// Calls in flight.
     sent: HashMap<u64, Job>,
-    /// The number of the driver's own requests that have been sent and not answered.
+    /// The number of the driver's own requests in flight.
     internal_in_flight: usize,
     /// The number of replies so far.
     replies: u64,
@@ -169,7 +169,7 @@ impl Driver {
         }
     }
 
-    /// Runs until the connection is closed or its last clone dropped.
+    /// Runs until the connection is closed or its last clone is dropped.
     pub(super) async fn run(mut self) {
         loop {
             while let Ok(command) = self.commands.try_recv() {
@@ -196,7 +196,9 @@ impl Driver {
                         self.start_closing();
                     }
                 },
-                (path, id, outcome) = self.leases.next_outcome() => self.on_lease_watch(path, id, outcome),
+                (path, id, outcome) = self.leases.next_outcome() => {
+                    self.on_lease_watch(path, id, outcome);
+                }
                 signal = self.link.next() => self.handle_signal(signal),
                 () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {
                     self.on_timer();
@@ -288,8 +290,8 @@ impl Driver {
             return self.fail_unsent(job);
         }
         let request = job.request.clone();
-        if let Some(answer) = self.local_reply(&request) {
-            return job.answer(answer);
+        if let Some(result) = self.local_reply(&request) {
+            return job.answer(result);
         }
         let Some(mut job) = self.reserve_ephemerals(seq, job) else { return };
         job.state.watched = match self.reserve_watch(seq, &request) {
@@ -299,8 +301,8 @@ impl Driver {
         job.zxid_before = self.last_zxid;
         let sent = Deadline::now();
         self.last_sent = sent;
-        let on_reply = move |answer| Signal::Replied { seq, sent, answer };
-        let answer = client.send(request, job.state.watched, on_reply);
+        let on_reply = move |result| Signal::Replied { seq, sent, result };
+        let result = client.send(request, job.state.watched, on_reply);
         self.schedule_timer(job.request.deadline);
         if let Some(live) = &self.live_session {
             let pause = keep_alive_interval(&live.session);
@@ -308,7 +310,7 @@ impl Driver {
         }
         self.sent.insert(seq, job);
         self.expect_reply();
-        self.start_task(answer);
+        self.start_task(result);
     }
 
     /// The reply to a request that needs no server.
@@ -329,7 +331,7 @@ impl Driver {
         self.keeper.as_ref().is_none_or(Keeper::removes_watches)
     }
 
-    /// Refuses a request for a session that has ended.
+    /// Rejects a request for a session that has ended.
     fn check_session(&self, request: &Request) -> Result<(), Error> {
         request.check_session(self.live_session.as_ref().map_or(0, |live| live.session.id()))
     }
@@ -341,7 +343,7 @@ impl Driver {
             self.watches.tree_requested(path);
         }
         let Some(watch_kind) = request.op.watch_kind() else { return Ok(false) };
-        // A one-shot watch would break a tree watch on the same path, so it is fed from that watch's events.
+        // A one-shot watch would break a recursive watch on the same path, so it is fed from that watch's events.
         if self.watches.has_tree(path) {
             self.watches.feed_requested(path, watch_kind, seq);
             return Ok(false);
@@ -373,15 +375,15 @@ impl Driver {
         path: ZkPath,
         handler: impl FnOnce(&mut Driver, Result<ServerReply, Error>) + Send + 'static,
     ) {
-        // `ServerLink::client` is not used here: a client that has just lost its connection must give `handler` an
-        // error.
+        // `ServerLink::client` is not used here: a client that has just lost its connection must give `handler`
+        // an error.
         let ServerLink::Up(Transport { client, .. }) = &self.link else { return };
         let (watched, request) = (op.watch_kind().is_some(), Arc::new(Request::new(op, path)));
-        let on_reply = move |answer| {
+        let on_reply = move |result| {
             callback(move |driver| {
                 driver.internal_in_flight -= 1;
                 driver.replies += 1;
-                handler(driver, answer);
+                handler(driver, result);
             })
         };
         let task = client.send(request, watched, on_reply);
@@ -404,8 +406,8 @@ impl Driver {
 
     /// Sends a request at least four times per session timeout while replies are pending.
     ///
-    /// The client crate sends no ping before the last one was answered. While a large reply arrives
-    /// over a slow line, that can take longer than the session timeout.
+    /// The client crate sends no ping while a ping is unanswered. While a large reply arrives
+    /// over a slow link, that can take longer than the session timeout.
     fn keep_alive(&mut self) {
         let Some(live) = self.live_session.as_ref().filter(|_| !self.sent.is_empty()) else {
             return;
@@ -432,7 +434,7 @@ impl Driver {
         for job in jobs.filter(|job| !job.is_withdrawn()) {
             if job.request.deadline.is_past() {
                 // The job is kept, so that a late reply or a broken connection still finds it.
-                job.unanswered(format!("{} did not answer by the deadline", self.hosts));
+                job.unanswered(format!("{} did not reply by the deadline", self.hosts));
             } else {
                 next = Some(next.unwrap_or(job.request.deadline).min(job.request.deadline));
             }
@@ -449,7 +451,7 @@ impl Driver {
     /// Fails a call that waits to be sent.
     fn fail_unsent(&self, mut job: Job) {
         if job.state.was_ignored {
-            return job.unanswered(format!("{} did not answer by the deadline", self.hosts));
+            return job.unanswered(format!("{} did not reply by the deadline", self.hosts));
         }
         let (kind, why) = match &self.last_failure {
             Some(DialError { kind: kind @ ErrorKind::AuthFailed, why, .. }) => (*kind, why.clone()),
@@ -459,7 +461,7 @@ impl Driver {
             None => {
                 let hosts = &self.hosts;
                 let why = "did not accept the request by the deadline; check that the servers run \
-                           and answer";
+                           and result";
                 (ErrorKind::NotSent, format!("{hosts} {why}"))
             }
         };

@@ -6,18 +6,18 @@ use crate::conn::zk::client::ServerReply;
 use crate::conn::zk::queue::Job;
 use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
 
-/// How often a read is repeated at most if it races with the recursive watch on its path.
+/// The maximum number of times that a read is repeated because it races with the recursive watch on its path.
 const MAX_REREADS: u32 = 3;
 
 impl Driver {
     pub(super) fn handle_signal(&mut self, signal: Signal) {
         match signal {
-            Signal::Replied { seq, sent, answer } => self.on_reply(seq, sent, answer),
+            Signal::Replied { seq, sent, result } => self.on_reply(seq, sent, result),
             Signal::Callback(handler) => handler(self),
         }
     }
 
-    fn on_reply(&mut self, seq: u64, sent: Deadline, answer: Result<ServerReply, Error>) {
+    fn on_reply(&mut self, seq: u64, sent: Deadline, result: Result<ServerReply, Error>) {
         let Some(mut job) = self.sent.remove(&seq) else { return };
         self.replies += 1;
         self.ephemerals.unreserve(&job.request);
@@ -26,39 +26,39 @@ impl Driver {
         }
         let path = job.request.path.clone();
         let watch_kind = job.request.op.watch_kind();
-        // A "fed" watch has no watch of its own on the server: it fires from the recursive watch on `path`.
+        // A "fed" watch has no server-side watch: it fires from the recursive watch on `path`.
         let fed = !job.state.watched && watch_kind.is_some();
         // An event came during the read, or the recursive watch has ended.
         let raced = fed && self.watches.feed_replied(&path, seq);
         if job.state.watched
-            && !matches!(&answer, Ok(ServerReply { watcher: Some(_), .. }))
+            && !matches!(&result, Ok(ServerReply { watcher: Some(_), .. }))
             && let Some(watch_kind) = watch_kind
         {
             self.watches.release(&path, watch_kind);
         }
-        match answer {
+        match result {
             Ok(_) if raced && job.state.rereads < MAX_REREADS => {
                 job.state.rereads += 1;
                 self.requeue(seq, job);
             }
-            Ok(answer) => {
-                self.last_zxid = self.last_zxid.max(outcome::max_zxid(&answer.reply));
-                self.ephemerals.applied(&job.request, &answer.reply);
+            Ok(result) => {
+                self.last_zxid = self.last_zxid.max(outcome::max_zxid(&result.reply));
+                self.ephemerals.applied(&job.request, &result.reply);
                 if is_committed(&job.request.op)
                     && let Some(live) = &self.live_session
                 {
                     live.sender.committed(sent);
                 }
-                // If the caller has gone, the reply is dropped, and a watch in it is removed.
+                // If the caller is gone, the reply is dropped, and a watch in it is removed.
                 let mut reply = match job.request.op {
                     Op::Lease { czxid, .. } => {
-                        let seen = match answer.reply {
+                        let seen = match result.reply {
                             Reply::Stat(stat) => Some(stat.czxid),
                             _ => None,
                         };
                         self.lease(&path, czxid.or(seen), sent)
                     }
-                    _ => self.with_watch(&job, answer, fed, raced),
+                    _ => self.with_watch(&job, result, fed, raced),
                 };
                 if let Reply::Many(found) = &mut reply {
                     self.explain_denials(found);
@@ -79,9 +79,10 @@ impl Driver {
     pub(super) fn on_failure(&mut self, seq: u64, mut job: Job, err: Error) {
         let request = &job.request;
         if err.kind() == ErrorKind::ConnectionLoss {
-            return match request.op.is_write() {
-                true => self.keep_unresolved(seq, job),
-                false => self.requeue(seq, job),
+            return if request.op.is_write() {
+                self.keep_unresolved(seq, job)
+            } else {
+                self.requeue(seq, job)
             };
         }
         let failed = match (&request.op, err.index()) {
@@ -93,9 +94,9 @@ impl Driver {
         let detail = match err.kind() {
             _ if err.detail().is_some() => None,
             ErrorKind::NoAuth => Some(self.explain_denial()),
-            ErrorKind::InvalidAcl => {
-                Some("the server does not know a scheme or an id; auth needs credentials".into())
-            }
+            ErrorKind::InvalidAcl => Some(
+                "the server rejects a scheme or an id; the scheme auth needs credentials".into(),
+            ),
             ErrorKind::Unsupported => Some(required_version(&request.op).into()),
             ErrorKind::BadVersion => expected_version(&request.op, failed)
                 .map(|version| format!("expected version {version}")),
@@ -130,8 +131,8 @@ impl Driver {
     }
 }
 
-/// Whether a reply to `op` proves a commit of the quorum. For an empty multi, the client crate
-/// makes up the reply.
+/// Whether a reply to `op` proves a quorum commit. For an empty multi, the client crate replies without asking
+/// the server.
 fn is_committed(op: &Op) -> bool {
     match op {
         Op::Multi(ops) => !ops.is_empty(),

@@ -14,7 +14,7 @@ use crate::conn::{CLOSE_TIMEOUT, Responder};
 use crate::model::{Deadline, ErrorKind, SessionState};
 use crate::runtime::reports;
 
-/// The least time that a server gets to confirm the end of the session.
+/// The minimum time that a server gets to confirm the end of the session.
 const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long to try to end the session after all callers have been answered.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub(super) struct Closing {
 }
 
 impl Closing {
-    /// Gives the remaining calls more time. Called for each reply, because the server still answers.
+    /// Gives the remaining calls more time. Called for each reply, because the server is still responding.
     pub(super) fn extend_deadline(&mut self) {
         self.deadline = Deadline::after(CLOSE_TIMEOUT);
     }
@@ -50,7 +50,7 @@ impl Driver {
         }
     }
 
-    /// Whether the session can be ended now. Requests whose callers have gone need not be answered
+    /// Whether the session can be ended now. Requests whose callers are gone need not be answered
     /// first.
     pub(super) fn may_end(&self) -> bool {
         let Some(closing) = &self.closing else { return false };
@@ -94,7 +94,7 @@ impl Driver {
         let late = sleep(deadline.remaining().max(MIN_CONFIRM_TIMEOUT));
         tokio::pin!(end, late);
         let mut is_late = false;
-        // Meanwhile, calls are refused, and further calls of `close` wait for the same end.
+        // Meanwhile, calls are rejected, and further `close` calls wait for the same confirmation.
         let confirmed = loop {
             tokio::select! {
                 confirmed = &mut end => break confirmed,
@@ -118,8 +118,7 @@ impl Driver {
         self.finish_close(None);
     }
 
-    /// Marks the session as closed and answers all callers of `close`, even without a confirmation by the
-    /// server.
+    /// Marks the session as closed and answers all callers of `close`, even if the server has not confirmed it.
     fn finish_close(&mut self, live: Option<LiveSession>) {
         if let Some(live) = live {
             live.sender.set(SessionState::Closed);

@@ -1,12 +1,12 @@
-//! Leaves a server that does not reply, long before the client crate would: after 2/5 of the session timeout.
+//! Leaves a server that does not reply, long before the client crate would (after 2/5 of the session timeout).
 //!
 //! A connection is silent while a request is pending and no bytes arrive. A reconnect is not free: it can make
 //! the outcome of writes unknown, and recursive watches report a gap. So there are two steps:
 //!
 //! 1. After a short silence, the servers are probed. The session moves if its server ignores the probe and
-//!    another one serves. If none answers, a new connection would not help.
-//! 2. A server that answers the probe may only wait for its disk or its leader. But the connection may also be
-//!    dead, or the server cut off from its leader. So the connection is replaced when a pending call has used
+//!    another server is serving. If no server responds, a new connection would not help.
+//! 2. A server that answers the probe may just be waiting for its disk or its leader. But the connection may also
+//!    be dead, or the server cut off from its leader. So the connection is replaced when a pending call has used
 //!    half of its time, or a renewal a sixth of the session timeout: there is still time for a second attempt.
 //!
 //! Silence is counted in checks, not by the clock, so that a pause of this process does not count.
@@ -23,18 +23,18 @@ use crate::model::Deadline;
 
 /// The time between two checks while requests are pending.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The servers are probed after this part of the session timeout.
-const PROBE_AFTER_PART: u32 = 20;
+/// The servers are probed after this fraction of the session timeout.
+const PROBE_AFTER_DIVISOR: u32 = 20;
 /// The latest time for the probe, whatever the session timeout is.
 const PROBE_AFTER_AT_MOST: Duration = Duration::from_millis(1500);
-/// A renewal may be unanswered for this part of the session timeout.
-const RENEWAL_PART: u32 = 6;
+/// A renewal may be unanswered for this fraction of the session timeout.
+const RENEWAL_DIVISOR: u32 = 6;
 /// The shortest silence after which a call replaces the connection, however early its deadline is.
 const MIN_PATIENCE: Duration = Duration::from_secs(2);
 /// Larger requests may still be on their way over a slow link, which no reply shows.
 const MAX_SMALL_REQUESTS: usize = 4 * 1024;
 
-/// A time without replies while requests are pending.
+/// A period without replies while requests are pending.
 pub(super) struct Silence {
     start: TrafficMark,
     /// `Driver::replies` at the start.
@@ -46,7 +46,7 @@ pub(super) struct Silence {
 }
 
 impl Driver {
-    /// Starts to measure silence, unless that is being done. Call it when a request is sent.
+    /// Starts to measure silence, unless it is already being measured. Call it when a request is sent.
     pub(super) fn expect_reply(&mut self) {
         if self.silence.is_none()
             && let ServerLink::Up(transport) = &self.link
@@ -84,7 +84,8 @@ impl Driver {
         silence.next_check = next_check;
         let Silence { start, checks, is_responsive, .. } = *silence;
         let (silent_for, timeout) = (CHECK_INTERVAL * checks, live.session.timeout());
-        let probe_after = (timeout / PROBE_AFTER_PART).clamp(CHECK_INTERVAL, PROBE_AFTER_AT_MOST);
+        let probe_after =
+            (timeout / PROBE_AFTER_DIVISOR).clamp(CHECK_INTERVAL, PROBE_AFTER_AT_MOST);
         self.schedule_timer(next_check);
         if !is_responsive && !self.is_probing && silent_for >= probe_after {
             self.probe_servers(start, probe_after * 2 / 3);
@@ -111,7 +112,7 @@ impl Driver {
     /// Whether a pending request has waited long enough, and no large call may still be on its way.
     fn needs_second_attempt(&self, silent_for: Duration, session_timeout: Duration) -> bool {
         let is_lease_at_risk =
-            self.leases.is_renewing && silent_for >= session_timeout / RENEWAL_PART;
+            self.leases.is_renewing && silent_for >= session_timeout / RENEWAL_DIVISOR;
         let mut calls = self.sent.values().chain(self.unresolved.values());
         let is_call_at_risk = silent_for >= MIN_PATIENCE
             && calls.any(|job| job.request.deadline.remaining() <= silent_for);

@@ -91,8 +91,8 @@ async fn resolve(
 ) -> Result<WriteOutcome, Error> {
     client.commit().await?;
     let reader = CallbackConn(Arc::new(move |read: Request| {
-        let answer = client.send(Arc::new(read), false, |answer| answer);
-        Pending::new(answer.map_ok(|answer| answer.reply))
+        let result = client.send(Arc::new(read), false, |result| result);
+        Pending::new(result.map_ok(|result| result.reply))
     }));
     outcome::resolve(&reader, write, zxid_before).await
 }

@@ -1,6 +1,6 @@
 //! Forwards watch events from the `ZkConn` driver to callers, and sets the watches again after a reconnect.
 //!
-//! A tree watch (recursive watch) "feeds" the one-shot watches on its path: they fire from its events.
+//! A recursive watch "feeds" the one-shot watches on its path: they fire from its events.
 //! `zk/watches.rs` explains why, and has the table of watches.
 
 use futures::FutureExt as _;
@@ -16,10 +16,10 @@ use crate::model::{
     WatchKind, ZkPath,
 };
 
-/// The consumer of the events of a tree watch.
+/// The consumer of the events of a recursive watch.
 pub(super) enum Follower {
     Caller(TreeSender),
-    /// The caller has dropped the tree watch. It feeds the one-shot watches on its path until the receiver
+    /// The caller has dropped the recursive watch. It feeds the one-shot watches on its path until the receiver
     /// resolves.
     OneShots(oneshot::Receiver<()>),
 }
@@ -36,16 +36,16 @@ impl Follower {
 impl Driver {
     /// Adds the watch to the reply of a read that asked for one.
     ///
-    /// `fed` says that a tree watch feeds the new watch. `raced` says that the node may have changed since
+    /// `fed` says that a recursive watch feeds the new watch. `raced` says that the node may have changed since
     /// the read.
     pub(super) fn with_watch(
         &mut self,
         job: &Job,
-        answer: ServerReply,
+        result: ServerReply,
         fed: bool,
         raced: bool,
     ) -> Reply {
-        let ServerReply { reply, watcher } = answer;
+        let ServerReply { reply, watcher } = result;
         let path = job.request.path.clone();
         if let Some(ServerWatch::Tree(watcher)) = watcher {
             let (sender, tree) = TreeWatch::channel(path.clone());
@@ -60,7 +60,7 @@ impl Driver {
         match watcher {
             Some(ServerWatch::Once(watcher)) => {
                 self.follow_once(id, watcher);
-                // A tree watch on the same path was set meanwhile.
+                // A recursive watch on the same path was set meanwhile.
                 if self.watches.has_tree(&path) {
                     self.check_feed(path);
                 }
@@ -84,14 +84,14 @@ impl Driver {
     pub(super) fn restore_watches(&mut self) {
         for (path, id, sender) in self.watches.trees() {
             let at = path.clone();
-            self.send_internal(Op::WatchTree, path.clone(), move |driver, answer| match answer {
+            self.send_internal(Op::WatchTree, path.clone(), move |driver, result| match result {
                 Ok(ServerReply { watcher: Some(ServerWatch::Tree(watcher)), .. }) => {
                     sender.gap();
                     driver.follow_tree(at, id, Follower::Caller(sender), watcher);
                 }
                 // After another break, the watch is set again.
                 Err(err) if driver.is_break(&err) => {}
-                // The tree watch ends. Its one-shot watches fire, so that their callers read again.
+                // The recursive watch ends. Its one-shot watches fire, so that their callers read again.
                 _ => driver.watches.tree_lost(&at, id),
             });
             self.check_feed(path);
@@ -103,7 +103,7 @@ impl Driver {
         self.to_restore = Some(unfed);
     }
 
-    /// Requests the next one-shot watches of `to_restore`. After the last one, lost replies are resolved.
+    /// Requests the next one-shot watches of `to_restore`. After the last watch, lost replies are resolved.
     ///
     /// Only some requests are in flight at a time, so that renewals do not queue behind all of them.
     pub(super) fn restore_one_shots(&mut self) {
@@ -120,16 +120,16 @@ impl Driver {
                 WatchKind::Data => Op::Exists(LeaveWatch::Yes),
                 WatchKind::Children => Op::Children(LeaveWatch::Yes),
             };
-            self.send_internal(op, id.path.clone(), move |driver, answer| {
-                driver.on_watch_restored(id, answer)
+            self.send_internal(op, id.path.clone(), move |driver, result| {
+                driver.on_watch_restored(id, result)
             });
         }
     }
 
     /// Fires a restored one-shot watch if its node has changed. Otherwise waits for its event.
-    fn on_watch_restored(&mut self, id: OneShotId, answer: Result<ServerReply, Error>) {
-        let now = match &answer {
-            Ok(answer) => stat_in(&answer.reply),
+    fn on_watch_restored(&mut self, id: OneShotId, result: Result<ServerReply, Error>) {
+        let now = match &result {
+            Ok(result) => stat_in(&result.reply),
             Err(err) => match err.kind() {
                 ErrorKind::NoNode => None,
                 // The watch will be set again.
@@ -144,15 +144,15 @@ impl Driver {
         };
         let waiting = self.watches.seen_by_caller(&id);
         let missed = waiting.and_then(|before| id.watch_kind.missed(before, now));
-        match answer {
+        match result {
             Ok(ServerReply { watcher: Some(ServerWatch::Once(watcher)), .. })
                 if waiting.is_some() && missed.is_none() =>
             {
                 self.follow_once(id, watcher);
             }
-            answer => {
+            result => {
                 // Dropping the client crate's watcher removes it from the server.
-                drop(answer);
+                drop(result);
                 self.watches.release(&id.path, id.watch_kind);
                 match missed {
                     Some(kind) => self.fire(&id, kind),
@@ -177,7 +177,7 @@ impl Driver {
                 }),
                 () = withdrawal, if can_remove => callback(move |driver| {
                     driver.watches.take(&id);
-                    // Removing it from the server would also remove a tree watch on the path.
+                    // Removing it from the server would also remove a recursive watch on the path.
                     if let Some(unparked) = driver.watches.park(&id, pending_event) {
                         drop(unparked);
                         driver.watches.release(&id.path, id.watch_kind);
@@ -196,7 +196,7 @@ impl Driver {
         );
     }
 
-    /// Waits until a tree watch has events or is not needed any more.
+    /// Waits until a recursive watch has events or is not needed any more.
     fn follow_tree(
         &mut self,
         path: ZkPath,
@@ -228,7 +228,7 @@ impl Driver {
         self.start_task(waiting.boxed());
     }
 
-    /// Passes an event of a tree watch on to its caller, to leases and to one-shot watches.
+    /// Forwards an event of a recursive watch to its caller, to leases and to one-shot watches.
     fn tree_event(&mut self, path: &ZkPath, id: u64, follower: &Follower, event: &NodeEvent) {
         let (kind, at) = (event.kind, ZkPath::new(&event.path));
         if let Follower::Caller(sender) = follower {
@@ -244,14 +244,14 @@ impl Driver {
         self.watches.on_tree_event(path, id, kind, &event.path);
     }
 
-    /// Checks the node again after a tree watch was set on `path`, if it has one-shot watches.
+    /// Checks the node again after a recursive watch was set on `path`, if it has one-shot watches.
     ///
-    /// The server may drop one-shot watches on that path, so the tree watch fires them from now on.
+    /// The server may drop one-shot watches on that path, so the recursive watch fires them from now on.
     /// Another read shows what changed since each of them was set.
     fn check_feed(&mut self, path: ZkPath) {
         if self.watches.has_one_shots(&path) {
-            self.send_internal(Op::Exists(LeaveWatch::No), path.clone(), move |driver, answer| {
-                match answer {
+            self.send_internal(Op::Exists(LeaveWatch::No), path.clone(), move |driver, result| {
+                match result {
                     Ok(ServerReply { reply, .. }) => {
                         driver.watches.fire_missed(&path, stat_in(&reply))
                     }
@@ -263,7 +263,7 @@ impl Driver {
     }
 
     /// Whether `err` means that the connection broke. A gateway reports `ConnectionLoss` for a cell that
-    /// is away, and keeps the connection.
+    /// is down, and keeps the connection.
     fn is_break(&self, err: &Error) -> bool {
         err.kind() == ErrorKind::ConnectionLoss && self.link.client().is_none()
     }
