@@ -12,7 +12,9 @@ use super::route::Route;
 use super::topology::{GRACE, Member, Survey};
 use super::{GlobalConn, Shared};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Mode, Multi, Op, Request, Version, ZkPath, if_exists};
+use crate::model::{
+    Deadline, Error, ErrorKind, Mode, Multi, Op, Request, Version, ZkPath, if_exists,
+};
 use crate::tree::{self, ScanOptions};
 
 /// The policy of `init` for a quorum that already has nodes or an invalid identity.
@@ -95,7 +97,8 @@ impl GlobalConn {
     ///
     /// `NotReplicated` if a replica is not valid or has no replicator.
     pub async fn settled(&self) -> Result<(), Error> {
-        let (shared, end) = (&self.0, crate::model::Deadline::after(Duration::from_secs(3600)));
+        let shared = &self.0;
+        let end = Deadline::after(Duration::from_secs(3600));
         loop {
             let route = shared.current_route().await?;
             let flushed =
@@ -189,14 +192,12 @@ fn needed(members: usize, require: usize) -> usize {
 impl Shared {
     /// Returns the index of the quorum `number`.
     pub(super) fn index(&self, number: usize) -> Result<usize, Error> {
-        let why = format!(
-            "there is no quorum {number}; they are numbered from 1 to {}",
-            self.quorums.len()
-        );
-        number
-            .checked_sub(1)
-            .filter(|index| *index < self.quorums.len())
-            .ok_or(self.error(ErrorKind::BadArguments, why))
+        let count = self.quorums.len();
+        if (1..=count).contains(&number) {
+            return Ok(number - 1);
+        }
+        let why = format!("there is no quorum {number}; they are numbered from 1 to {count}");
+        Err(self.error(ErrorKind::BadArguments, why))
     }
 
     fn admin_request(&self) -> Request {
@@ -249,7 +250,8 @@ impl Shared {
 
     /// Surveys the quorums and makes the next change that `enroll` needs. Returns `false` if none is left.
     async fn enroll_step(&self, existing: Existing) -> Result<bool, Error> {
-        let (survey, count) = (Survey::take(self, |_| false).await, self.quorums.len());
+        let survey = Survey::take(self, |_| false).await;
+        let count = self.quorums.len();
         survey.first_error().map_or(Ok(()), Err)?;
         let primary = if survey.is_new() { None } else { Some(survey.primary()?) };
         let mut joining = Vec::new();
@@ -265,39 +267,35 @@ impl Shared {
             }
             joining.push(index);
         }
-        let (id, require) =
-            (|| format!("{:08x}{:08x}", random(), random()), self.options.required(count));
+        let id = || format!("{:08x}{:08x}", random(), random());
+        let require = self.options.required(count);
         let Some(Member { identity: old, .. }) = primary else {
-            let (cell, member, term) = (id(), id(), Term { epoch: 1, id: random() });
-            let (members, primary, needed) =
-                (vec![member.clone()], member.clone(), needed(count, require));
+            let member = id();
             let identity = Identity {
-                cell,
+                cell: id(),
+                members: vec![member.clone()],
+                primary: member.clone(),
                 member,
-                members,
-                primary,
-                term,
+                term: Term { epoch: 1, id: random() },
                 require,
-                needed,
+                needed: needed(count, require),
                 sealed: None,
                 blocked: None,
             };
             return self.create_identity(&survey, 0, identity).await.map(|()| true);
         };
         for index in &joining {
-            self.create_identity(
-                &survey,
-                *index,
-                Identity { member: id(), sealed: None, ..old.clone() },
-            )
-            .await?;
+            let identity = Identity { member: id(), sealed: None, ..old.clone() };
+            self.create_identity(&survey, *index, identity).await?;
         }
         let members: Vec<_> =
             survey.members().iter().map(|it| it.identity.member.clone()).collect();
         // Earlier writes were confirmed by the old settings.
         let needed = old.needed.max(needed(count, require.min(old.require)));
         let settings = |it: &mut Identity| {
-            (it.members, it.require, it.needed) = (members.clone(), require, needed)
+            it.members = members.clone();
+            it.require = require;
+            it.needed = needed;
         };
         Ok(!joining.is_empty() || self.configure(&survey, settings).await?)
     }
@@ -310,7 +308,8 @@ impl Shared {
         let Some(node) = nodes.iter().find(|it| it.path != *top || !it.data.is_empty()) else {
             return Ok(());
         };
-        let advice = "check the order of the quorums, or overwrite it with `zk global init CELL --take-over`";
+        let advice = "check the order of the quorums, \
+                      or overwrite it with `zk global init CELL --take-over`";
         Err(self.wrong_quorum(index, &format!("has nodes, such as {}; {advice}", node.path)))
     }
 
@@ -328,22 +327,13 @@ impl Shared {
             if identity.member == identity.primary { Term::default() } else { identity.term };
         let applied = json(&Applied { term, ..Applied::default() });
         if let Ok(Some(old)) = &survey.answers[index] {
-            return self
-                .update_identity(
-                    old,
-                    Multi::new().set(options.applied(), applied, Version::Any),
-                    |it| *it = identity,
-                )
-                .await;
+            let reset = Multi::new().set(options.applied(), applied, Version::Any);
+            return self.update_identity(old, reset, |it| *it = identity).await;
         }
-        let nodes = [
-            (options.home.clone(), json(&identity)),
-            (options.applied(), applied),
-            (options.writes(), Vec::new()),
-        ];
-        let nodes = nodes
-            .into_iter()
-            .fold(Multi::new(), |all, (path, data)| all.create(path, data, Mode::Persistent));
+        let nodes = Multi::new()
+            .create(&options.home, json(&identity), Mode::Persistent)
+            .create(options.applied(), applied, Mode::Persistent)
+            .create(options.writes(), "", Mode::Persistent);
         conn.multi(nodes).await.map(drop)
     }
 
@@ -367,10 +357,8 @@ impl Shared {
     }
 
     pub(super) async fn has_replicator(&self, index: usize) -> bool {
-        self.status_of(&Survey::take(self, |it| it.primary().is_ok()).await, index)
-            .await
-            .replicator
-            .is_some()
+        let survey = Survey::take(self, |it| it.primary().is_ok()).await;
+        self.status_of(&survey, index).await.replicator.is_some()
     }
 
     async fn status(&self, survey: &Survey<'_>) -> Vec<QuorumStatus> {
@@ -378,8 +366,8 @@ impl Shared {
     }
 
     async fn status_of(&self, survey: &Survey<'_>, index: usize) -> QuorumStatus {
-        let (own, members) =
-            (survey.answers[index].as_ref().ok().and_then(Option::as_ref), survey.members());
+        let own = survey.answers[index].as_ref().ok().and_then(Option::as_ref);
+        let members = survey.members();
         let role = own.map(|it| {
             (if it.is_primary() { Role::Primary } else { Role::Replica }, it.identity.term.epoch)
         });
@@ -401,36 +389,46 @@ impl Shared {
                 status.problem = Some(err)
             }
             (Ok(primary), Some(id)) => {
-                let replicator = self.quorum(primary.index).get(self.options.replicator(id));
-                let (replicator, heartbeat) = tokio::join!(replicator, self.heartbeat(primary, id));
-                let is_alive = replicator
-                    .as_ref()
-                    .is_ok_and(|node| age(node.stat.mtime) < 3 * KEEPALIVE_INTERVAL);
-                status.replicator =
-                    replicator.ok().map(|node| node.data.escape_ascii().to_string());
-                let beat = match &survey.answers[index] {
-                    Ok(_) => own
-                        .filter(|it| it.applied.term == primary.identity.term)
-                        .map(|it| it.applied.beat),
-                    Err(_) => heartbeat.ok().flatten().map(|(heartbeat, _)| heartbeat.finished),
-                };
-                status.is_followed =
-                    is_alive && beat.is_some_and(|beat| beat.age() < 2 * IDLE_ROUND_INTERVAL);
-                status.lag = beat.filter(|beat| beat.id.is_some()).map(|beat| {
-                    let changes =
-                        primary.writes.version.wrapping_sub(beat.writes).try_into().unwrap_or(0);
-                    let is_current = changes == 0 && status.is_followed && status.problem.is_none();
-                    Lag { time: if is_current { Duration::ZERO } else { beat.age() }, changes }
-                });
-                let skipped = own.and_then(|it| it.applied.skipped.first());
-                let skipped = skipped.map(|path| {
-                    self.error(ErrorKind::NotReplicated, self.skipped_message(index, path))
-                });
-                status.problem = status.problem.or(skipped);
+                self.add_replication(primary, id, &survey.answers[index], &mut status).await;
             }
             _ => {}
         }
         status
+    }
+
+    /// Adds the replicator and the lag of the replica `member` to `status`. `answer` is its metadata.
+    async fn add_replication(
+        &self,
+        primary: &Member,
+        member: &str,
+        answer: &Result<Option<Member>, Error>,
+        status: &mut QuorumStatus,
+    ) {
+        let replicator = self.quorum(primary.index).get(self.options.replicator(member));
+        let (replicator, heartbeat) = tokio::join!(replicator, self.heartbeat(primary, member));
+        let is_alive =
+            replicator.as_ref().is_ok_and(|node| age(node.stat.mtime) < 3 * KEEPALIVE_INTERVAL);
+        status.replicator = replicator.ok().map(|node| node.data.escape_ascii().to_string());
+        let beat = match answer {
+            Ok(Some(own)) if own.applied.term == primary.identity.term => Some(own.applied.beat),
+            Ok(_) => None,
+            // The primary also knows the last round of a replica that is down.
+            Err(_) => heartbeat.ok().flatten().map(|(heartbeat, _)| heartbeat.finished),
+        };
+        status.is_followed =
+            is_alive && beat.is_some_and(|beat| beat.age() < 2 * IDLE_ROUND_INTERVAL);
+        status.lag = beat.filter(|beat| beat.id.is_some()).map(|beat| {
+            let changes = primary.writes.version.wrapping_sub(beat.writes).try_into().unwrap_or(0);
+            let is_current = changes == 0 && status.is_followed && status.problem.is_none();
+            Lag { time: if is_current { Duration::ZERO } else { beat.age() }, changes }
+        });
+        if status.problem.is_none()
+            && let Ok(Some(own)) = answer
+            && let Some(path) = own.applied.skipped.first()
+        {
+            let why = self.skipped_message(own.index, path);
+            status.problem = Some(self.error(ErrorKind::NotReplicated, why));
+        }
     }
 
     /// Updates the metrics of all replicas.
@@ -438,9 +436,8 @@ impl Shared {
         tokio::time::sleep(2 * GRACE).await;
         loop {
             let read = |index| async move {
-                tokio::time::timeout(2 * GRACE, self.read(index))
-                    .await
-                    .unwrap_or(Err(ErrorKind::Timeout.into()))
+                let read = tokio::time::timeout(2 * GRACE, self.read(index)).await;
+                read.unwrap_or(Err(ErrorKind::Timeout.into()))
             };
             let mut survey = Survey::new(self);
             survey.answers = join_all((0..self.quorums.len()).map(read)).await;

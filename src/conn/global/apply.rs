@@ -14,7 +14,9 @@ use super::nodes::{Applied, Beat, Position, json};
 use super::topology::Member;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Version, ZkPath};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Stat, Version, ZkPath,
+};
 use crate::tree::batch::{Batch, counter_step};
 use crate::tree::{self, Entry, Pair, ScanOptions, hidden_acl};
 
@@ -52,6 +54,21 @@ impl Plan {
         batch.extend(ops);
         self.batches.push(batch);
     }
+}
+
+/// Whether a node is known to be unchanged since `zxid`. An ACL change has no zxid, so `aversion` must be 0.
+fn is_unchanged_since(stat: &Stat, zxid: i64) -> bool {
+    zxid > 0 && stat.mzxid.max(stat.pzxid) <= zxid && stat.aversion == 0
+}
+
+/// Whether the node `path` exists on both sides, and has children on the replica.
+fn has_replica_children(pairs: &Pairs, path: &ZkPath) -> bool {
+    let Some(Some(pair)) = pairs.get(path) else { return false };
+    pair.source.is_some() && pair.target.as_ref().is_some_and(|it| it.stat.num_children > 0)
+}
+
+fn delete(path: ZkPath) -> [MultiOp; 1] {
+    [MultiOp::Delete { path, version: Version::Any }]
 }
 
 impl<'a> Copier<'a> {
@@ -102,11 +119,7 @@ impl<'a> Copier<'a> {
                 tree::scan(self.primary, root, ScanOptions { excluded, ..ScanOptions::default() });
             while let Some(entry) = entries.next().await {
                 match entry {
-                    // Skips unchanged nodes. A change of an ACL has no zxid, so `aversion` must be 0.
-                    Ok(Entry { stat, .. })
-                        if stat.mzxid.max(stat.pzxid) <= since
-                            && stat.aversion == 0
-                            && since > 0 => {}
+                    Ok(entry) if is_unchanged_since(&entry.stat, since) => {}
                     Ok(entry) => paths.push(entry.path),
                     Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {
                         paths.push(ZkPath::new(err.path())?)
@@ -130,10 +143,9 @@ impl<'a> Copier<'a> {
     async fn copy_and_prune(&mut self, paths: Vec<ZkPath>) -> Result<(), Error> {
         for chunk in paths.chunks(CHUNK_SIZE) {
             let pairs = self.read(chunk).await?;
-            let is_parent = |path: &&ZkPath| matches!(pairs.get(*path), Some(Some(Pair { source: Some(_), target: Some(it), .. })) if it.stat.num_children > 0);
             let lists = chunk
                 .iter()
-                .filter(is_parent)
+                .filter(|path| has_replica_children(&pairs, path))
                 .map(|path| children_only_in(&self.conn, self.primary, path));
             let extra = futures::future::try_join_all(lists.collect::<Vec<_>>()).await?.concat();
             self.copy(pairs, 0, None).await?;
@@ -184,10 +196,9 @@ impl<'a> Copier<'a> {
             }
             // Earlier batches may be applied, so all nodes are read again. Skipped ones stay `None`.
             let again = self.read(&Vec::from_iter(pairs.keys().cloned())).await?;
-            pairs
-                .values_mut()
-                .zip(again.into_values())
-                .for_each(|(old, new)| *old = old.take().and(new));
+            for (old, new) in pairs.values_mut().zip(again.into_values()) {
+                *old = old.take().and(new);
+            }
         }
     }
 
@@ -233,8 +244,9 @@ impl<'a> Copier<'a> {
     ///
     /// The nodes were read at different moments, so all nodes below an absent node count as absent.
     async fn plan(&mut self, pairs: &Pairs, max_steps: u32) -> Result<Plan, Error> {
+        let mut plan = Plan::default();
         // For each node that the replica has after the plan: how far its counter is behind.
-        let (mut plan, mut lags) = (Plan::default(), BTreeMap::<ZkPath, u32>::new());
+        let mut lags = BTreeMap::<ZkPath, u32>::new();
         for (path, pair) in pairs {
             let parent = path.parent().filter(|_| *path != self.shared.options.top);
             if parent.as_ref().is_some_and(|parent| !lags.contains_key(parent)) {
@@ -248,19 +260,14 @@ impl<'a> Copier<'a> {
                 self.skip(path);
                 continue;
             };
-            let delete = |path| [MultiOp::Delete { path, version: Version::Any }];
             let Some(Entry { path, data, stat, acl }) = pair.source.clone() else {
                 if let Some(target) = &pair.target {
-                    let below = if target.stat.num_children > 0 {
-                        tree::walk(&self.conn, path).await?
-                    } else {
-                        Vec::new()
-                    };
-                    below
-                        .into_iter()
-                        .rev()
-                        .chain([path.clone()])
-                        .for_each(|path| plan.push(delete(path)));
+                    if target.stat.num_children > 0 {
+                        for below in tree::walk(&self.conn, path).await?.into_iter().rev() {
+                            plan.push(delete(below));
+                        }
+                    }
+                    plan.push(delete(path.clone()));
                 }
                 continue;
             };
@@ -269,10 +276,9 @@ impl<'a> Copier<'a> {
             lags.insert(path.clone(), pair.counter_lag());
             match &pair.target {
                 Some(target) if !target.stat.is_ephemeral() => {
-                    plan.acls.extend(
-                        pair.acl_differs()
-                            .then(|| (path.clone(), acl, Version::Exact(target.stat.aversion))),
-                    );
+                    if pair.acl_differs() {
+                        plan.acls.push((path.clone(), acl, Version::Exact(target.stat.aversion)));
+                    }
                     if pair.data_differs() {
                         plan.push([MultiOp::Set { path, data, version: Version::Any }]);
                     }
@@ -281,11 +287,8 @@ impl<'a> Copier<'a> {
                     if absent_or_ephemeral.is_some() {
                         plan.push(delete(path.clone()));
                     }
-                    plan.push([MultiOp::Create {
-                        path,
-                        data,
-                        options: CreateOptions::default().with_acl(acl),
-                    }]);
+                    let options = CreateOptions::default().with_acl(acl);
+                    plan.push([MultiOp::Create { path, data, options }]);
                     if let Some(lag) = parent.and_then(|parent| lags.get_mut(&parent)) {
                         *lag = lag.saturating_sub(1);
                     }
@@ -293,8 +296,12 @@ impl<'a> Copier<'a> {
             }
         }
         for (path, lag) in lags {
-            (0..lag.min(max_steps)).for_each(|_| plan.push(counter_step(&path)));
-            self.lagging.extend((lag > max_steps).then_some(path));
+            for _ in 0..lag.min(max_steps) {
+                plan.push(counter_step(&path));
+            }
+            if lag > max_steps {
+                self.lagging.insert(path);
+            }
         }
         Ok(plan)
     }
@@ -326,11 +333,8 @@ impl<'a> Copier<'a> {
         }
         let version = self.replica.applied_stat.version;
         let first = ops.first().map_or(&options.home, MultiOp::path).clone();
-        let mut batch = Multi::new().check(&options.home, self.replica.version).set(
-            options.applied(),
-            json(&applied),
-            Version::Exact(version),
-        );
+        let unsealed = Multi::new().check(&options.home, self.replica.version);
+        let mut batch = unsealed.set(options.applied(), json(&applied), Version::Exact(version));
         batch.extend(ops);
         if let (Some(_), Some(follower)) = (end, &self.missing_follower) {
             batch = batch.create(follower, "", Mode::Ephemeral);
@@ -341,9 +345,11 @@ impl<'a> Copier<'a> {
             .multi(batch)
             .await
             .map_err(|err| if err.index().is_none() { err.at(first) } else { err })?;
-        (self.replica.applied, self.replica.applied_stat.version) =
-            (applied, version.wrapping_add(1));
-        self.missing_follower.take_if(|_| end.is_some());
+        self.replica.applied = applied;
+        self.replica.applied_stat.version = version.wrapping_add(1);
+        if end.is_some() {
+            self.missing_follower = None;
+        }
         Ok(())
     }
 }

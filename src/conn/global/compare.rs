@@ -60,10 +60,8 @@ impl GlobalConn {
         let (shared, index) = (&self.0, self.0.index(quorum)?);
         let route = shared.current_route().await?;
         if index == route.index || !shared.options.is_replicated(&path) {
-            return Err(shared.error(
-                ErrorKind::BadArguments,
-                format!("{path} is not replicated to quorum {quorum}"),
-            ));
+            let why = format!("{path} is not replicated to quorum {quorum}");
+            return Err(shared.error(ErrorKind::BadArguments, why));
         }
         // A replica that does not follow can still be compared.
         let is_valid = shared.replicas.borrow().get(index).is_some_and(Result::is_ok);
@@ -140,59 +138,63 @@ impl Shared {
         index: usize,
         root: &ZkPath,
     ) -> (Subtree<'_>, Subtree<'_>) {
-        [primary, index]
-            .map(|index| Subtree { conn: &**self.quorum(index), scope: self.options.scope(root) })
-            .into()
+        let tree = |index| Subtree { conn: &**self.quorum(index), scope: self.options.scope(root) };
+        (tree(primary), tree(index))
     }
 
     /// Fails if a replica differs in what `request` reads.
     pub(super) async fn compare(&self, route: &Route, request: &Request) -> Result<(), Error> {
-        let reads = match &request.op {
+        let reads: Vec<_> = match &request.op {
             Op::ReadMany(reads) => reads.iter().map(|read| (read.op(), read.path())).collect(),
             Op::Get(_) | Op::Exists(_) | Op::Acl | Op::Children(_) => {
                 vec![(request.op.clone(), &request.path)]
             }
             _ => return Ok(()),
         };
-        let reads = &reads;
-        let compare = |index| async move {
-            let (primary, replica, mut paths) =
-                (self.quorum(route.index), self.quorum(index), BTreeSet::new());
-            for (op, path) in reads {
-                paths.insert((*path).clone());
-                if let Op::Children(_) = op {
-                    let (missing, extra) = tokio::try_join!(
-                        children_only_in(primary, replica, path),
-                        children_only_in(replica, primary, path)
-                    )?;
-                    paths.extend([missing, extra].concat());
-                }
-            }
-            let mut pairs = self.read_differences(route, index, paths).await?;
-            pairs.retain(|pair| {
-                pair.clone().into_difference(Aspects { acl: true, counters: false }).is_some()
-            });
-            let Some(pair) = self.lasting_differences(route, index, pairs).await?.pop() else {
-                return Ok(());
-            };
-            let why = format!(
-                "quorum {} differs at {}; see `zk global diff /zk/CELL`",
-                index + 1,
-                pair.path
-            );
-            Err(self.error(ErrorKind::Diverged, why))
-        };
+        let replicas = (0..self.quorums.len()).filter(|index| *index != route.index);
         let all: Vec<_> =
-            (0..self.quorums.len()).filter(|index| *index != route.index).map(compare).collect();
-        tokio::select! {
-            compared = futures::future::try_join_all(all) => compared.map(drop).map_err(|err| match err.kind() {
-                ErrorKind::Diverged => err.with_op(request.op.name()).at(&request.path),
-                _ => request.error(ErrorKind::ConnectionLoss).with_detail(super::reason(&err)),
-            }),
+            replicas.map(|index| self.compare_replica(route, index, &reads)).collect();
+        let compared = tokio::select! {
+            compared = futures::future::try_join_all(all) => compared,
             () = sleep(request.deadline.remaining()) => {
-                Err(request.error(ErrorKind::Timeout).with_detail("not all replicas could be compared"))
+                let why = "not all replicas could be compared";
+                return Err(request.error(ErrorKind::Timeout).with_detail(why));
+            }
+        };
+        compared.map(drop).map_err(|err| match err.kind() {
+            ErrorKind::Diverged => err.with_op(request.op.name()).at(&request.path),
+            _ => request.error(ErrorKind::ConnectionLoss).with_detail(super::reason(&err)),
+        })
+    }
+
+    /// Fails with `Diverged` if the replica `index` differs from the primary in one of `reads`.
+    async fn compare_replica(
+        &self,
+        route: &Route,
+        index: usize,
+        reads: &[(Op, &ZkPath)],
+    ) -> Result<(), Error> {
+        let (primary, replica) = (self.quorum(route.index), self.quorum(index));
+        let mut paths = BTreeSet::new();
+        for (op, path) in reads {
+            paths.insert((*path).clone());
+            if let Op::Children(_) = op {
+                let (missing, extra) = tokio::try_join!(
+                    children_only_in(primary, replica, path),
+                    children_only_in(replica, primary, path)
+                )?;
+                paths.extend([missing, extra].concat());
             }
         }
+        let mut pairs = self.read_differences(route, index, paths).await?;
+        let aspects = Aspects { acl: true, counters: false };
+        pairs.retain(|pair| pair.clone().into_difference(aspects).is_some());
+        let Some(Pair { path, .. }) = self.lasting_differences(route, index, pairs).await?.pop()
+        else {
+            return Ok(());
+        };
+        let why = format!("quorum {} differs at {path}; see `zk global diff /zk/CELL`", index + 1);
+        Err(self.error(ErrorKind::Diverged, why))
     }
 
     async fn read_differences(
@@ -218,9 +220,8 @@ impl Shared {
         if !pairs.is_empty() {
             self.flush(route, &[], |have| have.contains(&index)).await?;
         }
-        let again = self
-            .read_differences(route, index, pairs.iter().map(|pair| pair.path.clone()).collect())
-            .await?;
+        let paths = pairs.iter().map(|pair| pair.path.clone()).collect();
+        let again = self.read_differences(route, index, paths).await?;
         Ok(again.into_iter().filter(|pair| pairs.contains(pair)).collect())
     }
 
@@ -234,18 +235,21 @@ impl Shared {
         let paths: Vec<_> =
             paths.into_iter().filter(|path| self.options.is_replicated(path)).collect();
         let (sources, targets) = tokio::join!(read(primary, &paths), read(replica, &paths));
-        let pairs =
-            paths.into_iter().zip(sources.into_iter().zip(targets)).map(
-                |(path, both)| match both {
-                    (Ok(source), Ok(target)) => {
-                        let source = source.filter(|entry| !entry.stat.is_ephemeral());
-                        Ok((path.clone(), Some(Pair { path, source, target })))
-                    }
-                    (Err(err), _) | (_, Err(err)) if err.kind() != ErrorKind::NoAuth => Err(err),
-                    _ => Ok((path, None)),
-                },
-            );
-        pairs.collect()
+        let mut pairs = Pairs::new();
+        for (path, both) in paths.into_iter().zip(sources.into_iter().zip(targets)) {
+            let pair = match both {
+                (Ok(source), Ok(target)) => {
+                    let source = source.filter(|entry| !entry.stat.is_ephemeral());
+                    Some(Pair { path: path.clone(), source, target })
+                }
+                (Err(err), _) | (_, Err(err)) if err.kind() != ErrorKind::NoAuth => {
+                    return Err(err);
+                }
+                _ => None,
+            };
+            pairs.insert(path, pair);
+        }
+        Ok(pairs)
     }
 }
 
@@ -264,12 +268,8 @@ pub(super) async fn children_only_in(
     path: &ZkPath,
 ) -> Result<Vec<ZkPath>, Error> {
     let (own, others) = tokio::join!(one.children(path), other.children(path));
-    let (own, others) =
-        (if_exists(own)?.unwrap_or_default(), if_exists(others)?.unwrap_or_default());
-    Ok(own
-        .names
-        .iter()
-        .filter(|name| others.names.binary_search(name).is_err())
-        .map(|name| path.child(name))
-        .collect())
+    let own = if_exists(own)?.unwrap_or_default().names;
+    let others = if_exists(others)?.unwrap_or_default().names;
+    let only_own = own.iter().filter(|name| others.binary_search(name).is_err());
+    Ok(only_own.map(|name| path.child(name)).collect())
 }

@@ -7,11 +7,12 @@
 //! gets no more heartbeats, so the observer reads both values after the write.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::nodes::{Applied, Position, parse};
+use super::nodes::{Applied, Position, Term, parse};
 use super::route::Route;
 use super::{Shared, reason, until};
 use crate::conn::ConnExt as _;
@@ -57,7 +58,10 @@ impl Shared {
             return Ok(());
         }
         let mut number = 0;
-        waits.send_modify(|waits| (*waits, number) = (*waits + 1, *waits + 1));
+        waits.send_modify(|waits| {
+            *waits += 1;
+            number = *waits;
+        });
         let reached = |it: &Progress| {
             it.waits >= number && it.position.is_some_and(|at| at.0 == position.0 && at >= position)
         };
@@ -73,8 +77,9 @@ impl Shared {
         tokio::select! {
             biased;
             () = confirmed => return Ok(()),
-            () = until(&self.route, |now| now.as_ref().filter(|it| it.identity.term != position.0).map(drop)) => {
-                return Err(self.error(ErrorKind::OutcomeUnknown, "the primary was replaced before replicas confirmed it"));
+            () = self.term_ended(position.0) => {
+                let why = "the primary was replaced before replicas confirmed it";
+                return Err(self.error(ErrorKind::OutcomeUnknown, why));
             }
             () = sleep(deadline.remaining()) => {}
             () = self.stopped() => {}
@@ -95,9 +100,16 @@ impl Shared {
         Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
     }
 
+    /// Waits until the verified primary has another term than `term`.
+    pub(super) async fn term_ended(&self, term: Term) {
+        let is_other = |route: &Arc<Route>| route.identity.term != term;
+        until(&self.route, |now| now.as_ref().is_some_and(is_other).then_some(())).await;
+    }
+
     pub(super) fn skipped_message(&self, index: usize, path: &ZkPath) -> String {
         format!(
-            "the replicator cannot copy {path} to quorum {}; run `zk global follow CELL` with all rights",
+            "the replicator cannot copy {path} to quorum {}; \
+             run `zk global follow CELL` with all rights",
             index + 1
         )
     }
@@ -105,25 +117,30 @@ impl Shared {
     /// Waits until all writes have returned, and the replicas that answer have them.
     pub(super) async fn finish_writes(&self) {
         let deadline = Deadline::after(CLOSE_TIMEOUT);
-        let is_any_down = |all: &Vec<Result<_, _>>| {
-            all.iter().flatten().count() + 1 < all.len() || self.route.borrow().is_none()
-        };
-        let quorum_down = async {
-            sleep(CLOSE_TIMEOUT).await;
-            until(&self.replicas, |all| is_any_down(all).then_some(())).await;
-        };
-        // Each of these writes has a deadline.
-        tokio::select! { () = self.confirmations.in_progress.closed() => {}, () = quorum_down => {} }
-        let (written, replicas) =
-            (*self.confirmations.written.borrow(), self.replicas.borrow().iter().flatten().count());
+        tokio::select! {
+            // Each of these writes has a deadline.
+            () = self.confirmations.in_progress.closed() => {}
+            () = self.any_down_after(CLOSE_TIMEOUT) => {}
+        }
+        let written = *self.confirmations.written.borrow();
+        let replicas = self.replicas.borrow().iter().flatten().count();
         if let Some(position) = written {
             // The connection closes in any case.
             let _ = self.wait_for(position, &[], |have| have.len() >= replicas, deadline).await;
         }
     }
 
+    /// Waits for `delay`, and then until the primary or a replica is unusable.
+    async fn any_down_after(&self, delay: Duration) {
+        sleep(delay).await;
+        let is_any_down = |all: &Vec<Result<_, _>>| {
+            all.iter().flatten().count() + 1 < all.len() || self.route.borrow().is_none()
+        };
+        until(&self.replicas, |all| is_any_down(all).then_some(())).await;
+    }
+
     /// Waits until the quorum `index` is a valid replica. Returns the primary and the member id.
-    pub(super) async fn next_replica(&self, index: usize) -> (std::sync::Arc<Route>, String) {
+    pub(super) async fn next_replica(&self, index: usize) -> (Arc<Route>, String) {
         loop {
             let route = self.next_route().await;
             let member = until(&self.replicas, |all| {
@@ -144,14 +161,17 @@ impl Shared {
             let (route, member) = self.next_replica(index).await;
             tokio::select! {
                 () = self.route_lost(&route) => {}
-                seen = self.observe_once(&route, index, &member) => if seen.is_err() {
+                observed = self.observe_once(&route, index, &member) => {
                     // The survey reports what is wrong with the replica.
-                    sleep(Duration::from_millis(100)).await;
+                    if observed.is_err() {
+                        sleep(Duration::from_millis(100)).await;
+                    }
                 }
             }
         }
     }
 
+    /// Publishes the position of the replica `index`, and waits until it is worth reading again.
     async fn observe_once(&self, route: &Route, index: usize, member: &str) -> Result<(), Error> {
         let Confirmations { written, waits, seen, .. } = &self.confirmations;
         let before = *waits.borrow();
@@ -165,7 +185,7 @@ impl Shared {
         let position = applied.filter(|(term, _)| *term == route.identity.term).min(beat);
         let lacks_writes = applied < wanted || !skipped.is_empty();
         seen.send_modify(|seen| {
-            drop(seen.insert(index, Progress { waits: before, position, skipped }))
+            seen.insert(index, Progress { waits: before, position, skipped });
         });
         tokio::select! {
             // A round writes its heartbeat before its batch, so it is usually enough to wait for the batch.

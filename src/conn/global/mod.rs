@@ -1,15 +1,27 @@
 //! A replicated cell: the same tree on several quorums. [`crate::replication`] describes the protocol.
 //!
-//! | module | question |
+//! | module | what it decides |
 //! |---|---|
-//! | `nodes` | What does each quorum store about itself? |
-//! | `survey` | Which quorum is the primary, and which are valid replicas? |
-//! | `route` | Where does a call go, and when must it wait? |
-//! | `write`, `confirm` | How is a write guarded, and when do replicas have it? |
-//! | `replicator`, `apply` | Which process copies changes to a replica, and how? |
-//! | `relayed` | How does a gateway find the primary, and have its clients' writes confirmed? |
-//! | `compare` | Where do replicas differ? |
-//! | `admin`, `promote` | How do operators change the cell? |
+//! | `nodes` | what each quorum stores about itself |
+//! | `topology` | which quorum is the primary, and which are valid replicas |
+//! | `route` | where a call goes, and when it must wait |
+//! | `write`, `confirm` | how a write is guarded, and when the replicas have it |
+//! | `replicator`, `apply` | which process copies changes to a replica, and how |
+//! | `relayed` | how a gateway finds the primary, and has its clients' writes confirmed |
+//! | `compare` | where replicas differ |
+//! | `admin`, `promote` | how operators change the cell |
+//!
+//! | term | meaning | explained in |
+//! |---|---|---|
+//! | member, identity | a quorum that belongs to the cell; the node that says so | `nodes` |
+//! | term, position | the time of one primary; a write's term and zxid | `nodes` |
+//! | survey | one read of the metadata of all quorums | `topology` |
+//! | route, gate | the verified primary; the queue of calls that wait for it | `route` |
+//! | guard, note | the operations added to each write; a request to copy a node | `write` |
+//! | round, heartbeat | one pass of the replicator; the write that starts it | `replicator` |
+//! | seal | to make a member reject the writes of older terms | `promote` |
+//!
+//! An `index` counts the quorums from 0. A `number`, as users see it, counts them from 1.
 
 mod admin;
 mod apply;
@@ -109,18 +121,20 @@ impl Shared {
     /// Starts the background work, at the first call.
     fn start(self: &Arc<Self>) {
         self.started.call_once(|| {
-            let shared = self.clone();
             // Without a thread, calls fail at their deadlines.
-            let _ = THREAD.spawn(async move {
-                let each = |index| join(shared.observe(index), shared.replicate(index));
-                let replicas = join_all((0..shared.quorums.len()).map(each));
-                tokio::select! {
-                    biased;
-                    () = shared.stopped() => {}
-                    _ = join3(shared.supervise(), replicas, shared.report_lag()) => {}
-                }
-            });
+            let _ = THREAD.spawn(self.clone().run());
         });
+    }
+
+    /// Runs all background work until the connection is closed.
+    async fn run(self: Arc<Self>) {
+        let each = |index| join(self.observe(index), self.replicate(index));
+        let replicas = join_all((0..self.quorums.len()).map(each));
+        tokio::select! {
+            biased;
+            () = self.stopped() => {}
+            _ = join3(self.supervise(), replicas, self.report_lag()) => {}
+        }
     }
 
     async fn stopped(&self) {

@@ -83,20 +83,19 @@ impl GlobalConn {
         let has_old_primary =
             survey.members().iter().any(|it| it.identity.member == newest.primary);
         if !has_old_primary && !promotion.old_primary_is_off {
-            let why = "the old primary was not found; make sure that no client reaches it, and add --old-primary-is-off";
+            let why = "the old primary was not found; make sure that no client reaches it, \
+                       and add --old-primary-is-off";
             return Err(shared.error(ErrorKind::WrongQuorum, why));
         }
+        let is_unsealed = survey.members().iter().all(|it| it.identity.sealed.is_none());
         match survey.primary().cloned() {
-            Ok(old)
-                if survey.members().iter().all(|it| it.identity.sealed.is_none())
-                    && !promotion.accept_loss =>
-            {
+            Ok(old) if is_unsealed && !promotion.accept_loss => {
                 shared.check_count(&survey, promotion)?;
                 let index =
                     shared.choose(&survey, Promotion { accept_loss: true, ..promotion })?.index;
                 promotion.quorum = Some(index + 1);
-                survey.answers[old.index] =
-                    Ok(Some(self.hand_over(&old, &survey, index, term).await?));
+                let sealed = self.hand_over(&old, &survey, index, term).await?;
+                survey.answers[old.index] = Ok(Some(sealed));
             }
             // Checks the choice before sealing, so that a refused promotion changes nothing.
             primary => {
@@ -109,32 +108,19 @@ impl GlobalConn {
             }
         }
         let unsealed = survey.members().into_iter().filter(|it| it.identity.sealed != Some(term));
-        for member in
-            try_join_all(unsealed.map(|it| shared.seal(it, term)).collect::<Vec<_>>()).await?
-        {
+        let seals: Vec<_> = unsealed.map(|it| shared.seal(it, term)).collect();
+        for member in try_join_all(seals).await? {
             let index = member.index;
             survey.answers[index] = Ok(Some(member));
         }
         let winner = shared.choose(&survey, promotion)?;
-        let state = Multi::new().set(shared.options.applied(), json(&winner.state()), Version::Any);
+        let state = Multi::new()
+            .set(shared.options.applied(), json(&winner.state()), Version::Any)
+            .set(shared.options.writes(), "", Version::Any);
         let (member, primary) = (winner.identity.member.clone(), winner.identity.member.clone());
         let identity = Identity { member, primary, term, sealed: None, blocked: None, ..newest };
-        shared
-            .update_identity(winner, state.set(shared.options.writes(), "", Version::Any), |it| {
-                *it = identity
-            })
-            .await?;
-        if let Ok(Some(primary)) = shared.read(winner.index).await {
-            let mut others = survey.members();
-            others.retain(|it| {
-                it.index != winner.index
-                    && primary.identity.term == term
-                    && shared.check_replica(&primary.identity, it).is_ok()
-            });
-            // If an adoption fails, the replicator of that replica repeats it.
-            join_all(others.into_iter().map(|it| shared.adopt(&primary, it)).collect::<Vec<_>>())
-                .await;
-        }
+        shared.update_identity(winner, state, |it| *it = identity).await?;
+        shared.adopt_others(&survey, winner.index, term).await;
         shared.route.send_replace(None);
         Ok(winner.index + 1)
     }
@@ -175,6 +161,20 @@ impl GlobalConn {
 }
 
 impl Shared {
+    /// Makes the other members replicas of the quorum `index`, if it is still the primary of `term`.
+    async fn adopt_others(&self, survey: &Survey<'_>, index: usize, term: Term) {
+        let Ok(Some(primary)) = self.read(index).await else { return };
+        let mut others = survey.members();
+        others.retain(|it| {
+            it.index != index
+                && primary.identity.term == term
+                && self.check_replica(&primary.identity, it).is_ok()
+        });
+        let adoptions: Vec<_> = others.into_iter().map(|it| self.adopt(&primary, it)).collect();
+        // If an adoption fails, the replicator of that replica repeats it.
+        join_all(adoptions).await;
+    }
+
     /// Waits until the replica `index` has the last write and the tree of the primary `sealed`.
     async fn finish_copy(&self, sealed: &Member, index: usize) -> Result<(), Error> {
         let last = (sealed.identity.term, sealed.writes.mzxid);
@@ -199,8 +199,8 @@ impl Shared {
                 return err;
             }
             let why = format!(
-                "cannot be compared with the primary, because {} may not be read; use --auth with all \
-                 permissions, or add --accept-loss",
+                "cannot be compared with the primary, because {} may not be read; \
+                 use --auth with all permissions, or add --accept-loss",
                 err.path()
             );
             self.wrong_quorum(index, &why)
@@ -244,22 +244,17 @@ impl Shared {
 
     /// Seals `member`, and returns its state after that.
     async fn seal(&self, member: &Member, term: Term) -> Result<Member, Error> {
-        let sealed = async {
-            self.update_identity(member, Multi::new(), |it| it.sealed = Some(term)).await?;
-            self.read(member.index)
-                .await?
-                .filter(|it| it.identity.sealed == Some(term))
-                .ok_or(ErrorKind::Contended.into())
-        };
-        sealed.await.map_err(|err: Error| {
-            self.error(
-                err.kind(),
-                format!(
-                    "quorum {} was not sealed; run `zk global promote CELL` again",
-                    member.index + 1
-                ),
-            )
+        self.write_seal(member, term).await.map_err(|err| {
+            let number = member.index + 1;
+            let why = format!("quorum {number} was not sealed; run `zk global promote CELL` again");
+            self.error(err.kind(), why)
         })
+    }
+
+    async fn write_seal(&self, member: &Member, term: Term) -> Result<Member, Error> {
+        self.update_identity(member, Multi::new(), |it| it.sealed = Some(term)).await?;
+        let now = self.read(member.index).await?;
+        now.filter(|it| it.identity.sealed == Some(term)).ok_or(ErrorKind::Contended.into())
     }
 
     /// Fails unless a process that has replicated to `replica` is still running.
@@ -276,8 +271,9 @@ impl Shared {
             None => "since the last promotion".into(),
         };
         let why = format!(
-            "has all confirmed writes, but no running replicator, so it lacks what other tools wrote \
-             {since}; add --accept-loss if they wrote nothing, or to do without it"
+            "has all confirmed writes, but no running replicator, \
+             so it lacks what other tools wrote {since}; \
+             add --accept-loss if they wrote nothing, or to do without it"
         );
         Err(self.wrong_quorum(replica.index, &why))
     }
@@ -290,7 +286,8 @@ impl Shared {
             return Ok(());
         }
         let why = format!(
-            "to find all confirmed writes, {needed} complete quorums must answer, not {count}; bring others back, or add --accept-loss"
+            "to find all confirmed writes, {needed} complete quorums must answer, not {count}; \
+             bring others back, or add --accept-loss"
         );
         Err(self.error(ErrorKind::WrongQuorum, why))
     }
@@ -310,29 +307,19 @@ impl Shared {
         let chosen = chosen.ok_or_else(|| self.error(ErrorKind::WrongQuorum, why))?;
         let is_complete =
             candidates.iter().any(|it| it.index == chosen.index) && chosen.state().is_complete();
-        match best {
-            _ if promotion.accept_loss => Ok(chosen),
-            Some(best) if chosen.state().position < best.state().position => Err(self
-                .wrong_quorum(
-                    chosen.index,
-                    &format!(
-                        "lacks writes; run `zk global promote CELL {}`, or add --accept-loss",
-                        best.index + 1
-                    ),
-                )),
-            Some(best) if !is_complete && best.state().is_complete() => {
-                let why = format!(
-                    "has no complete copy; run `zk global promote CELL {}`, or add --accept-loss",
-                    best.index + 1
-                );
-                Err(self.wrong_quorum(chosen.index, &why))
+        let promote = |best: &Member| format!("run `zk global promote CELL {}`", best.index + 1);
+        let problem = match best {
+            _ if promotion.accept_loss => return Ok(chosen),
+            Some(best) if chosen.state().position < best.state().position => {
+                format!("lacks writes; {}", promote(best))
             }
-            _ if !is_complete => Err(self.wrong_quorum(
-                chosen.index,
-                "has no complete copy; choose another, or add --accept-loss",
-            )),
-            _ => Ok(chosen),
-        }
+            _ if is_complete => return Ok(chosen),
+            Some(best) if best.state().is_complete() => {
+                format!("has no complete copy; {}", promote(best))
+            }
+            _ => "has no complete copy; choose another".into(),
+        };
+        Err(self.wrong_quorum(chosen.index, &format!("{problem}, or add --accept-loss")))
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use super::GlobalConn;
 use super::nodes::Term;
-use super::{GlobalConn, until};
 use crate::model::{Deadline, Error, ErrorKind, Op, Request, ZkPath};
 
 /// The primary of a replicated cell, until the next promotion.
@@ -29,8 +29,7 @@ impl Primary {
 
     /// Waits until another primary has been promoted.
     pub(crate) async fn replaced(&self) {
-        let route = &self.conn.0.route;
-        until(route, |now| now.as_ref().filter(|it| it.identity.term != self.term).map(drop)).await;
+        self.conn.0.term_ended(self.term).await;
     }
 
     /// Confirms the writes that another session has made on this primary so far. `paths` are the persistent

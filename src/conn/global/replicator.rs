@@ -66,7 +66,8 @@ impl Inbox {
         let mut work = self.work.lock();
         change(&mut work);
         if work.paths.len() > MAX_CHANGED_PATHS {
-            (work.paths, work.has_gap) = (BTreeSet::new(), true);
+            work.paths.clear();
+            work.has_gap = true;
         }
         self.wake.notify_one();
     }
@@ -78,9 +79,10 @@ impl Shared {
         match self.options.replicate {
             Replicate::Never => return,
             // Starts late, or at the first write: a short program that only reads should not campaign.
-            Replicate::IfNeeded => drop(
-                timeout(KEEPALIVE_INTERVAL, until(&self.confirmations.written, |it| *it)).await,
-            ),
+            Replicate::IfNeeded => {
+                let first_write = until(&self.confirmations.written, |it| *it);
+                let _ = timeout(KEEPALIVE_INTERVAL, first_write).await;
+            }
             Replicate::Preferred => {}
         }
         let mut backoff = Backoff::new(Duration::from_millis(20), 8 * KEEPALIVE_INTERVAL);
@@ -89,16 +91,31 @@ impl Shared {
             let mut replicas = self.replicas.subscribe();
             let work = async {
                 let Err(err) = self.run_replicator(&route, index, &member, &mut backoff).await;
-                let cell = self.options.home.name().to_string();
-                crate::runtime::reports::send(tracing::Level::INFO, move || {
-                    tracing::info!(target: "zkcells::conn::global", cell, quorum = index + 1, reason = %err, "replicator stopped");
-                });
+                self.report_stop(index, err);
                 // A new survey result ends the backoff early.
                 let _ = timeout(backoff.next_delay(), replicas.changed()).await;
             };
             // The work goes on when the primary is sealed, so that a promotion gets its last writes.
-            tokio::select! { biased; () = route.session.disconnected() => self.invalidate_route(&route), () = work => {} }
+            tokio::select! {
+                biased;
+                () = route.session.disconnected() => self.invalidate_route(&route),
+                () = work => {}
+            }
         }
+    }
+
+    /// Logs why the replicator of the replica `index` has stopped.
+    fn report_stop(&self, index: usize, err: Error) {
+        let cell = self.options.home.name().to_string();
+        crate::runtime::reports::send(tracing::Level::INFO, move || {
+            tracing::info!(
+                target: "zkcells::conn::global",
+                cell,
+                quorum = index + 1,
+                reason = %err,
+                "replicator stopped"
+            );
+        });
     }
 
     /// Wins the election for the replica `index`, and then runs rounds until an error.
@@ -109,49 +126,89 @@ impl Shared {
         member: &str,
         backoff: &mut Backoff,
     ) -> Result<Infallible, Error> {
-        let primary = BoundConn::new(self.quorum(route.index).clone(), &route.session);
-        let (path, host) = (self.options.replicator(member), hostname::get().unwrap_or_default());
+        let path = self.options.replicator(member);
+        let host = hostname::get().unwrap_or_default();
         let suffix =
             if self.options.replicate == Replicate::Preferred { PREFERRED_SUFFIX } else { "" };
         let name = format!("{}:{}{suffix}", host.display(), std::process::id());
         self.campaign(route, index, &path, &name).await?;
-        let stay_elected = async {
-            let (mut version, replica) = (0, self.quorum(index).session("/").await?);
-            // If this process loses the replica, another one may still reach it.
-            while timeout(KEEPALIVE_INTERVAL, replica.disconnected()).await.is_err() {
-                let stat = primary.set(&path, &name, Version::Exact(version)).await?;
-                version = if route.session.owns(&stat) { stat.version } else { break };
+        tokio::select! {
+            ended = self.stay_elected(route, index, &path, &name) => ended,
+            ended = self.copy_changes(route, index, member, backoff) => ended,
+        }
+    }
+
+    /// Returns the connection to the primary, bound to the session of `route`.
+    fn bound_primary(&self, route: &Route) -> BoundConn<Arc<dyn Conn>> {
+        BoundConn::new(self.quorum(route.index).clone(), &route.session)
+    }
+
+    /// Rewrites the election node `path` for as long as this process owns it and reaches the replica `index`.
+    async fn stay_elected(
+        &self,
+        route: &Route,
+        index: usize,
+        path: &ZkPath,
+        name: &str,
+    ) -> Result<Infallible, Error> {
+        let primary = self.bound_primary(route);
+        let replica = self.quorum(index).session("/").await?;
+        let mut version = 0;
+        // If this process loses the replica, another one may still reach it.
+        while timeout(KEEPALIVE_INTERVAL, replica.disconnected()).await.is_err() {
+            let stat = primary.set(path, name, Version::Exact(version)).await?;
+            if !route.session.owns(&stat) {
+                break;
             }
-            Err(self.error(
-                ErrorKind::Revoked,
-                "the replicator was replaced, or has lost its connection to the replica",
-            ))
-        };
+            version = stat.version;
+        }
+        let why = "the replicator was replaced, or has lost its connection to the replica";
+        Err(self.error(ErrorKind::Revoked, why))
+    }
+
+    /// Catches the replica `index` up, and then keeps it up to date until an error.
+    async fn copy_changes(
+        &self,
+        route: &Route,
+        index: usize,
+        member: &str,
+        backoff: &mut Backoff,
+    ) -> Result<Infallible, Error> {
+        let primary = self.bound_primary(route);
         let inbox = Arc::new(Inbox::default());
-        let follow = async {
-            let (replica, mut heartbeat) = self.verify(route, index, member).await?;
-            let mut copier = Copier::new(self, &primary, replica);
-            let (top, home) = (&self.options.top, &self.options.home);
-            let _watches = tokio::try_join!(
-                self.watch(&primary, top, &inbox),
-                self.watch(&primary, home, &inbox),
-                copier.start()
-            )?;
-            inbox.add(|work| (work.has_gap, work.retries_skipped) = (true, true));
-            self.round(&mut copier, &inbox, &mut heartbeat).await?;
-            backoff.reset();
-            let rounds = async {
-                loop {
-                    // Without changes, a round shows that the replica is up to date.
-                    let _ = timeout(IDLE_ROUND_INTERVAL, inbox.wake.notified()).await;
-                    // The other events of the same transaction arrive meanwhile.
-                    sleep(Duration::from_millis(1)).await;
-                    self.round(&mut copier, &inbox, &mut heartbeat).await?;
-                }
-            };
-            tokio::select! { ended = rounds => ended, never = self.audit(route, index, &inbox) => Ok(never) }
-        };
-        tokio::select! { ended = stay_elected => ended, ended = follow => ended }
+        let (replica, mut heartbeat) = self.verify(route, index, member).await?;
+        let mut copier = Copier::new(self, &primary, replica);
+        let _watches = tokio::try_join!(
+            self.watch(&primary, &self.options.top, &inbox),
+            self.watch(&primary, &self.options.home, &inbox),
+            copier.start()
+        )?;
+        inbox.add(|work| {
+            work.has_gap = true;
+            work.retries_skipped = true;
+        });
+        self.round(&mut copier, &inbox, &mut heartbeat).await?;
+        backoff.reset();
+        tokio::select! {
+            ended = self.run_rounds(&mut copier, &inbox, &mut heartbeat) => ended,
+            never = self.audit(route, index, &inbox) => Ok(never),
+        }
+    }
+
+    /// Runs a round after each change, until an error.
+    async fn run_rounds(
+        &self,
+        copier: &mut Copier<'_>,
+        inbox: &Inbox,
+        heartbeat: &mut i32,
+    ) -> Result<Infallible, Error> {
+        loop {
+            // Without changes, a round shows that the replica is up to date.
+            let _ = timeout(IDLE_ROUND_INTERVAL, inbox.wake.notified()).await;
+            // The other events of the same transaction arrive meanwhile.
+            sleep(Duration::from_millis(1)).await;
+            self.round(copier, inbox, heartbeat).await?;
+        }
     }
 
     /// Waits until the election node `path` is free or may be taken over, and then creates it.
@@ -162,19 +219,21 @@ impl Shared {
         path: &ZkPath,
         name: &str,
     ) -> Result<(), Error> {
-        let (primary, mut last_keepalive) = (self.quorum(route.index), (0, Deadline::now()));
+        let primary = self.quorum(route.index);
+        // The holder's last keepalive, and when this process first saw it.
+        let (mut keepalive_zxid, mut seen_at) = (0, Deadline::now());
         let take_over = loop {
             let (children, holder) =
                 tokio::join!(primary.children_watch(&self.options.home), primary.get(path));
             let Some(holder) = if_exists(holder)? else { break Multi::new() };
-            if holder.stat.mzxid != last_keepalive.0 {
-                last_keepalive = (holder.stat.mzxid, Deadline::now());
+            if holder.stat.mzxid != keepalive_zxid {
+                (keepalive_zxid, seen_at) = (holder.stat.mzxid, Deadline::now());
             }
             let is_preferred = name.ends_with(PREFERRED_SUFFIX)
                 && !holder.data.ends_with(PREFERRED_SUFFIX.as_bytes());
             if is_preferred
                 || route.session.owns(&holder.stat)
-                || last_keepalive.1.elapsed() >= 3 * KEEPALIVE_INTERVAL
+                || seen_at.elapsed() >= 3 * KEEPALIVE_INTERVAL
             {
                 break Multi::new().delete(path, Version::Exact(holder.stat.version));
             }
@@ -182,7 +241,7 @@ impl Shared {
             let _ = timeout(KEEPALIVE_INTERVAL * 3 / 2, children?.1).await;
         };
         self.quorum(index).session("/").await?;
-        let primary = BoundConn::new(primary.clone(), &route.session);
+        let primary = self.bound_primary(route);
         primary.multi(take_over.create(path, name, Mode::Ephemeral)).await.map(drop)
     }
 
@@ -208,13 +267,8 @@ impl Shared {
             let ((), known) = tokio::try_join!(primary.sync("/"), self.heartbeat(route, member))?;
             let (restored, unchanged) = match known {
                 None if beat.id.is_none() => {
-                    primary
-                        .create(
-                            self.options.heartbeat(member),
-                            json(&Heartbeat::default()),
-                            Mode::Persistent,
-                        )
-                        .await?;
+                    let path = self.options.heartbeat(member);
+                    primary.create(path, json(&Heartbeat::default()), Mode::Persistent).await?;
                     return Ok((replica, 0));
                 }
                 Some((known, stat))
@@ -224,13 +278,10 @@ impl Shared {
                 }
                 // The replica is older than the heartbeat, so it was restored. The version check fails if
                 // another replicator has advanced the replica since it was read.
-                Some((_, stat)) if stat.mzxid > beat.zxid => (
-                    &replica,
-                    Multi::new().check(
-                        self.options.applied(),
-                        Version::Exact(replica.applied_stat.version),
-                    ),
-                ),
+                Some((_, stat)) if stat.mzxid > beat.zxid => {
+                    let version = Version::Exact(replica.applied_stat.version);
+                    (&replica, Multi::new().check(self.options.applied(), version))
+                }
                 // The replica has a round that the primary does not know, so the primary was restored.
                 _ => (route, Multi::new()),
             };
@@ -275,16 +326,13 @@ impl Shared {
         futures::FutureExt::now_or_never(inbox.wake.notified());
         let early: Vec<_> =
             std::iter::from_fn(|| inbox.work.lock().paths.pop_first()).take(CHUNK_SIZE).collect();
+        let heartbeat_path = options.heartbeat(&copier.replica.identity.member);
         let data = json(&Heartbeat { finished, started: id });
         // `early` has paths that changed before this round; `late` gets the rest after the heartbeat's reply.
         // The server answers in this order, so `early` is read after the heartbeat is written.
         let (writes, stat, mut pairs) = tokio::try_join!(
             primary.get(options.writes()),
-            primary.set(
-                options.heartbeat(&copier.replica.identity.member),
-                data,
-                Version::Exact(*heartbeat)
-            ),
+            primary.set(heartbeat_path, data, Version::Exact(*heartbeat)),
             copier.read(&early),
         )?;
         *heartbeat = stat.version;
@@ -303,9 +351,8 @@ impl Shared {
             // A scan can miss a node that is deleted or created while it runs.
             let meanwhile = std::mem::take(&mut inbox.work.lock().paths);
             if inbox.work.lock().has_gap {
-                return Err(
-                    self.error(ErrorKind::Contended, "too many nodes changed during a scan")
-                );
+                let why = "too many nodes changed during a scan";
+                return Err(self.error(ErrorKind::Contended, why));
             }
             copier.copy_many(Vec::new(), Vec::from_iter(meanwhile)).await?;
         }
@@ -328,9 +375,9 @@ impl Shared {
     async fn audit(&self, route: &Route, index: usize, inbox: &Inbox) -> Infallible {
         sleep(KEEPALIVE_INTERVAL).await;
         loop {
-            let (start, trees) =
-                (Deadline::now(), self.trees(route.index, index, &self.options.top));
-            let (source, target) = (BackgroundScan(trees.0), BackgroundScan(trees.1));
+            let start = Deadline::now();
+            let (source, target) = self.trees(route.index, index, &self.options.top);
+            let (source, target) = (BackgroundScan(source), BackgroundScan(target));
             let mut differences = tree::diff(&source, &target, Default::default());
             while let Some(found) = differences.next().await {
                 let path = found.map(|pair| pair.path).or_else(|err| ZkPath::new(err.path()));

@@ -1,7 +1,7 @@
 //! Routes the calls of a `GlobalConn` to the primary. Until a primary is verified, they queue in the `Gate`.
 //!
-//! Calls are bound to the session in which the primary was verified. So none reaches a quorum that has
-//! lost its data since then.
+//! A *route* is the primary as a survey found it, together with the session in which its identity was read.
+//! Calls are bound to that session, so no call reaches a quorum that has lost its data since then.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::topology::{GRACE, Member, Survey};
 use super::{Existing, Shared, until, write};
 use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
-use crate::model::{Deadline, Error, ErrorKind, Op, Reply, Request, SessionState};
+use crate::model::{Deadline, Error, ErrorKind, Op, Reply, Request, Session, SessionState, Watch};
 use crate::runtime::background::{or_pending, sleep};
 
 /// The maximum number of calls in the `Gate`.
@@ -68,74 +68,86 @@ impl Shared {
             route.session.state() == SessionState::Connected
                 && (route.identity.sealed.is_none() || !request.op.is_write())
         });
-        if let (Some(route), None, true) = (route, &origin, gate.waiting.is_empty()) {
+        if let Some(route) = route
+            && origin.is_none()
+            && gate.waiting.is_empty()
+        {
             return self.send(&route, request, gate.calls);
         }
         let (not_sent, deadline) = (request.error(ErrorKind::NotSent), request.deadline);
         if gate.waiting.len() >= MAX_WAITING {
-            return Pending::ready(
-                Err(not_sent.with_detail("too many calls wait for the primary")),
-            );
+            let err = not_sent.with_detail("too many calls wait for the primary");
+            return Pending::ready(Err(err));
         }
-        let (shared, (sent, mut reply)) = (self.clone(), oneshot::channel());
+        let (sent, released) = oneshot::channel();
         let call = Call { request, number: gate.calls, origin: origin.or(gate.last.clone()), sent };
         gate.waiting.push_back(call);
         self.queued.notify_one();
-        Pending::new(async move {
-            let reply = tokio::select! {
-                Ok(reply) = &mut reply => reply,
-                () = sleep(deadline.remaining()) => {
-                    // Under the lock, the call is either sent already or never.
-                    let gate = shared.gate.lock();
-                    reply.close();
-                    let why = gate.problem.as_ref().and_then(Error::detail);
-                    reply.try_recv().map_err(|_| not_sent.with_detail(why.unwrap_or("the primary does not answer")))?
-                }
-            };
-            reply.await
-        })
+        Pending::new(self.clone().wait_in_gate(released, deadline, not_sent))
     }
 
+    /// Awaits the reply to a queued call. Fails with `not_sent` if the call is still queued at `deadline`.
+    async fn wait_in_gate(
+        self: Arc<Self>,
+        mut released: oneshot::Receiver<Pending<Reply>>,
+        deadline: Deadline,
+        not_sent: Error,
+    ) -> Result<Reply, Error> {
+        let reply = tokio::select! {
+            Ok(reply) = &mut released => reply,
+            () = sleep(deadline.remaining()) => {
+                // Under the lock, the call has either been sent, or never will be.
+                let gate = self.gate.lock();
+                released.close();
+                let why = gate.problem.as_ref().and_then(Error::detail);
+                let why = why.unwrap_or("the primary does not answer");
+                released.try_recv().map_err(|_| not_sent.with_detail(why))?
+            }
+        };
+        reply.await
+    }
+
+    /// Sends `request`, which is the call `number`, in the session of `route`.
     fn send(self: &Arc<Self>, route: &Arc<Route>, request: Request, number: u64) -> Pending<Reply> {
         let bound =
             Request { session: request.session.or(Some(route.session.id())), ..request.clone() };
-        let reply = match request.op.is_write() {
-            true => self.write(route, bound),
-            false => self.quorum(route.index).call(bound),
+        let reply = if request.op.is_write() {
+            self.write(route, bound)
+        } else {
+            self.quorum(route.index).call(bound)
         };
-        let (shared, route) = (self.clone(), route.clone());
-        Pending::new(async move {
-            let reply = reply.await;
-            let is_outdated = |err: &Error| match err.kind() {
-                ErrorKind::SessionExpired => request.session.is_none(),
-                kind => kind == ErrorKind::WrongQuorum,
-            };
-            let is_outdated = match &reply {
-                Ok(Reply::Many(all)) => all.iter().any(|one| one.as_ref().is_err_and(is_outdated)),
-                reply => reply.as_ref().is_err_and(is_outdated),
-            };
-            if is_outdated {
-                shared.invalidate_route(&route);
-                // A write must not be repeated after later calls.
-                return match request.op.is_write() && shared.gate.lock().calls != number {
-                    true => Err(request
-                        .error(ErrorKind::NotSent)
-                        .with_detail("the session or the primary has changed; try again")),
-                    false => shared.call(request, Some(route)).await,
-                };
+        Pending::new(self.clone().finish_call(route.clone(), request, number, reply))
+    }
+
+    /// Awaits the primary's `reply`. Repeats the call if `route` was out of date and a retry is safe.
+    async fn finish_call(
+        self: Arc<Self>,
+        route: Arc<Route>,
+        request: Request,
+        number: u64,
+        reply: Pending<Reply>,
+    ) -> Result<Reply, Error> {
+        let reply = reply.await;
+        if shows_outdated_route(&request, &reply) {
+            self.invalidate_route(&route);
+            // A write must not be repeated after later calls.
+            if request.op.is_write() && self.gate.lock().calls != number {
+                let why = "the session or the primary has changed; try again";
+                return Err(request.error(ErrorKind::NotSent).with_detail(why));
             }
-            if shared.options.reads == Reads::Compare
-                && !reply.as_ref().is_err_and(|err| err.kind() != ErrorKind::NoNode)
-            {
-                shared.compare(&route, &request).await?;
+            return self.call(request, Some(route)).await;
+        }
+        let has_failed = reply.as_ref().is_err_and(|err| err.kind() != ErrorKind::NoNode);
+        if self.options.reads == Reads::Compare && !has_failed {
+            self.compare(&route, &request).await?;
+        }
+        match reply? {
+            Reply::Session(session) => {
+                let (name, epoch) = (self.options.home.name(), route.identity.term.epoch);
+                Ok(Reply::Session(session.in_epoch(name, epoch)))
             }
-            match reply? {
-                Reply::Session(session) => Ok(Reply::Session(
-                    session.in_epoch(shared.options.home.name(), route.identity.term.epoch),
-                )),
-                reply => Ok(reply),
-            }
-        })
+            reply => Ok(reply),
+        }
     }
 
     /// Makes calls wait until the primary is verified again.
@@ -148,8 +160,8 @@ impl Shared {
         self.invalidate_route(&route);
         tokio::select! {
             next = self.next_route() => {
-                let is_same = next.identity.term == route.identity.term && next.identity.sealed.is_none();
-                if is_same { next } else { route }
+                let is_same_term = next.identity.term == route.identity.term;
+                if is_same_term && next.identity.sealed.is_none() { next } else { route }
             }
             () = sleep(deadline.remaining()) => route,
         }
@@ -162,10 +174,8 @@ impl Shared {
 
     /// Waits until `route` is no longer valid.
     pub(super) async fn route_lost(&self, route: &Arc<Route>) {
-        until(&self.route, |now| {
-            (!now.as_ref().is_some_and(|now| Arc::ptr_eq(now, route))).then_some(())
-        })
-        .await;
+        let is_current = |now: &Arc<Route>| Arc::ptr_eq(now, route);
+        until(&self.route, |now| (!now.as_ref().is_some_and(is_current)).then_some(())).await;
     }
 
     /// Refuses waiting and new calls. Returns `false` if the gate was closed already.
@@ -178,71 +188,68 @@ impl Shared {
     /// Keeps the route up to date.
     pub(super) async fn supervise(self: &Arc<Self>) {
         loop {
-            let surveys = async {
-                loop {
-                    self.survey_until_change().await;
-                    tokio::task::yield_now().await;
-                }
-            };
-            let lost = async {
-                let route = self.next_route().await;
-                tokio::select! {
-                    () = route.session.disconnected() => self.invalidate_route(&route),
-                    () = self.route_lost(&route) => {}
-                }
-            };
-            tokio::select! { () = surveys => {}, () = lost => {} }
+            // The loss of a route abandons the current survey.
+            tokio::select! {
+                () = self.keep_surveying() => {}
+                () = self.next_route_lost() => {}
+            }
+        }
+    }
+
+    async fn keep_surveying(self: &Arc<Self>) {
+        loop {
+            self.survey_until_change().await;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Waits for a route, and then until it is lost. A disconnect of its session invalidates the route.
+    async fn next_route_lost(&self) {
+        let route = self.next_route().await;
+        tokio::select! {
+            () = route.session.disconnected() => self.invalidate_route(&route),
+            () = self.route_lost(&route) => {}
         }
     }
 
     /// Reads all quorums, and acts on their answers until one of them may be out of date.
     async fn survey_until_change(self: &Arc<Self>) {
-        let (mut survey, calls) = (Survey::new(self), self.gate.lock().calls);
-        let read = |index| async move {
-            let conn = self.quorum(index);
-            let read = tokio::try_join!(
-                conn.exists_watch(&self.options.home),
-                self.read_fresh(index),
-                conn.session("/")
-            );
-            (index, read.map(|((_, watch), member, session)| (member, (watch, session))))
-        };
+        let mut survey = Survey::new(self);
+        let calls = self.gate.lock().calls;
+        let read = |index| async move { (index, self.read_and_watch(index).await) };
         let mut reads: FuturesUnordered<_> = (0..self.quorums.len()).map(read).collect();
-        let (mut changes, mut grace) = (FuturesUnordered::new(), None::<Deadline>);
-        let (started, mut has_decided) = (Deadline::now(), false);
+        let mut changes = FuturesUnordered::new();
+        // When to decide without the quorums that have not replied yet.
+        let mut grace = None::<Deadline>;
+        let started = Deadline::now();
+        let mut has_decided = false;
         loop {
             tokio::select! {
                 biased;
                 Some(()) = changes.next() => return,
                 Some((index, read)) = reads.next() => {
-                    let mut watched = None;
-                    survey.answers[index] = read.map(|(member, watch)| {
-                        watched = Some(watch);
-                        member
-                    });
-                    changes.push(async {
-                        let Some((watch, session)) = watched else { return sleep(RETRY_INTERVAL).await };
-                        tokio::select! { _ = watch => {}, () = session.disconnected() => {} }
-                    });
+                    let (answer, watch) = match read {
+                        Ok((member, watch)) => (Ok(member), Some(watch)),
+                        Err(err) => (Err(err), None),
+                    };
+                    survey.answers[index] = answer;
+                    changes.push(until_stale(watch));
                 }
                 () = or_pending(grace.map(|end| sleep(end.remaining()))), if !has_decided => {}
                 () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
                 // A call is refused only because of answers that are newer than the call.
-                () = self.queued.notified(), if has_decided => match self.gate.lock().waiting.is_empty() {
-                    true => continue,
-                    false => return,
-                },
+                () = self.queued.notified(), if has_decided => {
+                    if self.gate.lock().waiting.is_empty() {
+                        continue;
+                    }
+                    return;
+                }
             }
             match survey.primary() {
                 Err(err) if err.kind() == ErrorKind::NotSent => {
                     self.gate.lock().problem = Some(err);
                     grace = None;
-                    let last = self.gate.lock().last.clone();
-                    if let Some(old) = last
-                        .filter(|old| survey.newest().is_ok_and(|it| it.term > old.identity.term))
-                    {
-                        self.end_session(&old);
-                    }
+                    self.end_session_if_replaced(&survey);
                     // Calls keep their own deadlines, unless the connection has given up early.
                     if reads.is_empty() && started.elapsed() >= Deadline::DEFAULT {
                         return;
@@ -265,6 +272,17 @@ impl Shared {
         }
     }
 
+    /// Reads the metadata of the quorum `index`, and watches its identity.
+    async fn read_and_watch(&self, index: usize) -> Result<(Option<Member>, IdentityWatch), Error> {
+        let conn = self.quorum(index);
+        let ((_, watch), member, session) = tokio::try_join!(
+            conn.exists_watch(&self.options.home),
+            self.read_fresh(index),
+            conn.session("/")
+        )?;
+        Ok((member, IdentityWatch { watch, session }))
+    }
+
     /// Publishes the result of `survey`, and sends or refuses waiting calls.
     ///
     /// If the primary takes no writes, only the calls up to the number `calls` leave the gate.
@@ -277,31 +295,44 @@ impl Shared {
         self.route.send_replace(route.clone().ok());
         gate.problem = route.clone().err();
         let is_writable = route.as_ref().is_ok_and(|route| route.identity.sealed.is_none());
+        let last_released = if is_writable { u64::MAX } else { calls };
+        // Until `init` has run, the first quorum serves reads.
         let is_unused = gate.last.is_none() && survey.is_new();
-        gate.release(
-            if is_writable { u64::MAX } else { calls },
-            |Call { request, number, origin, .. }| {
-                let is_write = request.op.is_write();
-                if is_unused && !is_write {
-                    return Ok(self.quorum(0).call(request.clone()));
-                }
-                let route = route.clone()?;
-                if is_write && !is_writable {
-                    return Err(self.sealed_error(route.index));
-                }
-                if origin.as_ref().is_some_and(|origin| origin.index != route.index)
-                    && write::is_conditional(request)
-                {
-                    return Err(self.error(
-                        ErrorKind::BadVersion,
-                        "the new primary has other versions; read again",
-                    ));
-                }
-                Ok(self.send(&route, request.clone(), *number))
-            },
-        );
+        gate.release(last_released, |call| {
+            if is_unused && !call.request.op.is_write() {
+                return Ok(self.quorum(0).call(call.request.clone()));
+            }
+            self.send_queued(&route.clone()?, call)
+        });
         if !gate.waiting.is_empty() {
             self.queued.notify_one();
+        }
+    }
+
+    /// Sends a call that has waited in the gate, unless `route` cannot take it.
+    fn send_queued(
+        self: &Arc<Self>,
+        route: &Arc<Route>,
+        call: &Call,
+    ) -> Result<Pending<Reply>, Error> {
+        if call.request.op.is_write() && route.identity.sealed.is_some() {
+            return Err(self.sealed_error(route.index));
+        }
+        let is_other_primary = call.origin.as_ref().is_some_and(|it| it.index != route.index);
+        if is_other_primary && write::is_conditional(&call.request) {
+            let why = "the new primary has other versions; read again";
+            return Err(self.error(ErrorKind::BadVersion, why));
+        }
+        Ok(self.send(route, call.request.clone(), call.number))
+    }
+
+    /// Ends the session on the last primary if `survey` has found a newer term.
+    fn end_session_if_replaced(&self, survey: &Survey) {
+        let last = self.gate.lock().last.clone();
+        if let Some(old) = last
+            && survey.newest().is_ok_and(|newest| newest.term > old.identity.term)
+        {
+            self.end_session(&old);
         }
     }
 
@@ -332,6 +363,33 @@ impl Shared {
             }
         }
         Ok(last.insert(Arc::new(primary.clone())).clone())
+    }
+}
+
+/// Whether `reply` shows that the route of `request` was out of date, so that nothing was done.
+fn shows_outdated_route(request: &Request, reply: &Result<Reply, Error>) -> bool {
+    let is_outdated = |err: &Error| match err.kind() {
+        ErrorKind::SessionExpired => request.session.is_none(),
+        kind => kind == ErrorKind::WrongQuorum,
+    };
+    match reply {
+        Ok(Reply::Many(all)) => all.iter().any(|one| one.as_ref().is_err_and(is_outdated)),
+        reply => reply.as_ref().is_err_and(is_outdated),
+    }
+}
+
+/// The watch on the identity of a quorum, and the session that holds it.
+struct IdentityWatch {
+    watch: Watch,
+    session: Session,
+}
+
+/// Waits until a quorum must be read again. `watch` is `None` if the last read has failed.
+async fn until_stale(watch: Option<IdentityWatch>) {
+    let Some(IdentityWatch { watch, session }) = watch else { return sleep(RETRY_INTERVAL).await };
+    tokio::select! {
+        _ = watch => {}
+        () = session.disconnected() => {}
     }
 }
 

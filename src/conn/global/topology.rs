@@ -40,11 +40,10 @@ impl Member {
     /// Returns the progress of the quorum. The position of a primary is its last write.
     pub(super) fn state(&self) -> Applied {
         let term = self.identity.term;
-        match self.is_primary() {
-            true => {
-                Applied { position: Some((term, self.writes.mzxid)), term, ..Applied::default() }
-            }
-            false => self.applied.clone(),
+        if self.is_primary() {
+            Applied { position: Some((term, self.writes.mzxid)), term, ..Applied::default() }
+        } else {
+            self.applied.clone()
         }
     }
 }
@@ -115,9 +114,8 @@ impl Shared {
         let mut identity = member.identity.clone();
         change(&mut identity);
         let conn = BoundConn::new(self.quorum(member.index).clone(), &member.session);
-        conn.multi(other_ops.set(&self.options.home, json(&identity), member.version))
-            .await
-            .map(drop)
+        let ops = other_ops.set(&self.options.home, json(&identity), member.version);
+        conn.multi(ops).await.map(drop)
     }
 
     /// Makes `member` a replica in the term of `primary`. It keeps its position until it has caught up.
@@ -131,11 +129,9 @@ impl Shared {
         let applied = Applied { term: primary.identity.term, beat, newest: 0, ..before };
         let version = Version::Exact(member.applied_stat.version);
         let other_ops = Multi::new().set(self.options.applied(), json(&applied), version);
-        self.update_identity(member, other_ops, |own| {
-            *own =
-                Identity { member: own.member.clone(), sealed: None, ..primary.identity.clone() };
-        })
-        .await
+        let id = member.identity.member.clone();
+        let identity = Identity { member: id, sealed: None, ..primary.identity.clone() };
+        self.update_identity(member, other_ops, |own| *own = identity).await
     }
 
     /// Fails with the reason if `member` may not follow `primary`.
@@ -155,14 +151,13 @@ impl Shared {
             }
             _ => return Ok(()),
         };
-        Err(self.wrong_quorum(
-            member.index,
-            &format!("{problem} overwrite it with `zk global init CELL --take-over`"),
-        ))
+        let why = format!("{problem} overwrite it with `zk global init CELL --take-over`");
+        Err(self.wrong_quorum(member.index, &why))
     }
 
     pub(super) fn sealed_error(&self, index: usize) -> Error {
-        let why = "is sealed for a promotion; if that was interrupted, run `zk global promote CELL` again";
+        let why = "is sealed for a promotion; if that was interrupted, \
+                   run `zk global promote CELL` again";
         self.error(ErrorKind::NotSent, format!("quorum {} {why}", index + 1))
     }
 
@@ -181,7 +176,8 @@ impl<'a> Survey<'a> {
 
     /// Reads all quorums. Once `enough` accepts the answers, waits at most [`GRACE`] for the rest.
     pub(super) async fn take(shared: &'a Shared, enough: impl Fn(&Survey) -> bool) -> Self {
-        let (mut survey, mut end) = (Survey::new(shared), Deadline::after(shared.options.wait));
+        let mut survey = Survey::new(shared);
+        let mut end = Deadline::after(shared.options.wait);
         let read = |index| async move { (index, shared.read_fresh(index).await) };
         let mut reads: FuturesUnordered<_> = (0..shared.quorums.len()).map(read).collect();
         while !reads.is_empty() {
@@ -214,9 +210,8 @@ impl<'a> Survey<'a> {
     pub(super) fn members(&self) -> Vec<&Member> {
         let votes = |cell: &str| self.all().filter(|it| it.identity.cell == cell).count();
         let is_first = |it: &Member| {
-            !self
-                .all()
-                .any(|other| other.index < it.index && other.identity.member == it.identity.member)
+            let mut earlier = self.all().filter(|other| other.index < it.index);
+            !earlier.any(|other| other.identity.member == it.identity.member)
         };
         let is_own = |cell: &str| match &self.known_cell {
             Some(known) if votes(known) > 0 || self.first_error().is_some() => known == cell,
@@ -234,7 +229,10 @@ impl<'a> Survey<'a> {
                 _ if self.answers.is_empty() => "a replicated cell needs at least one quorum",
                 _ if self.is_new() => "no quorum has an identity; run `zk global init CELL`",
                 Some(err) => return err,
-                None => "the quorums belong to different cells; check the addresses, or delete /zkcells/CELL on the wrong one",
+                None => {
+                    "the quorums belong to different cells; check the addresses, \
+                     or delete /zkcells/CELL on the wrong one"
+                }
             };
             self.shared.error(ErrorKind::WrongQuorum, why)
         })
@@ -265,9 +263,10 @@ impl<'a> Survey<'a> {
                     self.shared.wrong_quorum(it.index, "is an old primary; list all quorums")
                 }))
             }
-            Some(it) => Err(self
-                .shared
-                .wrong_quorum(it.index, &format!("was restored from an old backup; {advice}"))),
+            Some(it) => {
+                let why = format!("was restored from an old backup; {advice}");
+                Err(self.shared.wrong_quorum(it.index, &why))
+            }
             None => Err(self.first_error().unwrap_or_else(|| {
                 let why =
                     format!("the primary has lost its data, or its address is wrong; {advice}");
@@ -279,14 +278,12 @@ impl<'a> Survey<'a> {
     /// Returns the quorum `index` if it is a valid replica.
     pub(super) fn replica(&self, index: usize) -> Result<&Member, Error> {
         let Some(member) = self.answer(index)? else {
-            return Err(self.shared.wrong_quorum(
-                index,
-                "is new or has lost its data; add it with `zk global init CELL`",
-            ));
+            let why = "is new or has lost its data; add it with `zk global init CELL`";
+            return Err(self.shared.wrong_quorum(index, why));
         };
         let newest = self.newest()?;
-        if member.identity.cell == newest.cell && !self.members().iter().any(|it| it.index == index)
-        {
+        let is_counted = self.members().iter().any(|it| it.index == index);
+        if member.identity.cell == newest.cell && !is_counted {
             let why = format!("quorum {} is listed twice; check the addresses", index + 1);
             return Err(self.shared.error(ErrorKind::Config, why));
         }
@@ -301,22 +298,18 @@ impl<'a> Survey<'a> {
         for primary in self.members().into_iter().filter(is_open) {
             if primary.identity.term < newest.term && primary.identity.sealed.is_none() {
                 outdated.push((primary.clone(), Blocked::Replaced));
-            // The server may just be lagging, so the check is repeated after a sync.
             } else if self.lacks_heartbeat(primary).await? {
+                // The server may just be lagging, so the check is repeated after a sync.
                 self.shared.quorum(primary.index).sync("/").await?;
-                outdated.extend(
-                    self.lacks_heartbeat(primary)
-                        .await?
-                        .then(|| (primary.clone(), Blocked::Restored)),
-                );
+                if self.lacks_heartbeat(primary).await? {
+                    outdated.push((primary.clone(), Blocked::Restored));
+                }
             }
         }
         for (mut primary, why) in outdated {
+            let block = |identity: &mut Identity| identity.blocked = Some(why);
             // If that fails, another client was faster, or the next survey tries again.
-            let _ = self
-                .shared
-                .update_identity(&primary, Multi::new(), |it| it.blocked = Some(why))
-                .await;
+            let _ = self.shared.update_identity(&primary, Multi::new(), block).await;
             primary.identity.blocked = Some(why);
             let index = primary.index;
             self.answers[index] = self.shared.read(index).await.map(|now| match now {

@@ -1,17 +1,24 @@
 //! The write path of `GlobalConn`: writes to the primary, then waits for the required replicas.
 //!
-//! Each write becomes a "guarded" multi with two more operations. A version check of the identity node makes
-//! the write fail on a sealed primary. A set of the node `writes` yields the zxid that replicas must reach.
+//! Each write becomes a *guarded* multi, which starts with two more operations. A version check of the identity
+//! node makes the write fail on a sealed primary. A set of the node `writes` yields the zxid that replicas must
+//! reach.
+//!
+//! The replicator learns of a write from its watch event. Where there may be no event, the writer *announces*
+//! the path: it creates and deletes a *note*, a metadata node whose name contains the path. That is needed for
+//! an ACL change, for a new node that the replicator may not read, and for a write whose reply was lost.
 
 use std::sync::Arc;
+
+use tokio::sync::watch;
 
 use super::Shared;
 use super::route::Route;
 use crate::conn::engine::outcome::at_creation;
 use crate::conn::{Conn as _, Pending};
 use crate::model::{
-    Error, ErrorKind, LeaveWatch, MultiOp, MultiReply, Op, Perms, Reply, Request, Stat, Version,
-    ZkPath, largest_request,
+    Acl, Error, ErrorKind, LeaveWatch, MultiOp, MultiReply, Op, Perms, Reply, Request, Stat,
+    Version, ZkPath, largest_request,
 };
 use crate::tree::batch::create_and_delete;
 
@@ -19,6 +26,26 @@ use crate::tree::batch::create_and_delete;
 const RESERVED_BYTES: usize = 2048;
 /// The number of operations that [`Shared::send_guarded`] adds.
 const GUARD_OPS: usize = 2;
+/// The maximum number of notes in one multi.
+const NOTES_PER_REQUEST: usize = 100;
+
+/// A write that was sent to the primary.
+struct SentWrite {
+    request: Request,
+    route: Arc<Route>,
+    /// The operations of `request`, as they appear in a multi.
+    ops: Vec<MultiOp>,
+    /// How many replicas must confirm the write.
+    required: usize,
+    /// For a delete: the reply to an `exists` just before it. Replicas have no ephemeral nodes to delete.
+    before_delete: Option<Pending<Reply>>,
+    /// For a `set_acl`: the reply to the request itself. `guarded` then has only its note.
+    acl: Option<Pending<Reply>>,
+    /// The reply to the guarded multi.
+    guarded: Pending<Reply>,
+    /// Makes `close` wait for this write.
+    in_progress: Option<watch::Receiver<()>>,
+}
 
 impl Shared {
     /// Sends the write `request`. `WrongQuorum` means that `route` is out of date, and nothing was written.
@@ -28,9 +55,8 @@ impl Shared {
         mut request: Request,
     ) -> Pending<Reply> {
         request.fill_acl(&self.options.acl);
-        if let Err(err) =
-            request.check(largest_request(self.options.max_request).saturating_sub(RESERVED_BYTES))
-        {
+        let max_size = largest_request(self.options.max_request).saturating_sub(RESERVED_BYTES);
+        if let Err(err) = request.check(max_size) {
             return Pending::ready(Err(err));
         }
         let required = match self.options.required(route.identity.members.len()) {
@@ -38,48 +64,21 @@ impl Shared {
             own => own.max(route.identity.require),
         };
         let (primary, ops) = (self.quorum(route.index), operations(&request));
-        let deleted = (matches!(request.op, Op::Delete { .. }) && required > 0).then(|| {
+        let before_delete = (matches!(request.op, Op::Delete { .. }) && required > 0).then(|| {
             primary.call(request.subrequest(Op::Exists(LeaveWatch::No), request.path.clone()))
         });
         // A multi cannot set an ACL, and no event reports an ACL change. So the request is sent unguarded,
         // and a guarded note follows it.
         let acl = matches!(request.op, Op::SetAcl { .. }).then(|| primary.call(request.clone()));
-        let reply = match acl {
+        let guarded = match acl {
             Some(_) => self.send_guarded(route, &request, self.notes([&request.path])),
             None => self.send_guarded(route, &request, ops.clone()),
         };
-        let (shared, mut route) = (self.clone(), route.clone());
         let in_progress = (required > 0).then(|| self.confirmations.in_progress.subscribe());
-        let finish = async move {
-            let _in_progress = in_progress;
-            let mut written = Written::default();
-            let reply = match acl {
-                None => written.unwrap_reply(&route, &request, &ops, reply.await?),
-                Some(acl) => {
-                    let acl = acl.await?;
-                    written.zxid = match reply.await {
-                        // The ACL is set, so the write cannot be repeated as a whole. Only its note can.
-                        Err(err) if err.kind() == ErrorKind::WrongQuorum => {
-                            route = shared.renew_route(route, request.deadline).await;
-                            let paths = [request.path.clone()];
-                            shared.announce(&route, &request, &paths).await.ok()
-                        }
-                        reply => reply.ok().and_then(|reply| zxid(&reply)),
-                    };
-                    written.paths.extend(
-                        (!matches!(acl, Reply::Stat(it) if it.is_ephemeral()))
-                            .then(|| request.path.clone()),
-                    );
-                    acl
-                }
-            };
-            if let Some(deleted) = deleted
-                && matches!(deleted.await, Ok(Reply::Exists(Some(stat), _)) if route.session.owns(&stat))
-            {
-                return Ok(reply);
-            }
-            shared.confirm(&route, &request, written, required).await.map(|()| reply)
-        };
+        let route = route.clone();
+        let write =
+            SentWrite { request, route, ops, required, before_delete, acl, guarded, in_progress };
+        let finish = self.clone().finish_write(write);
         if required == 0 {
             return Pending::new(finish);
         }
@@ -87,9 +86,54 @@ impl Shared {
         let (mut responder, reply) = Pending::channel(|| ErrorKind::OutcomeUnknown.into());
         // Without a thread, the dropped responder gives the error.
         let _ = super::THREAD.spawn(async move {
-            tokio::select! { reply = finish => responder.send(reply), () = responder.withdrawn() => {} }
+            tokio::select! {
+                reply = finish => responder.send(reply),
+                () = responder.withdrawn() => {}
+            }
         });
         reply
+    }
+
+    /// Awaits the primary's reply to `write`, and then the confirmation of the replicas.
+    async fn finish_write(self: Arc<Self>, write: SentWrite) -> Result<Reply, Error> {
+        let SentWrite { request, mut route, ops, required, .. } = write;
+        let _in_progress = write.in_progress;
+        let mut written = Written::default();
+        let reply = match write.acl {
+            None => written.unwrap_reply(&route, &request, &ops, write.guarded.await?),
+            Some(acl) => {
+                let reply = acl.await?;
+                written.zxid = self.finish_acl_note(&mut route, &request, write.guarded).await;
+                if !matches!(&reply, Reply::Stat(stat) if stat.is_ephemeral()) {
+                    written.paths.push(request.path.clone());
+                }
+                reply
+            }
+        };
+        if let Some(exists) = write.before_delete
+            && let Ok(Reply::Exists(Some(stat), _)) = exists.await
+            && route.session.owns(&stat)
+        {
+            return Ok(reply);
+        }
+        self.confirm(&route, &request, written, required).await.map(|()| reply)
+    }
+
+    /// Awaits the `note` that follows a successful `set_acl`, and returns its zxid. May renew `route`.
+    async fn finish_acl_note(
+        &self,
+        route: &mut Arc<Route>,
+        request: &Request,
+        note: Pending<Reply>,
+    ) -> Option<i64> {
+        match note.await {
+            // The ACL is set, so the write cannot be repeated as a whole. Only its note can.
+            Err(err) if err.kind() == ErrorKind::WrongQuorum => {
+                *route = self.renew_route(route.clone(), request.deadline).await;
+                self.announce(route, request, std::slice::from_ref(&request.path)).await.ok()
+            }
+            reply => reply.ok().and_then(|reply| zxid(&reply)),
+        }
     }
 
     /// Waits until `required` replicas have the write.
@@ -104,25 +148,35 @@ impl Shared {
         if written.paths.is_empty() {
             return Ok(());
         }
-        let confirmed = async {
-            // Newer servers hide the events of nodes that the replicator may not read.
-            if (required > 0 && written.zxid.is_none()) || !written.private.is_empty() {
-                let named = if written.zxid.is_none() { &written.paths } else { &written.private };
-                written.zxid = Some(self.announce(route, request, named).await?);
+        match self.announce_and_wait(route, request, written, required).await {
+            Err(err) if required > 0 => {
+                let kind = match err.kind() {
+                    // The primary was replaced.
+                    ErrorKind::WrongQuorum | ErrorKind::OutcomeUnknown => ErrorKind::OutcomeUnknown,
+                    _ => ErrorKind::NotReplicated,
+                };
+                Err(request.error(kind).with_detail(super::reason(&err)))
             }
-            let position = (route.identity.term, written.zxid.unwrap_or_default());
-            self.wait_for(position, &written.paths, |have| have.len() >= required, request.deadline)
-                .await
-        };
-        confirmed.await.or_else(|err| if required == 0 { Ok(()) } else { Err(err) }).map_err(
-            |err| {
-                let is_replaced =
-                    matches!(err.kind(), ErrorKind::WrongQuorum | ErrorKind::OutcomeUnknown);
-                let kind =
-                    if is_replaced { ErrorKind::OutcomeUnknown } else { ErrorKind::NotReplicated };
-                request.error(kind).with_detail(super::reason(&err))
-            },
-        )
+            _ => Ok(()),
+        }
+    }
+
+    /// Announces the changes that replicators may have missed, and waits for `required` replicas.
+    async fn announce_and_wait(
+        &self,
+        route: &Route,
+        request: &Request,
+        written: Written,
+        required: usize,
+    ) -> Result<(), Error> {
+        let Written { mut zxid, paths, restricted } = written;
+        // Newer servers hide the events of nodes that the replicator may not read.
+        if (required > 0 && zxid.is_none()) || !restricted.is_empty() {
+            let announced = if zxid.is_none() { &paths } else { &restricted };
+            zxid = Some(self.announce(route, request, announced).await?);
+        }
+        let position = (route.identity.term, zxid.unwrap_or_default());
+        self.wait_for(position, &paths, |have| have.len() >= required, request.deadline).await
     }
 
     /// Makes replicators copy `paths`, and returns a zxid after all earlier changes.
@@ -133,11 +187,11 @@ impl Shared {
         paths: &[ZkPath],
     ) -> Result<i64, Error> {
         let request = request.subrequest(Op::Sync, request.path.clone());
-        let mut chunks = paths.chunks(100);
+        let mut chunks = paths.chunks(NOTES_PER_REQUEST);
         loop {
-            let reply = self
-                .send_guarded(route, &request, self.notes(chunks.next().unwrap_or_default()))
-                .await?;
+            // Without paths, one guarded multi is still needed for its zxid.
+            let notes = self.notes(chunks.next().unwrap_or_default());
+            let reply = self.send_guarded(route, &request, notes).await?;
             if let (Some(zxid), 0) = (zxid(&reply), chunks.len()) {
                 return Ok(zxid);
             }
@@ -159,14 +213,14 @@ impl Shared {
                 version: Version::Any,
             },
         ];
+        let multi = Op::Multi(guard.into_iter().chain(ops).collect());
         let reply = self.quorum(route.index).call(Request {
             delete_if_abandoned: request.delete_if_abandoned,
             retryable_prefix: GUARD_OPS + request.retryable_prefix,
-            ..request
-                .subrequest(Op::Multi(guard.into_iter().chain(ops).collect()), request.path.clone())
+            ..request.subrequest(multi, request.path.clone())
         });
-        let (outdated, is_multi) =
-            (request.error(ErrorKind::WrongQuorum), matches!(request.op, Op::Multi(_)));
+        let outdated = request.error(ErrorKind::WrongQuorum);
+        let is_multi = matches!(request.op, Op::Multi(_));
         reply.map_err(move |err| match err.index() {
             Some(..GUARD_OPS) if err.kind() == ErrorKind::NoAuth => err.at_index(None),
             Some(..GUARD_OPS) => outdated.with_detail("the identity of the primary has changed"),
@@ -184,7 +238,7 @@ struct Written {
     /// The written nodes, except those that are known to be ephemeral.
     paths: Vec<ZkPath>,
     /// New nodes that not all clients may read.
-    private: Vec<ZkPath>,
+    restricted: Vec<ZkPath>,
 }
 
 impl Written {
@@ -199,9 +253,8 @@ impl Written {
         self.zxid = zxid(&reply);
         let mut guard = match reply {
             Reply::Unclaimed(reply) => {
-                return Reply::Unclaimed(
-                    reply.map(|it| self.unwrap_reply(route, request, ops, it)),
-                );
+                let reply = reply.map(|it| self.unwrap_reply(route, request, ops, it));
+                return Reply::Unclaimed(reply);
             }
             Reply::Multi(replies) if replies.len() >= GUARD_OPS => replies,
             other => return other,
@@ -224,13 +277,12 @@ impl Written {
                         };
                         *stat = Some(at_creation(&origin, data));
                     }
-                    let is_public = options.acl.is_empty()
-                        || options
-                            .acl
-                            .iter()
-                            .any(|it| it.scheme == "world" && it.perms.has(Perms::READ));
-                    self.paths.extend((!is_ephemeral).then(|| path.clone()));
-                    self.private.extend((!is_ephemeral && !is_public).then(|| path.clone()));
+                    if !is_ephemeral {
+                        self.paths.push(path.clone());
+                        if !is_world_readable(&options.acl) {
+                            self.restricted.push(path.clone());
+                        }
+                    }
                 }
                 (_, MultiReply::Set(stat)) if stat.is_ephemeral() => {}
                 (MultiOp::Check { .. }, _) => {}
@@ -248,6 +300,11 @@ impl Written {
     }
 }
 
+/// Whether every client may read a node that is created with `acl`.
+fn is_world_readable(acl: &[Acl]) -> bool {
+    acl.is_empty() || acl.iter().any(|it| it.scheme == "world" && it.perms.has(Perms::READ))
+}
+
 /// Returns the zxid of a guarded write.
 fn zxid(reply: &Reply) -> Option<i64> {
     let Reply::Multi(replies) = reply else { return None };
@@ -258,6 +315,7 @@ fn zxid(reply: &Reply) -> Option<i64> {
     }
 }
 
+/// Returns the write `request` as the operations of a multi. Of a `set_acl`, only the version check remains.
 fn operations(request: &Request) -> Vec<MultiOp> {
     let path = request.path.clone();
     match request.op.clone() {
@@ -273,5 +331,10 @@ fn operations(request: &Request) -> Vec<MultiOp> {
 /// Whether `request` depends on the version of a node.
 pub(super) fn is_conditional(request: &Request) -> bool {
     use MultiOp::{Check, Delete, Set};
-    operations(request).iter().any(|op| matches!(op, Set { version, .. } | Delete { version, .. } | Check { version, .. } if *version != Version::Any))
+    operations(request).iter().any(|op| match op {
+        Set { version, .. } | Delete { version, .. } | Check { version, .. } => {
+            *version != Version::Any
+        }
+        _ => false,
+    })
 }
