@@ -51,6 +51,7 @@
 
 mod changes;
 mod filter;
+mod mirror;
 mod nodes;
 mod options;
 mod read;

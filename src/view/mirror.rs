@@ -1,0 +1,237 @@
+//! The nodes of a `TreeView`, and the background task that keeps them up to date.
+//!
+//! The task holds a recursive watch, reads changed nodes again, and broadcasts the differences. After a gap in
+//! the watch, it reads the whole subtree again.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, broadcast, watch};
+
+use super::changes::{Change, State};
+use super::filter::Filter;
+use super::nodes::{Nodes, has};
+use super::options::ViewOptions;
+use super::read::{Found, check_size, read_all, read_some};
+use crate::conn::bound::BoundConn;
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{
+    Deadline, Error, ErrorKind, Session, SessionState, TreeEvent, TreeWatch, ZkPath,
+};
+use crate::runtime::background::{or_pending, sleep};
+use crate::runtime::backoff::Backoff;
+
+/// Delays between attempts to watch a subtree.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+
+/// The most changes in one message to the readers.
+const MAX_BATCH_LEN: usize = 256;
+/// How many messages are kept for a slow reader. A slower one starts again with a `Reset`.
+pub(super) const MAX_QUEUED_BATCHES: usize = 256;
+
+/// The state shared by the view's handles and its background task.
+pub(super) struct Mirror {
+    conn: Arc<dyn Conn>,
+    pub(super) filter: Arc<Filter>,
+    options: ViewOptions,
+    /// Locked for writing while changes are sent, so that a new reader misses none.
+    pub(super) nodes: RwLock<Nodes>,
+    pub(super) changes: broadcast::Sender<Arc<[Change]>>,
+    pub(super) state: watch::Sender<State>,
+    /// When the view was last up to date.
+    last_live: Mutex<Deadline>,
+}
+
+/// The watch events that the background task has not processed yet.
+#[derive(Default)]
+struct PendingEvents {
+    events: Mutex<Events>,
+    arrived: Notify,
+}
+
+#[derive(Default)]
+struct Events {
+    changed: BTreeSet<ZkPath>,
+    /// Whether all nodes must be read.
+    is_gap: bool,
+}
+
+impl PendingEvents {
+    fn add(&self, event: TreeEvent, filter: &Filter, max_changed: usize) {
+        let mut events = self.events.lock();
+        match event {
+            TreeEvent::Changed(event) if !filter.has(&event.path) => return,
+            TreeEvent::Changed(event) if !events.is_gap => {
+                events.changed.insert(event.path);
+                events.is_gap = events.changed.len() > max_changed;
+            }
+            _ => events.is_gap = true,
+        }
+        if events.is_gap {
+            events.changed.clear();
+        }
+        drop(events);
+        self.arrived.notify_one();
+    }
+
+    fn has_gap(&self) -> bool {
+        self.events.lock().is_gap
+    }
+
+    fn take(&self) -> Events {
+        std::mem::take(&mut self.events.lock())
+    }
+}
+
+impl Mirror {
+    pub(super) fn new(conn: Arc<dyn Conn>, root: ZkPath, options: ViewOptions) -> Self {
+        Mirror {
+            conn,
+            filter: Arc::new(Filter::new(root, &options)),
+            options,
+            nodes: RwLock::default(),
+            changes: broadcast::Sender::new(MAX_QUEUED_BATCHES),
+            state: watch::Sender::new(State::Reading),
+            last_live: Mutex::new(Deadline::now()),
+        }
+    }
+
+    /// Follows the subtree until the view ends.
+    pub(super) async fn follow(self: Arc<Self>) {
+        let mut delays = RETRY_BACKOFF;
+        loop {
+            let err = match self.follow_session(&mut delays).await {
+                Ok(()) => None,
+                Err(err) if is_final(err.kind()) => return self.set_state(State::Ended(err)),
+                Err(err) => Some(err),
+            };
+            self.set_state(State::Away(err));
+            sleep(delays.next_delay()).await;
+        }
+    }
+
+    /// Follows the subtree until the session ends.
+    async fn follow_session(self: &Arc<Self>, delays: &mut Backoff) -> Result<(), Error> {
+        let root = &self.filter.root;
+        let mut tree: TreeWatch = self.conn.watch_tree(root).await?;
+        let session = self.conn.session(root).await?;
+        let pending = Arc::new(PendingEvents::default());
+        let (events, filter, max_changed) =
+            (pending.clone(), self.filter.clone(), self.options.max_nodes);
+        tree.deliver_to(move |event| events.add(event, &filter, max_changed));
+        pending.add(TreeEvent::Gap, &self.filter, max_changed);
+        // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
+        let conn = BoundConn::new(self.conn.clone(), &session);
+        let mut next_reread = None;
+        loop {
+            let events = pending.take();
+            if events.is_gap {
+                self.set_state(State::Reading);
+                next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
+                continue;
+            }
+            if !events.changed.is_empty() {
+                let found = self.report_outage_during(&session, read_some(&conn, events.changed));
+                self.update(found.await?, false)?;
+            }
+            // Newer changes do not count: in a busy subtree, some arrive during every read.
+            if !pending.has_gap() && session.state() == SessionState::Connected {
+                self.set_state(State::Live);
+                delays.reset();
+            }
+            if next_reread.is_some_and(|due| due.is_past()) {
+                next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
+            }
+            let reread = next_reread.map(|due| sleep(due.remaining()));
+            tokio::select! {
+                () = pending.arrived.notified() => {}
+                () = session.disconnected() => {
+                    self.set_state(State::Away(None));
+                    // The watch reports a gap after the reconnect.
+                    tokio::select! {
+                        () = pending.arrived.notified() => {}
+                        _ = tree.next() => return Ok(()),
+                    }
+                }
+                // Events go to `pending`, so `next` returns only when the session ends.
+                _ = tree.next() => return Ok(()),
+                () = or_pending(reread) => {}
+            }
+        }
+    }
+
+    /// Reads and stores the whole subtree. Returns when that is due again.
+    async fn reread(&self, conn: &dyn Conn) -> Result<Option<Deadline>, Error> {
+        let mut found = read_all(conn, &self.filter, &self.options).await?;
+        self.nodes.read().mark_missing_as_deleted(&mut found.nodes);
+        self.update(found, true)?;
+        Ok(self.options.reread_every.map(Deadline::after))
+    }
+
+    /// Awaits `read`, and sets the state to `Away` as soon as `session` is disconnected.
+    async fn report_outage_during<T>(&self, session: &Session, read: impl Future<Output = T>) -> T {
+        let mut read = pin!(read);
+        tokio::select! {
+            biased;
+            done = &mut read => return done,
+            () = session.disconnected() => self.set_state(State::Away(None)),
+        }
+        read.await
+    }
+
+    /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
+    fn update(&self, found: Found, is_full_read: bool) -> Result<(), Error> {
+        let mut nodes = self.nodes.write();
+        if is_full_read {
+            nodes.unreadable.clear();
+        }
+        nodes.unreadable.retain(|path| !has(&found.nodes, path));
+        nodes.unreadable.extend(found.unreadable);
+        if nodes.snapshot.is_empty() && self.changes.receiver_count() == 0 {
+            nodes.fill(found.nodes);
+        } else {
+            for batch in nodes.update(found.nodes).chunks(MAX_BATCH_LEN) {
+                self.send(batch.into());
+            }
+        }
+        check_size(&self.filter, &self.options, nodes.snapshot.len(), nodes.bytes)
+    }
+
+    fn set_state(&self, state: State) {
+        // A new reader gets the old state and this change, or the new state.
+        let _nodes = self.nodes.write();
+        let key = |state: &State| (std::mem::discriminant(state), state.failure().is_some());
+        let is_same = |before: &State| key(before) == key(&state);
+        if is_same(&self.state.borrow()) {
+            return;
+        }
+        if let State::Live = self.state.send_replace(state.clone()) {
+            *self.last_live.lock() = Deadline::now();
+        }
+        self.send([Change::State(self.filter.root.clone(), state)].into());
+    }
+
+    fn send(&self, changes: Arc<[Change]>) {
+        // Without a reader, there is nothing to do.
+        let _ = self.changes.send(changes);
+    }
+
+    pub(super) fn last_live(&self) -> Deadline {
+        *self.last_live.lock()
+    }
+}
+
+/// Whether an error of this `kind` ends a view.
+fn is_final(kind: ErrorKind) -> bool {
+    matches!(
+        kind,
+        ErrorKind::TooLarge
+            | ErrorKind::BadPath
+            | ErrorKind::UnknownCell
+            | ErrorKind::Unsupported
+            | ErrorKind::Closed
+    )
+}
