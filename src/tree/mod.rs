@@ -23,6 +23,7 @@ mod copy;
 mod create;
 mod create_many;
 mod diff;
+mod follow;
 mod keeper;
 pub(crate) mod openness;
 mod remove;
@@ -36,6 +37,7 @@ pub use create_many::{Created, create_many, put_many};
 #[cfg(feature = "cli")]
 pub(crate) use diff::pairs;
 pub use diff::{Aspects, Pair, Scope, Source, Subtree, diff};
+pub(crate) use follow::{Rewatch, WatchConsumer, follow};
 #[cfg(feature = "archive")]
 pub(crate) use keeper::scope_without_keeper;
 pub use remove::remove_all;

@@ -23,6 +23,7 @@ use crate::model::{
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::Backoff;
+use crate::tree::{self, Rewatch, WatchConsumer};
 
 /// Delays between attempts to watch a subtree.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
@@ -101,23 +102,16 @@ impl Mirror {
 
     /// Follows the subtree until the view ends.
     pub(super) async fn follow(self: Arc<Self>) {
-        let mut delays = RETRY_BACKOFF;
-        loop {
-            let err = match self.follow_session(&mut delays).await {
-                Ok(()) => None,
-                Err(err) if is_final(err.kind()) => return self.set_state(State::Ended(err)),
-                Err(err) => Some(err),
-            };
-            self.set_state(State::Away(err));
-            sleep(delays.next_delay()).await;
-        }
+        tree::follow(&*self.conn, &self.filter.root, RETRY_BACKOFF, MirrorUpdater(&self)).await;
     }
 
-    /// Follows the subtree until the session ends.
-    async fn follow_session(self: &Arc<Self>, delays: &mut Backoff) -> Result<(), Error> {
-        let root = &self.filter.root;
-        let mut tree: TreeWatch = self.conn.watch_tree(root).await?;
-        let session = self.conn.session(root).await?;
+    /// Applies the changes that `tree` reports, until its session ends.
+    async fn follow_session(
+        &self,
+        mut tree: TreeWatch,
+        backoff: &mut Backoff,
+    ) -> Result<(), Error> {
+        let session = self.conn.session(&self.filter.root).await?;
         let pending = Arc::new(PendingEvents::default());
         let (events, filter, max_changed) =
             (pending.clone(), self.filter.clone(), self.options.max_nodes);
@@ -140,7 +134,7 @@ impl Mirror {
             // Newer changes do not count: in a busy subtree, some arrive during every read.
             if !pending.has_gap() && session.state() == SessionState::Connected {
                 self.set_state(State::Live);
-                delays.reset();
+                backoff.reset();
             }
             if next_reread.is_some_and(|due| due.is_past()) {
                 next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
@@ -221,6 +215,24 @@ impl Mirror {
 
     pub(super) fn last_live(&self) -> Deadline {
         *self.last_live.lock()
+    }
+}
+
+/// Updates a `Mirror` from each watch, and reports interruptions as its state.
+struct MirrorUpdater<'a>(&'a Mirror);
+
+impl WatchConsumer for MirrorUpdater<'_> {
+    async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<(), Error> {
+        self.0.follow_session(watch, backoff).await
+    }
+
+    async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
+        let (state, rewatch) = match err {
+            Some(err) if is_final(err.kind()) => (State::Ended(err), Rewatch::Never),
+            err => (State::Away(err), Rewatch::AfterBackoff),
+        };
+        self.0.set_state(state);
+        rewatch
     }
 }
 

@@ -17,10 +17,11 @@ use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Deadline, Error, ErrorKind, Event, EventKind, MultiOp, Op, Request, Session, SessionState,
-    TreeEvent, ZkPath,
+    TreeEvent, TreeWatch, ZkPath,
 };
-use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::background::{BACKGROUND, or_pending};
 use crate::runtime::backoff::Backoff;
+use crate::tree::{self, Rewatch, WatchConsumer};
 
 /// Delays between attempts to watch a subtree.
 const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
@@ -168,17 +169,11 @@ impl Subtrees {
 
     /// Waits until changes of `path` may have been missed, or the cache is dropped.
     pub(super) fn missed(&self, path: &str) -> impl Future<Output = ()> + Send + use<> {
-        let status = self.of(path).map(|subtree| subtree.status.subscribe());
+        let mut status = self.of(path).map(|subtree| subtree.status.subscribe());
         let mut open = self.open.subscribe();
         async move {
-            let missed = async {
-                match status {
-                    Some(mut status) => drop(status.changed().await),
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
-                () = missed => {}
+                _ = or_pending(status.as_mut().map(watch::Receiver::changed)) => {}
                 _ = open.changed() => {}
             }
         }
@@ -230,57 +225,74 @@ impl Subtrees {
         }
         drop(known);
         let mut known = self.shared.known.write();
-        let start = || {
-            let prefix = root.trim_end_matches('/').into();
-            let cell = ZkPath::new(root).and_then(|root| Cells::cell_of(&root));
-            let subtree = Arc::new(Subtree {
-                prefix,
-                status: watch::Sender::new(Status::Unwatched),
-                is_local: cell.is_ok_and(|cell| cell.is_local()),
-                in_flight: InFlight::default(),
-            });
-            let (shared, followed) = (self.shared.clone(), subtree.clone());
-            let (root, mut open) = (ZkPath::new(root), self.open.subscribe());
-            let following = async move {
-                tokio::select! {
-                    () = async { if let Ok(root) = root { shared.follow(&followed, &root).await } } => {}
-                    // Fails when the cache is dropped.
-                    _ = open.changed() => {}
-                }
-            };
-            if BACKGROUND.spawn(following).is_err() {
-                subtree.status.send_replace(Status::Unwatchable);
+        known.entry(root.into()).or_insert_with(|| self.start(root)).clone()
+    }
+
+    /// Returns a new subtree at `root`, and starts its watch in the background.
+    fn start(&self, root: &str) -> Arc<Subtree> {
+        let cell = ZkPath::new(root).and_then(|root| Cells::cell_of(&root));
+        let subtree = Arc::new(Subtree {
+            prefix: root.trim_end_matches('/').into(),
+            status: watch::Sender::new(Status::Unwatched),
+            is_local: cell.is_ok_and(|cell| cell.is_local()),
+            in_flight: InFlight::default(),
+        });
+        let Ok(root) = ZkPath::new(root) else { return subtree };
+        let following = self.shared.clone().follow(subtree.clone(), root, self.open.subscribe());
+        if BACKGROUND.spawn(following).is_err() {
+            subtree.status.send_replace(Status::Unwatchable);
+        }
+        subtree
+    }
+}
+
+/// Invalidates the entries of one subtree from each watch, and keeps its status up to date.
+struct Invalidator<'a> {
+    shared: &'a Arc<Shared>,
+    subtree: &'a Arc<Subtree>,
+    root: &'a ZkPath,
+    is_first_attempt: bool,
+}
+
+impl WatchConsumer for Invalidator<'_> {
+    async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<(), Error> {
+        self.shared.follow_session(watch, self.subtree, self.root).await?;
+        backoff.reset();
+        Ok(())
+    }
+
+    async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
+        let is_first_attempt = std::mem::take(&mut self.is_first_attempt);
+        self.subtree.set(Status::Unwatched);
+        let last_status = match err.as_ref().map(Error::kind) {
+            Some(ErrorKind::UnknownCell) if self.root.is_root() => Status::HasCells,
+            Some(ErrorKind::Unsupported | ErrorKind::Closed) => Status::Unwatchable,
+            Some(ErrorKind::UnknownCell)
+                if is_first_attempt && self.shared.forget_if_full(self.root) =>
+            {
+                Status::Unwatchable
             }
-            subtree
+            _ => return Rewatch::AfterBackoff,
         };
-        known.entry(root.into()).or_insert_with(start).clone()
+        self.subtree.set(last_status);
+        Rewatch::Never
     }
 }
 
 impl Shared {
-    /// Watches `subtree` until the connection is closed.
-    async fn follow(self: Arc<Self>, subtree: &Arc<Subtree>, root: &ZkPath) {
-        let (mut delays, mut is_new) = (WATCH_BACKOFF, true);
-        let end = loop {
-            let err = match self.follow_session(subtree, root).await {
-                Ok(()) => {
-                    delays.reset();
-                    None
-                }
-                Err(err) => Some(err),
-            };
-            subtree.set(Status::Unwatched);
-            match err.as_ref().map(Error::kind) {
-                Some(ErrorKind::UnknownCell) if root.is_root() => break Status::HasCells,
-                Some(ErrorKind::Unsupported | ErrorKind::Closed) => break Status::Unwatchable,
-                Some(ErrorKind::UnknownCell) if is_new && self.forget_if_full(root) => {
-                    break Status::Unwatchable;
-                }
-                _ => sleep(delays.next_delay()).await,
-            }
-            is_new = false;
-        };
-        subtree.set(end);
+    /// Watches `subtree` until that becomes impossible, or the cache drops the sender of `open`.
+    async fn follow(
+        self: Arc<Self>,
+        subtree: Arc<Subtree>,
+        root: ZkPath,
+        mut open: watch::Receiver<()>,
+    ) {
+        let invalidator =
+            Invalidator { shared: &self, subtree: &subtree, root: &root, is_first_attempt: true };
+        tokio::select! {
+            () = tree::follow(&*self.conn, &root, WATCH_BACKOFF, invalidator) => {}
+            _ = open.changed() => {}
+        }
     }
 
     /// Removes the subtree `root` if there are too many. Returns whether it did.
@@ -289,13 +301,15 @@ impl Shared {
         known.len() > MAX_SUBTREES && known.remove(root.as_str()).is_some()
     }
 
-    /// Watches `subtree` until the session ends.
+    /// Invalidates the entries of `subtree` from the events of `tree`, until the session ends.
+    ///
+    /// Entries must be invalidated inside the callback, because only that runs before any later reply.
     async fn follow_session(
         self: &Arc<Self>,
+        mut tree: TreeWatch,
         subtree: &Arc<Subtree>,
         root: &ZkPath,
     ) -> Result<(), Error> {
-        let mut tree = self.conn.watch_tree(root).await?;
         let session = self.conn.session(root).await?;
         let gap = Arc::new(Notify::new());
         let (shared, changed, callback_session, missed) =
@@ -392,6 +406,7 @@ mod tests {
     use super::*;
     use crate::cells::Cells;
     use crate::conn::meta::MetaConn;
+    use crate::runtime::background::sleep;
 
     #[tokio::test]
     async fn unknown_cells_take_bounded_memory_and_displace_no_known_one() {

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, Stream};
+use futures::channel::mpsc;
+use futures::{SinkExt as _, Stream, StreamExt as _, future, stream};
 
-use crate::conn::{Conn, ConnExt as _};
+use crate::conn::Conn;
 use crate::model::{Error, TreeWatch, ZkPath};
 use crate::runtime::backoff::Backoff;
+use crate::tree::{self, Rewatch, WatchConsumer};
 
 /// The backoff before an unavailable cell is watched again.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
@@ -19,57 +21,46 @@ pub(super) fn changes(
     conn: Arc<dyn Conn>,
     path: ZkPath,
 ) -> impl Stream<Item = Result<(), Error>> + Send {
-    let watcher = Watcher { conn, path, tree: None, pause: None, backoff: RETRY_BACKOFF };
-    stream::unfold(Some(watcher), |watcher| async {
-        let mut watcher = watcher?;
-        let change = watcher.next().await;
-        let continues = change.as_ref().err().is_none_or(Error::is_unavailable);
-        Some((change, continues.then_some(watcher)))
-    })
+    let (sender, changes) = mpsc::channel(0);
+    let follow =
+        async move { tree::follow(&*conn, &path, RETRY_BACKOFF, ChangeSender(sender)).await };
+    // The second stream has no items. Polling it runs the loop that feeds the first.
+    stream::select(changes, stream::once(follow).filter_map(|()| future::ready(None)))
 }
 
-/// A recursive watch on `path` that is set again after its session ends.
-struct Watcher {
-    conn: Arc<dyn Conn>,
-    path: ZkPath,
-    tree: Option<TreeWatch>,
-    /// The pause before the next try.
-    pause: Option<Duration>,
-    backoff: Backoff,
+/// Sends an item for each new watch, each event and each error.
+struct ChangeSender(mpsc::Sender<Result<(), Error>>);
+
+impl ChangeSender {
+    async fn send(&mut self, change: Result<(), Error>) {
+        // Cannot fail: the receiver and the loop are dropped together.
+        let _ = self.0.send(change).await;
+    }
 }
 
-impl Watcher {
-    async fn next(&mut self) -> Result<(), Error> {
-        if let Some(tree) = &mut self.tree
-            && tree.next().await.is_some()
-        {
-            return Ok(());
+impl WatchConsumer for ChangeSender {
+    async fn consume(&mut self, mut watch: TreeWatch, backoff: &mut Backoff) -> Result<(), Error> {
+        backoff.reset();
+        // The caller reads the state once the watch is set.
+        self.send(Ok(())).await;
+        while watch.next().await.is_some() {
+            self.send(Ok(())).await;
         }
-        // There is no watch yet, or its session has ended. The caller reads the state once it is set.
-        self.tree = None;
-        if let Some(pause) = self.pause.take() {
-            tokio::time::sleep(pause).await;
-        }
-        match self.conn.watch_tree(&self.path).await {
-            Ok(tree) => {
-                self.tree = Some(tree);
-                self.backoff.reset();
-                Ok(())
-            }
-            Err(err) => {
-                self.pause = Some(self.backoff.next_delay());
-                Err(err)
-            }
-        }
+        Ok(())
+    }
+
+    async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
+        let Some(err) = err else { return Rewatch::Now };
+        let rewatch = if err.is_unavailable() { Rewatch::AfterBackoff } else { Rewatch::Never };
+        self.send(Err(err)).await;
+        rewatch
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::stream::StreamExt as _;
-
     use super::*;
-    use crate::conn::MemoryConn;
+    use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::{ErrorKind, Mode, Op};
     use crate::spy::Spy;
 

@@ -1,0 +1,53 @@
+//! Follows a subtree with a recursive watch, and sets the watch again after a session expiry or an error.
+//!
+//! The cache, live views and `zk shards --watch` share this loop. Each is a [`WatchConsumer`], which decides what
+//! to do with events, and which errors are final.
+
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{Error, TreeWatch, ZkPath};
+use crate::runtime::background::sleep;
+use crate::runtime::backoff::Backoff;
+
+/// The user of the watches that [`follow`] sets.
+pub(crate) trait WatchConsumer: Send {
+    /// Handles the events of `watch` until its session ends, or until an error.
+    ///
+    /// Changes from before this call may have been missed. The consumer resets `backoff` once it considers
+    /// the watch healthy.
+    fn consume(
+        &mut self,
+        watch: TreeWatch,
+        backoff: &mut Backoff,
+    ) -> impl Future<Output = Result<(), Error>> + Send;
+
+    /// Called when there is no watch: after `err`, or without an error after the end of the session.
+    fn interrupted(&mut self, err: Option<Error>) -> impl Future<Output = Rewatch> + Send;
+}
+
+/// When [`follow`] sets the watch again.
+pub(crate) enum Rewatch {
+    #[cfg_attr(not(feature = "cli"), expect(dead_code))]
+    Now,
+    AfterBackoff,
+    Never,
+}
+
+/// Passes one recursive watch on `root` after another to `consumer`, until it returns [`Rewatch::Never`].
+pub(crate) async fn follow(
+    conn: &dyn Conn,
+    root: &ZkPath,
+    mut backoff: Backoff,
+    mut consumer: impl WatchConsumer,
+) {
+    loop {
+        let ended = match conn.watch_tree(root).await {
+            Ok(watch) => consumer.consume(watch, &mut backoff).await,
+            Err(err) => Err(err),
+        };
+        match consumer.interrupted(ended.err()).await {
+            Rewatch::Now => {}
+            Rewatch::AfterBackoff => sleep(backoff.next_delay()).await,
+            Rewatch::Never => return,
+        }
+    }
+}
