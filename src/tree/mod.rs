@@ -26,6 +26,7 @@ mod diff;
 mod follow;
 mod keeper;
 pub(crate) mod openness;
+mod read;
 mod remove;
 mod scan;
 mod sync;
@@ -40,6 +41,7 @@ pub use diff::{Aspects, Pair, Scope, Source, Subtree, diff};
 pub(crate) use follow::{Rewatch, WatchConsumer, follow};
 #[cfg(feature = "archive")]
 pub(crate) use keeper::scope_without_keeper;
+pub(crate) use read::read;
 pub use remove::remove_all;
 pub(crate) use scan::get_all;
 #[cfg(feature = "cli")]

@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 use std::future::Future;
 
-use futures::stream::{self, StreamExt};
+use futures::{TryFutureExt as _, TryStreamExt as _};
 
-use super::{MAX_IN_FLIGHT, READS_PER_REQUEST};
+use super::read::read;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, ZkPath};
 
@@ -71,64 +71,32 @@ pub fn walk_partial(
     path: impl IntoPath,
 ) -> impl Future<Output = Result<Walked, Error>> + Send {
     let path = path.into_path();
-    async move {
-        let top = path.map_err(|err| err.with_op(VERB))?;
-        let mut walked = Walked::default();
-        let mut found: Vec<ZkPath> = Vec::new();
-        let mut level: Vec<ZkPath> = child_paths(conn, top).await?;
-        while !level.is_empty() {
-            let chunks: Vec<_> =
-                level.chunks(READS_PER_REQUEST).map(|paths| list(conn, paths)).collect();
-            let mut chunks = stream::iter(chunks).buffered(MAX_IN_FLIGHT);
-            let mut next = Vec::new();
-            while let Some(listed) = chunks.next().await {
-                let Listed { existing, child_nodes, failed } = listed?;
-                found.extend(existing);
-                walked.failed.extend(failed);
-                next.extend(child_nodes);
-            }
-            drop(chunks);
-            level = next;
-        }
-        found.sort_unstable_by(depth_first);
-        walked.paths = found;
-        Ok(walked)
-    }
+    async move { walk_levels(conn, path?).await }.map_err(|err| err.with_op(VERB))
 }
 
 const VERB: &str = "walk";
 
-async fn child_paths(conn: &dyn Conn, top: ZkPath) -> Result<Vec<ZkPath>, Error> {
-    let children = conn.children(&top).await.map_err(|err| err.with_op(VERB))?;
-    Ok(children.names.iter().map(|name| top.child(name)).collect())
-}
-
-/// The existing nodes of a level, and their children.
-#[derive(Default)]
-struct Listed {
-    existing: Vec<ZkPath>,
-    child_nodes: Vec<ZkPath>,
-    failed: Vec<Error>,
-}
-
-async fn list(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Listed, Error> {
-    let answers = conn.read_many(paths.iter().cloned().map(Read::Children)).await;
-    let mut listed = Listed::default();
-    for (path, answer) in paths.iter().zip(answers.map_err(|err| err.with_op(VERB))?) {
-        match answer {
-            Ok(ReadReply::Children(names)) => {
-                listed.existing.push(path.clone());
-                listed.child_nodes.extend(names.iter().map(|name| path.child(name)));
+/// Lists the descendants of `top`, one level after the other.
+async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked, Error> {
+    let mut walked = Walked::default();
+    let names = conn.children(&top).await?.names;
+    let mut level: Vec<Read> = names.iter().map(|name| Read::Children(top.child(name))).collect();
+    while !level.is_empty() {
+        let mut replies = read(conn, std::mem::take(&mut level));
+        while let Some((path, reply)) = replies.try_next().await? {
+            match reply {
+                Ok(ReadReply::Children(names)) => {
+                    level.extend(names.iter().map(|name| Read::Children(path.child(name))));
+                }
+                Ok(_) => return Err(Error::new(VERB, &path, ErrorKind::Unexpected)),
+                Err(err) if err.kind() == ErrorKind::NoNode => continue,
+                Err(err) => walked.failed.push(err.with_op(VERB)),
             }
-            Err(err) if err.kind() == ErrorKind::NoNode => {}
-            Err(err) => {
-                listed.existing.push(path.clone());
-                listed.failed.push(err.with_op(VERB));
-            }
-            Ok(_) => return Err(Error::new(VERB, path, ErrorKind::Unexpected)),
+            walked.paths.push(path);
         }
     }
-    Ok(listed)
+    walked.paths.sort_unstable_by(depth_first);
+    Ok(walked)
 }
 
 /// Compares by component. As plain text, `/a-b` would be between `/a` and `/a/b`.

@@ -2,24 +2,37 @@
 
 use std::collections::BTreeSet;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream::TryStreamExt as _;
 
 use super::filter::Filter;
 use super::nodes::{Updates, size, sort};
 use super::options::ViewOptions;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
-
-/// How many reads one request contains at most.
-const MAX_READS_PER_REQUEST: usize = 1000;
-/// How many requests may await their replies at the same time.
-const MAX_REQUESTS_IN_FLIGHT: usize = 8;
+use crate::conn::Conn;
+use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath, if_exists};
+use crate::tree;
 
 /// The result of a read: the nodes, and the paths that failed with `NoAuth`.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) nodes: Updates,
     pub(super) unreadable: BTreeSet<ZkPath>,
+}
+
+impl Found {
+    /// Returns `reply`, or `None` if the node is missing or unreadable. Any other error fails the whole read.
+    fn accept(
+        &mut self,
+        path: &ZkPath,
+        reply: Result<ReadReply, Error>,
+    ) -> Result<Option<ReadReply>, Error> {
+        match reply {
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                self.unreadable.insert(path.clone());
+                Ok(None)
+            }
+            reply => if_exists(reply),
+        }
+    }
 }
 
 /// Reads all nodes of the view that `filter` describes.
@@ -37,30 +50,22 @@ pub(super) async fn read_all(
     let mut next = Vec::new();
     visit(filter, filter.root.clone(), &mut next);
     while !next.is_empty() {
-        let reads = std::mem::take(&mut next);
-        let requests: Vec<_> =
-            reads.chunks(MAX_READS_PER_REQUEST).map(|reads| read(conn, reads)).collect();
-        let mut replies = stream::iter(requests).buffered(MAX_REQUESTS_IN_FLIGHT);
-        while let Some(replies) = replies.next().await {
-            for (path, reply) in replies? {
-                match reply {
-                    Ok(ReadReply::Node(node)) => {
-                        if node.stat.num_children > 0 && filter.has_below(&path) {
-                            next.push(Read::Children(path.clone()));
-                        }
-                        bytes += size(&path, &node);
-                        found.nodes.push((path, Some(node)));
-                        check_size(filter, options, found.nodes.len(), bytes)?;
+        let mut replies = tree::read(conn, std::mem::take(&mut next));
+        while let Some((path, reply)) = replies.try_next().await? {
+            match found.accept(&path, reply)? {
+                Some(ReadReply::Node(node)) => {
+                    if node.stat.num_children > 0 && filter.has_below(&path) {
+                        next.push(Read::Children(path.clone()));
                     }
-                    Ok(ReadReply::Children(names)) => {
-                        names.iter().for_each(|name| visit(filter, path.child(name), &mut next));
-                    }
-                    Err(err) if err.kind() == ErrorKind::NoAuth => {
-                        found.unreadable.insert(path);
-                    }
-                    // Deleted since its parent was read, or not created yet.
-                    Err(_) | Ok(ReadReply::Exists(_)) => {}
+                    bytes += size(&path, &node);
+                    found.nodes.push((path, Some(node)));
+                    check_size(filter, options, found.nodes.len(), bytes)?;
                 }
+                Some(ReadReply::Children(names)) => {
+                    names.iter().for_each(|name| visit(filter, path.child(name), &mut next));
+                }
+                // Unreadable, deleted since its parent was read, or not created yet.
+                None | Some(ReadReply::Exists(_)) => {}
             }
         }
     }
@@ -77,23 +82,14 @@ pub(super) async fn read_some(
     conn: &dyn Conn,
     paths: impl IntoIterator<Item = ZkPath>,
 ) -> Result<Found, Error> {
-    let reads: Vec<Read> = paths.into_iter().map(Read::Get).collect();
-    let requests: Vec<_> =
-        reads.chunks(MAX_READS_PER_REQUEST).map(|reads| read(conn, reads)).collect();
-    let mut replies = stream::iter(requests).buffered(MAX_REQUESTS_IN_FLIGHT);
+    let mut replies = tree::read(conn, paths.into_iter().map(Read::Get).collect());
     let mut found = Found::default();
-    while let Some(replies) = replies.next().await {
-        for (path, reply) in replies? {
-            let node = match reply {
-                Ok(ReadReply::Node(node)) => Some(node),
-                Err(err) if err.kind() == ErrorKind::NoAuth => {
-                    found.unreadable.insert(path.clone());
-                    None
-                }
-                _ => None,
-            };
-            found.nodes.push((path, node));
-        }
+    while let Some((path, reply)) = replies.try_next().await? {
+        let node = match found.accept(&path, reply)? {
+            Some(ReadReply::Node(node)) => Some(node),
+            _ => None,
+        };
+        found.nodes.push((path, node));
     }
     sort(&mut found.nodes);
     Ok(found)
@@ -106,20 +102,6 @@ fn visit(filter: &Filter, path: ZkPath, reads: &mut Vec<Read>) {
     } else if filter.has_below(&path) {
         reads.push(Read::Children(path));
     }
-}
-
-/// Sends `reads` in one request. Any error except `NoNode` and `NoAuth` fails the whole call.
-async fn read(
-    conn: &dyn Conn,
-    reads: &[Read],
-) -> Result<Vec<(ZkPath, Result<ReadReply, Error>)>, Error> {
-    let replies = conn.read_many(reads.iter().cloned()).await?;
-    let paths = reads.iter().map(|read| read.path().clone());
-    let replies = paths.zip(replies).map(|(path, reply)| match reply {
-        Err(err) if !matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Err(err),
-        reply => Ok((path, reply)),
-    });
-    replies.collect()
 }
 
 /// Fails with `TooLarge` if a view has too many `nodes` or `bytes`.
