@@ -110,13 +110,13 @@ where
     let path = path.into_path();
     let options = options.into();
     async move {
-        let path = path.map_err(|err| err.with_op(VERB))?;
+        let path = path.map_err(|err| err.with_op(OPERATION))?;
         if options.mode.is_sequential() {
             let why = "each sequential node gets a new name; use create";
-            let err = Error::new(VERB, &path, ErrorKind::BadArguments).with_detail(why);
+            let err = Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why);
             return Err(err.into());
         }
-        let mut attempt = Attempt { conn, path, options, deadline, conflicts: 0 };
+        let mut attempt = ChangeAttempt { conn, path, options, deadline, conflicts: 0 };
         loop {
             let old = attempt.get().await?;
             let Some(data) = compute(old.as_ref())? else { return Ok(Change::Unchanged(old)) };
@@ -135,10 +135,10 @@ where
     }
 }
 
-const VERB: &str = "retry_change";
+const OPERATION: &str = "retry_change";
 
 /// The state of one `retry_change` call across its retries.
-struct Attempt<'a> {
+struct ChangeAttempt<'a> {
     conn: &'a dyn Conn,
     path: ZkPath,
     options: CreateOptions,
@@ -147,7 +147,7 @@ struct Attempt<'a> {
     conflicts: u32,
 }
 
-impl Attempt<'_> {
+impl ChangeAttempt<'_> {
     async fn get(&self) -> Result<Option<Node>, Error> {
         match self.call(Op::Get(LeaveWatch::No)).await {
             Ok(Reply::Node(node, _)) => Ok(Some(node)),
@@ -188,8 +188,8 @@ impl Attempt<'_> {
             Err(err) if err.kind() == ErrorKind::NotSent && self.is_out_of_time() => {
                 self.contended()
             }
-            Err(err) => err.with_op(VERB),
-            Ok(_) => Error::unexpected_reply(VERB, &self.path),
+            Err(err) => err.with_op(OPERATION),
+            Ok(_) => Error::unexpected_reply(OPERATION, &self.path),
         }
     }
 
@@ -205,7 +205,7 @@ impl Attempt<'_> {
 
     fn contended(&self) -> Error {
         let why = format!("other clients changed it on each of {} tries", self.conflicts);
-        Error::new(VERB, &self.path, ErrorKind::Contended).with_detail(why)
+        Error::new(OPERATION, &self.path, ErrorKind::Contended).with_detail(why)
     }
 }
 
@@ -365,7 +365,7 @@ mod tests {
         assert_eq!(closed.await, Err(Mine::Conn(ErrorKind::Closed)));
     }
 
-    async fn with_rights(perms: Perms) -> (MemoryConn, Arc<AtomicUsize>) {
+    async fn with_permissions(perms: Perms) -> (MemoryConn, Arc<AtomicUsize>) {
         let conn = MemoryConn::new();
         let options = CreateOptions::default().with_acl(vec![Acl::world(perms)]);
         conn.create("/n", "old", options).await.unwrap();
@@ -374,7 +374,7 @@ mod tests {
 
     #[tokio::test]
     async fn without_read_permission_the_callback_is_not_called() {
-        let (conn, calls) = with_rights(Perms::WRITE | Perms::CREATE).await;
+        let (conn, calls) = with_permissions(Perms::WRITE | Perms::CREATE).await;
         let err = retry_change(&conn, "/n", file(), |_| -> Never {
             calls.fetch_add(1, Ordering::Relaxed);
             Ok(Some("new"))
@@ -386,7 +386,7 @@ mod tests {
 
     #[tokio::test]
     async fn without_write_permission_the_callback_is_called_once() {
-        let (conn, calls) = with_rights(Perms::READ).await;
+        let (conn, calls) = with_permissions(Perms::READ).await;
         for path in ["/n", "/n/child"] {
             let err = retry_change(&conn, path, file(), |_| -> Never {
                 calls.fetch_add(1, Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! The file format of backups: JSON lines, optionally compressed with zstd.
 //!
-//! A file has a `Header`, one `Line` per node in depth-first order, and an `End`. `Reader` parses and
+//! A file has a `HeaderLine`, one `NodeLine` per node in depth-first order, and an `EndLine`. `BackupReader` parses and
 //! validates a file for `Archive`.
 
 use std::fs::File;
@@ -27,7 +27,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 /// The first line: the format version and the saved subtrees.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Header {
+pub(super) struct HeaderLine {
     zkcells_backup: u64,
     roots: Vec<ZkPath>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -36,24 +36,24 @@ pub(super) struct Header {
     no_acl: bool,
 }
 
-impl Header {
+impl HeaderLine {
     pub(super) fn new(scope: &Scope, options: BackupOptions) -> Self {
         let Scope { roots, excluded } = scope.clone();
-        Header { zkcells_backup: VERSION, roots, excluded, no_acl: options.no_acl }
+        HeaderLine { zkcells_backup: VERSION, roots, excluded, no_acl: options.no_acl }
     }
 }
 
 /// The last line: the number of nodes. A file without this line is incomplete.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct End {
+pub(super) struct EndLine {
     pub(super) end: usize,
 }
 
 /// One saved node. `next` is its sequence counter; `owner` is the session of an ephemeral node.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Line {
+pub(super) struct NodeLine {
     path: String,
     #[serde(skip_serializing_if = "is_default")]
     data: Option<String>,
@@ -69,11 +69,11 @@ pub(super) struct Line {
     unreadable: Option<String>,
 }
 
-impl Line {
+impl NodeLine {
     pub(super) fn of(Entry { path, data, stat, acl }: &Entry) -> Self {
         let text = std::str::from_utf8(data).ok().filter(|text| !text.contains('\0'));
         let acl = if *acl == Acl::open() { &[][..] } else { acl };
-        Line {
+        NodeLine {
             path: path.to_string(),
             data: text.filter(|_| !null::is_null(data)).map(String::from),
             base64: text.is_none().then(|| STANDARD.encode(data)),
@@ -85,10 +85,14 @@ impl Line {
     }
 
     pub(super) fn unreadable(path: ZkPath, why: ErrorKind) -> Self {
-        Line { path: path.to_string(), unreadable: Some(why.to_string()), ..Line::default() }
+        NodeLine {
+            path: path.to_string(),
+            unreadable: Some(why.to_string()),
+            ..NodeLine::default()
+        }
     }
 
-    fn into_entry(self, path: ZkPath, header: &Header) -> io::Result<Entry> {
+    fn into_entry(self, path: ZkPath, header: &HeaderLine) -> io::Result<Entry> {
         let data = match (self.data, self.base64) {
             (None, None) => null::data(),
             (Some(text), None) => text.into(),
@@ -107,9 +111,10 @@ impl Line {
         };
         let entry =
             |(scheme, id, bits): (String, String, _)| Acl::new(Perms::from_bits(bits), scheme, id);
-        let acl = match self.acl.is_empty() && !header.no_acl {
-            true => Acl::open(),
-            false => self.acl.into_iter().map(entry).collect(),
+        let acl = if self.acl.is_empty() && !header.no_acl {
+            Acl::open()
+        } else {
+            self.acl.into_iter().map(entry).collect()
         };
         Ok(Entry { path, data, stat, acl })
     }
@@ -133,9 +138,9 @@ impl Read for Cursor<'_> {
 type Saved = (ZkPath, Result<Entry, Error>);
 
 /// Reads the nodes of a backup one by one, and checks their order and count.
-pub(super) struct Reader<'a> {
+pub(super) struct BackupReader<'a> {
     text: Box<dyn BufRead + Send + 'a>,
-    header: Header,
+    header: HeaderLine,
     previous: Option<ZkPath>,
     /// The number of nodes read so far.
     nodes: usize,
@@ -143,7 +148,7 @@ pub(super) struct Reader<'a> {
     roots: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> BackupReader<'a> {
     pub(super) fn new(file: &'a File) -> io::Result<Self> {
         let mut text: Box<dyn BufRead + Send> = Box::new(BufReader::new(Cursor(file, 0)));
         if text.fill_buf()?.starts_with(&ZSTD_MAGIC) {
@@ -167,7 +172,7 @@ impl<'a> Reader<'a> {
             }
             None => return Err(io::Error::other("it is not a backup of zkcells")),
         };
-        Ok(Reader { text, header, previous: None, nodes: 0, roots: 0 })
+        Ok(BackupReader { text, header, previous: None, nodes: 0, roots: 0 })
     }
 
     pub(super) fn scope(&self) -> Scope {
@@ -185,7 +190,7 @@ impl<'a> Reader<'a> {
         if text.is_empty() {
             return Err(io::Error::other("the backup is incomplete: its last line is missing"));
         }
-        let mut line: Line = match serde_json::from_slice(&text) {
+        let mut line: NodeLine = match serde_json::from_slice(&text) {
             Ok(line) => line,
             Err(err) => {
                 return self.check_end(serde_json::from_slice(&text).or(Err(err))?).map(|()| None);
@@ -213,15 +218,13 @@ impl<'a> Reader<'a> {
             self.header.roots.get(self.roots - 1) == Some(path)
         };
         self.nodes += 1;
-        match has_parent && previous.is_none_or(|previous| depth_first(&previous, path).is_lt()) {
-            true => Ok(()),
-            false => Err(io::Error::other(format!(
-                "{path} must follow its parent, and siblings must be sorted"
-            ))),
+        if has_parent && previous.is_none_or(|previous| depth_first(&previous, path).is_lt()) {
+            return Ok(());
         }
+        Err(io::Error::other(format!("{path} must follow its parent, and siblings must be sorted")))
     }
 
-    fn check_end(&mut self, End { end }: End) -> io::Result<()> {
+    fn check_end(&mut self, EndLine { end }: EndLine) -> io::Result<()> {
         let why = match self.header.roots.get(self.roots) {
             Some(root) => format!("the node {root} is missing"),
             None if end != self.nodes => {

@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 
 use futures::stream::{self, StreamExt as _};
 
-use self::format::{End, Header, Line, Reader, write_line};
+use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, write_line};
 use crate::cells::Cells;
 use crate::model::{Error, ErrorKind, IntoPath, ZkPath};
 use crate::tree::{
@@ -95,7 +95,7 @@ async fn write_lines(
 ) -> Result<(), Error> {
     let (mut to, scope, mut node_count) =
         (BufWriter::new(to), scope_without_keeper(source).await, 0);
-    write_line(&mut to, &Header::new(&scope, options)).map_err(write_error)?;
+    write_line(&mut to, &HeaderLine::new(&scope, options)).map_err(write_error)?;
     for root in &scope.roots {
         let scan = ScanOptions {
             acl: !options.no_acl,
@@ -108,11 +108,11 @@ async fn write_lines(
             let line = match &entry {
                 // Readers need a line for each root.
                 Ok(entry) if entry.stat.is_ephemeral() && entry.path != *root => {
-                    options.ephemerals.then(|| Line::of(entry))
+                    options.ephemerals.then(|| NodeLine::of(entry))
                 }
                 Ok(entry) => {
                     hidden_acl(entry).inspect(|err| report(Err(err)));
-                    Some(Line::of(entry))
+                    Some(NodeLine::of(entry))
                 }
                 Err(err) => {
                     let path = ZkPath::new(err.path())?;
@@ -124,7 +124,7 @@ async fn write_lines(
                     {
                         return Err(err.clone().with_op("backup"));
                     }
-                    Some(Line::unreadable(path, err.kind()))
+                    Some(NodeLine::unreadable(path, err.kind()))
                 }
             };
             report(entry.as_ref());
@@ -137,7 +137,7 @@ async fn write_lines(
             check_root_identity(source, root, before).await?;
         }
     }
-    write_line(&mut to, &End { end: node_count }).and_then(|()| to.flush()).map_err(write_error)
+    write_line(&mut to, &EndLine { end: node_count }).and_then(|()| to.flush()).map_err(write_error)
 }
 
 fn write_error(err: io::Error) -> Error {
@@ -168,7 +168,7 @@ impl Archive {
                 let mut pipe = std::mem::replace(&mut file, tempfile::tempfile()?);
                 io::copy(&mut pipe, &mut file)?;
             }
-            let mut reader = Reader::new(&file)?;
+            let mut reader = BackupReader::new(&file)?;
             let (scope, mut nodes) = (reader.scope(), 0);
             while reader.next()?.is_some() {
                 nodes += 1;
@@ -205,7 +205,7 @@ impl Archive {
         roots: Vec<ZkPath>,
         options: ScanOptions,
     ) -> impl Iterator<Item = Result<Entry, Error>> + Send {
-        let mut state = Some(Reader::new(&self.file));
+        let mut state = Some(BackupReader::new(&self.file));
         let mut next = move || {
             let Some(mut reader) = state.take().transpose()? else { return Ok(None) };
             while let Some((path, entry)) = reader.next()? {

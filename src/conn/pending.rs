@@ -16,9 +16,9 @@ use crate::model::Error;
 /// The request was queued before this was returned. Dropping this cancels a request that was not
 /// sent yet. A request that was sent continues, and its reply is discarded.
 #[must_use = "the reply says whether the request succeeded"]
-pub struct Pending<T>(State<T>);
+pub struct Pending<T>(PendingState<T>);
 
-enum State<T> {
+enum PendingState<T> {
     Ready(Option<Result<T, Error>>),
     /// The mutex is never locked. It makes the type `Sync`.
     Running(Mutex<BoxFuture<'static, Result<T, Error>>>),
@@ -27,12 +27,12 @@ enum State<T> {
 impl<T: Send + 'static> Pending<T> {
     /// A reply that is available at once.
     pub fn ready(answer: Result<T, Error>) -> Self {
-        Pending(State::Ready(Some(answer)))
+        Pending(PendingState::Ready(Some(answer)))
     }
 
     /// The reply that `future` returns.
     pub fn new(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
-        Pending(State::Running(Mutex::new(Box::pin(future))))
+        Pending(PendingState::Running(Mutex::new(Box::pin(future))))
     }
 
     /// A reply and its sender. If the [`Responder`] is dropped, the reply is the error `gone`.
@@ -60,8 +60,8 @@ impl<T: Send + 'static> Pending<T> {
         change: impl FnOnce(Result<T, Error>) -> Result<U, Error> + Send + 'static,
     ) -> Pending<U> {
         match self.0 {
-            State::Ready(answer) => Pending(State::Ready(answer.map(change))),
-            State::Running(future) => Pending::new(async move {
+            PendingState::Ready(answer) => Pending(PendingState::Ready(answer.map(change))),
+            PendingState::Running(future) => Pending::new(async move {
                 let future = future.into_inner();
                 change(future.await)
             }),
@@ -81,8 +81,10 @@ impl<T> Future for Pending<T> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             // Invariant: the reply is taken once, by the poll that returns Ready.
-            State::Ready(answer) => Poll::Ready(answer.take().expect("polled after its answer")),
-            State::Running(future) => future.get_mut().as_mut().poll(cx),
+            PendingState::Ready(answer) => {
+                Poll::Ready(answer.take().expect("polled after its answer"))
+            }
+            PendingState::Running(future) => future.get_mut().as_mut().poll(cx),
         }
     }
 }

@@ -38,10 +38,10 @@ pub(super) fn create(path: ZkPath, options: &CreateOptions) -> MultiOp {
 pub(super) async fn missing(
     conn: &dyn Conn,
     path: &ZkPath,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Vec<ZkPath>, Error> {
     let ancestors: Vec<ZkPath> = ancestors(path).collect();
-    let exists = exist(conn, &ancestors, verb).await?;
+    let exists = exist(conn, &ancestors, operation).await?;
     let mut missing = Vec::new();
     for (path, exists) in ancestors.into_iter().zip(exists) {
         if exists? {
@@ -57,17 +57,17 @@ pub(super) async fn missing(
 pub(super) async fn exist(
     conn: &dyn Conn,
     paths: &[ZkPath],
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Vec<Result<bool, Error>>, Error> {
     let mut exists = Vec::with_capacity(paths.len());
     for chunk in paths.chunks(READS_PER_REQUEST) {
         let answers = conn.read_many(chunk.iter().cloned().map(Read::Exists)).await;
-        for (path, answer) in chunk.iter().zip(answers.map_err(|err| err.with_op(verb))?) {
+        for (path, answer) in chunk.iter().zip(answers.map_err(|err| err.with_op(operation))?) {
             exists.push(match answer {
                 Ok(ReadReply::Exists(stat)) => Ok(stat.is_some()),
                 Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
-                Err(err) => Err(err.with_op(verb)),
-                Ok(_) => Err(Error::new(verb, path, ErrorKind::Unexpected)),
+                Err(err) => Err(err.with_op(operation)),
+                Ok(_) => Err(Error::new(operation, path, ErrorKind::Unexpected)),
             });
         }
     }

@@ -143,7 +143,7 @@ fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
     }
 }
 
-/// Writes `ops`, which are of one kind, for the operation `verb`. Batches that do not depend on one
+/// Writes `ops`, which are of one kind, for the operation `operation`. Batches that do not depend on one
 /// another are sent at the same time.
 ///
 /// Returns the operations that were skipped: nodes that exist already, are gone already, or cannot
@@ -151,7 +151,7 @@ fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
 pub(super) async fn write(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Vec<Skipped>, Error> {
     // A batch cannot span cells.
     let mut cells: BTreeMap<Option<CellName>, Vec<MultiOp>> = BTreeMap::new();
@@ -161,7 +161,7 @@ pub(super) async fn write(
     let mut skipped = Vec::new();
     for wave in cells.into_values().flat_map(waves) {
         let writes: Vec<_> =
-            wave.into_iter().map(|batch| write_batch(conn, batch.ops, verb)).collect();
+            wave.into_iter().map(|batch| write_batch(conn, batch.ops, operation)).collect();
         let mut writes = futures::stream::iter(writes).buffer_unordered(MAX_IN_FLIGHT);
         while let Some(more) = writes.try_next().await? {
             skipped.extend(more);
@@ -177,7 +177,7 @@ pub(super) async fn write(
 async fn write_batch(
     conn: &dyn Conn,
     mut ops: Vec<MultiOp>,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Vec<Skipped>, Error> {
     let mut skipped = Vec::new();
     for is_retry in [false, true] {
@@ -186,13 +186,13 @@ async fn write_batch(
             // The limit of this cell is lower than the default.
             Err(err) if err.kind() == ErrorKind::TooLarge => break,
             Err(err) if !ops.iter().any(|op| is_skippable(op, err.kind())) => {
-                return Err(attribute_error(err, &ops, verb));
+                return Err(attribute_error(err, &ops, operation));
             }
             Err(err) if is_retry || err.kind() == ErrorKind::NotEmpty => break,
-            Err(_) => (ops, skipped) = remove_unneeded(conn, ops, verb).await?,
+            Err(_) => (ops, skipped) = remove_unneeded(conn, ops, operation).await?,
         }
     }
-    skipped.extend(write_individually(conn, ops, verb).await?);
+    skipped.extend(write_individually(conn, ops, operation).await?);
     Ok(skipped)
 }
 
@@ -200,10 +200,10 @@ async fn write_batch(
 async fn remove_unneeded(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<(Vec<MultiOp>, Vec<Skipped>), Error> {
     let paths: Vec<ZkPath> = ops.iter().map(|op| op.path().clone()).collect();
-    let exists = ancestors::exist(conn, &paths, verb).await?;
+    let exists = ancestors::exist(conn, &paths, operation).await?;
     let (mut left, mut skipped) = (Vec::new(), Vec::new());
     for ((op, path), exists) in ops.into_iter().zip(paths).zip(exists) {
         let kind = if exists? { ErrorKind::NodeExists } else { ErrorKind::NoNode };
@@ -220,7 +220,7 @@ async fn remove_unneeded(
 async fn write_individually(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Vec<Skipped>, Error> {
     let mut answers: FuturesOrdered<_> =
         ops.iter().map(|op| conn.call(to_request(op.clone()))).collect();
@@ -230,7 +230,7 @@ async fn write_individually(
             Some(Err(err)) if is_skippable(op, err.kind()) => {
                 skipped.push(Skipped { path: op.path().clone(), kind: err.kind() });
             }
-            Some(Err(err)) => return Err(err.with_op(verb)),
+            Some(Err(err)) => return Err(err.with_op(operation)),
             Some(Ok(_)) | None => {}
         }
     }
@@ -248,8 +248,8 @@ pub(super) fn to_request(op: MultiOp) -> Request {
 }
 
 /// Turns the error of a batch into the error of the operation that failed.
-pub(super) fn attribute_error(err: Error, ops: &[MultiOp], verb: &'static str) -> Error {
-    let err = err.with_op(verb);
+pub(super) fn attribute_error(err: Error, ops: &[MultiOp], operation: &'static str) -> Error {
+    let err = err.with_op(operation);
     match err.index().and_then(|index| ops.get(index)) {
         None => err,
         Some(op) => err.at(op.path()).at_index(None),

@@ -63,9 +63,9 @@ pub fn copy(
     let paths = from.into_path().and_then(|from| Ok((from, to.into_path()?)));
     let options = options.into();
     async move {
-        let (from, to) = paths.map_err(|err| err.with_op(VERB))?;
+        let (from, to) = paths.map_err(|err| err.with_op(OPERATION))?;
         if options.mode != Mode::Persistent {
-            let err = Error::new(VERB, &to, ErrorKind::BadArguments);
+            let err = Error::new(OPERATION, &to, ErrorKind::BadArguments);
             return Err(err.with_detail("copies must be persistent nodes"));
         }
         let options = SyncOptions {
@@ -90,14 +90,14 @@ pub fn copy(
             tries += 1;
             match synced.await {
                 Err(err) if is_conflict(err.kind()) && tries < super::MAX_ATTEMPTS => {}
-                Err(err) => return Err(err.with_op(VERB)),
-                Ok(()) => return skipped.map_or(Ok(done), |err| Err(err.with_op(VERB))),
+                Err(err) => return Err(err.with_op(OPERATION)),
+                Ok(()) => return skipped.map_or(Ok(done), |err| Err(err.with_op(OPERATION))),
             }
         }
     }
 }
 
-const VERB: &str = "copy";
+const OPERATION: &str = "copy";
 
 /// Whether an error of this `kind` may come from a concurrent write, so that a retry may help.
 fn is_conflict(kind: ErrorKind) -> bool {

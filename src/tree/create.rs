@@ -54,20 +54,20 @@ pub fn create_all(
     let path = create_path(path, &options);
     let data = null::copy(data.as_ref());
     async move {
-        let path = path.map_err(|err| err.with_op(VERB))?;
-        create_with_ancestors(conn, path, data, &options, VERB).await
+        let path = path.map_err(|err| err.with_op(OPERATION))?;
+        create_with_ancestors(conn, path, data, &options, OPERATION).await
     }
 }
 
-const VERB: &str = "create_all";
+const OPERATION: &str = "create_all";
 
-/// Implements `create_all`. Errors name `verb` as their operation.
+/// Implements `create_all`. Errors name `operation` as their operation.
 async fn create_with_ancestors(
     conn: &dyn Conn,
     path: ZkPath,
     data: Bytes,
     options: &CreateOptions,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<(ZkPath, Stat), Error> {
     // Directly below the root, `NoNode` means that the chroot of the connection is missing.
     let has_ancestors = ancestors::ancestors(&path).next().is_some();
@@ -76,9 +76,9 @@ async fn create_with_ancestors(
         backoff::after_conflicts(round, Duration::MAX).await;
         match conn.create(&path, &data, options).await {
             Err(err) if err.kind() == ErrorKind::NoNode && has_ancestors => {}
-            other => return other.map_err(|err| err.with_op(verb)),
+            other => return other.map_err(|err| err.with_op(operation)),
         }
-        let missing = ancestors::missing(conn, &path, verb).await?;
+        let missing = ancestors::missing(conn, &path, operation).await?;
         let Some(top) = missing.first() else { continue };
         top_missing = top.clone();
 
@@ -88,18 +88,18 @@ async fn create_with_ancestors(
         let leaf =
             MultiOp::Create { path: path.clone(), data: data.clone(), options: options.clone() };
         if !batch::fits_one_batch(ops.iter().chain([&leaf])) {
-            batch::write(conn, ops, verb).await?;
+            batch::write(conn, ops, operation).await?;
             continue;
         }
         ops.push(leaf);
         match conn.multi(ops.clone()).await {
-            Ok(replies) => return last_created(conn, replies, &path, verb).await,
+            Ok(replies) => return last_created(conn, replies, &path, operation).await,
             Err(err) if is_race(&err, &ops) => {}
-            Err(err) => return Err(attribute_error(err, &ops, verb)),
+            Err(err) => return Err(attribute_error(err, &ops, operation)),
         }
     }
     let why = format!("other clients deleted {top_missing} on every try; try again later");
-    Err(Error::new(verb, &path, ErrorKind::Contended).with_detail(why))
+    Err(Error::new(operation, &path, ErrorKind::Contended).with_detail(why))
 }
 
 /// Creates `path` and its ancestors if they are missing. New nodes are empty and persistent.
@@ -127,17 +127,17 @@ pub fn ensure_path(
     conn: &dyn Conn,
     path: impl IntoPath,
 ) -> impl Future<Output = Result<(), Error>> + Send {
-    const VERB: &str = "ensure_path";
+    const OPERATION: &str = "ensure_path";
     let path = path.into_path();
     async move {
-        let path = path.map_err(|err| err.with_op(VERB))?;
-        for exists in ancestors::exist(conn, std::slice::from_ref(&path), VERB).await? {
+        let path = path.map_err(|err| err.with_op(OPERATION))?;
+        for exists in ancestors::exist(conn, std::slice::from_ref(&path), OPERATION).await? {
             if exists? {
                 return Ok(());
             }
         }
         let options = CreateOptions::from(Mode::Persistent);
-        match create_with_ancestors(conn, path.clone(), Bytes::new(), &options, VERB).await {
+        match create_with_ancestors(conn, path.clone(), Bytes::new(), &options, OPERATION).await {
             // Another client has created it.
             Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => {
                 Ok(())
@@ -164,7 +164,7 @@ async fn last_created(
     conn: &dyn Conn,
     mut replies: Vec<MultiReply>,
     path: &ZkPath,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<(ZkPath, Stat), Error> {
     let (path, stat) = match replies.pop() {
         Some(MultiReply::Created { path, stat: Some(stat) }) => return Ok((path, stat)),
@@ -172,17 +172,17 @@ async fn last_created(
         Some(MultiReply::Created { path, stat: None }) => {
             // The node was created, whatever this error is.
             let stat = conn.exists(&path).await.map_err(|err| {
-                Error::new(verb, &path, ErrorKind::OutcomeUnknown)
+                Error::new(operation, &path, ErrorKind::OutcomeUnknown)
                     .with_detail("it was created, but its stat could not be read")
                     .with_cause(err)
             })?;
             (path, stat)
         }
-        _ => return Err(Error::new(verb, path, ErrorKind::Unexpected)),
+        _ => return Err(Error::new(operation, path, ErrorKind::Unexpected)),
     };
     match stat {
         Some(stat) => Ok((path, stat)),
-        None => Err(Error::new(verb, &path, ErrorKind::Contended)
+        None => Err(Error::new(operation, &path, ErrorKind::Contended)
             .with_detail("another client deleted it right after its creation")),
     }
 }
@@ -218,30 +218,31 @@ pub fn put(
     data: impl AsRef<[u8]>,
     options: impl Into<CreateOptions>,
 ) -> impl Future<Output = Result<Stat, Error>> + Send {
-    const VERB: &str = "put";
+    const OPERATION: &str = "put";
     let options = options.into();
     let path = path.into_path();
     let data = null::copy(data.as_ref());
     async move {
-        let path = path.map_err(|err| err.with_op(VERB))?;
+        let path = path.map_err(|err| err.with_op(OPERATION))?;
         if options.mode.is_sequential() {
             let why = "each sequential node gets a new name; use create";
-            return Err(Error::new(VERB, &path, ErrorKind::BadArguments).with_detail(why));
+            return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
         }
         for round in 0..MAX_ATTEMPTS {
             backoff::after_conflicts(round, Duration::MAX).await;
             match conn.set(&path, &data, Version::Any).await {
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
-                other => return other.map_err(|err| err.with_op(VERB)),
+                other => return other.map_err(|err| err.with_op(OPERATION)),
             }
-            match create_with_ancestors(conn, path.clone(), data.clone(), &options, VERB).await {
+            match create_with_ancestors(conn, path.clone(), data.clone(), &options, OPERATION).await
+            {
                 Ok((_, stat)) => return Ok(stat),
                 Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => {}
                 Err(err) => return Err(err),
             }
         }
         let why = "other clients created and deleted it on every try; try again later";
-        Err(Error::new(VERB, &path, ErrorKind::Contended).with_detail(why))
+        Err(Error::new(OPERATION, &path, ErrorKind::Contended).with_detail(why))
     }
 }
 

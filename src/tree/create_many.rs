@@ -56,10 +56,13 @@ pub fn create_many<P: IntoPath, D: AsRef<[u8]>>(
 ) -> impl Future<Output = Result<Created, Error>> + Send {
     let nodes = parse(nodes);
     let options = options.into();
-    async move { create_missing(conn, nodes.map_err(|err| err.with_op(VERB))?, &options, VERB).await }
+    async move {
+        let nodes = nodes.map_err(|err| err.with_op(OPERATION))?;
+        create_missing(conn, nodes, &options, OPERATION).await
+    }
 }
 
-const VERB: &str = "create_many";
+const OPERATION: &str = "create_many";
 
 fn parse<P: IntoPath, D: AsRef<[u8]>>(
     nodes: impl IntoIterator<Item = (P, D)>,
@@ -73,12 +76,12 @@ async fn create_missing(
     conn: &dyn Conn,
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Created, Error> {
     if options.mode.is_sequential() {
         let path = nodes.first().map_or_else(ZkPath::root, |(path, _)| path.clone());
         let why = "each sequential node gets a new name; use create";
-        return Err(Error::new(verb, &path, ErrorKind::BadArguments).with_detail(why));
+        return Err(Error::new(operation, &path, ErrorKind::BadArguments).with_detail(why));
     }
     let (mut given, mut existed, mut ops) = (HashSet::new(), Vec::new(), Vec::new());
     for (path, data) in nodes {
@@ -90,9 +93,9 @@ async fn create_missing(
     }
     let duplicates = existed.len();
     let directory = ancestors::directory_options(options);
-    let implied = missing_ancestors(conn, &given, verb).await?;
+    let implied = missing_ancestors(conn, &given, operation).await?;
     ops.extend(implied.into_iter().map(|path| ancestors::create(path, &directory)));
-    let skipped = batch::write(conn, ops, verb).await?.into_iter().map(|skipped| skipped.path);
+    let skipped = batch::write(conn, ops, operation).await?.into_iter().map(|skipped| skipped.path);
     existed.extend(skipped.filter(|path| given.contains(path)));
     Ok(Created { created: given.len() - (existed.len() - duplicates), existed })
 }
@@ -101,7 +104,7 @@ async fn create_missing(
 async fn missing_ancestors(
     conn: &dyn Conn,
     given: &HashSet<ZkPath>,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Vec<ZkPath>, Error> {
     let mut implied = HashSet::new();
     for path in given {
@@ -113,7 +116,7 @@ async fn missing_ancestors(
         }
     }
     let implied: Vec<ZkPath> = implied.into_iter().collect();
-    let exists = ancestors::exist(conn, &implied, verb).await?;
+    let exists = ancestors::exist(conn, &implied, operation).await?;
     let mut missing = Vec::new();
     for (path, exists) in implied.into_iter().zip(exists) {
         if !exists? {
@@ -166,17 +169,17 @@ async fn create_or_set(
     conn: &dyn Conn,
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,
-    verb: &'static str,
+    operation: &'static str,
 ) -> Result<Created, Error> {
     let data: HashMap<ZkPath, Bytes> = nodes.iter().cloned().collect();
-    let created = create_missing(conn, nodes, options, verb).await?;
+    let created = create_missing(conn, nodes, options, operation).await?;
     let sets = created.existed.iter().filter_map(|path| {
         let (path, data) = (path.clone(), data.get(path)?.clone());
         Some(MultiOp::Set { path, data, version: Version::Any })
     });
-    for gone in batch::write(conn, sets.collect(), verb).await? {
+    for gone in batch::write(conn, sets.collect(), operation).await? {
         if let Some(data) = data.get(&gone.path) {
-            put(conn, &gone.path, data, options).await.map_err(|err| err.with_op(verb))?;
+            put(conn, &gone.path, data, options).await.map_err(|err| err.with_op(operation))?;
         }
     }
     Ok(created)

@@ -245,8 +245,8 @@ fn pairs_in<'a>(
         future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))
     });
     let merge = Merge {
-        source: Side { entries: source.fuse(), to_target: Some(to_target), head: None },
-        target: Side { entries: target.boxed().fuse(), to_target: None, head: None },
+        source: MergeSide { entries: source.fuse(), to_target: Some(to_target), head: None },
+        target: MergeSide { entries: target.boxed().fuse(), to_target: None, head: None },
         unreadable: None,
         counters,
     };
@@ -258,8 +258,8 @@ fn pairs_in<'a>(
 
 /// Joins two sorted streams of nodes.
 struct Merge<'a> {
-    source: Side<'a>,
-    target: Side<'a>,
+    source: MergeSide<'a>,
+    target: MergeSide<'a>,
     /// The last subtree that one side could not read.
     unreadable: Option<ZkPath>,
     /// The sequence counters of source and target, if they are compared.
@@ -299,7 +299,7 @@ impl Merge<'_> {
 }
 
 /// One input stream of a `Merge`, with one node of lookahead.
-struct Side<'a> {
+struct MergeSide<'a> {
     entries: stream::Fuse<Entries<'a>>,
     /// Maps the paths of this side to those of the target; `None` for the target itself.
     to_target: Option<Rebase>,
@@ -307,7 +307,7 @@ struct Side<'a> {
     head: Option<(ZkPath, Result<Entry, Error>)>,
 }
 
-impl Side<'_> {
+impl MergeSide<'_> {
     /// Returns the path in the target of the next node outside of `skip`.
     async fn peek(&mut self, skip: Option<&ZkPath>) -> Result<Option<ZkPath>, Error> {
         loop {

@@ -41,11 +41,11 @@ pub fn remove_all(
 ) -> impl Future<Output = Result<usize, Error>> + Send {
     let path = path.into_path();
     async move {
-        let path = path.map_err(|err| err.with_op(VERB))?;
+        let path = path.map_err(|err| err.with_op(OPERATION))?;
         match conn.delete(&path, Version::Any).await {
             Ok(()) => return Ok(1),
             Err(err) if err.kind() == ErrorKind::NotEmpty => {}
-            Err(err) => return Err(err.with_op(VERB)),
+            Err(err) => return Err(err.with_op(OPERATION)),
         }
         let mut removed = 0;
         let mut contended = path.clone();
@@ -55,26 +55,26 @@ pub fn remove_all(
                 Ok(walked) => walked,
                 // Another client has deleted `path`.
                 Err(err) if err.kind() == ErrorKind::NoNode => return Ok(removed),
-                Err(err) => return Err(err.with_op(VERB)),
+                Err(err) => return Err(err.with_op(OPERATION)),
             };
             // Nodes that may not be listed can still be deleted, unless they have children.
             let (unlistable, failed): (Vec<_>, Vec<_>) =
                 walked.failed.into_iter().partition(|err| err.kind() == ErrorKind::NoAuth);
             if let Some(err) = failed.into_iter().next() {
-                return Err(err.with_op(VERB));
+                return Err(err.with_op(OPERATION));
             }
             let nodes = walked.paths.into_iter().chain([path.clone()]);
             let delete = |path| MultiOp::Delete { path, version: Version::Any };
             let ops: Vec<MultiOp> = nodes.map(delete).collect();
             let count = ops.len();
-            let skipped = batch::write(conn, ops, VERB).await?;
+            let skipped = batch::write(conn, ops, OPERATION).await?;
             removed += count - skipped.len();
             let not_empty: Vec<_> =
                 skipped.into_iter().filter(|one| one.kind == ErrorKind::NotEmpty).collect();
             let has_children = |err: &Error| not_empty.iter().any(|one| one.path == err.path());
             if let Some(err) = unlistable.into_iter().find(has_children) {
                 let why = "it has children that this client may not list";
-                return Err(err.with_op(VERB).with_detail(why));
+                return Err(err.with_op(OPERATION).with_detail(why));
             }
             // A node with a new child comes before its ancestors, which could not be deleted either.
             match not_empty.into_iter().next() {
@@ -84,11 +84,11 @@ pub fn remove_all(
         }
         let why =
             format!("other clients created nodes below {contended} on every try; try again later");
-        Err(Error::new(VERB, &path, ErrorKind::Contended).with_detail(why))
+        Err(Error::new(OPERATION, &path, ErrorKind::Contended).with_detail(why))
     }
 }
 
-const VERB: &str = "remove_all";
+const OPERATION: &str = "remove_all";
 
 #[cfg(test)]
 mod tests {

@@ -22,7 +22,7 @@ const MAX_ROUND_NODES: usize = 2048;
 /// The limit of data in one round, in bytes.
 const MAX_ROUND_BYTES: usize = 4 << 20;
 
-const VERB: &str = "scan";
+const OPERATION: &str = "scan";
 
 /// A node with its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,46 +103,48 @@ impl ScanOptions {
 pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entries<'_> {
     match path.into_path() {
         Ok(path) => scan_all(conn, vec![path], options),
-        Err(err) => stream::iter([Err(err.with_op(VERB))]).boxed(),
+        Err(err) => stream::iter([Err(err.with_op(OPERATION))]).boxed(),
     }
 }
 
 /// As [`scan`], for several subtrees.
 pub(crate) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
     let roots = roots.into_iter().filter(|root| !options.excludes(root));
-    let queue = roots.map(|path| Work::unread(path, 0)).collect();
+    let queue = roots.map(|path| ScanItem::unread(path, 0)).collect();
     let scan = Scan { conn, options, queue, window: NODES_PER_REQUEST };
     stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).fuse().boxed()
 }
 
 /// One entry in the queue of a scan.
-struct Work {
+struct ScanItem {
     path: ZkPath,
     depth: usize,
-    state: State,
+    state: ItemState,
     /// How often the ACL has changed while the node was read.
     conflicts: u32,
 }
 
-impl Work {
+impl ScanItem {
     fn unread(path: ZkPath, depth: usize) -> Self {
-        Work { path, depth, state: State::Unread, conflicts: 0 }
+        ScanItem { path, depth, state: ItemState::Unread, conflicts: 0 }
     }
 
     /// Discards what was read, because the old ACL may be too open for the new data or children.
     fn read_again(&mut self) {
         self.conflicts += 1;
         self.state = if self.conflicts < MAX_ATTEMPTS {
-            State::Unread
+            ItemState::Unread
         } else {
-            let err = Error::new(VERB, &self.path, ErrorKind::Contended);
-            State::Done(Err(err.with_detail("its ACL changed during every read; try again later")))
+            let err = Error::new(OPERATION, &self.path, ErrorKind::Contended);
+            ItemState::Done(Err(
+                err.with_detail("its ACL changed during every read; try again later")
+            ))
         };
     }
 }
 
 /// How far the node of a queue entry has been read.
-enum State {
+enum ItemState {
     Unread,
     /// The node was read, and its children are not listed yet.
     Unlisted(Entry),
@@ -157,7 +159,7 @@ enum State {
 struct Scan<'a> {
     conn: &'a dyn Conn,
     options: ScanOptions,
-    queue: VecDeque<Work>,
+    queue: VecDeque<ScanItem>,
     /// The number of nodes in the next round.
     window: usize,
 }
@@ -167,15 +169,15 @@ impl Scan<'_> {
         loop {
             let work = self.queue.pop_front()?;
             match work.state {
-                State::Done(Ok(entry)) => return Some(Ok(entry)),
+                ItemState::Done(Ok(entry)) => return Some(Ok(entry)),
                 // Deleted since it was listed.
-                State::Done(Err(err)) if err.kind() == ErrorKind::NoNode && work.depth > 0 => {}
-                State::Done(Err(err)) => {
+                ItemState::Done(Err(err)) if err.kind() == ErrorKind::NoNode && work.depth > 0 => {}
+                ItemState::Done(Err(err)) => {
                     if err.is_unavailable() || err.kind() == ErrorKind::Closed {
                         let cell = Cells::cell_of(&work.path).ok();
                         self.queue.retain(|other| Cells::cell_of(&other.path).ok() != cell);
                     }
-                    return Some(Err(err.with_op(VERB).at(work.path)));
+                    return Some(Err(err.with_op(OPERATION).at(work.path)));
                 }
                 _ => {
                     self.queue.push_front(work);
@@ -187,13 +189,15 @@ impl Scan<'_> {
 
     async fn run_round(&mut self) {
         let mut front = self.take_front();
-        self.read(front.iter_mut().filter(|work| matches!(work.state, State::Unread)).collect())
-            .await;
+        self.read(
+            front.iter_mut().filter(|work| matches!(work.state, ItemState::Unread)).collect(),
+        )
+        .await;
         for mut work in front.into_iter().rev() {
-            match std::mem::replace(&mut work.state, State::Unread) {
-                State::Listing(entry, children) => match children.await {
+            match std::mem::replace(&mut work.state, ItemState::Unread) {
+                ItemState::Listing(entry, children) => match children.await {
                     Ok(children) => self.add_children(&mut work, entry, children).await,
-                    Err(err) => work.state = State::Done(Err(err)),
+                    Err(err) => work.state = ItemState::Done(Err(err)),
                 },
                 state => work.state = state,
             }
@@ -202,38 +206,39 @@ impl Scan<'_> {
     }
 
     /// Completes `work`, and puts its `children` at the front of the queue.
-    async fn add_children(&mut self, work: &mut Work, mut entry: Entry, children: Children) {
+    async fn add_children(&mut self, work: &mut ScanItem, mut entry: Entry, children: Children) {
         let Children { names, stat } = children;
         if self.options.acl && !has_kept_acl(self.conn, &work.path, entry.stat, stat).await {
             return work.read_again();
         }
-        let state = State::Names(names.into_iter());
-        self.queue.push_front(Work { state, ..Work::unread(work.path.clone(), work.depth) });
+        let state = ItemState::Names(names.into_iter());
+        self.queue
+            .push_front(ScanItem { state, ..ScanItem::unread(work.path.clone(), work.depth) });
         // The sequence counter must not be older than the names.
         let Stat { cversion, num_children, pzxid, .. } = stat;
         entry.stat = Stat { cversion, num_children, pzxid, ..entry.stat };
-        work.state = State::Done(Ok(entry));
+        work.state = ItemState::Done(Ok(entry));
     }
 
     /// Takes the work of one round from the queue, and asks for its lists of children.
-    fn take_front(&mut self) -> Vec<Work> {
+    fn take_front(&mut self) -> Vec<ScanItem> {
         let (mut front, mut listed) = (Vec::new(), 0);
         while front.len() + listed < self.window
             && let Some(mut work) = self.queue.pop_front()
         {
             match work.state {
-                State::Names(ref mut names) => {
+                ItemState::Names(ref mut names) => {
                     let Some(name) = names.next() else { continue };
                     let path = work.path.child(&name);
                     if !self.options.excludes(&path) {
-                        front.push(Work::unread(path, work.depth + 1));
+                        front.push(ScanItem::unread(path, work.depth + 1));
                     }
                     self.queue.push_front(work);
                 }
-                State::Unlisted(entry) => {
+                ItemState::Unlisted(entry) => {
                     listed += entry.stat.num_children.unsigned_abs() as usize;
-                    let state = State::Listing(entry, self.conn.children(&work.path));
-                    front.push(Work { state, ..work });
+                    let state = ItemState::Listing(entry, self.conn.children(&work.path));
+                    front.push(ScanItem { state, ..work });
                 }
                 _ => front.push(work),
             }
@@ -242,10 +247,11 @@ impl Scan<'_> {
     }
 
     /// Reads as many nodes of `unread` as fit into a round.
-    async fn read(&mut self, unread: Vec<&mut Work>) {
-        let chosen = match self.options.acl {
-            true => read_acls(self.conn, unread).await,
-            false => unread.into_iter().map(|work| (work, None)).collect(),
+    async fn read(&mut self, unread: Vec<&mut ScanItem>) {
+        let chosen = if self.options.acl {
+            read_acls(self.conn, unread).await
+        } else {
+            unread.into_iter().map(|work| (work, None)).collect()
         };
         let paths: Vec<_> = chosen.iter().map(|(work, _)| work.path.clone()).collect();
         let mut bytes = 1;
@@ -262,17 +268,15 @@ impl Scan<'_> {
             let is_last_level = self.options.max_depth == Some(work.depth);
             work.state = match entry {
                 Ok(entry) if entry.stat.num_children > 0 && !is_last_level => {
-                    State::Unlisted(entry)
+                    ItemState::Unlisted(entry)
                 }
-                entry => State::Done(entry),
+                entry => ItemState::Done(entry),
             };
         }
         if !paths.is_empty() {
-            let max_window = self.window.max(paths.len() * 4).min(if self.options.is_background {
-                NODES_PER_REQUEST
-            } else {
-                MAX_ROUND_NODES
-            });
+            let limit =
+                if self.options.is_background { NODES_PER_REQUEST } else { MAX_ROUND_NODES };
+            let max_window = self.window.max(paths.len() * 4).min(limit);
             self.window = (MAX_ROUND_BYTES / bytes.div_ceil(paths.len())).clamp(1, max_window);
         }
     }
@@ -288,8 +292,8 @@ async fn has_kept_acl(conn: &dyn Conn, path: &ZkPath, before: Stat, after: Stat)
 /// Reads access lists. Their replies show the sizes of the nodes, so only those that fit are returned.
 async fn read_acls<'a>(
     conn: &dyn Conn,
-    unread: Vec<&'a mut Work>,
-) -> Vec<(&'a mut Work, Option<(Vec<Acl>, Stat)>)> {
+    unread: Vec<&'a mut ScanItem>,
+) -> Vec<(&'a mut ScanItem, Option<(Vec<Acl>, Stat)>)> {
     let replies: Vec<_> = unread.iter().map(|work| conn.acl(&work.path)).collect();
     let (mut chosen, mut bytes) = (Vec::new(), 0);
     for (work, reply) in unread.into_iter().zip(replies) {
@@ -301,7 +305,7 @@ async fn read_acls<'a>(
                 }
                 chosen.push((work, Some((acl, stat))));
             }
-            Err(err) => work.state = State::Done(Err(err)),
+            Err(err) => work.state = ItemState::Done(Err(err)),
         }
     }
     chosen
@@ -318,7 +322,7 @@ pub(crate) async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Ent
             ReadReply::Node(node) => {
                 Ok(Entry { path, data: node.data, stat: node.stat, acl: Vec::new() })
             }
-            _ => Err(Error::unexpected_reply(VERB, path)),
+            _ => Err(Error::unexpected_reply(OPERATION, path)),
         }));
     }
     entries

@@ -71,10 +71,10 @@ pub fn walk_partial(
     path: impl IntoPath,
 ) -> impl Future<Output = Result<Walked, Error>> + Send {
     let path = path.into_path();
-    async move { walk_levels(conn, path?).await }.map_err(|err| err.with_op(VERB))
+    async move { walk_levels(conn, path?).await }.map_err(|err| err.with_op(OPERATION))
 }
 
-const VERB: &str = "walk";
+const OPERATION: &str = "walk";
 
 /// Lists the descendants of `top`, one level after the other.
 async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked, Error> {
@@ -88,9 +88,9 @@ async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked, Error> {
                 Ok(ReadReply::Children(names)) => {
                     level.extend(names.iter().map(|name| Read::Children(path.child(name))));
                 }
-                Ok(_) => return Err(Error::new(VERB, &path, ErrorKind::Unexpected)),
+                Ok(_) => return Err(Error::new(OPERATION, &path, ErrorKind::Unexpected)),
                 Err(err) if err.kind() == ErrorKind::NoNode => continue,
-                Err(err) => walked.failed.push(err.with_op(VERB)),
+                Err(err) => walked.failed.push(err.with_op(OPERATION)),
             }
             walked.paths.push(path);
         }

@@ -6,19 +6,19 @@ use crate::wildcard::Pattern;
 
 /// The nodes at or below `root` that a view has.
 #[derive(Debug)]
-pub(super) struct Filter {
+pub(super) struct NodeFilter {
     pub(super) root: ZkPath,
     /// The number of components of the deepest nodes.
     max_components: usize,
     pattern: Option<Pattern>,
 }
 
-impl Filter {
+impl NodeFilter {
     pub(super) fn new(root: ZkPath, options: &ViewOptions) -> Self {
         let root_components = root.components().count();
         let max_components =
             options.depth.map_or(usize::MAX, |depth| root_components.saturating_add(depth));
-        Filter { root, max_components, pattern: options.pattern.clone() }
+        NodeFilter { root, max_components, pattern: options.pattern.clone() }
     }
 
     /// Whether the view has the node at `path`, if it exists.

@@ -12,10 +12,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, broadcast, watch};
 
 use super::changes::{Change, State};
-use super::filter::Filter;
-use super::nodes::{Nodes, has};
+use super::filter::NodeFilter;
+use super::nodes::{NodeStore, has};
 use super::options::ViewOptions;
-use super::read::{Found, check_size, read_all, read_some};
+use super::read::{ReadResult, check_size, read_all, read_some};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -36,10 +36,10 @@ pub(super) const MAX_QUEUED_BATCHES: usize = 256;
 /// The state shared by the view's handles and its background task.
 pub(super) struct Mirror {
     conn: Arc<dyn Conn>,
-    pub(super) filter: Arc<Filter>,
+    pub(super) filter: Arc<NodeFilter>,
     options: ViewOptions,
     /// Locked for writing while changes are sent, so that a new reader misses none.
-    pub(super) nodes: RwLock<Nodes>,
+    pub(super) nodes: RwLock<NodeStore>,
     pub(super) changes: broadcast::Sender<Arc<[Change]>>,
     pub(super) state: watch::Sender<State>,
     /// When the view was last up to date.
@@ -49,19 +49,19 @@ pub(super) struct Mirror {
 /// The watch events that the background task has not processed yet.
 #[derive(Default)]
 struct PendingEvents {
-    events: Mutex<Events>,
+    events: Mutex<UnreadEvents>,
     arrived: Notify,
 }
 
 #[derive(Default)]
-struct Events {
+struct UnreadEvents {
     changed: BTreeSet<ZkPath>,
     /// Whether all nodes must be read.
     is_gap: bool,
 }
 
 impl PendingEvents {
-    fn add(&self, event: TreeEvent, filter: &Filter, max_changed: usize) {
+    fn add(&self, event: TreeEvent, filter: &NodeFilter, max_changed: usize) {
         let mut events = self.events.lock();
         match event {
             TreeEvent::Changed(event) if !filter.has(&event.path) => return,
@@ -82,7 +82,7 @@ impl PendingEvents {
         self.events.lock().is_gap
     }
 
-    fn take(&self) -> Events {
+    fn take(&self) -> UnreadEvents {
         std::mem::take(&mut self.events.lock())
     }
 }
@@ -91,7 +91,7 @@ impl Mirror {
     pub(super) fn new(conn: Arc<dyn Conn>, root: ZkPath, options: ViewOptions) -> Self {
         Mirror {
             conn,
-            filter: Arc::new(Filter::new(root, &options)),
+            filter: Arc::new(NodeFilter::new(root, &options)),
             options,
             nodes: RwLock::default(),
             changes: broadcast::Sender::new(MAX_QUEUED_BATCHES),
@@ -177,7 +177,7 @@ impl Mirror {
     }
 
     /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
-    fn update(&self, found: Found, is_full_read: bool) -> Result<(), Error> {
+    fn update(&self, found: ReadResult, is_full_read: bool) -> Result<(), Error> {
         let mut nodes = self.nodes.write();
         if is_full_read {
             nodes.unreadable.clear();

@@ -1,6 +1,6 @@
 //! The node storage of a `TreeView`.
 //!
-//! `Snapshot` is a copy-on-write map from paths to nodes. `Nodes` applies read results (`Updates`) to that
+//! `Snapshot` is a copy-on-write map from paths to nodes. `NodeStore` applies read results (`Updates`) to that
 //! map and returns the differences as `Change` events.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
@@ -86,7 +86,7 @@ pub(super) fn has(updates: &Updates, path: &ZkPath) -> bool {
 
 /// The current nodes of a view.
 #[derive(Debug, Default)]
-pub(super) struct Nodes {
+pub(super) struct NodeStore {
     pub(super) snapshot: Snapshot,
     /// Bytes of paths and data.
     pub(super) bytes: usize,
@@ -94,7 +94,7 @@ pub(super) struct Nodes {
     pub(super) unreadable: BTreeSet<ZkPath>,
 }
 
-impl Nodes {
+impl NodeStore {
     /// Marks each stored node that `updates` lacks as deleted in `updates`. Call this after a full read.
     pub(super) fn mark_missing_as_deleted(&self, updates: &mut Updates) {
         let gone = self.snapshot.0.keys().filter(|path| !has(updates, path));
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_parent_is_created_first_and_deleted_last() {
-        let mut nodes = Nodes::default();
+        let mut nodes = NodeStore::default();
         let changes = nodes.update(news(&[("/a/b", node(2, 2)), ("/a", node(1, 1))]));
         assert_eq!(shown(changes), ["+/a", "+/a/b"]);
         assert_eq!(nodes.bytes, "/a/a/bxx".len());
@@ -185,7 +185,7 @@ mod tests {
     /// Both nodes have data version 0.
     #[test]
     fn a_node_that_was_created_again_is_reported_as_deleted_and_created() {
-        let mut nodes = Nodes::default();
+        let mut nodes = NodeStore::default();
         nodes.update(news(&[("/a", node(1, 1)), ("/a/b", node(2, 2))]));
         let changes = nodes.update(news(&[("/a", node(5, 5)), ("/a/b", node(6, 6))]));
         assert_eq!(shown(changes), ["-/a/b", "-/a", "+/a", "+/a/b"]);
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn nodes_that_were_not_found_are_deleted() {
-        let mut nodes = Nodes::default();
+        let mut nodes = NodeStore::default();
         nodes.update(news(&[("/a", node(1, 1)), ("/b", node(2, 2))]));
         let mut all = news(&[("/b", node(2, 2))]);
         nodes.mark_missing_as_deleted(&mut all);
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn children_are_found_among_similar_names() {
-        let mut nodes = Nodes::default();
+        let mut nodes = NodeStore::default();
         let paths = ["/", "/a", "/a/b", "/a/b/c", "/a/b-", "/a/b!", "/a/b0", "/a-", "/a-/x"];
         let all: Vec<_> = paths.iter().map(|path| (*path, node(1, 1))).collect();
         nodes.fill(news(&all));

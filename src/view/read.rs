@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::stream::TryStreamExt as _;
 
-use super::filter::Filter;
+use super::filter::NodeFilter;
 use super::nodes::{Updates, size, sort};
 use super::options::ViewOptions;
 use crate::conn::Conn;
@@ -13,12 +13,12 @@ use crate::tree;
 
 /// The result of a read: the nodes, and the paths that failed with `NoAuth`.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct ReadResult {
     pub(super) nodes: Updates,
     pub(super) unreadable: BTreeSet<ZkPath>,
 }
 
-impl Found {
+impl ReadResult {
     /// Returns `reply`, or `None` if the node is missing or unreadable. Any other error fails the whole read.
     fn accept(
         &mut self,
@@ -42,10 +42,10 @@ impl Found {
 /// `TooLarge` if they exceed the limits of `options`, and errors of the connection.
 pub(super) async fn read_all(
     conn: &dyn Conn,
-    filter: &Filter,
+    filter: &NodeFilter,
     options: &ViewOptions,
-) -> Result<Found, Error> {
-    let mut found = Found::default();
+) -> Result<ReadResult, Error> {
+    let mut found = ReadResult::default();
     let mut bytes = 0;
     let mut next = Vec::new();
     visit(filter, filter.root.clone(), &mut next);
@@ -81,9 +81,9 @@ pub(super) async fn read_all(
 pub(super) async fn read_some(
     conn: &dyn Conn,
     paths: impl IntoIterator<Item = ZkPath>,
-) -> Result<Found, Error> {
+) -> Result<ReadResult, Error> {
     let mut replies = tree::read(conn, paths.into_iter().map(Read::Get).collect());
-    let mut found = Found::default();
+    let mut found = ReadResult::default();
     while let Some((path, reply)) = replies.try_next().await? {
         let node = match found.accept(&path, reply)? {
             Some(ReadReply::Node(node)) => Some(node),
@@ -96,7 +96,7 @@ pub(super) async fn read_some(
 }
 
 /// Adds the first read for `path`, if the view may have it or nodes below it.
-fn visit(filter: &Filter, path: ZkPath, reads: &mut Vec<Read>) {
+fn visit(filter: &NodeFilter, path: ZkPath, reads: &mut Vec<Read>) {
     if filter.has(&path) {
         reads.push(Read::Get(path));
     } else if filter.has_below(&path) {
@@ -106,7 +106,7 @@ fn visit(filter: &Filter, path: ZkPath, reads: &mut Vec<Read>) {
 
 /// Fails with `TooLarge` if a view has too many `nodes` or `bytes`.
 pub(super) fn check_size(
-    filter: &Filter,
+    filter: &NodeFilter,
     options: &ViewOptions,
     nodes: usize,
     bytes: usize,

@@ -129,7 +129,7 @@ impl TreeView {
 
     /// All current nodes as changes, and then each difference.
     pub fn changes(&self) -> Changes {
-        let reader = Reader::new(self.clone());
+        let reader = ChangeReader::new(self.clone());
         Changes::new(stream::unfold(reader, |mut reader| async move {
             reader.next().await.map(|change| (change, reader))
         }))
@@ -147,7 +147,7 @@ impl fmt::Debug for TreeView {
 }
 
 /// A reader of changes: first those of a snapshot, then those that the view sends.
-struct Reader {
+struct ChangeReader {
     view: TreeView,
     is_started: bool,
     /// The nodes to report, and the last one reported.
@@ -161,15 +161,15 @@ struct Reader {
     is_over: bool,
 }
 
-impl Reader {
-    fn new(view: TreeView) -> Reader {
+impl ChangeReader {
+    fn new(view: TreeView) -> ChangeReader {
         // A view sends its changes under this lock, so this reader misses none.
         let nodes = view.0.mirror.nodes.read();
         let (snapshot, state) = (nodes.snapshot.clone(), Some(view.state()));
         let receiver = view.0.mirror.changes.subscribe();
         drop(nodes);
         let batch = (Arc::default(), 0);
-        Reader {
+        ChangeReader {
             view,
             is_started: false,
             snapshot,
@@ -192,7 +192,7 @@ impl Reader {
             match self.receiver.recv().await {
                 Ok(batch) => self.batch = (batch, 0),
                 Err(broadcast::error::RecvError::Lagged(_)) => {
-                    *self = Reader::new(self.view.clone())
+                    *self = ChangeReader::new(self.view.clone())
                 }
                 // The sender lives as long as the view.
                 Err(broadcast::error::RecvError::Closed) => return None,

@@ -120,13 +120,13 @@ fn roots(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
         // Only a connection to several cells, with paths below `/zk`, answers `UnknownCell` for `/`.
         let is_above_cells = start.components().count() < 2
             && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell);
-        match is_above_cells {
-            true if pattern.matches_name(0, "zk") => cells(conn, pattern),
-            true => {
-                let err = Error::new("watch", pattern.as_str(), ErrorKind::UnknownCell);
-                stream::iter([Err(err.with_detail("expected /zk/<cell>/…"))]).boxed()
-            }
-            false => stream::iter([Ok(vec![start])]).boxed(),
+        if !is_above_cells {
+            stream::iter([Ok(vec![start])]).boxed()
+        } else if pattern.matches_name(0, "zk") {
+            cells(conn, pattern)
+        } else {
+            let err = Error::new("watch", pattern.as_str(), ErrorKind::UnknownCell);
+            stream::iter([Err(err.with_detail("expected /zk/<cell>/…"))]).boxed()
         }
     };
     stream::once(roots).flatten().boxed()
@@ -134,19 +134,19 @@ fn roots(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
 
 /// Returns the subtrees of all matching cells, again after each change of the configuration.
 fn cells(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
-    /// The event to wait for before the cells are listed again.
-    enum Next {
+    /// When to list the cells again.
+    enum NextListing {
         Now,
-        Change(Watch),
+        AfterChange(Watch),
         Never,
     }
-    stream::unfold(Next::Now, move |next| {
+    stream::unfold(NextListing::Now, move |next| {
         let (conn, pattern) = (conn.clone(), pattern.clone());
         async move {
             match next {
-                Next::Now => {}
-                Next::Change(watch) => drop(watch.await),
-                Next::Never => return None,
+                NextListing::Now => {}
+                NextListing::AfterChange(watch) => drop(watch.await),
+                NextListing::Never => return None,
             }
             let top = ZkPath::root().child("zk");
             match conn.children_watch(&top).await {
@@ -154,9 +154,9 @@ fn cells(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
                     let names = cells.names.iter().filter(|name| pattern.matches_name(1, name));
                     let roots =
                         names.map(|name| pattern.extend_to_wildcard(top.child(name))).collect();
-                    Some((Ok(roots), Next::Change(watch)))
+                    Some((Ok(roots), NextListing::AfterChange(watch)))
                 }
-                Err(err) => Some((Err(err), Next::Never)),
+                Err(err) => Some((Err(err), NextListing::Never)),
             }
         }
     })

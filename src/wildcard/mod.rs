@@ -28,7 +28,6 @@
 //! ```
 
 mod escape;
-
 mod pattern;
 mod resolve;
 mod syntax;

@@ -531,7 +531,6 @@ mod tests {
                 Err(_) => prop_assert!(expected.is_none() || pattern.replace('\\', "").len() <= 2),
             }
         }
-        #[test]
 
         #[test]
         fn braces_match_as_their_alternatives_alone(

@@ -1,4 +1,4 @@
-//! Expands wildcard patterns into node paths by listing the tree level by level, with one `Search` per cell.
+//! Expands wildcard patterns into node paths by listing the tree level by level, with one `CellSearch` per cell.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -122,11 +122,11 @@ async fn resolve_all(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
 async fn split_by_cell<'a>(
     conn: &'a dyn Conn,
     pattern: &'a Pattern,
-) -> (Resolved, Vec<Search<'a>>) {
+) -> (Resolved, Vec<CellSearch<'a>>) {
     if let Some(path) = pattern.literal_path() {
         return (Resolved { paths: vec![path], ..Resolved::default() }, Vec::new());
     }
-    let mut search = Search::new(conn, pattern);
+    let mut search = CellSearch::new(conn, pattern);
     search.descend(CELL_LEVEL).await;
     let (cells, failed) = search.split();
     (Resolved { failed, ..Resolved::default() }, cells)
@@ -145,7 +145,7 @@ fn merge(parts: Vec<Resolved>) -> Resolved {
 }
 
 /// The search for one pattern in one cell, or above the cells.
-struct Search<'a> {
+struct CellSearch<'a> {
     conn: &'a dyn Conn,
     pattern: &'a Pattern,
     /// The cell, or the root if the search is above the cells.
@@ -160,9 +160,9 @@ struct Search<'a> {
     is_conn_failed: bool,
 }
 
-impl<'a> Search<'a> {
+impl<'a> CellSearch<'a> {
     fn new(conn: &'a dyn Conn, pattern: &'a Pattern) -> Self {
-        Search {
+        CellSearch {
             conn,
             pattern,
             prefix: ZkPath::root(),
@@ -203,23 +203,17 @@ impl<'a> Search<'a> {
     }
 
     /// Returns one search for each cell, and one for all other paths.
-    fn split(self) -> (Vec<Search<'a>>, Vec<Failed>) {
-        let Search { conn, pattern, level, found, known_to_exist, .. } = self;
-        let mut searches: Vec<Search<'a>> = Vec::new();
+    fn split(self) -> (Vec<CellSearch<'a>>, Vec<Failed>) {
+        let CellSearch { conn, pattern, level, found, known_to_exist, .. } = self;
+        let mut searches: Vec<CellSearch<'a>> = Vec::new();
         for path in found {
             let prefix = if is_cell(&path) { path.clone() } else { ZkPath::root() };
             match searches.last_mut() {
                 Some(last) if last.prefix == prefix => last.found.push(path),
-                _ => searches.push(Search {
-                    conn,
-                    pattern,
-                    prefix,
-                    level,
-                    found: vec![path],
-                    known_to_exist,
-                    failed: Vec::new(),
-                    is_conn_failed: false,
-                }),
+                _ => {
+                    let (found, new) = (vec![path], CellSearch::new(conn, pattern));
+                    searches.push(CellSearch { prefix, level, found, known_to_exist, ..new });
+                }
             }
         }
         (searches, self.failed)
@@ -325,8 +319,6 @@ fn exists(reply: ReadReply) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    //! Tests with the scenarios of Vitess, round trips, and cells that fail.
-
     use super::*;
     use crate::conn::MemoryConn;
     use crate::model::{Mode, Op};

@@ -30,10 +30,9 @@ impl Alternative {
     }
 
     fn append(&mut self, tail: &Alternative) {
-        self.glob.push_str(match self.glob.ends_with('*') {
-            true => tail.glob.trim_start_matches('*'),
-            false => &tail.glob,
-        });
+        let follows_star = self.glob.ends_with('*');
+        let glob = if follows_star { tail.glob.trim_start_matches('*') } else { &tail.glob };
+        self.glob.push_str(glob);
         self.name = self.name.take().zip(tail.name.as_ref()).map(|(head, tail)| head + tail);
     }
 }

@@ -9,98 +9,107 @@ use crate::model::{
 
 /// The kind of a cached read: `get`, `exists` or `children`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
+pub(super) enum ReadKind {
     Node,
     Stat,
     Children,
 }
 
-impl Kind {
-    pub(super) fn of(read: &Read) -> Kind {
+impl ReadKind {
+    pub(super) fn of(read: &Read) -> ReadKind {
         match read {
-            Read::Get(_) => Kind::Node,
-            Read::Exists(_) => Kind::Stat,
-            Read::Children(_) => Kind::Children,
+            Read::Get(_) => ReadKind::Node,
+            Read::Exists(_) => ReadKind::Stat,
+            Read::Children(_) => ReadKind::Children,
         }
     }
 
     /// Returns the kinds of entries that may answer a read of this kind.
-    pub(super) fn sources(self) -> &'static [Kind] {
+    pub(super) fn sources(self) -> &'static [ReadKind] {
         match self {
-            Kind::Node => &[Kind::Node],
-            Kind::Stat => &[Kind::Node, Kind::Stat, Kind::Children],
-            Kind::Children => &[Kind::Children, Kind::Node],
+            ReadKind::Node => &[ReadKind::Node],
+            ReadKind::Stat => &[ReadKind::Node, ReadKind::Stat, ReadKind::Children],
+            ReadKind::Children => &[ReadKind::Children, ReadKind::Node],
         }
     }
 }
 
-/// The key of a cache entry. A path has at most one entry of each `Kind`.
+/// The key of a cache entry. A path has at most one entry of each `ReadKind`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) path: ZkPath,
-    pub(super) kind: Kind,
+    pub(super) kind: ReadKind,
 }
 
 /// The cached result of a read.
 #[derive(Clone, Debug)]
-pub(super) enum Value {
-    /// The node does not exist. Stored as a [`Kind::Node`].
+pub(super) enum CachedValue {
+    /// The node does not exist. Stored as a [`ReadKind::Node`].
     Absent,
     Node(Node),
     Stat(Stat),
     Children(Children),
 }
 
-impl Value {
+impl CachedValue {
     /// Converts the reply to a read of `path`. `NoNode` becomes `Absent`; other errors are returned.
-    pub(super) fn of(reply: Result<Reply, Error>, path: &ZkPath) -> Result<Value, Error> {
+    pub(super) fn of(reply: Result<Reply, Error>, path: &ZkPath) -> Result<CachedValue, Error> {
         match reply {
-            Ok(Reply::Node(node, _)) => Ok(Value::Node(node)),
-            Ok(Reply::Children(children, _)) => Ok(Value::Children(children)),
-            Ok(Reply::Exists(stat, _)) => Ok(stat.map_or(Value::Absent, Value::Stat)),
+            Ok(Reply::Node(node, _)) => Ok(CachedValue::Node(node)),
+            Ok(Reply::Children(children, _)) => Ok(CachedValue::Children(children)),
+            Ok(Reply::Exists(stat, _)) => Ok(stat.map_or(CachedValue::Absent, CachedValue::Stat)),
             Ok(_) => Err(Error::unexpected_reply("read", path)),
-            Err(err) if err.kind() == ErrorKind::NoNode => Ok(Value::Absent),
+            Err(err) if err.kind() == ErrorKind::NoNode => Ok(CachedValue::Absent),
             Err(err) => Err(err),
         }
     }
 
     /// Converts one result of `read_many`. Lists of children lack a stat there, so they need `stat` from
     /// the read before.
-    pub(super) fn of_read(reply: &Result<ReadReply, Error>, stat: Option<Stat>) -> Option<Value> {
+    pub(super) fn of_read(
+        reply: &Result<ReadReply, Error>,
+        stat: Option<Stat>,
+    ) -> Option<CachedValue> {
         match reply {
             Ok(ReadReply::Children(names)) => {
                 let stat =
                     stat.filter(|stat| usize::try_from(stat.num_children) == Ok(names.len()));
-                stat.map(|stat| Value::Children(Children { names: names.clone(), stat }))
+                stat.map(|stat| CachedValue::Children(Children { names: names.clone(), stat }))
             }
-            Ok(ReadReply::Node(node)) => Some(Value::Node(node.clone())),
-            Ok(ReadReply::Exists(stat)) => Some(stat.map_or(Value::Absent, Value::Stat)),
-            Err(err) if err.kind() == ErrorKind::NoNode => Some(Value::Absent),
+            Ok(ReadReply::Node(node)) => Some(CachedValue::Node(node.clone())),
+            Ok(ReadReply::Exists(stat)) => {
+                Some(stat.map_or(CachedValue::Absent, CachedValue::Stat))
+            }
+            Err(err) if err.kind() == ErrorKind::NoNode => Some(CachedValue::Absent),
             _ => None,
         }
     }
 
-    pub(super) fn kind(&self) -> Kind {
+    pub(super) fn kind(&self) -> ReadKind {
         match self {
-            Value::Absent | Value::Node(_) => Kind::Node,
-            Value::Stat(_) => Kind::Stat,
-            Value::Children(_) => Kind::Children,
+            CachedValue::Absent | CachedValue::Node(_) => ReadKind::Node,
+            CachedValue::Stat(_) => ReadKind::Stat,
+            CachedValue::Children(_) => ReadKind::Children,
         }
     }
 
     /// The reply to `request`, which asks for `kind`; `None` if this value does not have it.
-    pub(super) fn reply(&self, kind: Kind, request: &Request) -> Option<Result<Reply, Error>> {
+    pub(super) fn reply(&self, kind: ReadKind, request: &Request) -> Option<Result<Reply, Error>> {
         let reply = match (kind, self) {
-            (Kind::Stat, Value::Absent) => Reply::Exists(None, None),
-            (_, Value::Absent) => return Some(Err(request.error(ErrorKind::NoNode))),
-            (Kind::Node, Value::Node(node)) => Reply::Node(node.clone(), None),
-            (Kind::Children, Value::Children(children)) => Reply::Children(children.clone(), None),
-            (Kind::Children, Value::Node(Node { stat, .. })) if stat.num_children == 0 => {
+            (ReadKind::Stat, CachedValue::Absent) => Reply::Exists(None, None),
+            (_, CachedValue::Absent) => return Some(Err(request.error(ErrorKind::NoNode))),
+            (ReadKind::Node, CachedValue::Node(node)) => Reply::Node(node.clone(), None),
+            (ReadKind::Children, CachedValue::Children(children)) => {
+                Reply::Children(children.clone(), None)
+            }
+            (ReadKind::Children, CachedValue::Node(Node { stat, .. }))
+                if stat.num_children == 0 =>
+            {
                 Reply::Children(Children { names: Vec::new(), stat: *stat }, None)
             }
-            (Kind::Stat, Value::Node(Node { stat, .. }))
-            | (Kind::Stat, Value::Children(Children { stat, .. }))
-            | (Kind::Stat, Value::Stat(stat)) => Reply::Exists(Some(*stat), None),
+            (ReadKind::Stat, CachedValue::Node(Node { stat, .. }))
+            | (ReadKind::Stat, CachedValue::Children(Children { stat, .. }))
+            | (ReadKind::Stat, CachedValue::Stat(stat)) => Reply::Exists(Some(*stat), None),
             _ => return None,
         };
         Some(Ok(reply))
@@ -108,9 +117,9 @@ impl Value {
 
     fn size(&self) -> usize {
         match self {
-            Value::Absent | Value::Stat(_) => 0,
-            Value::Node(node) => node.data.len(),
-            Value::Children(children) => {
+            CachedValue::Absent | CachedValue::Stat(_) => 0,
+            CachedValue::Node(node) => node.data.len(),
+            CachedValue::Children(children) => {
                 children.names.iter().map(|name| size_of::<String>() + name.len()).sum()
             }
         }
@@ -119,14 +128,14 @@ impl Value {
 
 /// A cached value, with the `Ticket` that shows whether the value is still valid.
 #[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) value: Value,
+pub(super) struct CacheEntry {
+    pub(super) value: CachedValue,
     pub(super) ticket: Ticket,
     /// When the request was sent.
     pub(super) sent: Deadline,
 }
 
-impl Entry {
+impl CacheEntry {
     /// Estimates the size of this entry and its `key`, in bytes.
     pub(super) fn size(&self, key: &Key) -> u32 {
         let size = key.path.as_str().len() + self.value.size() + 200;

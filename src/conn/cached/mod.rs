@@ -28,9 +28,9 @@ use parking_lot::Mutex;
 pub use self::options::CacheOptions;
 pub(crate) use self::subtree::{Listener, Notification};
 
-use self::entry::{Entry, Key, Kind, Value};
+use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
 use self::order::Callers;
-use self::subtree::{Subtree, Subtrees, Ticket};
+use self::subtree::{Subtrees, Ticket, WatchedSubtree};
 use self::sync_queue::SyncQueues;
 use super::{Conn, Pending};
 use crate::model::{
@@ -77,14 +77,14 @@ use crate::model::{
 /// The stale reads of Vitess's `zkocc` are those with [`CacheOptions::max_stale`].
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
-pub struct CachedConn(Arc<Cache>);
+pub struct CachedConn(Arc<CacheState>);
 
 /// The state of a `CachedConn`: the wrapped connection, the entries, and the watches that invalidate them.
-struct Cache {
+struct CacheState {
     conn: Arc<dyn Conn>,
     options: CacheOptions,
     callers: Callers,
-    entries: moka::sync::Cache<Key, Arc<Entry>>,
+    entries: moka::sync::Cache<Key, Arc<CacheEntry>>,
     subtrees: Subtrees,
     /// Reads in flight. Later reads with the same key share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
@@ -92,14 +92,14 @@ struct Cache {
 }
 
 /// The reply to a read that may have several callers.
-type Answer = BoxFuture<'static, Result<Value, Error>>;
+type FillReply = BoxFuture<'static, Result<CachedValue, Error>>;
 
 /// A read in flight whose reply will be cached.
 struct Fill {
     id: u64,
     ticket: Ticket,
     deadline: Deadline,
-    answer: WeakShared<Answer>,
+    answer: WeakShared<FillReply>,
 }
 
 /// The cap on the lifetime of entries, because `moka` panics on extreme durations.
@@ -146,14 +146,14 @@ impl CachedConn {
     ) -> CachedConn {
         let entries = moka::sync::Cache::builder()
             .max_capacity(options.max_bytes)
-            .weigher(|key: &Key, entry: &Arc<Entry>| entry.size(key))
+            .weigher(|key: &Key, entry: &Arc<CacheEntry>| entry.size(key))
             .eviction_policy(moka::policy::EvictionPolicy::lru())
             .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
             .build();
         let subtrees = Subtrees::new(conn.clone(), listener);
         let (fills, sync_queues) = (Mutex::default(), Arc::default());
         let cache =
-            Arc::new(Cache { conn, options, callers, entries, subtrees, fills, sync_queues });
+            Arc::new(CacheState { conn, options, callers, entries, subtrees, fills, sync_queues });
         preload::start(&cache);
         CachedConn(cache)
     }
@@ -185,7 +185,7 @@ impl CachedConn {
     pub fn read(&self, read: Read) -> Pending<CachedReply> {
         let request = Request::new(read.op(), read.path().clone());
         let reuse = self.0.reuse(&request.path);
-        self.0.read(request, Kind::of(&read), reuse).into_reply(read)
+        self.0.read(request, ReadKind::of(&read), reuse).into_reply(read)
     }
 
     /// Reads as [`read_many`](crate::ConnExt::read_many) does, and says where each reply comes from.
@@ -229,7 +229,7 @@ impl CachedConn {
         Pending::new(async move {
             synced.await?;
             let request = Request::new(read.op(), read.path().clone());
-            cache.read(request, Kind::of(&read), Reuse::Data).into_reply(read).await
+            cache.read(request, ReadKind::of(&read), Reuse::Data).into_reply(read).await
         })
     }
 }
@@ -253,16 +253,18 @@ struct Hit {
 }
 
 /// Where the reply to a read comes from.
-enum Lookup {
+enum ReplySource {
     Memory(Hit),
     Servers(Pending<Reply>),
 }
 
-impl Lookup {
+impl ReplySource {
     fn into_reply(self, read: Read) -> Pending<CachedReply> {
         let (reply, is_cached, age, is_reachable) = match self {
-            Lookup::Memory(hit) => (Pending::ready(hit.reply), true, hit.age, hit.is_reachable),
-            Lookup::Servers(reply) => (reply, false, Duration::ZERO, true),
+            ReplySource::Memory(hit) => {
+                (Pending::ready(hit.reply), true, hit.age, hit.is_reachable)
+            }
+            ReplySource::Servers(reply) => (reply, false, Duration::ZERO, true),
         };
         reply.and_then(move |reply| {
             Ok(CachedReply { reply: read.reply(reply)?, is_cached, age, is_reachable })
@@ -270,14 +272,14 @@ impl Lookup {
     }
 }
 
-impl Cache {
+impl CacheState {
     fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
         let kind = match &request.op {
             // A read for a specific session must reach that session.
             _ if request.session.is_some() && !request.op.is_write() => None,
-            Op::Get(LeaveWatch::No) => Some(Kind::Node),
-            Op::Exists(LeaveWatch::No) => Some(Kind::Stat),
-            Op::Children(LeaveWatch::No) => Some(Kind::Children),
+            Op::Get(LeaveWatch::No) => Some(ReadKind::Node),
+            Op::Exists(LeaveWatch::No) => Some(ReadKind::Stat),
+            Op::Children(LeaveWatch::No) => Some(ReadKind::Children),
             Op::ReadMany(reads) => {
                 return self.read_many(&request, reads.clone(), self.options.acl_bound);
             }
@@ -293,8 +295,8 @@ impl Cache {
         };
         let reuse = self.reuse(&request.path);
         match self.read(request, kind, reuse) {
-            Lookup::Memory(hit) => Pending::ready(hit.reply),
-            Lookup::Servers(reply) => reply,
+            ReplySource::Memory(hit) => Pending::ready(hit.reply),
+            ReplySource::Servers(reply) => reply,
         }
     }
 
@@ -336,7 +338,7 @@ impl Cache {
         if self.subtrees.has_in_flight(path) { Reuse::Nothing } else { Reuse::All }
     }
 
-    fn read(self: &Arc<Self>, request: Request, kind: Kind, reuse: Reuse) -> Lookup {
+    fn read(self: &Arc<Self>, request: Request, kind: ReadKind, reuse: Reuse) -> ReplySource {
         let find = || self.find(&request, kind, self.options.acl_bound);
         let hit = match reuse {
             Reuse::All => find(),
@@ -344,13 +346,13 @@ impl Cache {
             Reuse::Nothing => None,
         };
         match hit {
-            Some(hit) => Lookup::Memory(hit),
-            None => Lookup::Servers(self.fetch(request, kind, reuse)),
+            Some(hit) => ReplySource::Memory(hit),
+            None => ReplySource::Servers(self.fetch(request, kind, reuse)),
         }
     }
 
     /// Returns the reply to `request` if it is cached and not older than `max_age`.
-    fn find(&self, request: &Request, kind: Kind, max_age: Duration) -> Option<Hit> {
+    fn find(&self, request: &Request, kind: ReadKind, max_age: Duration) -> Option<Hit> {
         kind.sources().iter().find_map(|source| {
             let entry = self.entries.get(&Key { path: request.path.clone(), kind: *source })?;
             let age = entry.sent.elapsed();
@@ -374,7 +376,7 @@ impl Cache {
     }
 
     /// Reads from the servers, and stores the reply. With `Reuse::All`, joins such a read in flight.
-    fn fetch(self: &Arc<Self>, request: Request, kind: Kind, reuse: Reuse) -> Pending<Reply> {
+    fn fetch(self: &Arc<Self>, request: Request, kind: ReadKind, reuse: Reuse) -> Pending<Reply> {
         let Some(ticket) = self.subtrees.ticket(&request.path) else {
             return self.conn.call(request);
         };
@@ -424,12 +426,16 @@ impl Cache {
             if request.session.is_some() || self.reuse(read.path()) != Reuse::All {
                 return None;
             }
-            self.find(&request.subrequest(read.op(), read.path().clone()), Kind::of(read), max_age)
+            self.find(
+                &request.subrequest(read.op(), read.path().clone()),
+                ReadKind::of(read),
+                max_age,
+            )
         };
         let mut hits: Vec<Option<Hit>> = reads.iter().map(find).collect();
         let subtrees: Vec<_> =
             reads.iter().map(|read| self.subtrees.of(read.path().as_str())).collect();
-        let mut incomplete: Vec<&Subtree> = Vec::new();
+        let mut incomplete: Vec<&WatchedSubtree> = Vec::new();
         for (hit, subtree) in hits.iter().zip(&subtrees) {
             // An event may have arrived between two lookups.
             let is_current = hit.as_ref().is_some_and(|hit| self.subtrees.is_current(&hit.ticket));
@@ -487,8 +493,8 @@ impl Cache {
             let mut last_node: Option<(ZkPath, Stat)> = None;
             for ((index, ticket, read), reply) in missing.into_iter().zip(found) {
                 let stat = last_node.take().filter(|(path, _)| path == read.path());
-                let value = Value::of_read(&reply, stat.map(|(_, stat)| stat));
-                if let Some(Value::Node(node)) = &value {
+                let value = CachedValue::of_read(&reply, stat.map(|(_, stat)| stat));
+                if let Some(CachedValue::Node(node)) = &value {
                     last_node = Some((read.path().clone(), node.stat));
                 }
                 if let (Some(ticket), Some(value)) = (ticket, value) {
@@ -501,17 +507,17 @@ impl Cache {
     }
 
     /// Caches `value` for `path`, unless a change has invalidated `ticket`.
-    fn store(&self, path: &ZkPath, value: Value, ticket: Ticket, sent: Deadline) {
+    fn store(&self, path: &ZkPath, value: CachedValue, ticket: Ticket, sent: Deadline) {
         if self.subtrees.is_current(&ticket) {
             let key = Key { path: path.clone(), kind: value.kind() };
-            self.entries.insert(key, Arc::new(Entry { value, ticket, sent }));
+            self.entries.insert(key, Arc::new(CacheEntry { value, ticket, sent }));
         }
     }
 }
 
-/// Removes a read from [`Cache::fills`] when it has ended or is no longer needed.
+/// Removes a read from [`CacheState::fills`] when it has ended or is no longer needed.
 struct FillGuard {
-    cache: Arc<Cache>,
+    cache: Arc<CacheState>,
     key: Key,
     id: u64,
 }
@@ -522,8 +528,8 @@ impl FillGuard {
         reply: Result<Reply, Error>,
         ticket: Ticket,
         sent: Deadline,
-    ) -> Result<Value, Error> {
-        let value = Value::of(reply, &self.key.path)?;
+    ) -> Result<CachedValue, Error> {
+        let value = CachedValue::of(reply, &self.key.path)?;
         self.cache.store(&self.key.path, value.clone(), ticket, sent);
         Ok(value)
     }

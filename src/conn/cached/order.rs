@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::subtree::Subtree;
+use super::subtree::WatchedSubtree;
 use crate::conn::Pending;
 use crate::model::Reply;
 
@@ -23,16 +23,16 @@ pub(super) enum Callers {
 
 /// The number of unanswered writes and syncs of a subtree.
 #[derive(Default)]
-pub(super) struct InFlight(AtomicUsize);
+pub(super) struct InFlightCount(AtomicUsize);
 
-impl InFlight {
+impl InFlightCount {
     pub(super) fn is_empty(&self) -> bool {
         self.0.load(Ordering::SeqCst) == 0
     }
 }
 
 /// Counts one request as in flight for some subtrees, until it is dropped.
-struct InFlightGuard(Vec<Arc<Subtree>>);
+struct InFlightGuard(Vec<Arc<WatchedSubtree>>);
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
@@ -43,7 +43,7 @@ impl Drop for InFlightGuard {
 }
 
 /// Counts a request as in flight for `subtrees`, until its caller has taken or dropped `reply`.
-pub(super) fn track(subtrees: Vec<Arc<Subtree>>, reply: Pending<Reply>) -> Pending<Reply> {
+pub(super) fn track(subtrees: Vec<Arc<WatchedSubtree>>, reply: Pending<Reply>) -> Pending<Reply> {
     for subtree in &subtrees {
         subtree.in_flight.0.fetch_add(1, Ordering::SeqCst);
     }

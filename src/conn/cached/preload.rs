@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 
-use super::Cache;
+use super::CacheState;
 use crate::conn::ConnExt as _;
 use crate::model::{Op, Read, ReadReply, Reply, Request, ZkPath};
 use crate::runtime::background::{BACKGROUND, sleep};
@@ -20,7 +20,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the subtrees of [`CacheOptions::preload`](super::CacheOptions::preload) for as long as `cache`
 /// exists.
-pub(super) fn start(cache: &Arc<Cache>) {
+pub(super) fn start(cache: &Arc<CacheState>) {
     for path in &cache.options.preload {
         // Without a thread, nodes are read at their first use.
         let _ = BACKGROUND.spawn(keep_loaded(Arc::downgrade(cache), path.clone()));
@@ -28,7 +28,7 @@ pub(super) fn start(cache: &Arc<Cache>) {
 }
 
 /// Loads the subtree `path`, and again before its entries expire or after a gap.
-async fn keep_loaded(cache: Weak<Cache>, path: ZkPath) {
+async fn keep_loaded(cache: Weak<CacheState>, path: ZkPath) {
     loop {
         let Some(live) = cache.upgrade() else { return };
         let missed = live.subtrees.missed(path.as_str());
@@ -43,7 +43,7 @@ async fn keep_loaded(cache: Weak<Cache>, path: ZkPath) {
     }
 }
 
-impl Cache {
+impl CacheState {
     /// Reads all nodes at and below `top`, unless they were read a short time ago.
     async fn preload(self: &Arc<Self>, top: ZkPath) {
         let max_age = self.options.acl_bound / 4;

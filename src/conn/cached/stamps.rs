@@ -1,6 +1,6 @@
 //! Per-path change counters, with which `CachedConn` detects outdated entries.
 //!
-//! A read records the counter of its path as a `Stamp`. A change increments the counter, which invalidates
+//! A read records the counter of its path as a `PathStamp`. A change increments the counter, which invalidates
 //! all earlier stamps.
 
 use std::collections::hash_map::RandomState;
@@ -18,7 +18,7 @@ pub(super) struct Stamps {
 
 /// The counter of a path, and its value.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stamp {
+pub(super) struct PathStamp {
     counter: usize,
     value: u32,
 }
@@ -34,9 +34,9 @@ impl Stamps {
     }
 
     /// The stamp of `path`, which is relative to `subtree`.
-    pub(super) fn now(&self, subtree: &str, path: &str) -> Stamp {
+    pub(super) fn now(&self, subtree: &str, path: &str) -> PathStamp {
         let counter = self.counter(subtree, path);
-        Stamp { counter, value: self.counters[counter].load(Ordering::SeqCst) }
+        PathStamp { counter, value: self.counters[counter].load(Ordering::SeqCst) }
     }
 
     /// Makes all earlier stamps of `path` outdated.
@@ -45,7 +45,7 @@ impl Stamps {
     }
 
     /// Whether the path has not changed since `stamp`.
-    pub(super) fn is_current(&self, stamp: Stamp) -> bool {
+    pub(super) fn is_current(&self, stamp: PathStamp) -> bool {
         self.counters[stamp.counter].load(Ordering::SeqCst) == stamp.value
     }
 }

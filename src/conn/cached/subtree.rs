@@ -11,8 +11,8 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
-use super::order::InFlight;
-use super::stamps::{Stamp, Stamps};
+use super::order::InFlightCount;
+use super::stamps::{PathStamp, Stamps};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -31,7 +31,7 @@ const MAX_SUBTREES: usize = 256;
 
 /// The subtrees with a watch: one for each cell in use, or one in all for a single quorum.
 pub(super) struct Subtrees {
-    shared: Arc<Shared>,
+    table: Arc<SubtreeTable>,
     /// Dropping it ends all watches.
     open: watch::Sender<()>,
 }
@@ -48,27 +48,27 @@ pub(crate) enum Notification<'a> {
 pub(crate) type Listener = Box<dyn Fn(Notification<'_>) + Send + Sync>;
 
 /// The state that `Subtrees` shares with its watch tasks.
-struct Shared {
+struct SubtreeTable {
     conn: Arc<dyn Conn>,
     listener: Listener,
     stamps: Stamps,
     /// By the path of their root, such as `/zk/nyc` or `/`.
-    known: RwLock<HashMap<Box<str>, Arc<Subtree>>>,
+    known: RwLock<HashMap<Box<str>, Arc<WatchedSubtree>>>,
 }
 
 /// The nodes under one recursive watch: a cell, or a whole quorum.
-pub(super) struct Subtree {
+pub(super) struct WatchedSubtree {
     /// Empty for the root of a quorum, so that the rest of a path starts with a slash.
     prefix: Box<str>,
-    status: watch::Sender<Status>,
+    status: watch::Sender<WatchStatus>,
     /// Whether this is `/zk/local`, which is another name of a cell.
     is_local: bool,
-    pub(super) in_flight: InFlight,
+    pub(super) in_flight: InFlightCount,
 }
 
-/// The state of the watch on a `Subtree`.
+/// The state of the watch on a `WatchedSubtree`.
 #[derive(Clone)]
-enum Status {
+enum WatchStatus {
     /// Not watched, so nothing is cached.
     Unwatched,
     Watched(Arc<Period>),
@@ -93,7 +93,7 @@ pub(super) struct Period {
 #[derive(Clone, Debug)]
 pub(super) struct Ticket {
     period: Arc<Period>,
-    stamp: Stamp,
+    stamp: PathStamp,
     /// The number of syncs that had finished in the period.
     syncs: u64,
 }
@@ -121,21 +121,22 @@ impl Ticket {
 
 impl Subtrees {
     pub(super) fn new(conn: Arc<dyn Conn>, listener: Listener) -> Subtrees {
-        let shared = Shared { conn, listener, stamps: Stamps::new(), known: RwLock::default() };
-        Subtrees { shared: Arc::new(shared), open: watch::Sender::new(()) }
+        let table =
+            SubtreeTable { conn, listener, stamps: Stamps::new(), known: RwLock::default() };
+        Subtrees { table: Arc::new(table), open: watch::Sender::new(()) }
     }
 
     /// The ticket for a read of `path` that is about to be sent; `None` if it cannot be cached.
     pub(super) fn ticket(&self, path: &ZkPath) -> Option<Ticket> {
         let subtree = self.of(path.as_str())?;
-        let Status::Watched(period) = &*subtree.status.borrow() else { return None };
-        let stamp = self.shared.stamps.now(&subtree.prefix, subtree.relative(path.as_str()));
+        let WatchStatus::Watched(period) = &*subtree.status.borrow() else { return None };
+        let stamp = self.table.stamps.now(&subtree.prefix, subtree.relative(path.as_str()));
         Some(Ticket { period: period.clone(), stamp, syncs: period.syncs.load(Ordering::SeqCst) })
     }
 
     /// Whether nothing has changed since `ticket`.
     pub(super) fn is_current(&self, ticket: &Ticket) -> bool {
-        self.shared.stamps.is_current(ticket.stamp) && !ticket.period.is_over.load(Ordering::SeqCst)
+        self.table.stamps.is_current(ticket.stamp) && !ticket.period.is_over.load(Ordering::SeqCst)
     }
 
     /// Waits until reads of `path` can be cached, or never can.
@@ -146,7 +147,7 @@ impl Subtrees {
             let Some(subtree) = self.of(path) else { return };
             let mut status = subtree.status.subscribe();
             // The sender lives as long as the subtree.
-            drop(status.wait_for(|status| !matches!(status, Status::Unwatched)).await);
+            drop(status.wait_for(|status| !matches!(status, WatchStatus::Unwatched)).await);
         }
     }
 
@@ -156,9 +157,9 @@ impl Subtrees {
     }
 
     /// Returns the subtree of `path`, and those that may be the same cell under another name.
-    pub(super) fn with_aliases(&self, path: &ZkPath) -> Vec<Arc<Subtree>> {
+    pub(super) fn with_aliases(&self, path: &ZkPath) -> Vec<Arc<WatchedSubtree>> {
         let Some(own) = self.of(path.as_str()) else { return Vec::new() };
-        let known = self.shared.known.read();
+        let known = self.table.known.read();
         known.values().filter(|other| own.may_be(other)).cloned().collect()
     }
 
@@ -189,9 +190,9 @@ impl Subtrees {
             let Some(relative) = self.of(path).map(|own| own.relative(path).to_string()) else {
                 return;
             };
-            let known = self.shared.known.read();
+            let known = self.table.known.read();
             for subtree in known.values() {
-                self.shared.changed(&subtree.prefix, &relative, is_created_or_deleted);
+                self.table.changed(&subtree.prefix, &relative, is_created_or_deleted);
             }
         };
         match &request.op {
@@ -207,9 +208,9 @@ impl Subtrees {
     }
 
     /// The subtree of `path`. Its watch starts with the first call.
-    pub(super) fn of(&self, path: &str) -> Option<Arc<Subtree>> {
+    pub(super) fn of(&self, path: &str) -> Option<Arc<WatchedSubtree>> {
         let top = self.subtree("/");
-        if !matches!(*top.status.borrow(), Status::HasCells) {
+        if !matches!(*top.status.borrow(), WatchStatus::HasCells) {
             return Some(top);
         }
         // The root of a cell is `/zk/<cell>`: everything before the third slash.
@@ -218,29 +219,29 @@ impl Subtrees {
         (cell.matches('/').count() == 2).then(|| self.subtree(cell))
     }
 
-    fn subtree(&self, root: &str) -> Arc<Subtree> {
-        let known = self.shared.known.read();
+    fn subtree(&self, root: &str) -> Arc<WatchedSubtree> {
+        let known = self.table.known.read();
         if let Some(subtree) = known.get(root) {
             return subtree.clone();
         }
         drop(known);
-        let mut known = self.shared.known.write();
+        let mut known = self.table.known.write();
         known.entry(root.into()).or_insert_with(|| self.start(root)).clone()
     }
 
     /// Returns a new subtree at `root`, and starts its watch in the background.
-    fn start(&self, root: &str) -> Arc<Subtree> {
+    fn start(&self, root: &str) -> Arc<WatchedSubtree> {
         let cell = ZkPath::new(root).and_then(|root| Cells::cell_of(&root));
-        let subtree = Arc::new(Subtree {
+        let subtree = Arc::new(WatchedSubtree {
             prefix: root.trim_end_matches('/').into(),
-            status: watch::Sender::new(Status::Unwatched),
+            status: watch::Sender::new(WatchStatus::Unwatched),
             is_local: cell.is_ok_and(|cell| cell.is_local()),
-            in_flight: InFlight::default(),
+            in_flight: InFlightCount::default(),
         });
         let Ok(root) = ZkPath::new(root) else { return subtree };
-        let following = self.shared.clone().follow(subtree.clone(), root, self.open.subscribe());
+        let following = self.table.clone().follow(subtree.clone(), root, self.open.subscribe());
         if BACKGROUND.spawn(following).is_err() {
-            subtree.status.send_replace(Status::Unwatchable);
+            subtree.status.send_replace(WatchStatus::Unwatchable);
         }
         subtree
     }
@@ -248,29 +249,29 @@ impl Subtrees {
 
 /// Invalidates the entries of one subtree from each watch, and keeps its status up to date.
 struct Invalidator<'a> {
-    shared: &'a Arc<Shared>,
-    subtree: &'a Arc<Subtree>,
+    table: &'a Arc<SubtreeTable>,
+    subtree: &'a Arc<WatchedSubtree>,
     root: &'a ZkPath,
     is_first_attempt: bool,
 }
 
 impl WatchConsumer for Invalidator<'_> {
     async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<(), Error> {
-        self.shared.follow_session(watch, self.subtree, self.root).await?;
+        self.table.follow_session(watch, self.subtree, self.root).await?;
         backoff.reset();
         Ok(())
     }
 
     async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
         let is_first_attempt = std::mem::take(&mut self.is_first_attempt);
-        self.subtree.set(Status::Unwatched);
+        self.subtree.set(WatchStatus::Unwatched);
         let last_status = match err.as_ref().map(Error::kind) {
-            Some(ErrorKind::UnknownCell) if self.root.is_root() => Status::HasCells,
-            Some(ErrorKind::Unsupported | ErrorKind::Closed) => Status::Unwatchable,
+            Some(ErrorKind::UnknownCell) if self.root.is_root() => WatchStatus::HasCells,
+            Some(ErrorKind::Unsupported | ErrorKind::Closed) => WatchStatus::Unwatchable,
             Some(ErrorKind::UnknownCell)
-                if is_first_attempt && self.shared.forget_if_full(self.root) =>
+                if is_first_attempt && self.table.forget_if_full(self.root) =>
             {
-                Status::Unwatchable
+                WatchStatus::Unwatchable
             }
             _ => return Rewatch::AfterBackoff,
         };
@@ -279,16 +280,16 @@ impl WatchConsumer for Invalidator<'_> {
     }
 }
 
-impl Shared {
+impl SubtreeTable {
     /// Watches `subtree` until that becomes impossible, or the cache drops the sender of `open`.
     async fn follow(
         self: Arc<Self>,
-        subtree: Arc<Subtree>,
+        subtree: Arc<WatchedSubtree>,
         root: ZkPath,
         mut open: watch::Receiver<()>,
     ) {
         let invalidator =
-            Invalidator { shared: &self, subtree: &subtree, root: &root, is_first_attempt: true };
+            Invalidator { table: &self, subtree: &subtree, root: &root, is_first_attempt: true };
         tokio::select! {
             () = tree::follow(&*self.conn, &root, WATCH_BACKOFF, invalidator) => {}
             _ = open.changed() => {}
@@ -307,23 +308,23 @@ impl Shared {
     async fn follow_session(
         self: &Arc<Self>,
         mut tree: TreeWatch,
-        subtree: &Arc<Subtree>,
+        subtree: &Arc<WatchedSubtree>,
         root: &ZkPath,
     ) -> Result<(), Error> {
         let session = self.conn.session(root).await?;
         let gap = Arc::new(Notify::new());
-        let (shared, changed, callback_session, missed) =
+        let (table, changed, callback_session, missed) =
             (self.clone(), subtree.clone(), session.clone(), gap.clone());
         let top = root.clone();
         tree.deliver_to(move |event| match event {
             TreeEvent::Changed(event) => {
                 let is_set = event.kind == EventKind::DataChanged;
-                shared.changed(&changed.prefix, changed.relative(event.path.as_str()), !is_set);
-                (shared.listener)(Notification::Changed(&event));
+                table.changed(&changed.prefix, changed.relative(event.path.as_str()), !is_set);
+                (table.listener)(Notification::Changed(&event));
             }
             _ => {
                 changed.start_period(&callback_session);
-                (shared.listener)(Notification::Missed(&top));
+                (table.listener)(Notification::Missed(&top));
                 missed.notify_one();
             }
         });
@@ -334,7 +335,7 @@ impl Shared {
                 // Events go to the callback above, so `next` returns only at the end of the session.
                 _ = tree.next() => return Ok(()),
                 () = session.disconnected() => {
-                    if let Status::Watched(period) = &*subtree.status.borrow() {
+                    if let WatchStatus::Watched(period) = &*subtree.status.borrow() {
                         period.disconnected_at.get_or_init(Deadline::now);
                     }
                     tokio::select! {
@@ -355,9 +356,9 @@ impl Shared {
     }
 }
 
-impl Subtree {
+impl WatchedSubtree {
     /// Whether `other` may be the same cell.
-    pub(super) fn may_be(&self, other: &Subtree) -> bool {
+    pub(super) fn may_be(&self, other: &WatchedSubtree) -> bool {
         if !self.is_local && !other.is_local {
             return self.prefix == other.prefix;
         }
@@ -374,7 +375,7 @@ impl Subtree {
     }
 
     fn period(&self) -> Option<Arc<Period>> {
-        let Status::Watched(period) = &*self.status.borrow() else { return None };
+        let WatchStatus::Watched(period) = &*self.status.borrow() else { return None };
         Some(period.clone())
     }
 
@@ -386,7 +387,7 @@ impl Subtree {
     /// Starts a period. All earlier entries are outdated.
     fn start_period(&self, session: &Session) {
         let session = session.clone();
-        self.set(Status::Watched(Arc::new(Period {
+        self.set(WatchStatus::Watched(Arc::new(Period {
             session,
             is_over: AtomicBool::new(false),
             disconnected_at: OnceLock::new(),
@@ -394,8 +395,8 @@ impl Subtree {
         })));
     }
 
-    fn set(&self, status: Status) {
-        if let Status::Watched(period) = self.status.send_replace(status) {
+    fn set(&self, status: WatchStatus) {
+        if let WatchStatus::Watched(period) = self.status.send_replace(status) {
             period.is_over.store(true, Ordering::SeqCst);
         }
     }
@@ -417,7 +418,7 @@ mod tests {
             subtrees.of(&format!("/zk/unknown{number}")).unwrap();
         }
         let deadline = Deadline::after(Duration::from_secs(30));
-        while subtrees.shared.known.read().len() > MAX_SUBTREES {
+        while subtrees.table.known.read().len() > MAX_SUBTREES {
             assert!(!deadline.is_past(), "unknown cells are kept");
             sleep(Duration::from_millis(5)).await;
         }

@@ -145,13 +145,13 @@ async fn a_subtree_can_be_read_in_advance() {
         conn.0.find(&request, kind, Duration::MAX).is_some()
     };
     for path in ["/a", "/a/b", "/a/b/c"] {
-        while !has(path, Kind::Node, Op::Get(LeaveWatch::No))
-            || !has(path, Kind::Children, Op::Children(LeaveWatch::No))
+        while !has(path, ReadKind::Node, Op::Get(LeaveWatch::No))
+            || !has(path, ReadKind::Children, Op::Children(LeaveWatch::No))
         {
             tokio::task::yield_now().await;
         }
     }
-    assert!(!has("/x", Kind::Node, Op::Get(LeaveWatch::No)));
+    assert!(!has("/x", ReadKind::Node, Op::Get(LeaveWatch::No)));
 }
 
 #[tokio::test]

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 
-use super::nodes::{Applied, Identity, Term, age, json, random};
+use super::nodes::{Applied, MemberIdentity, Term, age, json, random};
 use super::replicator::{IDLE_ROUND_INTERVAL, KEEPALIVE_INTERVAL};
 use super::route::Route;
-use super::topology::{GRACE, Member, Survey};
-use super::{GlobalConn, Shared};
+use super::topology::{GRACE, MemberState, MemberSurvey};
+use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
 use crate::model::{
     Deadline, Error, ErrorKind, Mode, Multi, Op, Request, Version, ZkPath, if_exists,
@@ -81,14 +81,14 @@ impl GlobalConn {
 
     /// As [`init`](Self::init), with a choice for quorums that are not empty.
     pub async fn init_with(&self, existing: Existing) -> Result<(), Error> {
-        let shared = &self.0;
-        shared.enroll(existing).await?;
+        let cell = &self.0;
+        cell.enroll(existing).await?;
         self.settled().await?;
         // All members have all earlier writes now, so only the new settings count.
-        let survey = Survey::take(shared, |_| false).await;
-        let Identity { members, require, .. } = &survey.primary()?.identity;
-        shared.configure(&survey, |it| it.needed = needed(members.len(), *require)).await?;
-        shared.current_route().await.map(drop)
+        let survey = MemberSurvey::take(cell, |_| false).await;
+        let MemberIdentity { members, require, .. } = &survey.primary()?.identity;
+        cell.configure(&survey, |it| it.needed = needed(members.len(), *require)).await?;
+        cell.current_route().await.map(drop)
     }
 
     /// Waits until all replicas have all earlier changes, for an hour at most.
@@ -97,25 +97,26 @@ impl GlobalConn {
     ///
     /// `NotReplicated` if a replica is not valid or has no replicator.
     pub async fn settled(&self) -> Result<(), Error> {
-        let shared = &self.0;
+        let cell = &self.0;
         let end = Deadline::after(Duration::from_secs(3600));
         loop {
-            let route = shared.current_route().await?;
+            let route = cell.current_route().await?;
             let flushed =
-                shared.flush(&route, &[], |have| have.len() + 1 >= shared.quorums.len()).await;
+                cell.flush(&route, &[], |have| have.len() + 1 >= cell.quorums.len()).await;
             let status = self.recorded_status().await;
             let err = match flushed {
                 Ok(()) if status.iter().all(|it| it.is_complete || it.problem.is_some()) => {
                     return Ok(());
                 }
-                Ok(()) => shared
-                    .error(ErrorKind::NotReplicated, "sequence counters are still being raised"),
+                Ok(()) => {
+                    cell.error(ErrorKind::NotReplicated, "sequence counters are still being raised")
+                }
                 Err(err) => err,
             };
             let working =
                 status.iter().filter(|it| it.problem.is_none() && it.replicator.is_some()).count();
             if end.is_past()
-                || (working + 1 < shared.quorums.len() && err.kind() != ErrorKind::WrongQuorum)
+                || (working + 1 < cell.quorums.len() && err.kind() != ErrorKind::WrongQuorum)
             {
                 return Err(err);
             }
@@ -127,7 +128,7 @@ impl GlobalConn {
     /// Each replica is compared with the primary, which reads both trees: a replicator gets no event for
     /// some changes of other tools. A node that this connection may not read is reported as a problem.
     pub async fn status(&self) -> Vec<QuorumStatus> {
-        let survey = Survey::take(&self.0, |_| false).await;
+        let survey = MemberSurvey::take(&self.0, |_| false).await;
         let mut all = self.0.status(&survey).await;
         let Ok(primary) = survey.primary() else { return all };
         let unknown = all.iter_mut().enumerate().filter(|(index, it)| {
@@ -140,13 +141,13 @@ impl GlobalConn {
 
     /// Compares the replica `index` with the quorum `primary`, and adds the result to `status`.
     async fn add_differences(&self, primary: usize, index: usize, status: &mut QuorumStatus) {
-        let (shared, mut lasting) = (&self.0, 0_u32);
+        let (cell, mut lasting) = (&self.0, 0_u32);
         // Changes that a working replicator is about to copy are lag, not a problem.
-        let top = &shared.options.top;
+        let top = &cell.options.top;
         let keeps_up = status.is_followed
             && self.diff(index + 1, top, |_| lasting = lasting.saturating_add(1)).await.is_ok();
         let count =
-            if keeps_up { Ok(lasting) } else { shared.count_differences(primary, index).await };
+            if keeps_up { Ok(lasting) } else { cell.count_differences(primary, index).await };
         let advice = match (&count, &status.replicator) {
             (Err(err), _) if err.kind() == ErrorKind::NoAuth => {
                 "the comparison needs --auth with all permissions"
@@ -175,12 +176,12 @@ impl GlobalConn {
             }
         };
         let why = format!("quorum {} {why}, and {advice}", index + 1);
-        status.problem = Some(shared.error(ErrorKind::NotReplicated, why));
+        status.problem = Some(cell.error(ErrorKind::NotReplicated, why));
     }
 
     /// As [`status`](Self::status), without comparing trees.
     pub(crate) async fn recorded_status(&self) -> Vec<QuorumStatus> {
-        self.0.status(&Survey::take(&self.0, |_| false).await).await
+        self.0.status(&MemberSurvey::take(&self.0, |_| false).await).await
     }
 }
 
@@ -189,7 +190,7 @@ fn needed(members: usize, require: usize) -> usize {
     members.saturating_sub(require.max(1)).max(1)
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Returns the index of the quorum `number`.
     pub(super) fn index(&self, number: usize) -> Result<usize, Error> {
         let count = self.quorums.len();
@@ -210,7 +211,9 @@ impl Shared {
         while !request.deadline.is_past() {
             self.call(request.clone(), None).await?;
             let Some(route) = self.route.borrow().clone() else {
-                Survey::take(self, |it| it.is_new() || it.primary().is_ok()).await.primary()?;
+                MemberSurvey::take(self, |it| it.is_new() || it.primary().is_ok())
+                    .await
+                    .primary()?;
                 continue;
             };
             match self.read_fresh(route.index).await? {
@@ -250,28 +253,28 @@ impl Shared {
 
     /// Surveys the quorums and makes the next change that `enroll` needs. Returns `false` if none is left.
     async fn enroll_step(&self, existing: Existing) -> Result<bool, Error> {
-        let survey = Survey::take(self, |_| false).await;
+        let survey = MemberSurvey::take(self, |_| false).await;
         let count = self.quorums.len();
         survey.first_error().map_or(Ok(()), Err)?;
         let primary = if survey.is_new() { None } else { Some(survey.primary()?) };
         let mut joining = Vec::new();
         for index in (0..count).filter(|index| *index != primary.map_or(0, |it| it.index)) {
-            let is_joining = |it: &&Member| it.index == index && it.state().position.is_none();
+            let is_joining = |it: &&MemberState| it.index == index && it.state().position.is_none();
             match survey.replica(index) {
                 Ok(_) => continue,
                 Err(err) if err.kind() != ErrorKind::WrongQuorum => return Err(err),
                 Err(_) if survey.members().iter().any(is_joining) => continue,
                 Err(_) if existing == Existing::Overwrite => {}
-                Err(err) if matches!(survey.answers[index], Ok(Some(_))) => return Err(err),
+                Err(err) if matches!(survey.replies[index], Ok(Some(_))) => return Err(err),
                 Err(_) => self.check_empty(index).await?,
             }
             joining.push(index);
         }
         let id = || format!("{:08x}{:08x}", random(), random());
         let require = self.options.required(count);
-        let Some(Member { identity: old, .. }) = primary else {
+        let Some(MemberState { identity: old, .. }) = primary else {
             let member = id();
-            let identity = Identity {
+            let identity = MemberIdentity {
                 cell: id(),
                 members: vec![member.clone()],
                 primary: member.clone(),
@@ -285,14 +288,14 @@ impl Shared {
             return self.create_identity(&survey, 0, identity).await.map(|()| true);
         };
         for index in &joining {
-            let identity = Identity { member: id(), sealed: None, ..old.clone() };
+            let identity = MemberIdentity { member: id(), sealed: None, ..old.clone() };
             self.create_identity(&survey, *index, identity).await?;
         }
         let members: Vec<_> =
             survey.members().iter().map(|it| it.identity.member.clone()).collect();
         // Earlier writes were confirmed by the old settings.
         let needed = old.needed.max(needed(count, require.min(old.require)));
-        let settings = |it: &mut Identity| {
+        let settings = |it: &mut MemberIdentity| {
             it.members = members.clone();
             it.require = require;
             it.needed = needed;
@@ -315,9 +318,9 @@ impl Shared {
 
     async fn create_identity(
         &self,
-        survey: &Survey<'_>,
+        survey: &MemberSurvey<'_>,
         index: usize,
-        identity: Identity,
+        identity: MemberIdentity,
     ) -> Result<(), Error> {
         let (conn, options) = (self.quorum(index), &self.options);
         for parent in [&options.home, &options.top].into_iter().filter_map(ZkPath::parent) {
@@ -326,7 +329,7 @@ impl Shared {
         let term =
             if identity.member == identity.primary { Term::default() } else { identity.term };
         let applied = json(&Applied { term, ..Applied::default() });
-        if let Ok(Some(old)) = &survey.answers[index] {
+        if let Ok(Some(old)) = &survey.replies[index] {
             let reset = Multi::new().set(options.applied(), applied, Version::Any);
             return self.update_identity(old, reset, |it| *it = identity).await;
         }
@@ -340,8 +343,8 @@ impl Shared {
     /// Changes the identities of all members, the primary last. Returns whether one has changed.
     async fn configure(
         &self,
-        survey: &Survey<'_>,
-        change: impl Fn(&mut Identity),
+        survey: &MemberSurvey<'_>,
+        change: impl Fn(&mut MemberIdentity),
     ) -> Result<bool, Error> {
         let mut members = survey.members();
         members.sort_by_key(|it| it.is_primary());
@@ -357,16 +360,16 @@ impl Shared {
     }
 
     pub(super) async fn has_replicator(&self, index: usize) -> bool {
-        let survey = Survey::take(self, |it| it.primary().is_ok()).await;
+        let survey = MemberSurvey::take(self, |it| it.primary().is_ok()).await;
         self.status_of(&survey, index).await.replicator.is_some()
     }
 
-    async fn status(&self, survey: &Survey<'_>) -> Vec<QuorumStatus> {
+    async fn status(&self, survey: &MemberSurvey<'_>) -> Vec<QuorumStatus> {
         join_all((0..self.quorums.len()).map(|index| self.status_of(survey, index))).await
     }
 
-    async fn status_of(&self, survey: &Survey<'_>, index: usize) -> QuorumStatus {
-        let own = survey.answers[index].as_ref().ok().and_then(Option::as_ref);
+    async fn status_of(&self, survey: &MemberSurvey<'_>, index: usize) -> QuorumStatus {
+        let own = survey.replies[index].as_ref().ok().and_then(Option::as_ref);
         let members = survey.members();
         let role = own.map(|it| {
             (if it.is_primary() { Role::Primary } else { Role::Replica }, it.identity.term.epoch)
@@ -389,7 +392,7 @@ impl Shared {
                 status.problem = Some(err)
             }
             (Ok(primary), Some(id)) => {
-                self.add_replication(primary, id, &survey.answers[index], &mut status).await;
+                self.add_replication(primary, id, &survey.replies[index], &mut status).await;
             }
             _ => {}
         }
@@ -399,9 +402,9 @@ impl Shared {
     /// Adds the replicator and the lag of the replica `member` to `status`. `answer` is its metadata.
     async fn add_replication(
         &self,
-        primary: &Member,
+        primary: &MemberState,
         member: &str,
-        answer: &Result<Option<Member>, Error>,
+        answer: &Result<Option<MemberState>, Error>,
         status: &mut QuorumStatus,
     ) {
         let replicator = self.quorum(primary.index).get(self.options.replicator(member));
@@ -439,8 +442,8 @@ impl Shared {
                 let read = tokio::time::timeout(2 * GRACE, self.read(index)).await;
                 read.unwrap_or(Err(ErrorKind::Timeout.into()))
             };
-            let mut survey = Survey::new(self);
-            survey.answers = join_all((0..self.quorums.len()).map(read)).await;
+            let mut survey = MemberSurvey::new(self);
+            survey.replies = join_all((0..self.quorums.len()).map(read)).await;
             for (number, status) in (1_usize..).zip(self.status(&survey).await) {
                 let labels = [
                     ("cell", self.options.home.name().to_string()),

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use futures::stream::StreamExt as _;
 
-use super::Shared;
+use super::ReplicatedCell;
 use super::compare::{Pairs, children_only_in};
 use super::nodes::{Applied, Beat, Position, json};
-use super::topology::Member;
+use super::topology::MemberState;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -29,10 +29,10 @@ const MAX_SKIPPED: usize = 16;
 
 /// The writer that brings nodes of one replica up to date with the primary.
 pub(super) struct Copier<'a> {
-    shared: &'a Shared,
+    cell: &'a ReplicatedCell,
     pub(super) primary: &'a dyn Conn,
     conn: BoundConn<Arc<dyn Conn>>,
-    pub(super) replica: Member,
+    pub(super) replica: MemberState,
     /// Subtrees that could not be copied. `commit` stores them in [`Applied::skipped`].
     pub(super) skipped: Vec<ZkPath>,
     /// Nodes whose sequence counters are too low on the replica.
@@ -72,11 +72,15 @@ fn delete(path: ZkPath) -> [MultiOp; 1] {
 }
 
 impl<'a> Copier<'a> {
-    pub(super) fn new(shared: &'a Shared, primary: &'a dyn Conn, replica: Member) -> Self {
-        let conn = BoundConn::new(shared.quorum(replica.index).clone(), &replica.session);
+    pub(super) fn new(
+        cell: &'a ReplicatedCell,
+        primary: &'a dyn Conn,
+        replica: MemberState,
+    ) -> Self {
+        let conn = BoundConn::new(cell.quorum(replica.index).clone(), &replica.session);
         let skipped = replica.applied.skipped.clone();
         Copier {
-            shared,
+            cell,
             primary,
             conn,
             replica,
@@ -90,7 +94,7 @@ impl<'a> Copier<'a> {
     pub(super) async fn start(&mut self) -> Result<(), Error> {
         self.fence().await?;
         // After the fence, no batch of an earlier run in this session can create the node any more.
-        let follower = self.shared.options.follower(self.replica.session.id());
+        let follower = self.cell.options.follower(self.replica.session.id());
         self.missing_follower = self.conn.exists(&follower).await?.is_none().then_some(follower);
         Ok(())
     }
@@ -104,7 +108,7 @@ impl<'a> Copier<'a> {
     pub(super) async fn read(&self, paths: &[ZkPath]) -> Result<Pairs, Error> {
         let paths =
             paths.iter().flat_map(|path| std::iter::successors(Some(path.clone()), ZkPath::parent));
-        self.shared.read_pairs(self.primary, &self.conn, paths.collect()).await
+        self.cell.read_pairs(self.primary, &self.conn, paths.collect()).await
     }
 
     /// Copies `paths`. For each `(root, zxid)` in `scans`, also copies the changes below `root` since `zxid`.
@@ -114,7 +118,7 @@ impl<'a> Copier<'a> {
         mut paths: Vec<ZkPath>,
     ) -> Result<(), Error> {
         for (root, since) in scans {
-            let excluded = self.shared.options.scope(&root).excluded;
+            let excluded = self.cell.options.scope(&root).excluded;
             let mut entries =
                 tree::scan(self.primary, root, ScanOptions { excluded, ..ScanOptions::default() });
             while let Some(entry) = entries.next().await {
@@ -187,7 +191,7 @@ impl<'a> Copier<'a> {
                 done => return done,
             };
             let failed =
-                ZkPath::new(err.path()).ok().filter(|path| self.shared.options.is_replicated(path));
+                ZkPath::new(err.path()).ok().filter(|path| self.cell.options.is_replicated(path));
             let refused = std::iter::successors(failed, ZkPath::parent)
                 .find(|path| matches!(pairs.get(path), Some(Some(_))));
             let refused = refused.ok_or(err)?;
@@ -248,7 +252,7 @@ impl<'a> Copier<'a> {
         // For each node that the replica has after the plan: how far its counter is behind.
         let mut lags = BTreeMap::<ZkPath, u32>::new();
         for (path, pair) in pairs {
-            let parent = path.parent().filter(|_| *path != self.shared.options.top);
+            let parent = path.parent().filter(|_| *path != self.cell.options.top);
             if parent.as_ref().is_some_and(|parent| !lags.contains_key(parent)) {
                 continue;
             }
@@ -311,7 +315,7 @@ impl<'a> Copier<'a> {
             self.skipped.push(path.clone());
         }
         if self.skipped.len() > MAX_SKIPPED {
-            self.skipped = vec![self.shared.options.top.clone()];
+            self.skipped = vec![self.cell.options.top.clone()];
         }
     }
 
@@ -321,7 +325,7 @@ impl<'a> Copier<'a> {
         ops: Vec<MultiOp>,
         end: Option<(Position, Beat)>,
     ) -> Result<(), Error> {
-        let (options, mut applied) = (&self.shared.options, self.replica.applied.clone());
+        let (options, mut applied) = (&self.cell.options, self.replica.applied.clone());
         if let Some((position, beat)) = end {
             applied = Applied {
                 position: Some(position),

@@ -8,7 +8,7 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 
 use super::apply::CHUNK_SIZE;
 use super::route::Route;
-use super::{GlobalConn, Shared};
+use super::{GlobalConn, ReplicatedCell};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Op, Request, ZkPath, if_exists};
 use crate::runtime::background::sleep;
@@ -57,30 +57,30 @@ impl GlobalConn {
         repairs: bool,
         mut found: impl FnMut(Pair) + Send,
     ) -> Result<(), Error> {
-        let (shared, index) = (&self.0, self.0.index(quorum)?);
-        let route = shared.current_route().await?;
-        if index == route.index || !shared.options.is_replicated(&path) {
+        let (cell, index) = (&self.0, self.0.index(quorum)?);
+        let route = cell.current_route().await?;
+        if index == route.index || !cell.options.is_replicated(&path) {
             let why = format!("{path} is not replicated to quorum {quorum}");
-            return Err(shared.error(ErrorKind::BadArguments, why));
+            return Err(cell.error(ErrorKind::BadArguments, why));
         }
         // A replica that does not follow can still be compared.
-        let is_valid = shared.replicas.borrow().get(index).is_some_and(Result::is_ok);
-        let has_replicator = shared.options.replicate != super::Replicate::Never
-            || shared.has_replicator(index).await;
+        let is_valid = cell.replicas.borrow().get(index).is_some_and(Result::is_ok);
+        let has_replicator =
+            cell.options.replicate != super::Replicate::Never || cell.has_replicator(index).await;
         let follows = repairs || (is_valid && has_replicator);
-        let (source, target) = shared.trees(route.index, index, &path);
+        let (source, target) = cell.trees(route.index, index, &path);
         let mut chunks = tree::diff(&source, &target, Aspects::default()).chunks(CHUNK_SIZE);
         while let Some(chunk) = chunks.next().await {
             let mut pairs = match if_exists(chunk.into_iter().collect())? {
                 Some(pairs) => pairs,
-                None => shared.read_differences(&route, index, [path.clone()].into()).await?,
+                None => cell.read_differences(&route, index, [path.clone()].into()).await?,
             };
             if follows {
-                pairs = shared.lasting_differences(&route, index, pairs).await?;
+                pairs = cell.lasting_differences(&route, index, pairs).await?;
             }
             if repairs {
                 let paths: Vec<_> = pairs.iter().map(|pair| pair.path.clone()).collect();
-                shared.flush(&route, &paths, |have| have.contains(&index)).await?;
+                cell.flush(&route, &paths, |have| have.contains(&index)).await?;
             }
             pairs.into_iter().for_each(&mut found);
         }
@@ -88,7 +88,7 @@ impl GlobalConn {
     }
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Counts the nodes in which the quorum `index` differs from the quorum `primary`.
     pub(super) async fn count_differences(
         &self,

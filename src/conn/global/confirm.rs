@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::nodes::{Applied, Position, Term, parse};
 use super::route::Route;
-use super::{Shared, reason, until};
+use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
 use crate::model::{Deadline, Error, ErrorKind, ZkPath};
 use crate::runtime::background::sleep;
@@ -32,18 +32,18 @@ pub(super) struct Confirmations {
     /// The number of calls of `wait_for` that had to wait. Each makes the observers read again.
     waits: watch::Sender<u64>,
     /// The progress of each replica, by quorum index.
-    seen: watch::Sender<BTreeMap<usize, Progress>>,
+    seen: watch::Sender<BTreeMap<usize, ReplicaProgress>>,
 }
 
 /// The progress of one replica, as its observer last read it.
-struct Progress {
+struct ReplicaProgress {
     /// The value of `Confirmations::waits` before the read. Later waits must not rely on this read.
     waits: u64,
     position: Option<Position>,
     skipped: Vec<ZkPath>,
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Waits until `enough` accepts the list of replicas that have the write to `paths` at `position`.
     pub(super) async fn wait_for(
         &self,
@@ -62,13 +62,13 @@ impl Shared {
             *waits += 1;
             number = *waits;
         });
-        let reached = |it: &Progress| {
+        let reached = |it: &ReplicaProgress| {
             it.waits >= number && it.position.is_some_and(|at| at.0 == position.0 && at >= position)
         };
-        let skipped = |it: &Progress| {
+        let skipped = |it: &ReplicaProgress| {
             it.skipped.iter().find(|top| paths.iter().any(|path| path.is_in(top))).cloned()
         };
-        let has = |it: &Progress| reached(it) && skipped(it).is_none();
+        let has = |it: &ReplicaProgress| reached(it) && skipped(it).is_none();
         let confirmed = until(seen, |seen| {
             let have: Vec<_> =
                 seen.iter().filter(|(_, it)| has(it)).map(|(index, _)| *index).collect();
@@ -185,7 +185,7 @@ impl Shared {
         let position = applied.filter(|(term, _)| *term == route.identity.term).min(beat);
         let lacks_writes = applied < wanted || !skipped.is_empty();
         seen.send_modify(|seen| {
-            seen.insert(index, Progress { waits: before, position, skipped });
+            seen.insert(index, ReplicaProgress { waits: before, position, skipped });
         });
         tokio::select! {
             // A round writes its heartbeat before its batch, so it is usually enough to wait for the batch.

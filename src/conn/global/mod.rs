@@ -79,10 +79,10 @@ static THREAD: Background = Background::new("zkcells-global", || {});
 /// assert_eq!(conn.get("/motd").await?.data, "hello");
 /// # Ok(()) }
 /// ```
-pub struct GlobalConn(Arc<Shared>);
+pub struct GlobalConn(Arc<ReplicatedCell>);
 
 /// The state that a `GlobalConn` shares with its background tasks. The submodules add its methods.
-struct Shared {
+struct ReplicatedCell {
     quorums: Vec<Arc<dyn Conn>>,
     options: GlobalOptions,
     gate: Mutex<Gate>,
@@ -103,7 +103,7 @@ impl GlobalConn {
     /// Each quorum needs a session of its own, which should keep [null data](crate::model::null).
     pub fn new(quorums: impl IntoIterator<Item = Arc<dyn Conn>>, options: GlobalOptions) -> Self {
         let quorums: Vec<_> = quorums.into_iter().collect();
-        GlobalConn(Arc::new(Shared {
+        GlobalConn(Arc::new(ReplicatedCell {
             gate: Mutex::default(),
             queued: Notify::new(),
             route: watch::Sender::new(None),
@@ -117,7 +117,7 @@ impl GlobalConn {
     }
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Starts the background work, at the first call.
     fn start(self: &Arc<Self>) {
         self.started.call_once(|| {
@@ -186,13 +186,13 @@ impl Conn for GlobalConn {
     }
 
     fn close(&self) -> Pending<()> {
-        let shared = self.0.clone();
-        shared.close_gate();
+        let cell = self.0.clone();
+        cell.close_gate();
         spawn(async move {
             // This process may be the only replicator, so its last writes are copied before it stops.
-            shared.finish_writes().await;
-            shared.is_stopped.send_replace(true);
-            join_all(shared.quorums.iter().map(Conn::close)).await.into_iter().collect()
+            cell.finish_writes().await;
+            cell.is_stopped.send_replace(true);
+            join_all(cell.quorums.iter().map(Conn::close)).await.into_iter().collect()
         })
     }
 }

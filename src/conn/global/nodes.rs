@@ -2,7 +2,7 @@
 //!
 //! | node | on | content |
 //! |---|---|---|
-//! | `/zkcells/global` | all | [`Identity`]; each write of a client or replicator checks its version |
+//! | `/zkcells/global` | all | [`MemberIdentity`]; each write of a client or replicator checks its version |
 //! | `…/applied` | replicas | [`Applied`]; each batch sets it, on condition of its version |
 //! | `…/follower-<session>` | replicas | ephemeral: a living process that has completed a round as replicator |
 //! | `…/writes` | primary | nothing; each write sets it, which shows its zxid and wakes replicators |
@@ -36,7 +36,7 @@ pub(super) type Position = (Term, i64);
 
 /// The membership record of a quorum: its cell, all members, and the primary that it knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Identity {
+pub(super) struct MemberIdentity {
     /// The random id of the replicated cell.
     pub(super) cell: String,
     /// The random id of this quorum.

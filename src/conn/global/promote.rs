@@ -11,9 +11,9 @@
 
 use futures::future::{join_all, try_join_all};
 
-use super::nodes::{FOLLOWER_PREFIX, Identity, Term, json, random};
-use super::topology::{GRACE, Member, Survey};
-use super::{GlobalConn, Shared, reason};
+use super::nodes::{FOLLOWER_PREFIX, MemberIdentity, Term, json, random};
+use super::topology::{GRACE, MemberState, MemberSurvey};
+use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::model::{Deadline, Error, ErrorKind, Multi, Version};
 
@@ -61,17 +61,17 @@ impl GlobalConn {
     }
 
     async fn promote_once(&self, mut promotion: Promotion) -> Result<usize, Error> {
-        let shared = &self.0;
-        promotion.quorum.map(|number| shared.index(number)).transpose()?;
-        if shared.route.borrow().is_some() {
+        let cell = &self.0;
+        promotion.quorum.map(|number| cell.index(number)).transpose()?;
+        if cell.route.borrow().is_some() {
             // After an earlier promotion, this connection ends its session on the old primary. Let that
             // happen now, not in the middle of this promotion.
-            let _ = tokio::time::timeout(GRACE, shared.current_route()).await;
+            let _ = tokio::time::timeout(GRACE, cell.current_route()).await;
         }
-        let mut survey = Survey::take(shared, |it| {
+        let mut survey = MemberSurvey::take(cell, |it| {
             promotion.old_primary_is_off
                 && !promotion.accept_loss
-                && shared.choose(it, promotion).is_ok()
+                && cell.choose(it, promotion).is_ok()
         })
         .await;
         let newest = survey.newest()?.clone();
@@ -85,43 +85,44 @@ impl GlobalConn {
         if !has_old_primary && !promotion.old_primary_is_off {
             let why = "the old primary was not found; make sure that no client reaches it, \
                        and add --old-primary-is-off";
-            return Err(shared.error(ErrorKind::WrongQuorum, why));
+            return Err(cell.error(ErrorKind::WrongQuorum, why));
         }
         let is_unsealed = survey.members().iter().all(|it| it.identity.sealed.is_none());
         match survey.primary().cloned() {
             Ok(old) if is_unsealed && !promotion.accept_loss => {
-                shared.check_count(&survey, promotion)?;
+                cell.check_count(&survey, promotion)?;
                 let index =
-                    shared.choose(&survey, Promotion { accept_loss: true, ..promotion })?.index;
+                    cell.choose(&survey, Promotion { accept_loss: true, ..promotion })?.index;
                 promotion.quorum = Some(index + 1);
                 let sealed = self.hand_over(&old, &survey, index, term).await?;
-                survey.answers[old.index] = Ok(Some(sealed));
+                survey.replies[old.index] = Ok(Some(sealed));
             }
             // Checks the choice before sealing, so that a refused promotion changes nothing.
             primary => {
-                let chosen = shared.choose(&survey, promotion)?;
+                let chosen = cell.choose(&survey, promotion)?;
                 match primary {
                     _ if promotion.accept_loss => {}
-                    Ok(old) => shared.check_equal(&old, chosen.index).await?,
-                    Err(_) => shared.check_followed(chosen).await?,
+                    Ok(old) => cell.check_equal(&old, chosen.index).await?,
+                    Err(_) => cell.check_followed(chosen).await?,
                 }
             }
         }
         let unsealed = survey.members().into_iter().filter(|it| it.identity.sealed != Some(term));
-        let seals: Vec<_> = unsealed.map(|it| shared.seal(it, term)).collect();
+        let seals: Vec<_> = unsealed.map(|it| cell.seal(it, term)).collect();
         for member in try_join_all(seals).await? {
             let index = member.index;
-            survey.answers[index] = Ok(Some(member));
+            survey.replies[index] = Ok(Some(member));
         }
-        let winner = shared.choose(&survey, promotion)?;
+        let winner = cell.choose(&survey, promotion)?;
         let state = Multi::new()
-            .set(shared.options.applied(), json(&winner.state()), Version::Any)
-            .set(shared.options.writes(), "", Version::Any);
+            .set(cell.options.applied(), json(&winner.state()), Version::Any)
+            .set(cell.options.writes(), "", Version::Any);
         let (member, primary) = (winner.identity.member.clone(), winner.identity.member.clone());
-        let identity = Identity { member, primary, term, sealed: None, blocked: None, ..newest };
-        shared.update_identity(winner, state, |it| *it = identity).await?;
-        shared.adopt_others(&survey, winner.index, term).await;
-        shared.route.send_replace(None);
+        let identity =
+            MemberIdentity { member, primary, term, sealed: None, blocked: None, ..newest };
+        cell.update_identity(winner, state, |it| *it = identity).await?;
+        cell.adopt_others(&survey, winner.index, term).await;
+        cell.route.send_replace(None);
         Ok(winner.index + 1)
     }
 
@@ -130,24 +131,24 @@ impl GlobalConn {
     /// If that fails, `old` is unsealed again.
     async fn hand_over(
         &self,
-        old: &Member,
-        survey: &Survey<'_>,
+        old: &MemberState,
+        survey: &MemberSurvey<'_>,
         index: usize,
         term: Term,
-    ) -> Result<Member, Error> {
-        let shared = &self.0;
+    ) -> Result<MemberState, Error> {
+        let cell = &self.0;
         if index == old.index {
-            return shared.seal(old, term).await;
+            return cell.seal(old, term).await;
         }
-        shared.check_complete(survey.replica(index)?)?;
+        cell.check_complete(survey.replica(index)?)?;
         // The replica catches up before the seal, so that most refusals do not interrupt writes.
-        let route = shared.current_route().await?;
-        shared.flush(&route, &[], |have| have.contains(&index)).await?;
-        shared.repair_replica(&route, index).await?;
-        let sealed = shared.seal(old, term).await?;
-        let Err(err) = shared.finish_copy(&sealed, index).await else { return Ok(sealed) };
+        let route = cell.current_route().await?;
+        cell.flush(&route, &[], |have| have.contains(&index)).await?;
+        cell.repair_replica(&route, index).await?;
+        let sealed = cell.seal(old, term).await?;
+        let Err(err) = cell.finish_copy(&sealed, index).await else { return Ok(sealed) };
         // No other member has this seal yet. If another promotion has replaced it, the version check fails.
-        if shared.update_identity(&sealed, Multi::new(), |it| it.sealed = None).await.is_ok() {
+        if cell.update_identity(&sealed, Multi::new(), |it| it.sealed = None).await.is_ok() {
             return Err(err);
         }
         let why = format!(
@@ -156,13 +157,13 @@ impl GlobalConn {
             old.index + 1,
             old.index + 1
         );
-        Err(shared.error(ErrorKind::NotSent, why))
+        Err(cell.error(ErrorKind::NotSent, why))
     }
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Makes the other members replicas of the quorum `index`, if it is still the primary of `term`.
-    async fn adopt_others(&self, survey: &Survey<'_>, index: usize, term: Term) {
+    async fn adopt_others(&self, survey: &MemberSurvey<'_>, index: usize, term: Term) {
         let Ok(Some(primary)) = self.read(index).await else { return };
         let mut others = survey.members();
         others.retain(|it| {
@@ -176,7 +177,7 @@ impl Shared {
     }
 
     /// Waits until the replica `index` has the last write and the tree of the primary `sealed`.
-    async fn finish_copy(&self, sealed: &Member, index: usize) -> Result<(), Error> {
+    async fn finish_copy(&self, sealed: &MemberState, index: usize) -> Result<(), Error> {
         let last = (sealed.identity.term, sealed.writes.mzxid);
         let deadline = Deadline::after(self.options.wait);
         self.wait_for(last, &[], |have| have.contains(&index), deadline).await?;
@@ -190,7 +191,7 @@ impl Shared {
     }
 
     /// Repairs the replica `index`, and returns how many nodes differed. Fails if its copy is incomplete.
-    async fn repair_replica(&self, primary: &Member, index: usize) -> Result<usize, Error> {
+    async fn repair_replica(&self, primary: &MemberState, index: usize) -> Result<usize, Error> {
         let replica = self.read_fresh(index).await?;
         let replica = replica.ok_or_else(|| self.wrong_quorum(index, "has lost its identity"))?;
         self.check_complete(&replica)?;
@@ -208,7 +209,7 @@ impl Shared {
     }
 
     /// Fails if the replicator has recorded that `replica` lacks a part of the tree.
-    fn check_complete(&self, replica: &Member) -> Result<(), Error> {
+    fn check_complete(&self, replica: &MemberState) -> Result<(), Error> {
         if let Some(path) = replica.applied.skipped.first() {
             let why = self.skipped_message(replica.index, path);
             return Err(self.error(ErrorKind::WrongQuorum, why));
@@ -223,7 +224,7 @@ impl Shared {
     /// Fails unless the quorum `index` has the tree of `primary`, after an interrupted promotion.
     ///
     /// The replica may be sealed already, so it cannot be repaired.
-    async fn check_equal(&self, primary: &Member, index: usize) -> Result<(), Error> {
+    async fn check_equal(&self, primary: &MemberState, index: usize) -> Result<(), Error> {
         if index == primary.index {
             return Ok(());
         }
@@ -243,7 +244,7 @@ impl Shared {
     }
 
     /// Seals `member`, and returns its state after that.
-    async fn seal(&self, member: &Member, term: Term) -> Result<Member, Error> {
+    async fn seal(&self, member: &MemberState, term: Term) -> Result<MemberState, Error> {
         self.write_seal(member, term).await.map_err(|err| {
             let number = member.index + 1;
             let why = format!("quorum {number} was not sealed; run `zk global promote CELL` again");
@@ -251,7 +252,7 @@ impl Shared {
         })
     }
 
-    async fn write_seal(&self, member: &Member, term: Term) -> Result<Member, Error> {
+    async fn write_seal(&self, member: &MemberState, term: Term) -> Result<MemberState, Error> {
         self.update_identity(member, Multi::new(), |it| it.sealed = Some(term)).await?;
         let now = self.read(member.index).await?;
         now.filter(|it| it.identity.sealed == Some(term)).ok_or(ErrorKind::Contended.into())
@@ -260,7 +261,7 @@ impl Shared {
     /// Fails unless a process that has replicated to `replica` is still running.
     ///
     /// Positions do not show what other tools wrote without a replicator, and a lost primary cannot be asked.
-    async fn check_followed(&self, replica: &Member) -> Result<(), Error> {
+    async fn check_followed(&self, replica: &MemberState) -> Result<(), Error> {
         let names = self.quorum(replica.index).children(&self.options.home).await?.names;
         if names.iter().any(|name| name.starts_with(FOLLOWER_PREFIX)) {
             return Ok(());
@@ -279,7 +280,7 @@ impl Shared {
     }
 
     /// Fails if a confirmed write may be only on quorums that have not answered.
-    fn check_count(&self, survey: &Survey, promotion: Promotion) -> Result<(), Error> {
+    fn check_count(&self, survey: &MemberSurvey, promotion: Promotion) -> Result<(), Error> {
         let needed = survey.members().iter().map(|it| it.identity.needed).max().unwrap_or(1);
         let count = candidates(survey)?.len();
         if count >= needed || promotion.accept_loss {
@@ -293,10 +294,14 @@ impl Shared {
     }
 
     /// Chooses the new primary. Fails if it may lack writes, unless `accept_loss` is set.
-    fn choose<'a>(&self, survey: &'a Survey, promotion: Promotion) -> Result<&'a Member, Error> {
+    fn choose<'a>(
+        &self,
+        survey: &'a MemberSurvey,
+        promotion: Promotion,
+    ) -> Result<&'a MemberState, Error> {
         self.check_count(survey, promotion)?;
         let candidates = candidates(survey)?;
-        let rank = |it: &&&Member| (it.state().position, std::cmp::Reverse(it.index));
+        let rank = |it: &&&MemberState| (it.state().position, std::cmp::Reverse(it.index));
         // Replicators can still move positions after the last write of a sealed primary.
         let best = survey.primary().ok().or(candidates.iter().max_by_key(rank).copied());
         let chosen = match promotion.quorum {
@@ -307,7 +312,8 @@ impl Shared {
         let chosen = chosen.ok_or_else(|| self.error(ErrorKind::WrongQuorum, why))?;
         let is_complete =
             candidates.iter().any(|it| it.index == chosen.index) && chosen.state().is_complete();
-        let promote = |best: &Member| format!("run `zk global promote CELL {}`", best.index + 1);
+        let promote =
+            |best: &MemberState| format!("run `zk global promote CELL {}`", best.index + 1);
         let problem = match best {
             _ if promotion.accept_loss => return Ok(chosen),
             Some(best) if chosen.state().position < best.state().position => {
@@ -324,7 +330,7 @@ impl Shared {
 }
 
 /// Returns the members whose positions can be trusted.
-fn candidates<'a>(survey: &'a Survey) -> Result<Vec<&'a Member>, Error> {
+fn candidates<'a>(survey: &'a MemberSurvey) -> Result<Vec<&'a MemberState>, Error> {
     let (newest, mut members) = (survey.newest()?, survey.members());
     members.retain(|it| {
         let is_restored = it.identity.member == newest.primary && it.identity.term < newest.term;

@@ -44,25 +44,25 @@ impl Primary {
         mut paths: Vec<ZkPath>,
         deadline: Deadline,
     ) -> Result<(), Error> {
-        let shared = &self.conn.0;
-        let route = tokio::time::timeout(deadline.remaining(), shared.next_route()).await;
+        let cell = &self.conn.0;
+        let route = tokio::time::timeout(deadline.remaining(), cell.next_route()).await;
         let route =
             route.ok().filter(|it| it.identity.term == self.term && it.identity.sealed.is_none());
         let Some(route) = route else {
-            return Err(shared.error(ErrorKind::WrongQuorum, "the primary is sealed or replaced"));
+            return Err(cell.error(ErrorKind::WrongQuorum, "the primary is sealed or replaced"));
         };
-        paths.retain(|path| shared.options.is_replicated(path));
+        paths.retain(|path| cell.options.is_replicated(path));
         let request = Request {
             deadline,
             session: Some(route.session.id()),
-            ..Request::new(Op::Sync, shared.options.home.clone())
+            ..Request::new(Op::Sync, cell.options.home.clone())
         };
         // This write is guarded, so it fails if the primary was sealed before.
-        let zxid = shared.announce(&route, &request, &paths).await?;
-        let required = match shared.options.required(route.identity.members.len()) {
+        let zxid = cell.announce(&route, &request, &paths).await?;
+        let required = match cell.options.required(route.identity.members.len()) {
             own if own == 0 || paths.is_empty() => 0,
             own => own.max(route.identity.require),
         };
-        shared.wait_for((self.term, zxid), &paths, |have| have.len() >= required, deadline).await
+        cell.wait_for((self.term, zxid), &paths, |have| have.len() >= required, deadline).await
     }
 }

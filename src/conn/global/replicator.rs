@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout};
 use super::apply::{CHUNK_SIZE, Copier};
 use super::nodes::{Applied, Beat, Blocked, Heartbeat, json, random};
 use super::route::Route;
-use super::topology::Member;
-use super::{Replicate, Shared, until};
+use super::topology::MemberState;
+use super::{Replicate, ReplicatedCell, until};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -46,7 +46,7 @@ const PREFERRED_SUFFIX: &str = " (follow)";
 
 /// The changes that the next round must copy.
 #[derive(Default)]
-struct Work {
+struct RoundInput {
     paths: BTreeSet<ZkPath>,
     /// Whether events were lost.
     has_gap: bool,
@@ -54,15 +54,15 @@ struct Work {
     retries_skipped: bool,
 }
 
-/// Collects `Work` for the next round, and wakes the replicator.
+/// Collects `RoundInput` for the next round, and wakes the replicator.
 #[derive(Default)]
 struct Inbox {
-    work: Mutex<Work>,
+    work: Mutex<RoundInput>,
     wake: Notify,
 }
 
 impl Inbox {
-    fn add(&self, change: impl FnOnce(&mut Work)) {
+    fn add(&self, change: impl FnOnce(&mut RoundInput)) {
         let mut work = self.work.lock();
         change(&mut work);
         if work.paths.len() > MAX_CHANGED_PATHS {
@@ -73,7 +73,7 @@ impl Inbox {
     }
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Copies changes to the quorum `index` whenever it is a replica and this connection is elected.
     pub(super) async fn replicate(&self, index: usize) {
         match self.options.replicate {
@@ -253,7 +253,7 @@ impl Shared {
         route: &Route,
         index: usize,
         member: &str,
-    ) -> Result<(Member, i32), Error> {
+    ) -> Result<(MemberState, i32), Error> {
         loop {
             let replica = self.read_fresh(index).await?.filter(|it| it.identity.member == member);
             let replica =
@@ -329,7 +329,7 @@ impl Shared {
         let heartbeat_path = options.heartbeat(&copier.replica.identity.member);
         let data = json(&Heartbeat { finished, started: id });
         // `early` has paths that changed before this round; `late` gets the rest after the heartbeat's reply.
-        // The server answers in this order, so `early` is read after the heartbeat is written.
+        // The server replies in this order, so `early` is read after the heartbeat is written.
         let (writes, stat, mut pairs) = tokio::try_join!(
             primary.get(options.writes()),
             primary.set(heartbeat_path, data, Version::Exact(*heartbeat)),

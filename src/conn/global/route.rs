@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 
-use super::topology::{GRACE, Member, Survey};
-use super::{Existing, Shared, until, write};
+use super::topology::{GRACE, MemberState, MemberSurvey};
+use super::{Existing, ReplicatedCell, until, write};
 use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
 use crate::model::{Deadline, Error, ErrorKind, Op, Reply, Request, Session, SessionState, Watch};
@@ -23,12 +23,12 @@ const MAX_WAITING: usize = 64 * 1024;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The primary, as it was verified.
-pub(super) type Route = Member;
+pub(super) type Route = MemberState;
 
 /// The queue of calls that wait for a verified primary.
 #[derive(Default)]
 pub(super) struct Gate {
-    waiting: VecDeque<Call>,
+    waiting: VecDeque<QueuedCall>,
     /// The number of calls so far.
     calls: u64,
     /// The last verified primary.
@@ -39,7 +39,7 @@ pub(super) struct Gate {
 }
 
 /// A request that waits in the `Gate`.
-struct Call {
+struct QueuedCall {
     request: Request,
     number: u64,
     /// The primary from which versions in the request were read.
@@ -48,7 +48,7 @@ struct Call {
     sent: oneshot::Sender<Pending<Reply>>,
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Sends `request`, or queues it in the gate. For a retry, `origin` is the route of the first attempt.
     pub(super) fn call(
         self: &Arc<Self>,
@@ -80,7 +80,8 @@ impl Shared {
             return Pending::ready(Err(err));
         }
         let (sent, released) = oneshot::channel();
-        let call = Call { request, number: gate.calls, origin: origin.or(gate.last.clone()), sent };
+        let call =
+            QueuedCall { request, number: gate.calls, origin: origin.or(gate.last.clone()), sent };
         gate.waiting.push_back(call);
         self.queued.notify_one();
         Pending::new(self.clone().wait_in_gate(released, deadline, not_sent))
@@ -212,9 +213,9 @@ impl Shared {
         }
     }
 
-    /// Reads all quorums, and acts on their answers until one of them may be out of date.
+    /// Reads all quorums, and acts on their replies until one of them may be out of date.
     async fn survey_until_change(self: &Arc<Self>) {
-        let mut survey = Survey::new(self);
+        let mut survey = MemberSurvey::new(self);
         let calls = self.gate.lock().calls;
         let read = |index| async move { (index, self.read_and_watch(index).await) };
         let mut reads: FuturesUnordered<_> = (0..self.quorums.len()).map(read).collect();
@@ -232,12 +233,12 @@ impl Shared {
                         Ok((member, watch)) => (Ok(member), Some(watch)),
                         Err(err) => (Err(err), None),
                     };
-                    survey.answers[index] = answer;
+                    survey.replies[index] = answer;
                     changes.push(until_stale(watch));
                 }
                 () = or_pending(grace.map(|end| sleep(end.remaining()))), if !has_decided => {}
                 () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
-                // A call is refused only because of answers that are newer than the call.
+                // A call is refused only because of replies that are newer than the call.
                 () = self.queued.notified(), if has_decided => {
                     if self.gate.lock().waiting.is_empty() {
                         continue;
@@ -273,7 +274,10 @@ impl Shared {
     }
 
     /// Reads the metadata of the quorum `index`, and watches its identity.
-    async fn read_and_watch(&self, index: usize) -> Result<(Option<Member>, IdentityWatch), Error> {
+    async fn read_and_watch(
+        &self,
+        index: usize,
+    ) -> Result<(Option<MemberState>, IdentityWatch), Error> {
         let conn = self.quorum(index);
         let ((_, watch), member, session) = tokio::try_join!(
             conn.exists_watch(&self.options.home),
@@ -286,7 +290,7 @@ impl Shared {
     /// Publishes the result of `survey`, and sends or refuses waiting calls.
     ///
     /// If the primary takes no writes, only the calls up to the number `calls` leave the gate.
-    fn decide(self: &Arc<Self>, survey: &Survey, calls: u64) {
+    fn decide(self: &Arc<Self>, survey: &MemberSurvey, calls: u64) {
         let replicas = (0..self.quorums.len())
             .map(|index| survey.replica(index).map(|it| it.identity.member.clone()));
         self.replicas.send_replace(replicas.collect());
@@ -313,7 +317,7 @@ impl Shared {
     fn send_queued(
         self: &Arc<Self>,
         route: &Arc<Route>,
-        call: &Call,
+        call: &QueuedCall,
     ) -> Result<Pending<Reply>, Error> {
         if call.request.op.is_write() && route.identity.sealed.is_some() {
             return Err(self.sealed_error(route.index));
@@ -327,7 +331,7 @@ impl Shared {
     }
 
     /// Ends the session on the last primary if `survey` has found a newer term.
-    fn end_session_if_replaced(&self, survey: &Survey) {
+    fn end_session_if_replaced(&self, survey: &MemberSurvey) {
         let last = self.gate.lock().last.clone();
         if let Some(old) = last
             && survey.newest().is_ok_and(|newest| newest.term > old.identity.term)
@@ -345,10 +349,10 @@ impl Shared {
     /// Returns the route to `primary`, and ends the session on the `last` one if it was replaced.
     fn route_to(
         &self,
-        primary: &Member,
+        primary: &MemberState,
         last: &mut Option<Arc<Route>>,
     ) -> Result<Arc<Route>, Error> {
-        let key = |it: &Member| (it.index, it.version, it.session.id());
+        let key = |it: &MemberState| (it.index, it.version, it.session.id());
         if let Some(same) = self.route.borrow().clone().filter(|now| key(now) == key(primary)) {
             return Ok(same);
         }
@@ -395,7 +399,7 @@ async fn until_stale(watch: Option<IdentityWatch>) {
 
 impl Gate {
     /// Sends or refuses the waiting calls up to the number `last`.
-    fn release(&mut self, last: u64, send: impl Fn(&Call) -> Result<Pending<Reply>, Error>) {
+    fn release(&mut self, last: u64, send: impl Fn(&QueuedCall) -> Result<Pending<Reply>, Error>) {
         let count = self.waiting.partition_point(|call| call.number <= last);
         for call in self.waiting.drain(..count).filter(|call| !call.sent.is_closed()) {
             let Request { op, path, .. } = &call.request;

@@ -1,14 +1,14 @@
 //! Finds the primary and the valid replicas of a replicated cell.
 //!
-//! A `Survey` reads the metadata of each quorum into a `Member`. Routing, `init`, `status` and `promote` base
+//! A `MemberSurvey` reads the metadata of each quorum into a `MemberState`. Routing, `init`, `status` and `promote` base
 //! their decisions on a survey.
 
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
-use super::nodes::{Applied, Beat, Blocked, Heartbeat, Identity, json, parse};
-use super::{Shared, reason};
+use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, json, parse};
+use super::{ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
 use crate::model::{Deadline, Error, ErrorKind, Multi, Session, Stat, Version, if_exists};
@@ -19,10 +19,10 @@ pub(super) const GRACE: Duration = Duration::from_millis(500);
 
 /// The metadata of one quorum, and the session in which it was read.
 #[derive(Clone, Debug)]
-pub(super) struct Member {
+pub(super) struct MemberState {
     pub(super) index: usize,
     pub(super) session: Session,
-    pub(super) identity: Identity,
+    pub(super) identity: MemberIdentity,
     /// The version of the identity.
     pub(super) version: Version,
     /// The replication progress. On a primary, this is the state in which it was promoted.
@@ -32,7 +32,7 @@ pub(super) struct Member {
     pub(super) writes: Stat,
 }
 
-impl Member {
+impl MemberState {
     pub(super) fn is_primary(&self) -> bool {
         self.identity.member == self.identity.primary
     }
@@ -48,17 +48,17 @@ impl Member {
     }
 }
 
-/// The answers of all quorums. `None` is a quorum without an identity.
-pub(super) struct Survey<'a> {
-    shared: &'a Shared,
+/// The replies of all quorums. `None` is a quorum without an identity.
+pub(super) struct MemberSurvey<'a> {
+    cell: &'a ReplicatedCell,
     /// The id of the cell that this connection has used so far.
     known_cell: Option<String>,
-    pub(super) answers: Vec<Result<Option<Member>, Error>>,
+    pub(super) replies: Vec<Result<Option<MemberState>, Error>>,
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Syncs and then reads the metadata of the quorum `index`, so that the result is not stale.
-    pub(super) async fn read_fresh(&self, index: usize) -> Result<Option<Member>, Error> {
+    pub(super) async fn read_fresh(&self, index: usize) -> Result<Option<MemberState>, Error> {
         let synced = self.quorum(index).sync("/");
         match tokio::try_join!(synced, self.read(index)) {
             Err(err) if err.kind() == ErrorKind::SessionExpired => self.read(index).await,
@@ -66,7 +66,7 @@ impl Shared {
         }
     }
 
-    pub(super) async fn read(&self, index: usize) -> Result<Option<Member>, Error> {
+    pub(super) async fn read(&self, index: usize) -> Result<Option<MemberState>, Error> {
         let (options, home) = (&self.options, &self.options.home);
         let session = self.quorum(index).session(home).await?;
         if session.is_keeper() {
@@ -80,7 +80,7 @@ impl Shared {
         let Some(identity) = if_exists(identity)? else { return Ok(None) };
         // Missing nodes are reported as damage.
         let (applied, writes) = if_exists(applied)?.zip(if_exists(writes)?).unwrap_or_default();
-        Ok(Some(Member {
+        Ok(Some(MemberState {
             index,
             session,
             identity: parse(home, &identity.data)?,
@@ -94,7 +94,7 @@ impl Shared {
     /// Reads the heartbeat of the replica `member` on `primary`.
     pub(super) async fn heartbeat(
         &self,
-        primary: &Member,
+        primary: &MemberState,
         member: &str,
     ) -> Result<Option<(Heartbeat, Stat)>, Error> {
         let path = self.options.heartbeat(member);
@@ -107,9 +107,9 @@ impl Shared {
     /// Fails if the identity has changed since `member` was read.
     pub(super) async fn update_identity(
         &self,
-        member: &Member,
+        member: &MemberState,
         other_ops: Multi,
-        change: impl FnOnce(&mut Identity),
+        change: impl FnOnce(&mut MemberIdentity),
     ) -> Result<(), Error> {
         let mut identity = member.identity.clone();
         change(&mut identity);
@@ -119,7 +119,11 @@ impl Shared {
     }
 
     /// Makes `member` a replica in the term of `primary`. It keeps its position until it has caught up.
-    pub(super) async fn adopt(&self, primary: &Member, member: &Member) -> Result<(), Error> {
+    pub(super) async fn adopt(
+        &self,
+        primary: &MemberState,
+        member: &MemberState,
+    ) -> Result<(), Error> {
         let before = member.state();
         // Equal trees need no comparison: only changes since the promotion are copied.
         let is_equal = before.exact_position().is_some()
@@ -130,12 +134,16 @@ impl Shared {
         let version = Version::Exact(member.applied_stat.version);
         let other_ops = Multi::new().set(self.options.applied(), json(&applied), version);
         let id = member.identity.member.clone();
-        let identity = Identity { member: id, sealed: None, ..primary.identity.clone() };
+        let identity = MemberIdentity { member: id, sealed: None, ..primary.identity.clone() };
         self.update_identity(member, other_ops, |own| *own = identity).await
     }
 
     /// Fails with the reason if `member` may not follow `primary`.
-    pub(super) fn check_replica(&self, primary: &Identity, member: &Member) -> Result<(), Error> {
+    pub(super) fn check_replica(
+        &self,
+        primary: &MemberIdentity,
+        member: &MemberState,
+    ) -> Result<(), Error> {
         let own = &member.identity;
         let problem = match own.blocked {
             _ if own.cell != primary.cell => {
@@ -166,24 +174,27 @@ impl Shared {
     }
 }
 
-impl<'a> Survey<'a> {
-    pub(super) fn new(shared: &'a Shared) -> Self {
+impl<'a> MemberSurvey<'a> {
+    pub(super) fn new(cell: &'a ReplicatedCell) -> Self {
         let no_answer =
-            |conn| Err(shared.error(ErrorKind::NotSent, format!("{conn} does not answer")));
-        let known_cell = shared.gate.lock().last.as_ref().map(|it| it.identity.cell.clone());
-        Survey { shared, known_cell, answers: shared.quorums.iter().map(no_answer).collect() }
+            |conn| Err(cell.error(ErrorKind::NotSent, format!("{conn} does not answer")));
+        let known_cell = cell.gate.lock().last.as_ref().map(|it| it.identity.cell.clone());
+        MemberSurvey { cell, known_cell, replies: cell.quorums.iter().map(no_answer).collect() }
     }
 
-    /// Reads all quorums. Once `enough` accepts the answers, waits at most [`GRACE`] for the rest.
-    pub(super) async fn take(shared: &'a Shared, enough: impl Fn(&Survey) -> bool) -> Self {
-        let mut survey = Survey::new(shared);
-        let mut end = Deadline::after(shared.options.wait);
-        let read = |index| async move { (index, shared.read_fresh(index).await) };
-        let mut reads: FuturesUnordered<_> = (0..shared.quorums.len()).map(read).collect();
+    /// Reads all quorums. Once `enough` accepts the replies, waits at most [`GRACE`] for the rest.
+    pub(super) async fn take(
+        cell: &'a ReplicatedCell,
+        enough: impl Fn(&MemberSurvey) -> bool,
+    ) -> Self {
+        let mut survey = MemberSurvey::new(cell);
+        let mut end = Deadline::after(cell.options.wait);
+        let read = |index| async move { (index, cell.read_fresh(index).await) };
+        let mut reads: FuturesUnordered<_> = (0..cell.quorums.len()).map(read).collect();
         while !reads.is_empty() {
             tokio::select! {
                 biased;
-                Some((index, answer)) = reads.next() => survey.answers[index] = answer,
+                Some((index, answer)) = reads.next() => survey.replies[index] = answer,
                 () = sleep(end.remaining()) => break,
             }
             if enough(&survey) {
@@ -195,21 +206,21 @@ impl<'a> Survey<'a> {
         survey
     }
 
-    fn all(&self) -> impl Iterator<Item = &Member> {
-        self.answers.iter().flatten().flatten()
+    fn all(&self) -> impl Iterator<Item = &MemberState> {
+        self.replies.iter().flatten().flatten()
     }
 
     /// Whether all quorums have answered that they have no identity.
     pub(super) fn is_new(&self) -> bool {
-        !self.answers.is_empty() && self.answers.iter().all(|it| matches!(it, Ok(None)))
+        !self.replies.is_empty() && self.replies.iter().all(|it| matches!(it, Ok(None)))
     }
 
     /// Returns the quorums that belong to this cell, each once.
     ///
-    /// A connection that has not used a cell yet takes the cell id that most of the answers have.
-    pub(super) fn members(&self) -> Vec<&Member> {
+    /// A connection that has not used a cell yet takes the cell id that most of the replies have.
+    pub(super) fn members(&self) -> Vec<&MemberState> {
         let votes = |cell: &str| self.all().filter(|it| it.identity.cell == cell).count();
-        let is_first = |it: &Member| {
+        let is_first = |it: &MemberState| {
             let mut earlier = self.all().filter(|other| other.index < it.index);
             !earlier.any(|other| other.identity.member == it.identity.member)
         };
@@ -221,12 +232,12 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns the identity of the newest term.
-    pub(super) fn newest(&self) -> Result<&Identity, Error> {
+    pub(super) fn newest(&self) -> Result<&MemberIdentity, Error> {
         let newest =
             self.members().into_iter().max_by_key(|it| (it.identity.term, it.is_primary()));
         newest.map(|it| &it.identity).ok_or_else(|| {
             let why = match self.first_error() {
-                _ if self.answers.is_empty() => "a replicated cell needs at least one quorum",
+                _ if self.replies.is_empty() => "a replicated cell needs at least one quorum",
                 _ if self.is_new() => "no quorum has an identity; run `zk global init CELL`",
                 Some(err) => return err,
                 None => {
@@ -234,85 +245,85 @@ impl<'a> Survey<'a> {
                      or delete /zkcells/CELL on the wrong one"
                 }
             };
-            self.shared.error(ErrorKind::WrongQuorum, why)
+            self.cell.error(ErrorKind::WrongQuorum, why)
         })
     }
 
     /// Returns the error of the first quorum that has not answered.
     pub(super) fn first_error(&self) -> Option<Error> {
-        (0..self.answers.len()).find_map(|index| self.answer(index).err())
+        (0..self.replies.len()).find_map(|index| self.answer(index).err())
     }
 
-    fn answer(&self, index: usize) -> Result<&Option<Member>, Error> {
+    fn answer(&self, index: usize) -> Result<&Option<MemberState>, Error> {
         // Invariant: there is an answer for each quorum.
-        self.answers[index].as_ref().map_err(|err| {
+        self.replies[index].as_ref().map_err(|err| {
             let is_final = !err.is_unavailable() || err.kind() == ErrorKind::AuthFailed;
             let kind = if is_final { err.kind() } else { ErrorKind::NotSent };
-            self.shared.error(kind, format!("quorum {}: {}", index + 1, reason(err)))
+            self.cell.error(kind, format!("quorum {}: {}", index + 1, reason(err)))
         })
     }
 
     /// Returns the primary, which may be sealed.
-    pub(super) fn primary(&self) -> Result<&Member, Error> {
+    pub(super) fn primary(&self) -> Result<&MemberState, Error> {
         let newest = self.newest()?;
         let advice = "make a replica the primary with `zk global promote CELL`";
         match self.members().into_iter().find(|it| it.identity.member == newest.primary) {
             Some(it) if it.identity.term == newest.term && it.identity.blocked.is_none() => Ok(it),
             Some(it) if it.identity.blocked == Some(Blocked::Replaced) => {
                 Err(self.first_error().unwrap_or_else(|| {
-                    self.shared.wrong_quorum(it.index, "is an old primary; list all quorums")
+                    self.cell.wrong_quorum(it.index, "is an old primary; list all quorums")
                 }))
             }
             Some(it) => {
                 let why = format!("was restored from an old backup; {advice}");
-                Err(self.shared.wrong_quorum(it.index, &why))
+                Err(self.cell.wrong_quorum(it.index, &why))
             }
             None => Err(self.first_error().unwrap_or_else(|| {
                 let why =
                     format!("the primary has lost its data, or its address is wrong; {advice}");
-                self.shared.error(ErrorKind::WrongQuorum, why)
+                self.cell.error(ErrorKind::WrongQuorum, why)
             })),
         }
     }
 
     /// Returns the quorum `index` if it is a valid replica.
-    pub(super) fn replica(&self, index: usize) -> Result<&Member, Error> {
+    pub(super) fn replica(&self, index: usize) -> Result<&MemberState, Error> {
         let Some(member) = self.answer(index)? else {
             let why = "is new or has lost its data; add it with `zk global init CELL`";
-            return Err(self.shared.wrong_quorum(index, why));
+            return Err(self.cell.wrong_quorum(index, why));
         };
         let newest = self.newest()?;
         let is_counted = self.members().iter().any(|it| it.index == index);
         if member.identity.cell == newest.cell && !is_counted {
             let why = format!("quorum {} is listed twice; check the addresses", index + 1);
-            return Err(self.shared.error(ErrorKind::Config, why));
+            return Err(self.cell.error(ErrorKind::Config, why));
         }
-        self.shared.check_replica(newest, member).map(|()| member)
+        self.cell.check_replica(newest, member).map(|()| member)
     }
 
     /// Blocks primaries that were replaced or restored, so that no client writes to them.
     pub(super) async fn block_outdated(&mut self) -> Result<(), Error> {
         let Ok(newest) = self.newest() else { return Ok(()) };
-        let is_open = |it: &&Member| it.is_primary() && it.identity.blocked.is_none();
+        let is_open = |it: &&MemberState| it.is_primary() && it.identity.blocked.is_none();
         let mut outdated = Vec::new();
         for primary in self.members().into_iter().filter(is_open) {
             if primary.identity.term < newest.term && primary.identity.sealed.is_none() {
                 outdated.push((primary.clone(), Blocked::Replaced));
             } else if self.lacks_heartbeat(primary).await? {
                 // The server may just be lagging, so the check is repeated after a sync.
-                self.shared.quorum(primary.index).sync("/").await?;
+                self.cell.quorum(primary.index).sync("/").await?;
                 if self.lacks_heartbeat(primary).await? {
                     outdated.push((primary.clone(), Blocked::Restored));
                 }
             }
         }
         for (mut primary, why) in outdated {
-            let block = |identity: &mut Identity| identity.blocked = Some(why);
+            let block = |identity: &mut MemberIdentity| identity.blocked = Some(why);
             // If that fails, another client was faster, or the next survey tries again.
-            let _ = self.shared.update_identity(&primary, Multi::new(), block).await;
+            let _ = self.cell.update_identity(&primary, Multi::new(), block).await;
             primary.identity.blocked = Some(why);
             let index = primary.index;
-            self.answers[index] = self.shared.read(index).await.map(|now| match now {
+            self.replies[index] = self.cell.read(index).await.map(|now| match now {
                 Some(now) if now.version != primary.version => Some(now),
                 _ => Some(primary),
             });
@@ -321,11 +332,11 @@ impl<'a> Survey<'a> {
     }
 
     /// Whether a replica has applied a heartbeat that `primary` lacks.
-    async fn lacks_heartbeat(&self, primary: &Member) -> Result<bool, Error> {
+    async fn lacks_heartbeat(&self, primary: &MemberState) -> Result<bool, Error> {
         let mut replicas = self.members();
         replicas
             .retain(|it| it.applied.term == primary.identity.term && it.applied.beat.id.is_some());
-        let beats = replicas.iter().map(|it| self.shared.heartbeat(primary, &it.identity.member));
+        let beats = replicas.iter().map(|it| self.cell.heartbeat(primary, &it.identity.member));
         let beats = futures::future::try_join_all(beats.collect::<Vec<_>>()).await?;
         Ok(replicas
             .iter()

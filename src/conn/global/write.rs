@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::Shared;
+use super::ReplicatedCell;
 use super::route::Route;
 use crate::conn::engine::outcome::at_creation;
 use crate::conn::{Conn as _, Pending};
@@ -24,7 +24,7 @@ use crate::tree::batch::create_and_delete;
 
 /// Bytes that a write leaves free for the operations that are added to it, here and on replicas.
 const RESERVED_BYTES: usize = 2048;
-/// The number of operations that [`Shared::send_guarded`] adds.
+/// The number of operations that [`ReplicatedCell::send_guarded`] adds.
 const GUARD_OPS: usize = 2;
 /// The maximum number of notes in one multi.
 const NOTES_PER_REQUEST: usize = 100;
@@ -47,7 +47,7 @@ struct SentWrite {
     in_progress: Option<watch::Receiver<()>>,
 }
 
-impl Shared {
+impl ReplicatedCell {
     /// Sends the write `request`. `WrongQuorum` means that `route` is out of date, and nothing was written.
     pub(super) fn write(
         self: &Arc<Self>,

@@ -15,11 +15,11 @@ pub(super) fn is_cell_list(path: &ZkPath) -> bool {
 /// The node `/zk` and its watches.
 #[derive(Default)]
 pub(super) struct CellList {
-    watches: Mutex<Watches>,
+    watches: Mutex<CellListWatches>,
 }
 
 #[derive(Default)]
-struct Watches {
+struct CellListWatches {
     /// Watches on its data, which never changes.
     data: Vec<WatchSender>,
     children: Vec<WatchSender>,
@@ -75,7 +75,7 @@ impl CellList {
 
     /// Drops the watches, so that they report the end of the session.
     pub(super) fn close(&self) {
-        *self.watches.lock() = Watches { closed: true, ..Watches::default() };
+        *self.watches.lock() = CellListWatches { closed: true, ..CellListWatches::default() };
     }
 }
 

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::{MetaConn, Route};
+use super::{CellRoute, MetaConn};
 use crate::conn::{Conn as _, Pending};
 use crate::model::{Error, ErrorKind, Mode, Op, Reply, Request, ZkPath};
 
@@ -48,7 +48,7 @@ pub(super) fn may_lack_cell_root(path: &ZkPath) -> bool {
     path.components().count() + usize::from(path.is_bare_prefix()) <= 3
 }
 
-impl Route {
+impl CellRoute {
     /// Creates the cell's root and its missing ancestors. With `creates_root`, the root is left to `request`.
     ///
     /// A missing chroot is only created together with the root of the cell, so that a typing error

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::{MetaConn, Route, cell_list, cell_root};
+use super::{CellRoute, MetaConn, cell_list, cell_root};
 use crate::conn::rebase::{rebase_error, rebase_multi_reply};
 use crate::conn::{Conn as _, Pending};
 use crate::model::{Error, ErrorKind, MultiOp, Op, Read, ReadReply, Rebase, Reply, Request};
 
 /// The reads for one cell, with their indexes in the reply and the mappings of their paths.
 struct CellReads {
-    route: Arc<Route>,
+    route: Arc<CellRoute>,
     reads: Vec<Read>,
     origins: Vec<(usize, Rebase)>,
 }
@@ -101,7 +101,7 @@ impl MetaConn {
         let Op::Multi(ops) = &request.op else {
             return Err(request.error(ErrorKind::Unexpected));
         };
-        let mut routes: Vec<Arc<Route>> = Vec::with_capacity(ops.len());
+        let mut routes: Vec<Arc<CellRoute>> = Vec::with_capacity(ops.len());
         for (index, op) in ops.iter().enumerate() {
             if cell_list::is_cell_list(op.path()) {
                 let err = Error::new("multi", op.path(), ErrorKind::ReadOnly).with_index(index);

@@ -15,7 +15,7 @@ use super::{Conn, Pending, rebase};
 use crate::cells::Cells;
 use crate::model::{Error, ErrorKind, Op, Reply, Request, ZkPath};
 use dialer::Dialer;
-use pool::{ConnCache, Route};
+use pool::{CellRoute, ConnCache};
 
 /// One tree over all cells.
 ///
@@ -51,7 +51,7 @@ pub struct MetaConn {
     cell_list: cell_list::CellList,
 }
 
-impl Route {
+impl CellRoute {
     fn call(&self, request: Request) -> Pending<Reply> {
         if self.rebase.is_identity() {
             self.conn.call(request)
@@ -86,7 +86,7 @@ impl MetaConn {
         self.cache.cells()
     }
 
-    fn route(&self, path: &ZkPath) -> Result<Arc<Route>, Error> {
+    fn route(&self, path: &ZkPath) -> Result<Arc<CellRoute>, Error> {
         let mut components = path.components();
         let written = match (components.next(), components.next()) {
             (Some("zk"), Some(cell)) => cell,

@@ -34,24 +34,24 @@ use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request};
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct ConnCache(Arc<Inner>);
+pub struct ConnCache(Arc<Pool>);
 
-struct Inner {
+struct Pool {
     dialers: Vec<Arc<dyn Dialer>>,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
 }
 
 /// The configuration and the existing connections of a `ConnCache`.
-struct State {
+struct PoolState {
     cells: Cells,
     /// `None` after `close`.
     slots: Option<BTreeMap<CellName, Slot>>,
     /// Keyed by the name that callers use. Cleared when a connection is outdated.
-    routes: HashMap<Box<str>, Arc<Route>>,
+    routes: HashMap<Box<str>, Arc<CellRoute>>,
 }
 
 /// The connection to a cell under one of its names, with the path mapping for that name.
-pub(crate) struct Route {
+pub(crate) struct CellRoute {
     /// The name in the configuration.
     pub(crate) cell: CellName,
     pub(crate) conn: Arc<dyn Conn>,
@@ -74,8 +74,8 @@ impl ConnCache {
 
     /// A cache that uses the first of `dialers` that supports the address of a cell.
     pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
-        let state = State { cells, slots: Some(BTreeMap::new()), routes: HashMap::new() };
-        ConnCache(Arc::new(Inner { dialers, state: Mutex::new(state) }))
+        let state = PoolState { cells, slots: Some(BTreeMap::new()), routes: HashMap::new() };
+        ConnCache(Arc::new(Pool { dialers, state: Mutex::new(state) }))
     }
 
     /// The current cells.
@@ -84,7 +84,7 @@ impl ConnCache {
     }
 
     /// Returns the route for `name`, the cell name or alias in a path.
-    pub(crate) fn route(&self, name: &str) -> Result<Arc<Route>, Error> {
+    pub(crate) fn route(&self, name: &str) -> Result<Arc<CellRoute>, Error> {
         let state = &mut *self.0.state.lock();
         if let Some(route) = state.routes.get(name) {
             return Ok(route.clone());
@@ -96,7 +96,7 @@ impl ConnCache {
         let cells = state.cells.clone();
         let conn = self.0.conn(state, config.clone())?;
         let conn = read_server::wrap(conn, &config, cells.read_server_of(&cell_name)?)?;
-        let route = Arc::new(Route { cell, conn, rebase });
+        let route = Arc::new(CellRoute { cell, conn, rebase });
         state.routes.insert(name.into(), route.clone());
         Ok(route)
     }
@@ -182,9 +182,13 @@ impl Slot {
     }
 }
 
-impl Inner {
+impl Pool {
     /// Returns the connection to a cell. Creates it if there is none.
-    fn conn(self: &Arc<Self>, state: &mut State, cell: CellConfig) -> Result<Arc<dyn Conn>, Error> {
+    fn conn(
+        self: &Arc<Self>,
+        state: &mut PoolState,
+        cell: CellConfig,
+    ) -> Result<Arc<dyn Conn>, Error> {
         let name = cell.name.clone();
         let Some(slots) = state.slots.as_mut() else {
             return Err(Error::new("cell", name.as_str(), ErrorKind::Closed));
@@ -228,7 +232,7 @@ impl fmt::Debug for ConnCache {
 /// A connection of a cache. Closing it also removes it from the cache.
 #[derive(Debug)]
 struct PooledConn {
-    cache: Weak<Inner>,
+    cache: Weak<Pool>,
     cell: CellName,
     conn: Arc<dyn Conn>,
 }

@@ -28,9 +28,9 @@ const READ_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// earlier one.
 #[doc(alias = "ZkoccConn")]
 #[derive(Clone)]
-pub(super) struct ReadServer(Arc<Inner>);
+pub(super) struct ReadServer(Arc<ReadRouter>);
 
-struct Inner {
+struct ReadRouter {
     cell: Arc<dyn Conn>,
     server: ZkConn,
     /// Maps the paths of `cell` to those of `server`.
@@ -59,11 +59,11 @@ impl ReadServer {
         options.label = Some(format!("{}:_zkocc", config.name));
         let to_server = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
         let (server, target) = (ZkConn::new(address, options)?, Mutex::new(ReadTarget::Server));
-        Ok(ReadServer(Arc::new(Inner { cell, server, to_server, target })))
+        Ok(ReadServer(Arc::new(ReadRouter { cell, server, to_server, target })))
     }
 }
 
-impl Inner {
+impl ReadRouter {
     fn through_server(&self, request: Request) -> Pending<Reply> {
         rebase::call(&self.to_server, request, |request| self.server.call(request))
     }
@@ -181,7 +181,7 @@ mod tests {
     use crate::model::ZkPath;
 
     fn through(server: &str, target: ReadTarget) -> ReadServer {
-        ReadServer(Arc::new(Inner {
+        ReadServer(Arc::new(ReadRouter {
             cell: Arc::new(MemoryConn::new()),
             server: ZkConn::new(server, SessionOptions::default()).unwrap(),
             to_server: Rebase::new(ZkPath::root(), ZkPath::new("/zk/nyc").unwrap()),

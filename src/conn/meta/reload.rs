@@ -18,11 +18,11 @@ const TARGET: &str = "zkcells::conn::meta";
 /// The state of reloading.
 #[derive(Default)]
 pub(super) struct Reload {
-    state: Mutex<State>,
+    state: Mutex<ReloadState>,
 }
 
 #[derive(Default)]
-struct State {
+struct ReloadState {
     last_error: Option<Error>,
     stopped: bool,
 }
@@ -109,7 +109,7 @@ impl MetaConn {
 }
 
 /// Reloads `tree` whenever the stamp of `file` changes, until the tree is dropped or closed.
-async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: Stamp, period: Duration) {
+async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: FileStamp, period: Duration) {
     loop {
         tokio::time::sleep(period).await;
         let (path, tree) = (file.to_path_buf(), tree.clone());
@@ -131,9 +131,9 @@ async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: Stamp, period: 
 }
 
 /// Modification time, size and inode of a file; `None` if it cannot be read.
-type Stamp = Option<(SystemTime, u64, u64)>;
+type FileStamp = Option<(SystemTime, u64, u64)>;
 
-fn stamp(file: &Path) -> Stamp {
+fn stamp(file: &Path) -> FileStamp {
     use std::os::unix::fs::MetadataExt as _;
     let metadata = std::fs::metadata(file).ok()?;
     Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))

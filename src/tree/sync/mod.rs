@@ -8,7 +8,7 @@ mod writer;
 
 use futures::stream::StreamExt as _;
 
-use self::writer::Writer;
+use self::writer::SyncWriter;
 #[cfg(feature = "cli")]
 pub(crate) use self::writer::create_large;
 use super::diff::{Aspects, Pair, Source, Subtree, common_scope, pairs};
@@ -20,7 +20,7 @@ use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, V
 /// How many deletes one pass remembers. If there are more, another pass follows.
 const MAX_DELETES_PER_PASS: usize = if cfg!(test) { 100 } else { 200_000 };
 
-const VERB: &str = "sync";
+const OPERATION: &str = "sync";
 
 /// The options of [`sync`].
 #[derive(Clone, Debug, Default)]
@@ -122,7 +122,7 @@ pub async fn sync(
     overlap::check(source, target, options).await?;
     loop {
         let mut pass = Pass {
-            writer: Writer::new(target.conn, options, &mut report),
+            writer: SyncWriter::new(target.conn, options, &mut report),
             options,
             excluded: &scope.excluded,
             open: Vec::new(),
@@ -134,9 +134,8 @@ pub async fn sync(
         let done = pass.run(source, target).await;
         // Also after an error, so that all confirmed writes are reported.
         let flushed = pass.writer.flush().await;
-        if done.and_then(|deleted| flushed.map(|()| deleted)).map_err(|err| err.with_op(VERB))?
-            < MAX_DELETES_PER_PASS
-            || options.dry_run
+        let deleted = done.and_then(|deleted| flushed.map(|()| deleted));
+        if deleted.map_err(|err| err.with_op(OPERATION))? < MAX_DELETES_PER_PASS || options.dry_run
         {
             return Ok(());
         }
@@ -154,7 +153,7 @@ struct OpenNode {
 
 /// The state of one depth-first pass over both trees.
 struct Pass<'a> {
-    writer: Writer<'a>,
+    writer: SyncWriter<'a>,
     options: &'a SyncOptions,
     excluded: &'a [ZkPath],
     /// The ancestors of the current node.
@@ -211,7 +210,7 @@ impl Pass<'_> {
                 if entry.stat.is_ephemeral() && entry.path == *root && !self.options.keep_extra =>
             {
                 let why = "it is ephemeral, and such nodes are not copied; name a persistent node";
-                Err(Error::new(VERB, root, ErrorKind::BadArguments).with_detail(why))
+                Err(Error::new(OPERATION, root, ErrorKind::BadArguments).with_detail(why))
             }
             _ => Ok(()),
         }
@@ -229,7 +228,7 @@ impl Pass<'_> {
 
     fn skip(&mut self, why: Error) {
         self.is_partial = true;
-        self.writer.report(Step::Skipped(why.with_op(VERB)));
+        self.writer.report(Step::Skipped(why.with_op(OPERATION)));
     }
 
     fn skip_subtree(&mut self, path: ZkPath, why: Error) {
@@ -301,7 +300,7 @@ impl Pass<'_> {
                         return Ok(());
                     }
                 } else if acl_differs && (gets_content || target.stat.num_children > 0) {
-                    self.writer.add_rights(&target, &acl).await?;
+                    self.writer.add_permissions(&target, &acl).await?;
                 }
                 if data_differs {
                     let (step, version) =
@@ -332,7 +331,7 @@ impl Pass<'_> {
                 let why = format!(
                     "it stays for the ephemeral node {ephemeral}; stop the owner of that node"
                 );
-                let err = Error::new(VERB, &open.path, ErrorKind::NotEmpty).with_detail(why);
+                let err = Error::new(OPERATION, &open.path, ErrorKind::NotEmpty).with_detail(why);
                 self.writer.report(Step::Skipped(err));
             }
         }
@@ -358,7 +357,7 @@ impl Pass<'_> {
         let acl = if source.acl.is_empty() { self.options.acl.clone() } else { source.acl };
         let rights = match source.stat.next_sequence() {
             0 => None,
-            _ => self.writer.missing_rights(&path, &acl).await?,
+            _ => self.writer.missing_permissions(&path, &acl).await?,
         };
         if rights == Some(Acl::world(Perms::ALL)) && !may_open {
             return Ok(Some(needs_credentials(&path)));
@@ -404,7 +403,7 @@ impl Pass<'_> {
 fn skip_reason(pair: &Pair) -> Option<Error> {
     let source = pair.source.as_ref()?;
     if pair.target.as_ref().is_some_and(|target| target.stat.is_ephemeral()) {
-        let err = Error::new(VERB, &pair.path, ErrorKind::NodeExists);
+        let err = Error::new(OPERATION, &pair.path, ErrorKind::NodeExists);
         return Some(
             err.with_detail("it is ephemeral here, but not in the source; stop its owner"),
         );
@@ -413,14 +412,14 @@ fn skip_reason(pair: &Pair) -> Option<Error> {
 }
 
 fn conflicting_acl(path: &ZkPath) -> Error {
-    Error::new(VERB, path, ErrorKind::BadArguments).with_detail(
+    Error::new(OPERATION, path, ErrorKind::BadArguments).with_detail(
         "its ACL allows more than the ACL of the source, which would open it to other clients or lock \
          out its owner; keep its ACL with --no-acl, or replace it with zk sync",
     )
 }
 
 fn needs_credentials(path: &ZkPath) -> Error {
-    Error::new(VERB, path, ErrorKind::NoAuth).with_detail(
+    Error::new(OPERATION, path, ErrorKind::NoAuth).with_detail(
         "without credentials, this protected node would be open to all clients while it is written; \
          use any credentials (--auth), or allow that (--open-temporarily)",
     )
@@ -429,7 +428,7 @@ fn needs_credentials(path: &ZkPath) -> Error {
 /// Returns an error if the access list of `entry` lacks its hashes. A copy of it would lock the owner out.
 pub(crate) fn hidden_acl(entry: &Entry) -> Option<Error> {
     entry.acl.iter().any(Acl::is_hidden).then(|| {
-        Error::new(VERB, &entry.path, ErrorKind::NoAuth).with_detail(
+        Error::new(OPERATION, &entry.path, ErrorKind::NoAuth).with_detail(
             "only clients with the right ADMIN see its whole access list; \
              use such credentials, or leave access lists out",
         )
@@ -460,7 +459,7 @@ pub(crate) async fn check_root_identity(
         return Ok(());
     }
     let why = "it was deleted or its session ended while it was read; try again";
-    Err(Error::new(VERB, root, ErrorKind::Contended).with_detail(why))
+    Err(Error::new(OPERATION, root, ErrorKind::Contended).with_detail(why))
 }
 
 #[cfg(test)]

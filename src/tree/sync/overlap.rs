@@ -4,7 +4,7 @@
 
 use futures::future::{join_all, try_join_all};
 
-use super::{SyncOptions, VERB};
+use super::{OPERATION, SyncOptions};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Stat, Version, ZkPath};
@@ -16,7 +16,7 @@ const MAX_CONCURRENT_READS: usize = 256;
 
 /// A node, and the connection that reaches it.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct NodeRef<'a> {
     conn: &'a dyn Conn,
     path: &'a ZkPath,
 }
@@ -72,7 +72,7 @@ pub(super) async fn check(
         suspects.push((inner, outer));
     }
     for (from, to) in suspects {
-        if is_one_node(Place { conn: other, path: &from }, Place { conn, path: &to }).await? {
+        if is_one_node(NodeRef { conn: other, path: &from }, NodeRef { conn, path: &to }).await? {
             return Err(overlap);
         }
     }
@@ -145,13 +145,13 @@ async fn children(conn: &dyn Conn, scope: &Scope, path: ZkPath) -> Result<Vec<Zk
 /// Ignores the error of a single node, which the copy cannot enter either.
 fn if_readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
-        Err(err) if err.is_unavailable() => Err(err.with_op(VERB)),
+        Err(err) if err.is_unavailable() => Err(err.with_op(OPERATION)),
         read => Ok(read.ok()),
     }
 }
 
 /// Whether `source` and `target` are one node. It may write, so it is not for dry runs.
-async fn is_one_node(source: Place<'_>, target: Place<'_>) -> Result<bool, Error> {
+async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool, Error> {
     if !has_same_history(source, target).await? {
         return Ok(false);
     }
@@ -162,11 +162,11 @@ async fn is_one_node(source: Place<'_>, target: Place<'_>) -> Result<bool, Error
         target.conn.set_acl(target.path, acl, Version::Exact(stat.aversion)).await
     };
     let written = rewritten.await.map_err(|err| match err.kind() {
-        ErrorKind::NoAuth => err.with_op(VERB).with_detail(format!(
+        ErrorKind::NoAuth => err.with_op(OPERATION).with_detail(format!(
             "it may be the same node as {}; the permission ADMIN is needed to find out",
             source.path
         )),
-        _ => err.with_op(VERB),
+        _ => err.with_op(OPERATION),
     })?;
     Ok(source.stat().await?.is_some_and(|stat| stat.aversion >= written.aversion))
 }
@@ -178,12 +178,12 @@ fn is_mount(path: &ZkPath) -> bool {
 
 impl<'a> Top<'a> {
     async fn read(conn: &'a dyn Conn, path: ZkPath) -> Result<Self, Error> {
-        let stat = Place { conn, path: &path }.stat().await?;
+        let stat = NodeRef { conn, path: &path }.stat().await?;
         Ok(Top { conn, path, stat })
     }
 
-    fn place(&self) -> Place<'_> {
-        Place { conn: self.conn, path: &self.path }
+    fn place(&self) -> NodeRef<'_> {
+        NodeRef { conn: self.conn, path: &self.path }
     }
 
     /// Whether this node may have the name of `path`. Only the top of a mount has another name.
@@ -203,17 +203,17 @@ impl<'a> Top<'a> {
             ancestors.filter(|path| outer.stat.is_some() && outer.may_be_named(path)).collect();
         let mut checks = Vec::new();
         for path in &ancestors {
-            checks.push(has_same_history(outer.place(), Place { conn: self.conn, path }));
+            checks.push(has_same_history(outer.place(), NodeRef { conn: self.conn, path }));
         }
         Ok(try_join_all(checks).await?.contains(&true))
     }
 }
 
-impl Place<'_> {
+impl NodeRef<'_> {
     /// Returns the current stat, or `None` if the node is missing, unreadable or virtual.
     async fn stat(self) -> Result<Option<Stat>, Error> {
         match tokio::join!(self.conn.sync(self.path), self.conn.exists(self.path)) {
-            (Err(err), _) | (_, Err(err)) if err.is_unavailable() => Err(err.with_op(VERB)),
+            (Err(err), _) | (_, Err(err)) if err.is_unavailable() => Err(err.with_op(OPERATION)),
             (_, stat) => Ok(stat.ok().flatten().filter(|stat| stat.pzxid != 0)),
         }
     }
@@ -222,7 +222,7 @@ impl Place<'_> {
 /// Whether the stats of two nodes are what one node would show, even while other clients change it.
 ///
 /// `other` is read between two reads of `one`, so each of its counters must lie between theirs.
-async fn has_same_history(one: Place<'_>, other: Place<'_>) -> Result<bool, Error> {
+async fn has_same_history(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool, Error> {
     let Some(before) = one.stat().await? else { return Ok(false) };
     let between = other.stat().await?.filter(|stat| creation(stat) == creation(&before));
     let Some(between) = between else { return Ok(false) };
@@ -243,5 +243,5 @@ fn creation(stat: &Stat) -> (i64, i64) {
 
 fn overlap_error(from: &ZkPath, to: &ZkPath) -> Error {
     let why = format!("it overlaps with {from}; choose a place outside of the source");
-    Error::new(VERB, to, ErrorKind::BadArguments).with_detail(why)
+    Error::new(OPERATION, to, ErrorKind::BadArguments).with_detail(why)
 }

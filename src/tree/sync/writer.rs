@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::{Step, SyncOptions, VERB};
+use super::{OPERATION, Step, SyncOptions};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
@@ -12,14 +12,14 @@ use crate::model::{
 use crate::tree::batch::{Batch, counter_step, to_request};
 use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
 
-/// The maximum number of queued access lists, and of cached results of `missing_rights`.
+/// The maximum number of queued access lists, and of cached results of `missing_permissions`.
 const MAX_ACLS: usize = 1000;
 
 /// Larger writes are sent on their own, because the headers of a `multi` might make them too large.
 const MAX_BATCHED_WRITE: usize = MAX_REQUEST / 2;
 
 /// Sends writes and reports each `Step` once it is confirmed. In a dry run, it only reports.
-pub(super) struct Writer<'a> {
+pub(super) struct SyncWriter<'a> {
     conn: &'a dyn Conn,
     dry_run: bool,
     report: &'a mut (dyn FnMut(Step) + Send),
@@ -29,17 +29,17 @@ pub(super) struct Writer<'a> {
     sent: VecDeque<(Pending<Vec<MultiReply>>, Vec<Step>)>,
     /// Access lists to set. They wait for all earlier writes, which they may forbid.
     acls: Vec<(ZkPath, Vec<Acl>)>,
-    /// The cached results of `missing_rights`, by access list.
-    missing_rights: HashMap<Vec<Acl>, Option<Acl>>,
+    /// The cached results of `missing_permissions`, by access list.
+    missing_permissions: HashMap<Vec<Acl>, Option<Acl>>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> SyncWriter<'a> {
     pub(super) fn new(
         conn: &'a dyn Conn,
         options: &SyncOptions,
         report: &'a mut (dyn FnMut(Step) + Send),
     ) -> Self {
-        Writer {
+        SyncWriter {
             conn,
             dry_run: options.dry_run,
             report,
@@ -47,7 +47,7 @@ impl<'a> Writer<'a> {
             steps: Vec::new(),
             sent: VecDeque::new(),
             acls: Vec::new(),
-            missing_rights: HashMap::new(),
+            missing_permissions: HashMap::new(),
         }
     }
 
@@ -107,15 +107,16 @@ impl<'a> Writer<'a> {
     }
 
     pub(super) async fn set_acl(&mut self, path: ZkPath, acl: Vec<Acl>) -> Result<(), Error> {
-        match self.dry_run {
-            true => self.report(Step::AclSet(path)),
-            false => self.acls.push((path, acl)),
+        if self.dry_run {
+            self.report(Step::AclSet(path));
+        } else {
+            self.acls.push((path, acl));
         }
         if self.acls.len() < MAX_ACLS { Ok(()) } else { self.flush().await }
     }
 
     /// Adds the entries of `acl` to the list of `node`, because the next writes may need them.
-    pub(super) async fn add_rights(&mut self, node: &Entry, acl: &[Acl]) -> Result<(), Error> {
+    pub(super) async fn add_permissions(&mut self, node: &Entry, acl: &[Acl]) -> Result<(), Error> {
         if self.dry_run || node.acl.contains(&Acl::world(Perms::ALL)) {
             return Ok(());
         }
@@ -148,7 +149,7 @@ impl<'a> Writer<'a> {
 
     /// Returns the extra ACL entry, if any, that this session needs to create children of the new node
     /// `path`.
-    pub(super) async fn missing_rights(
+    pub(super) async fn missing_permissions(
         &mut self,
         path: &ZkPath,
         acl: &[Acl],
@@ -156,7 +157,7 @@ impl<'a> Writer<'a> {
         if self.dry_run || acl.is_empty() || acl.contains(&Acl::world(Perms::ALL)) {
             return Ok(None);
         }
-        if let Some(known) = self.missing_rights.get(acl) {
+        if let Some(known) = self.missing_permissions.get(acl) {
             return Ok(known.clone());
         }
         self.flush().await?;
@@ -175,13 +176,13 @@ impl<'a> Writer<'a> {
                 // The session has no credentials.
                 Err(err) if err.kind() == ErrorKind::InvalidAcl && entry.is_some() => {}
                 Err(err) => return Err(err.at_index(None)),
-                Ok(_) => return Err(Error::unexpected_reply(VERB, path)),
+                Ok(_) => return Err(Error::unexpected_reply(OPERATION, path)),
             }
         }
-        if self.missing_rights.len() == MAX_ACLS {
-            self.missing_rights.clear();
+        if self.missing_permissions.len() == MAX_ACLS {
+            self.missing_permissions.clear();
         }
-        self.missing_rights.insert(acl.to_vec(), missing.clone());
+        self.missing_permissions.insert(acl.to_vec(), missing.clone());
         Ok(missing)
     }
 
