@@ -87,15 +87,14 @@ where
     retry_change_by(conn, path, options, Deadline::after(Deadline::DEFAULT), compute)
 }
 
-/// As [`retry_change`], with `deadline` instead of the limit of 10 s.
+/// Like [`retry_change`], with `deadline` instead of the limit of 10 s.
 ///
 /// # Errors
 ///
-/// Those of [`retry_change`].
+/// The errors of [`retry_change`].
 ///
 /// # Cancel safety
-///
-/// As [`retry_change`].
+/// The same as for [`retry_change`].
 pub fn retry_change_by<D, E>(
     conn: &dyn Conn,
     path: impl IntoPath,
@@ -182,8 +181,8 @@ impl ChangeAttempt<'_> {
         self.conn.call(request).await
     }
 
-    fn error(&self, answer: Result<Reply, Error>) -> Error {
-        match answer {
+    fn error(&self, reply: Result<Reply, Error>) -> Error {
+        match reply {
             // The conflicts have used up the time, not the connection.
             Err(err) if err.kind() == ErrorKind::NotSent && self.is_out_of_time() => {
                 self.contended()
@@ -243,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_existing_node_keeps_its_access_list() {
+    async fn an_existing_node_keeps_its_acl() {
         let conn = MemoryConn::new();
         conn.create("/n", "old", Mode::Persistent).await.unwrap();
         let change = retry_change(&conn, "/n", file(), |old| {
@@ -442,7 +441,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sequential_modes_are_refused() {
+    async fn sequential_modes_are_rejected() {
         let spy = Spy::new(MemoryConn::new());
         let mode = Mode::PersistentSequential;
         let err = retry_change(&spy, "/n", mode, |_| -> Never { Ok(Some("x")) }).await.unwrap_err();

@@ -1,7 +1,7 @@
 //! The file format of backups: JSON lines, optionally compressed with zstd.
 //!
-//! A file has a `HeaderLine`, one `NodeLine` per node in depth-first order, and an `EndLine`. `BackupReader` parses and
-//! validates a file for `Archive`.
+//! A file has a `HeaderLine`, one `NodeLine` per node in depth-first order, and an `EndLine`. `BackupReader`
+//! parses and validates a file for `Archive`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -56,22 +56,22 @@ pub struct BackupOptions {
     pub format: Format,
     /// Whether ephemeral nodes are listed. Default: no.
     pub ephemerals: bool,
-    /// Whether access lists are left out. Default: no.
+    /// Whether ACLs are left out. Default: no.
     pub no_acl: bool,
 }
 
 /// Writes a backup of `source` to `to`. It needs as much memory as one [`scan`](crate::tree::scan).
 ///
-/// `report` gets each node that was read, and each error that makes the backup partial: missing
-/// rights, or a cell that does not answer from the start.
+/// `report` gets each node that was read, and each error that makes the backup partial: missing permissions,
+/// or a cell that is unreachable from the start.
 ///
 /// # Errors
 ///
-/// `Input` if `to` fails, `NoNode` for a missing root, and the error of a cell that stops answering.
+/// `Input` if `to` fails, `NoNode` for a missing root, and the error of a cell that becomes unreachable.
 ///
 /// # Cancel safety
 ///
-/// After an error or a drop, the output lacks its last line, so [`Archive::open`] refuses it.
+/// If it fails or the future is dropped, the output lacks its last line, so [`Archive::open`] rejects it.
 pub async fn backup(
     source: &dyn Source,
     mut to: impl Write + Send,

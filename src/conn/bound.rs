@@ -8,7 +8,7 @@ use crate::model::{Ack, Deadline, Reply, Request, Session};
 /// Sends its requests in one session only. When that session has ended, they fail with
 /// `SessionExpired`.
 ///
-/// Other connections continue in a new session. Use this one for work that depends on an ephemeral
+/// Other connections continue in a new session. Use a `BoundConn` for work that depends on an ephemeral
 /// node: in a later session, a node of the same name may belong to another client.
 ///
 /// ```
@@ -40,14 +40,14 @@ impl<C: Conn> BoundConn<C> {
         BoundConn { inner, session: session.id(), deadline: None, ack: None }
     }
 
-    /// Sets the latest deadline of every request. Requests keep an earlier one of their own.
+    /// Sets the latest deadline of every request. A request keeps its own deadline if that is earlier.
     #[must_use]
     pub fn with_deadline(mut self, deadline: Option<Deadline>) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// Sets which quorums of a replicated cell must have a write before it is answered.
+    /// Sets which ensembles of a replicated cell must have a write before it returns.
     #[must_use]
     pub(crate) fn with_ack(mut self, ack: Ack) -> Self {
         self.ack = Some(ack);

@@ -106,7 +106,7 @@ pub trait ConnExt: Conn {
     ///
     /// # Errors
     ///
-    /// `NoAuth` without `READ`, from servers since 3.8.4 and 3.9.2. Older ones answer regardless of
+    /// `NoAuth` without `READ`, from servers since 3.8.4 and 3.9.2. Older servers reply regardless of
     /// the ACL.
     fn exists(&self, path: impl IntoPath) -> Pending<Option<Stat>> {
         send(
@@ -124,7 +124,7 @@ pub trait ConnExt: Conn {
     ///
     /// # Errors
     ///
-    /// `TooManyWatches`, and those of [`exists`](Self::exists).
+    /// `TooManyWatches`, and the errors of [`exists`](Self::exists).
     #[doc(alias = "ExistsW")]
     fn exists_watch(&self, path: impl IntoPath) -> Pending<(Option<Stat>, Watch)> {
         send(
@@ -178,8 +178,8 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `NodeExists`, `NoNode` if the parent is missing, `NoChildrenForEphemerals`, `NoAuth` without
-    /// `CREATE` on the parent, `InvalidAcl`, `TooLarge`, `Unsupported` if the servers do not allow
-    /// a time to live, `QuotaExceeded`.
+    /// `CREATE` on the parent, `InvalidAcl`, `TooLarge`, `Unsupported` if the servers do not allow TTL nodes,
+    /// `QuotaExceeded`.
     fn create(
         &self,
         path: impl IntoPath,
@@ -225,7 +225,7 @@ pub trait ConnExt: Conn {
     /// Sends many reads in few round trips. They may be in different cells. Results are in the same
     /// order.
     ///
-    /// With multi-read, a server answers about 30 times as many reads as one by one. The reads are
+    /// With multi-read, a server handles about 30 times as many reads as one by one. The reads are
     /// not one snapshot: writes may happen between them.
     ///
     /// # Errors
@@ -269,12 +269,12 @@ pub trait ConnExt: Conn {
     /// call.
     ///
     /// `path` selects the cell; the node need not exist. ZooKeeper's own `sync` does not guarantee
-    /// this on the leader; this method waits for a commit of the quorum.
+    /// this on the leader; this method waits for a commit by a quorum.
     fn sync(&self, path: impl IntoPath) -> Pending<()> {
         send(self, Op::Sync, path.into_path(), expect!(Reply::Done => ()))
     }
 
-    /// Waits until the cell of `path` answers, with a quorum.
+    /// Waits until the cell of `path` is reachable and has a quorum.
     ///
     /// A program that starts together with its servers calls this first, usually with a longer
     /// timeout than for later calls.
@@ -290,7 +290,7 @@ pub trait ConnExt: Conn {
     ///
     /// # Errors
     ///
-    /// The reason why the cell did not answer within `wait`, for example `NotSent`. `BadPath`,
+    /// The reason why the cell was not ready within `wait`, for example `NotSent`. `BadPath`,
     /// `UnknownCell`, `AuthFailed` and `Closed` are returned at once.
     fn until_ready(
         &self,
@@ -335,13 +335,13 @@ pub trait ConnExt: Conn {
     ///
     /// # Errors
     ///
-    /// Those of [`lease`](Self::lease), if a check is needed.
+    /// The errors of [`lease`](Self::lease), if a check is needed.
     fn lease_seen(&self, path: impl IntoPath, stat: &Stat) -> Pending<Lease> {
         let op = Op::Lease { from: LeaseFrom::LastWrite, czxid: Some(stat.czxid) };
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
     }
 
-    /// A lease that is never renewed, on a node that the caller has seen with this `stat`.
+    /// Takes a lease that is never renewed, on a node that the caller has seen with this `stat`.
     ///
     /// It reports the end of the node or the session ([`Lease::lost`]) and proves nothing.
     fn lease_unrenewed(&self, path: impl IntoPath, stat: &Stat) -> Pending<Lease> {
@@ -349,7 +349,7 @@ pub trait ConnExt: Conn {
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
     }
 
-    /// Returns the session that serves the cell of `path`. Opens one if there is none.
+    /// Returns the session that serves the cell of `path`. Opens a session if there is none.
     fn session(&self, path: impl IntoPath) -> Pending<Session> {
         send(self, Op::Session, path.into_path(), expect!(Reply::Session(session) => session))
     }

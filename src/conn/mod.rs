@@ -1,7 +1,7 @@
 //! Connections: the trait [`Conn`], its contract, and its implementations.
 //!
-//! `ZkConn` talks to one ZooKeeper quorum, and `MemoryConn` to an in-memory one. `MetaConn` routes paths to
-//! cells, and `GlobalConn` keeps one tree on several quorums. `CachedConn`, `BoundConn` and `WithTimeout`
+//! `ZkConn` talks to one ZooKeeper ensemble, and `MemoryConn` to an in-memory ensemble. `MetaConn` routes paths to
+//! cells, and `GlobalConn` keeps one tree on several ensembles. `CachedConn`, `BoundConn` and `WithTimeout`
 //! wrap another connection. Callers use the methods of `ConnExt`.
 
 pub(crate) mod bound;
@@ -42,7 +42,7 @@ pub(crate) use pending::Responder;
 
 use crate::model::{Reply, Request};
 
-/// How long `close` waits for a server that does not answer.
+/// How long `close` waits for an unresponsive server.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection: takes requests and returns replies.
@@ -69,14 +69,12 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - **Watches.** A watch uses the same session as the read that left it. It fires once, for the
 ///   change or at the end of the session, and not after a reply that shows the change. It survives
 ///   a reconnect. Dropping it removes it.
-/// - **Limits.** Requests for which servers would close the connection are refused
-///   ([`Request::check`]).
+/// - **Limits.** Requests for which servers would close the connection are rejected ([`Request::check`]).
 /// - **Reply.** The reply is of the variant that [`Reply`] documents for the operation. A wrapper
 ///   forwards operations that it does not know.
-/// - **Close.** `close` ends the session and resolves when the server has confirmed that. Earlier
-///   calls are answered, later calls fail with `Closed`, and watches report `SessionEnded`. `close`
-///   never waits for a dial, and at most 2 s for a server that does not answer. That is no error:
-///   the session then ends by its timeout.
+/// - **Close.** `close` ends the session and resolves when the server has confirmed that. Earlier calls get
+///   their replies, later calls fail with `Closed`, and watches report `SessionEnded`. `close` never waits
+///   for a dial, and at most 2 s for an unresponsive server. That is not an error: the session then expires.
 ///
 /// `Display` is nested, for example `meta(nyc=zk(127.0.0.1:2181))`, so that messages name the
 /// connection.
@@ -86,8 +84,8 @@ pub trait Conn: Debug + Display + Send + Sync + 'static {
 
     /// Ends the sessions of this connection.
     ///
-    /// An unreachable server is no error, so a program can end with `conn.close().await?`. The
-    /// session, with its ephemeral nodes, then ends by its timeout.
+    /// An unreachable server is not an error, so a program can end with `conn.close().await?`. The
+    /// session, with its ephemeral nodes, then expires after the session timeout.
     fn close(&self) -> Pending<()>;
 }
 

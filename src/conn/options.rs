@@ -17,16 +17,16 @@ use crate::model::{Acl, Auth, Tls};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SessionOptions {
-    /// The requested session timeout; servers grant 2 to 20 of their ticks.
+    /// The requested session timeout; servers grant 2 to 20 times their `tickTime`.
     ///
-    /// A quorum in memory grants it unchanged, and never expires an idle session.
+    /// An in-memory ensemble grants it unchanged, and never expires an idle session.
     ///
     /// A request must reach its server within two fifths of this time: at 100 kB a second, a write
     /// of 1 MB needs 30 s. Replies may take any time, except with [`null_data`](Self::null_data).
     pub session_timeout: Duration,
     /// The credentials; all of them apply.
     pub auth: Vec<Auth>,
-    /// The ACL of created nodes without one of their own; by default open for all clients.
+    /// The ACL of nodes that are created without an ACL; by default open to all clients.
     ///
     /// Recipes and missing parents use it, too.
     pub acl: Vec<Acl>,
@@ -36,9 +36,9 @@ pub struct SessionOptions {
     /// It also limits the total length of the paths of the session's ephemeral nodes, because servers delete
     /// them in one transaction. Further creates fail with `TooLarge`.
     ///
-    /// `None` is their default, 1 MiB − 1.
+    /// `None` means the servers' default, 1 MiB − 1.
     pub max_request: Option<usize>,
-    /// How long to retry a quorum that has never answered, before calls fail with `NotSent`.
+    /// How long to retry an ensemble that has never been reached, before calls fail with `NotSent`.
     ///
     /// It applies while connections are refused, or names have no address. `None` retries until the
     /// deadline of each call, because the servers may be starting.
@@ -83,7 +83,7 @@ impl SessionOptions {
     /// The default session timeout: 30 s. Locks then survive outages of 8 s.
     pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Whether both would open equal sessions. Limits and labels are local and may differ.
+    /// Whether `self` and `other` would open equal sessions. Limits and labels are local and may differ.
     pub(crate) fn opens_same_session(&self, other: &SessionOptions) -> bool {
         let SessionOptions { max_request, label, acl, .. } = other.clone();
         SessionOptions { max_request, label, acl, ..self.clone() } == *other
@@ -126,7 +126,7 @@ impl SessionOptions {
         self
     }
 
-    /// Sets the ACL of created nodes without one of their own.
+    /// Sets the ACL of nodes that are created without an ACL.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

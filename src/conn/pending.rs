@@ -26,8 +26,8 @@ enum PendingState<T> {
 
 impl<T: Send + 'static> Pending<T> {
     /// A reply that is available at once.
-    pub fn ready(answer: Result<T, Error>) -> Self {
-        Pending(PendingState::Ready(Some(answer)))
+    pub fn ready(reply: Result<T, Error>) -> Self {
+        Pending(PendingState::Ready(Some(reply)))
     }
 
     /// The reply that `future` returns.
@@ -37,8 +37,8 @@ impl<T: Send + 'static> Pending<T> {
 
     /// A reply and its sender. If the [`Responder`] is dropped, the reply is the error `gone`.
     pub fn channel(gone: impl FnOnce() -> Error + Send + 'static) -> (Responder<T>, Self) {
-        let (sender, answer) = oneshot::channel();
-        let pending = Pending::new(async move { answer.await.unwrap_or_else(|_| Err(gone())) });
+        let (sender, reply) = oneshot::channel();
+        let pending = Pending::new(async move { reply.await.unwrap_or_else(|_| Err(gone())) });
         (Responder(sender), pending)
     }
 
@@ -47,12 +47,12 @@ impl<T: Send + 'static> Pending<T> {
         self,
         next: impl FnOnce(T) -> Result<U, Error> + Send + 'static,
     ) -> Pending<U> {
-        self.map(|answer| answer.and_then(next))
+        self.map(|reply| reply.and_then(next))
     }
 
     /// Maps the error with `change`.
     pub fn map_err(self, change: impl FnOnce(Error) -> Error + Send + 'static) -> Pending<T> {
-        self.map(|answer| answer.map_err(change))
+        self.map(|reply| reply.map_err(change))
     }
 
     fn map<U: Send + 'static>(
@@ -60,7 +60,7 @@ impl<T: Send + 'static> Pending<T> {
         change: impl FnOnce(Result<T, Error>) -> Result<U, Error> + Send + 'static,
     ) -> Pending<U> {
         match self.0 {
-            PendingState::Ready(answer) => Pending(PendingState::Ready(answer.map(change))),
+            PendingState::Ready(reply) => Pending(PendingState::Ready(reply.map(change))),
             PendingState::Running(future) => Pending::new(async move {
                 let future = future.into_inner();
                 change(future.await)
@@ -81,8 +81,8 @@ impl<T> Future for Pending<T> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             // Invariant: the reply is taken once, by the poll that returns Ready.
-            PendingState::Ready(answer) => {
-                Poll::Ready(answer.take().expect("polled after its answer"))
+            PendingState::Ready(reply) => {
+                Poll::Ready(reply.take().expect("polled after its reply"))
             }
             PendingState::Running(future) => future.get_mut().as_mut().poll(cx),
         }
@@ -101,9 +101,9 @@ pub struct Responder<T>(oneshot::Sender<Result<T, Error>>);
 
 impl<T> Responder<T> {
     /// Sends the reply. Does nothing if the [`Pending`] was dropped.
-    pub fn send(self, answer: Result<T, Error>) {
+    pub fn send(self, reply: Result<T, Error>) {
         // The caller may have dropped the `Pending`.
-        let _ = self.0.send(answer);
+        let _ = self.0.send(reply);
     }
 
     /// Whether the [`Pending`] was dropped.

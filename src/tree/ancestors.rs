@@ -34,7 +34,7 @@ pub(super) fn create(path: ZkPath, options: &CreateOptions) -> MultiOp {
 
 /// Returns the missing ancestors of `path`, from the top down.
 ///
-/// Ancestors above an existing one are ignored, because this client may have no access to them.
+/// Ancestors above an existing ancestor are ignored, because this client may have no access to them.
 pub(super) async fn missing(
     conn: &dyn Conn,
     path: &ZkPath,
@@ -53,7 +53,7 @@ pub(super) async fn missing(
     Ok(missing)
 }
 
-/// Returns for each of `paths` whether the node exists. A node without access counts as existing.
+/// Returns for each of `paths` whether the node exists. A node that this client may not read counts as existing.
 pub(super) async fn exist(
     conn: &dyn Conn,
     paths: &[ZkPath],
@@ -61,9 +61,9 @@ pub(super) async fn exist(
 ) -> Result<Vec<Result<bool, Error>>, Error> {
     let mut exists = Vec::with_capacity(paths.len());
     for chunk in paths.chunks(READS_PER_REQUEST) {
-        let answers = conn.read_many(chunk.iter().cloned().map(Read::Exists)).await;
-        for (path, answer) in chunk.iter().zip(answers.map_err(|err| err.with_op(operation))?) {
-            exists.push(match answer {
+        let replies = conn.read_many(chunk.iter().cloned().map(Read::Exists)).await;
+        for (path, reply) in chunk.iter().zip(replies.map_err(|err| err.with_op(operation))?) {
+            exists.push(match reply {
                 Ok(ReadReply::Exists(stat)) => Ok(stat.is_some()),
                 Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
                 Err(err) => Err(err.with_op(operation)),

@@ -143,7 +143,7 @@ fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
     }
 }
 
-/// Writes `ops`, which are of one kind, for the operation `operation`. Batches that do not depend on one
+/// Writes `ops`, which are of one kind. Errors name `operation`. Batches that do not depend on one
 /// another are sent at the same time.
 ///
 /// Returns the operations that were skipped: nodes that exist already, are gone already, or cannot
@@ -222,11 +222,11 @@ async fn write_individually(
     ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>, Error> {
-    let mut answers: FuturesOrdered<_> =
+    let mut replies: FuturesOrdered<_> =
         ops.iter().map(|op| conn.call(to_request(op.clone()))).collect();
     let mut skipped = Vec::new();
     for op in &ops {
-        match answers.next().await {
+        match replies.next().await {
             Some(Err(err)) if is_skippable(op, err.kind()) => {
                 skipped.push(Skipped { path: op.path().clone(), kind: err.kind() });
             }

@@ -18,9 +18,9 @@ pub struct Copied {
     pub ephemerals: usize,
 }
 
-/// Copies the node `from` and all its descendants to `to`, in the same cell or another one.
+/// Copies the node `from` and all its descendants to `to`, within a cell or between cells.
 ///
-/// `to` is the path of the copy, also if it exists. Missing ancestors are created. Existing nodes get
+/// `to` is the path of the copy, even if it exists. Missing ancestors are created. Existing nodes get
 /// the copied data, and keep their other children.
 ///
 /// A copy is never more open than its source. New copies of protected nodes get the same ACLs, and other
@@ -28,9 +28,9 @@ pub struct Copied {
 /// that allows more than the ACL of its source. It then gets that ACL, if no client gains a permission and a
 /// protected node keeps an administrator. Reading the ACLs takes one request for each node.
 ///
-/// Sequence counters and null data are copied as by [`sync`]. Ephemeral nodes are not
-/// copied, because they belong to a session. The copy is not a snapshot: it may contain a part of the
-/// changes that other clients make at the same time.
+/// Sequence counters and null data are copied as in [`sync`]. Ephemeral nodes are not
+/// copied, because they belong to a session. The copy is not a snapshot: it may contain some of the changes
+/// that other clients make at the same time.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

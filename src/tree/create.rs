@@ -16,7 +16,7 @@ use crate::runtime::backoff;
 
 /// Creates `path` and all missing ancestors. Returns the created path and its [`Stat`].
 ///
-/// Ancestors are empty and persistent, whatever the mode in `options`. Their access lists name the
+/// Ancestors are empty and persistent, whatever the mode in `options`. Their ACLs name the
 /// same clients, with [`Perms::DIRECTORY`](crate::Perms::DIRECTORY).
 ///
 /// It takes one request if the parent exists, and otherwise three.
@@ -61,7 +61,7 @@ pub fn create_all(
 
 const OPERATION: &str = "create_all";
 
-/// Implements `create_all`. Errors name `operation` as their operation.
+/// Implements `create_all`. Errors name `operation`.
 async fn create_with_ancestors(
     conn: &dyn Conn,
     path: ZkPath,
@@ -118,7 +118,7 @@ async fn create_with_ancestors(
 ///
 /// # Errors
 ///
-/// Those of [`create_all`], except `NodeExists`.
+/// The errors of [`create_all`], except `NodeExists`.
 ///
 /// # Cancel safety
 ///
@@ -189,7 +189,7 @@ async fn last_created(
 
 /// Writes `data` to the node `path`, and creates the node if it is missing.
 ///
-/// An existing node keeps its mode and its access list, and takes one request. A new node gets
+/// An existing node keeps its mode and its ACL, and takes one request. A new node gets
 /// `options`, and missing ancestors are created as with [`create_all`].
 ///
 /// ```
@@ -206,7 +206,7 @@ async fn last_created(
 ///
 /// - `BadArguments` for a sequential mode.
 /// - `Contended` if other clients create and delete the node on every try.
-/// - Those of [`set`](ConnExt::set) and [`create_all`], except `NoNode` and `NodeExists`.
+/// - The errors of [`set`](ConnExt::set) and [`create_all`], except `NoNode` and `NodeExists`.
 ///
 /// # Cancel safety
 ///

@@ -22,7 +22,7 @@ pub struct Created {
 /// Creates many nodes and their missing ancestors.
 ///
 /// `nodes` can be in any order. Existing nodes are not changed, and listed in [`Created::existed`]. If
-/// a path is given twice, the first one counts. New nodes get `options`, and ancestors are created as
+/// a path is given twice, the first entry counts. New nodes get `options`, and ancestors are created as
 /// with [`create_all`](super::create_all).
 ///
 /// It takes one request for every 500 nodes or 1 MiB, and up to eight are sent at the same time.
@@ -128,9 +128,9 @@ async fn missing_ancestors(
 
 /// Writes the data of many nodes, and creates missing nodes.
 ///
-/// Existing nodes keep their mode and their access lists, and are listed in [`Created::existed`]. New
+/// Existing nodes keep their mode and their ACLs, and are listed in [`Created::existed`]. New
 /// nodes get `options`, and missing ancestors are created as with [`create_all`](super::create_all).
-/// If a path is given twice, the last one counts.
+/// If a path is given twice, the last entry counts.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

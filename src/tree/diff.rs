@@ -19,12 +19,12 @@ use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, ZkPath, null};
 pub struct Scope {
     /// The subtrees, in the order of [`walk`](super::walk). None contains another.
     pub roots: Vec<ZkPath>,
-    /// Parts of them that are left out. They are left out on the other side of a comparison, too.
+    /// The excluded parts of `roots`. They are excluded on the other side of a comparison, too.
     pub excluded: Vec<ZkPath>,
 }
 
 impl Scope {
-    /// The scope of the subtrees `roots`, without `/zookeeper` and `/zkcells`, which belong to a quorum.
+    /// The scope of the subtrees `roots`, without `/zookeeper` and `/zkcells`, which belong to an ensemble.
     ///
     /// On ClickHouse Keeper, comparisons and backups also leave out `/keeper`.
     pub fn new(roots: impl IntoIterator<Item = ZkPath>) -> Self {
@@ -36,7 +36,7 @@ impl Scope {
         Scope { roots, excluded }
     }
 
-    /// The subtrees that belong to the quorum whose root is at `root`.
+    /// The subtrees that belong to the ensemble whose root is at `root`.
     pub(crate) fn reserved(root: &ZkPath) -> [ZkPath; 2] {
         ["zookeeper", "zkcells"].map(|name| root.child(name))
     }
@@ -98,7 +98,7 @@ impl Source for Subtree<'_> {
 /// The node properties to compare and copy besides names and data. Default: all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Aspects {
-    /// Access lists.
+    /// ACLs.
     pub acl: bool,
     /// Sequence counters.
     pub counters: bool,
@@ -131,9 +131,9 @@ impl Pair {
         self.both().is_some_and(|(source, target)| !null::is_same(&source.data, &target.data))
     }
 
-    /// Whether both access lists were read and differ.
+    /// Whether both ACLs were read and differ.
     ///
-    /// Servers hide the hashes of passwords from readers without `ADMIN`. Then only users are compared.
+    /// Servers hide password hashes from readers without `ADMIN`. Then only users are compared.
     pub fn acl_differs(&self) -> bool {
         let Some((Entry { acl: source, .. }, Entry { acl: target, .. })) = self.both() else {
             return false;
@@ -167,7 +167,7 @@ impl Pair {
 
 /// Returns the nodes in which `target` differs from `source`, in the order of [`walk`](super::walk).
 ///
-/// Ephemeral nodes, versions and times are not compared. It needs the memory of two [scans](super::scan).
+/// Ephemeral nodes, versions and times are not compared. It needs as much memory as two [scans](super::scan).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -215,7 +215,7 @@ fn rebase_all(paths: &[ZkPath], by: &Rebase) -> Vec<ZkPath> {
     paths.iter().filter_map(|path| by.apply(path)).collect()
 }
 
-/// As [`diff`], but also yields equal and ephemeral nodes.
+/// Like [`diff`], but also yields equal and ephemeral nodes.
 pub(crate) fn pairs<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
@@ -228,7 +228,7 @@ pub(crate) fn pairs<'a>(
     stream::once(pairs).flatten().boxed()
 }
 
-/// As [`pairs`], for the result of [`common_scope`].
+/// Like [`pairs`], for the result of [`common_scope`].
 fn pairs_in<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
@@ -301,7 +301,7 @@ impl Merge<'_> {
 /// One input stream of a `Merge`, with one node of lookahead.
 struct MergeSide<'a> {
     entries: stream::Fuse<Entries<'a>>,
-    /// Maps the paths of this side to those of the target; `None` for the target itself.
+    /// Maps this side's paths to the target's paths; `None` for the target itself.
     to_target: Option<Rebase>,
     /// The next node, and its path in the target.
     head: Option<(ZkPath, Result<Entry, Error>)>,

@@ -13,7 +13,7 @@ use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::model::{CellName, Error, ErrorKind, ZkPath};
 
-/// Whether `path` of `tree` is on Keeper. If no server answers, the reads of the tree report that.
+/// Whether `path` of `tree` is on Keeper. If no server is reachable, the reads of the tree report that.
 async fn is_on_keeper(tree: &dyn Source, path: &ZkPath) -> bool {
     let Some(conn) = tree.conn() else { return false };
     conn.session(path).await.is_ok_and(|session| session.is_keeper())

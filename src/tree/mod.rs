@@ -57,7 +57,7 @@ pub(crate) use sync::{check_root_identity, root_identity};
 pub(crate) use walk::depth_first;
 pub use walk::{Walked, walk, walk_partial};
 
-/// How often an operation is tried if other clients change the tree at the same time.
+/// How many times an operation is tried if other clients change the tree at the same time.
 const MAX_ATTEMPTS: u32 = 10;
 
 /// How many requests of one operation may wait for their replies at the same time.

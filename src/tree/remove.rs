@@ -29,7 +29,7 @@ use crate::runtime::backoff;
 /// - `Contended` if other clients create nodes below `path` on every try.
 /// - All errors of [`delete`](ConnExt::delete), with the path of the node.
 ///
-/// After an error, a part of the subtree may be deleted.
+/// After an error, part of the subtree may be deleted.
 ///
 /// # Cancel safety
 ///
@@ -127,9 +127,9 @@ mod tests {
         assert!(sent.len() < 14, "{sent:?}");
     }
 
-    /// Vitess changed the access list of the top, and did not restore it after an error.
+    /// Vitess changed the ACL of the top, and did not restore it after an error.
     #[tokio::test]
-    async fn access_lists_are_not_changed() {
+    async fn acls_are_not_changed() {
         let conn = MemoryConn::new();
         create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();
         for _ in 0..3 {
@@ -146,7 +146,7 @@ mod tests {
 
     /// Vitess reported this as an error.
     #[tokio::test]
-    async fn nodes_that_another_client_deletes_are_no_error() {
+    async fn nodes_that_another_client_deletes_are_not_an_error() {
         for victim in ["/a/b/c", "/a/b", "/a"] {
             let conn = MemoryConn::new();
             create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();

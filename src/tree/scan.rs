@@ -27,7 +27,7 @@ const OPERATION: &str = "scan";
 /// A node with its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The whole path.
+    /// The absolute path.
     pub path: ZkPath,
     /// The data, which may be [null](crate::model::null).
     pub data: Bytes,
@@ -46,7 +46,7 @@ pub type Entries<'a> = BoxStream<'a, Result<Entry, Error>>;
 pub struct ScanOptions {
     /// The deepest level; 0 is the first node alone. Default: no limit.
     pub max_depth: Option<usize>,
-    /// Whether access lists are read, which takes one request for each node. Default: no.
+    /// Whether ACLs are read, which takes one request for each node. Default: no.
     pub acl: bool,
     /// Subtrees that are left out.
     pub excluded: Vec<ZkPath>,
@@ -62,7 +62,7 @@ impl ScanOptions {
         self
     }
 
-    /// Also reads access lists.
+    /// Also reads ACLs.
     #[must_use]
     pub fn with_acl(mut self) -> Self {
         self.acl = true;
@@ -77,7 +77,7 @@ impl ScanOptions {
 /// Reads `path` and all its descendants. Each node comes before its children, and siblings are sorted.
 ///
 /// The result is not a snapshot. For each level of the tree, memory holds one list of children and
-/// at most 2,048 nodes. Their data is limited to 4 MiB: exactly with access lists, and otherwise by
+/// at most 2,048 nodes. Their data is limited to 4 MiB: exactly with ACLs, and otherwise by
 /// the sizes of earlier nodes.
 ///
 /// ```
@@ -93,9 +93,9 @@ impl ScanOptions {
 ///
 /// # Errors
 ///
-/// An error names a node that could not be read, and the stream goes on after its subtree. If a cell
-/// does not answer, the stream goes on with the next cell. `NoNode` is only reported for `path`.
-/// A node whose ACL changes while it is read is read again; `Contended` if that happens on every try.
+/// An error names a node that could not be read, and the stream goes on after its subtree. If a cell is
+/// unreachable, the stream goes on with the next cell. `NoNode` is only reported for `path`. A node whose ACL
+/// changes while it is read is read again; `Contended` if that happens on every try.
 ///
 /// # Cancel safety
 ///
@@ -107,7 +107,7 @@ pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entri
     }
 }
 
-/// As [`scan`], for several subtrees.
+/// Like [`scan`], for several subtrees.
 pub(crate) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
     let roots = roots.into_iter().filter(|root| !options.excludes(root));
     let queue = roots.map(|path| ScanItem::unread(path, 0)).collect();
@@ -284,12 +284,12 @@ impl Scan<'_> {
 
 /// Whether the ACL of `path` that came with the stat `before` still applied to a read that returned `after`.
 async fn has_kept_acl(conn: &dyn Conn, path: &ZkPath, before: Stat, after: Stat) -> bool {
-    // A cache may show an old `aversion` for good, because a new ACL fires no watch.
+    // A cache may show an old `aversion` indefinitely, because a new ACL fires no watch.
     is_same_acl_version(&before, &after)
         || conn.acl(path).await.is_ok_and(|(_, now)| is_same_acl_version(&before, &now))
 }
 
-/// Reads access lists. Their replies show the sizes of the nodes, so only those that fit are returned.
+/// Reads ACLs. Their replies show the sizes of the nodes, so only the nodes that fit are returned.
 async fn read_acls<'a>(
     conn: &dyn Conn,
     unread: Vec<&'a mut ScanItem>,
@@ -311,7 +311,7 @@ async fn read_acls<'a>(
     chosen
 }
 
-/// Reads `paths` in one round trip, without access lists.
+/// Reads `paths` in one round trip, without ACLs.
 pub(crate) async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry, Error>> {
     let send = |chunk: &[ZkPath]| conn.read_many(chunk.iter().cloned().map(Read::Get));
     let replies: Vec<_> = paths.chunks(NODES_PER_REQUEST).map(send).collect();

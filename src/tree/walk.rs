@@ -61,11 +61,11 @@ impl Walked {
     }
 }
 
-/// As [`walk`], but continues if the children of a node cannot be listed.
+/// Like [`walk`], but continues if the children of a node cannot be listed.
 ///
 /// # Errors
 ///
-/// Those of [`walk`], but only for `path` itself.
+/// The errors of [`walk`], but only for `path` itself.
 pub fn walk_partial(
     conn: &dyn Conn,
     path: impl IntoPath,

@@ -11,11 +11,11 @@ use crate::model::{Error, ErrorKind, Node, ZkPath};
 
 /// A difference between two states of a view.
 ///
-/// Applied one after the other to an empty map, changes give the nodes of the view.
+/// Applied in order to an empty map, changes give the nodes of the view.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Change {
-    /// Forget all nodes at and below this path. Those that exist follow, up to the next
+    /// Forget all nodes at and below this path. The nodes that exist follow, up to the next
     /// [`State::Live`].
     ///
     /// This is the first change for each subtree. It comes again if the reader was too slow, and for
@@ -66,8 +66,8 @@ pub enum State {
     Reading,
     /// All nodes have been read, and each change arrives about one round trip after its event.
     Live,
-    /// No server answers or accepts the session, and the view keeps trying. The nodes are from the last
-    /// contact. With the reason, if it is known.
+    /// No server is reachable or accepts the session, and the view keeps trying. The nodes are as of the last
+    /// contact. Contains the reason, if it is known.
     Away(Option<Error>),
     /// The view has ended, and will not change again.
     Ended(Error),
@@ -97,7 +97,7 @@ impl State {
 
 /// A stream of [`Change`]s. The stream of a [`TreeView`](super::TreeView) ends after [`State::Ended`].
 ///
-/// If it is not read for long, it skips changes and starts again with [`Change::Reset`].
+/// If its reader falls too far behind, it skips changes and starts again with [`Change::Reset`].
 #[must_use = "changes are reported only while the stream is read"]
 pub struct Changes(BoxStream<'static, Change>);
 

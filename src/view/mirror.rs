@@ -28,9 +28,9 @@ use crate::tree::{self, Rewatch, WatchConsumer};
 /// Delays between attempts to watch a subtree.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 
-/// The most changes in one message to the readers.
+/// The maximum number of changes in one message to the readers.
 const MAX_BATCH_LEN: usize = 256;
-/// How many messages are kept for a slow reader. A slower one starts again with a `Reset`.
+/// How many messages are kept for a slow reader. A slower reader starts again with a `Reset`.
 pub(super) const MAX_QUEUED_BATCHES: usize = 256;
 
 /// The state shared by the view's handles and its background task.

@@ -40,14 +40,13 @@
 //! been missed, for example during a reconnect, the whole subtree is read again, and the differences
 //! are reported.
 //!
-//! ZooKeeper reports neither changes of access lists nor changes of nodes that the session may not
-//! read. [`ViewOptions::reread_every`] finds those, too.
+//! ZooKeeper reports neither changes of ACLs nor changes of nodes that the session may not
+//! read. [`ViewOptions::reread_every`] finds these changes, too.
 //!
-//! A view is not a consistent cut. It lags behind the servers, also behind the writes of its own
-//! connection, and can show a part of a `multi`.
+//! A view is not a consistent snapshot. It lags behind the servers, even behind the writes of its own
+//! connection, and can show part of a `multi`.
 //!
-//! The fields of a [`Stat`](crate::Stat) that describe children or the access list are those of the
-//! last read of the node.
+//! The fields of a [`Stat`](crate::Stat) that describe children or the ACL date from the last read of the node.
 
 mod changes;
 mod filter;

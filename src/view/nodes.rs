@@ -12,7 +12,7 @@ use crate::model::{Node, ZkPath};
 
 /// The nodes of a [`TreeView`](super::TreeView) at one time. Later changes do not affect it.
 ///
-/// Taking a snapshot costs nothing. While there is one, the next change of the view copies the list of
+/// Taking a snapshot costs nothing. While a snapshot exists, the next change of the view copies the list of
 /// nodes once, but not their data.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot(pub(super) Arc<BTreeMap<ZkPath, Node>>);
@@ -71,7 +71,7 @@ impl<'a> IntoIterator for &'a Snapshot {
     }
 }
 
-/// The newest state of some nodes, in the order of their paths; `None` for those that do not exist.
+/// The newest state of some nodes, in the order of their paths; `None` for a node that does not exist.
 pub(super) type Updates = Vec<(ZkPath, Option<Node>)>;
 
 /// Sorts `updates`. The sort is unstable, so each path must occur only once.

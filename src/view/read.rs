@@ -77,7 +77,7 @@ pub(super) async fn read_all(
 ///
 /// # Errors
 ///
-/// Errors of the connection.
+/// The errors of the connection.
 pub(super) async fn read_some(
     conn: &dyn Conn,
     paths: impl IntoIterator<Item = ZkPath>,

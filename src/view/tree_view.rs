@@ -57,7 +57,7 @@ impl Drop for TaskOwner {
 }
 
 impl TreeView {
-    /// A view of `path` and all nodes below it. The first read goes on in the background.
+    /// Returns a view of `path` and all nodes below it. The first read goes on in the background.
     ///
     /// # Errors
     ///
@@ -85,7 +85,7 @@ impl TreeView {
     /// - `AuthFailed` while credentials or certificates are rejected, or cannot be read. The view keeps
     ///   trying, because their files may be about to be replaced.
     ///
-    /// Unreachable servers are no error; set a limit with `tokio::time::timeout`.
+    /// Unreachable servers are not an error; set a limit with `tokio::time::timeout`.
     ///
     /// # Cancel safety
     ///
@@ -121,8 +121,8 @@ impl TreeView {
         self.0.mirror.nodes.read().snapshot.clone()
     }
 
-    /// The nodes that exist and that the session may not read. They and the nodes below them are missing
-    /// in the view.
+    /// The nodes that exist and that the session may not read. They and the nodes below them are missing from
+    /// the view.
     pub fn unreadable(&self) -> Vec<ZkPath> {
         self.0.mirror.nodes.read().unreadable.iter().cloned().collect()
     }
@@ -146,7 +146,7 @@ impl fmt::Debug for TreeView {
     }
 }
 
-/// A reader of changes: first those of a snapshot, then those that the view sends.
+/// A reader of changes: first the nodes of a snapshot, then the changes that the view broadcasts.
 struct ChangeReader {
     view: TreeView,
     is_started: bool,
@@ -268,7 +268,8 @@ mod tests {
         let err = |view: TreeView| async move { view.ready().await.unwrap_err().to_string() };
         let new = |options| TreeView::new(conn.clone(), "/a", options).unwrap();
         let few = ViewOptions::default().with_max_nodes(2);
-        let why = "view /a: too large: it has more than 2 nodes; raise the limit or choose a smaller subtree";
+        let why = "view /a: too large: it has more than 2 nodes; \
+                   raise the limit or choose a smaller subtree";
         assert_eq!(err(new(few)).await, why);
         let view = new(ViewOptions::default().with_max_bytes("/a/a/1x/a/2x".len()));
         view.ready().await.unwrap();

@@ -15,7 +15,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Watch, ZkPath};
 use crate::wildcard::{IntoPattern, Pattern};
 
-/// Follows all nodes that match `pattern`: first the current ones, and then each change.
+/// Follows all nodes that match `pattern`: first the current nodes, and then each change.
 ///
 /// In `/zk/*/vt/tablets/*`, the first star stands for all cells. Each cell has its own [`State`], and a
 /// cell that cannot be reached does not delay the others. Cells that are added to the configuration are
@@ -51,7 +51,7 @@ pub fn watch(
     })))
 }
 
-/// The subtrees with matching nodes. Each item replaces the one before it.
+/// The subtrees with matching nodes. Each item replaces the previous item.
 type Roots = BoxStream<'static, Result<Vec<ZkPath>, Error>>;
 
 /// The subtrees with matching nodes, and their views.
@@ -117,7 +117,7 @@ impl MergedViews {
 fn roots(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
     let start = pattern.extend_to_wildcard(ZkPath::root());
     let roots = async move {
-        // Only a connection to several cells, with paths below `/zk`, answers `UnknownCell` for `/`.
+        // Only a connection to several cells, with paths below `/zk`, returns `UnknownCell` for `/`.
         let is_above_cells = start.components().count() < 2
             && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell);
         if !is_above_cells {

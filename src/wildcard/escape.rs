@@ -4,7 +4,7 @@
 ///
 /// Wildcard characters are put in brackets, as in `[*]`. Spaces and quotes get a backslash. The result
 /// has the same meaning after `xargs` or a `read` without `-r` has removed the backslashes. Characters
-/// that no node name can have become U+FFFD, which is refused as a path.
+/// that no node name can have become U+FFFD, which is rejected in a path.
 ///
 /// ```
 /// use zkcells::wildcard::{self, Pattern};
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_control_character_becomes_a_name_that_is_refused() {
+    fn a_control_character_becomes_a_name_that_is_rejected() {
         let text = escape("/zk/nyc/a\nb");
         assert_eq!(text, "/zk/nyc/a\u{fffd}b");
         assert!(Pattern::new(text).is_err());

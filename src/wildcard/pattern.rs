@@ -147,7 +147,7 @@ impl Component {
             if name.is_empty() {
                 return Err("it has an empty component".into());
             }
-            // Servers refuse some names, such as `..`.
+            // Servers reject some names, such as `..`.
             ZkPath::new(format!("/{name}")).map_err(|err| reason(&err))?;
         }
         if !has_braces && let Some(name) = names.pop() {

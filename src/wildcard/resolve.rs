@@ -60,7 +60,7 @@ const CELL_LEVEL: usize = 2;
 
 /// Finds the nodes that match `patterns`.
 ///
-/// In `/zk/*/motd`, the star stands for all known cells. If a cell does not answer, it is listed in
+/// In `/zk/*/motd`, the star stands for all known cells. If a cell is unreachable, it is listed in
 /// [`Resolved::failed`], and the result has the nodes of all other cells.
 ///
 /// A [literal](Pattern::is_literal) pattern returns its path without a check that the node exists.
@@ -138,7 +138,7 @@ fn merge(parts: Vec<Resolved>) -> Resolved {
     for part in parts {
         all.paths.extend(part.paths);
         all.searched += part.searched;
-        // A cell that does not answer fails for each pattern.
+        // An unreachable cell fails for each pattern.
         all.failed.extend(part.failed.into_iter().filter(|f| known.insert(f.prefix.clone())));
     }
     all
@@ -225,15 +225,15 @@ impl<'a> CellSearch<'a> {
             if self.is_conn_failed {
                 return;
             }
-            let answers = match parents {
+            let replies = match parents {
                 [parent] => {
                     let listed = self.conn.children(parent).await;
                     vec![listed.map(|children| children.names)]
                 }
                 _ => self.read(parents, Read::Children, names).await,
             };
-            for (parent, answer) in parents.iter().zip(answers) {
-                match answer {
+            for (parent, reply) in parents.iter().zip(replies) {
+                match reply {
                     Ok(mut names) => {
                         names.retain(|name| wild.matches(name));
                         names.sort_unstable();
@@ -254,12 +254,12 @@ impl<'a> CellSearch<'a> {
                 if self.is_conn_failed {
                     break;
                 }
-                let answers = match paths {
+                let replies = match paths {
                     [path] => vec![self.conn.exists(path).await.map(|stat| stat.is_some())],
                     _ => self.read(paths, Read::Exists, exists).await,
                 };
-                for (path, answer) in paths.iter().zip(answers) {
-                    match answer {
+                for (path, reply) in paths.iter().zip(replies) {
+                    match reply {
                         Ok(true) => self.found.push(path.clone()),
                         Ok(false) => {}
                         Err(err) => self.fail(path, err),
@@ -279,11 +279,11 @@ impl<'a> CellSearch<'a> {
         extract: fn(ReadReply) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
         match self.conn.read_many(paths.iter().cloned().map(read)).await {
-            Ok(answers) => answers
+            Ok(replies) => replies
                 .into_iter()
                 .zip(paths)
-                .map(|(answer, path)| {
-                    extract(answer?)
+                .map(|(reply, path)| {
+                    extract(reply?)
                         .ok_or_else(|| Error::new("resolve", path, ErrorKind::Unexpected))
                 })
                 .collect(),
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_single_quorum_can_be_searched_from_its_root() {
+    async fn a_single_ensemble_can_be_searched_from_its_root() {
         let conn = tree_of(&["/b/x", "/a/x"]).await;
         assert_eq!(paths(&conn, &["/[ab]/x", "/"]).await, ["/a/x", "/b/x", "/"]);
     }

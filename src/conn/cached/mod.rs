@@ -37,11 +37,11 @@ use crate::model::{
     Deadline, Error, LeaveWatch, Op, Read, ReadReply, Reply, Request, Stat, ZkPath,
 };
 
-/// A connection that answers reads from memory. All else goes to the connection that it wraps.
+/// A connection that answers reads from memory. Everything else goes to the connection that it wraps.
 ///
 /// Callers see what they would see without it: their own writes, and never an older state after a newer
-/// one. Missing nodes are cached, too. Reads that leave a watch, and reads of access lists, always go to
-/// the servers.
+/// state. Missing nodes are cached, too. Reads that leave a watch, and reads of ACLs, always go to the
+/// servers.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -50,7 +50,7 @@ use crate::model::{
 /// conn.create("/motd", "hello", Mode::Persistent).await?;
 /// conn.watched("/motd").await;
 /// conn.get("/motd").await?;
-/// // No server is asked here.
+/// // This read reaches no server.
 /// let read = conn.read(Read::Get(ZkPath::new("/motd")?)).await?;
 /// assert!(read.is_cached && read.is_reachable);
 /// conn.set("/motd", "bye", Version::Any).await?;
@@ -60,8 +60,8 @@ use crate::model::{
 ///
 /// A read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): until the reply to that call
 /// has been awaited, all reads of its cell go to the servers. After a `sync`, each node of the cell is read
-/// again. A [`read_many`](crate::ConnExt::read_many) is answered from memory for all its nodes of a cell,
-/// or for none.
+/// again. A [`read_many`](crate::ConnExt::read_many) is served from memory for all of its nodes in a cell, or
+/// for none of them.
 ///
 /// # Limits
 ///
@@ -74,7 +74,7 @@ use crate::model::{
 ///
 /// Servers before 3.6 have no recursive watches. Then all reads go to the servers.
 ///
-/// The stale reads of Vitess's `zkocc` are those with [`CacheOptions::max_stale`].
+/// [`CacheOptions::max_stale`] gives the stale reads of Vitess's `zkocc`.
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
 pub struct CachedConn(Arc<CacheState>);
@@ -115,7 +115,7 @@ pub struct CachedReply {
     pub is_cached: bool,
     /// How long ago a server sent it. It is still current while the cell is reachable.
     pub age: Duration,
-    /// Whether a server of the cell answers. If not, the node may have changed.
+    /// Whether a server of the cell is reachable. If not, the node may have changed.
     pub is_reachable: bool,
 }
 
@@ -181,7 +181,7 @@ impl CachedConn {
     ///
     /// # Errors
     ///
-    /// As `get`, `children` and `exists`.
+    /// The errors of `get`, `children` and `exists`.
     pub fn read(&self, read: Read) -> Pending<CachedReply> {
         let request = Request::new(read.op(), read.path().clone());
         let reuse = self.0.reuse(&request.path);
@@ -214,15 +214,15 @@ impl CachedConn {
     /// Reads a node as [`read`](Self::read) does, but not older than any write that was confirmed to any
     /// client before this call.
     ///
-    /// It waits for a [`sync`](crate::ConnExt::sync), and so for a majority of the servers. Callers that wait
-    /// at the same time share one.
+    /// It waits for a [`sync`](crate::ConnExt::sync), and so for a majority of the servers. Concurrent
+    /// callers share one `sync`.
     ///
     /// Only the data of an existing node can then come from memory. Its ACL, and the counters of children in
     /// its stat, have the [limits](Self#limits) of other cached replies.
     ///
     /// # Errors
     ///
-    /// Also those of `sync`: without a majority, it fails.
+    /// The errors of `read` and `sync`. Without a quorum, it fails.
     pub fn fresh(&self, read: Read) -> Pending<CachedReply> {
         let synced = self.0.shared_sync(Request::new(Op::Sync, read.path().clone()));
         let cache = self.0.clone();
@@ -310,7 +310,7 @@ impl CacheState {
         }
     }
 
-    /// Syncs, and then outdates the entries of the cell, because they may lack changes without an event.
+    /// Syncs, and then invalidates the entries of the cell, because they may lack changes without an event.
     fn sync(&self, request: Request) -> Pending<Reply> {
         let subtrees = self.subtrees.with_aliases(&request.path);
         let outdated = subtrees.clone();
@@ -358,7 +358,7 @@ impl CacheState {
             let age = entry.sent.elapsed();
             let is_reachable = match entry.ticket.outage()? {
                 None if age <= max_age && !entry.ticket.predates_sync() => true,
-                // During an outage, use only entries that were fresh when it began: the ACL of an older one
+                // During an outage, use only entries that were fresh when it began: the ACL of an older entry
                 // may have changed.
                 Some(outage)
                     if outage < self.options.max_stale && age.saturating_sub(outage) <= max_age =>
@@ -383,7 +383,7 @@ impl CacheState {
         let key = Key { path: request.path.clone(), kind };
         let mut fills = self.fills.lock();
         let joined = fills.get(&key).and_then(|fill| {
-            // The read in flight must have missed no change, and must end by the deadline of this one.
+            // The read in flight must have missed no change, and must end by this request's deadline.
             let can_join = reuse == Reuse::All
                 && self.subtrees.is_current(&fill.ticket)
                 && !fill.ticket.predates_sync()
@@ -418,9 +418,9 @@ impl CacheState {
         })
     }
 
-    /// Returns the cached reply to each of `reads`, but none in a cell in which one is missing.
+    /// Returns the cached reply to each of `reads`. One miss in a cell discards all hits in that cell.
     ///
-    /// A reply from the servers could be newer than the cached ones, also than those that follow it.
+    /// A reply from the servers could be newer than the cached replies, including the replies that follow it.
     fn find_many(&self, request: &Request, reads: &[Read], max_age: Duration) -> Vec<Option<Hit>> {
         let find = |read: &Read| {
             if request.session.is_some() || self.reuse(read.path()) != Reuse::All {
@@ -464,7 +464,7 @@ impl CacheState {
         self.fetch_missing(request, reads, hits)
     }
 
-    /// Answers `reads` from `hits`. Fetches those without a hit with one request, and stores the replies.
+    /// Answers `reads` from `hits`. Fetches the misses with one request, and stores the replies.
     fn fetch_missing(
         self: &Arc<Self>,
         request: &Request,

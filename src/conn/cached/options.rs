@@ -1,4 +1,4 @@
-//! Options of a cache: its size, and how old its replies may be.
+//! Options of a cache: its size, and how stale its replies may be.
 
 use std::time::Duration;
 
@@ -26,13 +26,13 @@ pub struct CacheOptions {
     /// reads wait for the servers, as without a cache.
     ///
     /// Only entries that were not older than [`acl_bound`](Self::acl_bound) when the outage began are used.
-    /// [`preload`](Self::preload) keeps its entries that fresh. While a write or `sync` waits for the cell,
+    /// [`preload`](Self::preload) keeps its entries within that age. While a write or `sync` waits for the cell,
     /// later reads wait behind it.
     pub max_stale: Duration,
-    /// How long a reply is used before the servers are asked again. By default 5 s.
+    /// How long a reply is used before the node is read again. By default 5 s.
     ///
     /// Changes remove entries at once. This bound is for what ZooKeeper does not report: changes of
-    /// access lists, and of nodes that the session may not read.
+    /// ACLs, and of nodes that the session may not read.
     pub acl_bound: Duration,
     /// Subtrees that are read in advance, and again before their entries expire.
     pub preload: Vec<ZkPath>,

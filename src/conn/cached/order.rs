@@ -1,7 +1,7 @@
 //! Keeps the reads of a `CachedConn` behind the writes and syncs that were called before them.
 //!
 //! A reply from memory is immediate, so it would overtake requests in flight. While a cell has such a
-//! request, its reads go to the servers, which answer in order.
+//! request, its reads go to the servers, which reply in order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -29,7 +29,7 @@ const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 /// With more subtrees than this, new unknown cells are not remembered: callers can name any number of them.
 const MAX_SUBTREES: usize = 256;
 
-/// The subtrees with a watch: one for each cell in use, or one in all for a single quorum.
+/// The subtrees with a watch: one for each cell in use, or just one for a single ensemble.
 pub(super) struct Subtrees {
     table: Arc<SubtreeTable>,
     /// Dropping it ends all watches.
@@ -52,13 +52,13 @@ struct SubtreeTable {
     conn: Arc<dyn Conn>,
     listener: Listener,
     stamps: Stamps,
-    /// By the path of their root, such as `/zk/nyc` or `/`.
+    /// The subtrees, by the path of their root, such as `/zk/nyc` or `/`.
     known: RwLock<HashMap<Box<str>, Arc<WatchedSubtree>>>,
 }
 
-/// The nodes under one recursive watch: a cell, or a whole quorum.
+/// The nodes under one recursive watch: a cell, or a whole ensemble.
 pub(super) struct WatchedSubtree {
-    /// Empty for the root of a quorum, so that the rest of a path starts with a slash.
+    /// Empty for the root of an ensemble, so that the rest of a path starts with a slash.
     prefix: Box<str>,
     status: watch::Sender<WatchStatus>,
     /// Whether this is `/zk/local`, which is another name of a cell.
@@ -151,7 +151,7 @@ impl Subtrees {
         }
     }
 
-    /// The root of the subtree of `path`. A sync of one path is enough for all nodes in it.
+    /// The root of the subtree of `path`. Syncing one path is enough for all nodes in it.
     pub(super) fn root(&self, path: &ZkPath) -> Option<Box<str>> {
         self.of(path.as_str()).map(|subtree| subtree.prefix.clone())
     }
@@ -347,7 +347,7 @@ impl SubtreeTable {
         }
     }
 
-    /// Invalidates the entries of `path`. A creation or deletion also invalidates those of the parent.
+    /// Invalidates the entries of `path`. A creation or deletion also invalidates the parent's.
     fn changed(&self, subtree: &str, path: &str, is_created_or_deleted: bool) {
         self.stamps.changed(subtree, path);
         if is_created_or_deleted && let Some((parent, _)) = path.rsplit_once('/') {

@@ -15,7 +15,7 @@ type SharedSync = Shared<BoxFuture<'static, Result<(), Error>>>;
 /// The syncs of each subtree.
 ///
 /// A sync that was sent before a call may miss writes that were confirmed in between. So callers share the
-/// next sync, which starts when the one in flight has ended.
+/// next sync, which starts when the sync in flight has finished.
 #[derive(Default)]
 pub(super) struct SyncQueues(Mutex<HashMap<Box<str>, SyncQueue>>);
 
@@ -69,7 +69,7 @@ impl SyncQueues {
         Pending::new(async move {
             match shared.await {
                 Ok(()) => Ok(Reply::Done),
-                // The deadline may have been that of another caller.
+                // The deadline may have been another caller's.
                 Err(_) if !request.deadline.is_past() => conn.call(request).await,
                 Err(err) => Err(err.at(&request.path)),
             }

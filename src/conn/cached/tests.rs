@@ -112,12 +112,12 @@ async fn callers_share_a_read_unless_the_node_has_changed() {
     assert_eq!(three.await.unwrap().data, "2");
     first.send(()).unwrap();
     assert_eq!((one.await.unwrap().data, two.await.unwrap().data), ("1".into(), "1".into()));
-    // The late reply has not replaced the newer one.
+    // The late reply has not replaced the newer reply.
     assert_eq!(conn.get("/a").await.unwrap().data, "2");
 }
 
 #[tokio::test]
-async fn changes_of_access_lists_are_noticed_in_time() {
+async fn acl_changes_are_noticed_in_time() {
     let quorum = MemoryQuorum::new();
     let owner = quorum.connect();
     owner.create("/a", "secret", Mode::Persistent).await.unwrap();

@@ -1,4 +1,4 @@
-//! Operator methods of `GlobalConn`: `init` sets up a replicated cell, and `status` reports on each quorum.
+//! Operator methods of `GlobalConn`: `init` sets up a replicated cell, and `status` reports on each ensemble.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,69 +17,69 @@ use crate::model::{
 };
 use crate::tree::{self, ScanOptions};
 
-/// The policy of `init` for a quorum that already has nodes or an invalid identity.
+/// The policy of `init` for an ensemble that already has nodes or an invalid identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
     /// Fail with an error.
     Refuse,
-    /// Replace the tree of the quorum with that of the primary.
+    /// Replace the ensemble's tree with the primary's.
     Overwrite,
 }
 
-/// The role of a quorum.
+/// The role of an ensemble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The quorum takes the writes of clients.
+    /// The ensemble accepts the writes of clients.
     Primary,
-    /// The quorum follows the primary.
+    /// The ensemble follows the primary.
     Replica,
 }
 
 /// How far a replica is behind the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// The time since the replica was last known to be up to date. Clocks of hosts must agree.
+    /// The time since the replica was last known to be up to date. The hosts' clocks must agree.
     pub time: Duration,
     /// The number of writes that the replica lacks. Writes of other tools are counted by batches, or, if no
     /// replicator has seen them, by the nodes that differ. They are not counted for a replica that is down.
     pub changes: u32,
 }
 
-/// The state of one quorum.
+/// The state of one ensemble.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct QuorumStatus {
     /// The role and the epoch in its identity, if that could be read.
     pub role: Option<(Role, u64)>,
-    /// The lag of a replica that has completed a copy from the present primary.
+    /// The lag of a replica that has completed a copy from the current primary.
     pub lag: Option<Lag>,
-    /// Whether the quorum has a whole copy of the tree, with all sequence counters.
+    /// Whether the ensemble has a complete copy of the tree, with all sequence counters.
     pub is_complete: bool,
-    /// Host and process id of its replicator.
+    /// The host and process id of its replicator.
     pub replicator: Option<String>,
-    /// The problem of this quorum, if any, with advice for the operator.
+    /// The problem of this ensemble, if any, with advice for the operator.
     pub problem: Option<Error>,
-    /// Whether a replicator is at work and up to date, so that `lag` covers the writes of other tools.
+    /// Whether a replicator is running and up to date, so that `lag` covers the writes of other tools.
     is_followed: bool,
 }
 
 impl GlobalConn {
-    /// Makes the quorums the members of the cell, stores `require`, and waits until all have the tree.
+    /// Makes the ensembles the members of the cell, stores `require`, and waits until all have the tree.
     ///
-    /// Run it once for a new cell, and again after a quorum was added, removed or emptied.
+    /// Run it once for a new cell, and again after an ensemble was added, removed or emptied.
     ///
     /// # Errors
     ///
-    /// `WrongQuorum` if a new replica has nodes or the primary is lost; errors of quorums that do not answer.
+    /// `WrongQuorum` if a new replica has nodes or the primary is lost; the error of an unreachable ensemble.
     ///
     /// # Cancel safety
     ///
-    /// After a drop, another call finishes the setup.
+    /// If the future is dropped, another call finishes the setup.
     pub async fn init(&self) -> Result<(), Error> {
         self.init_with(Existing::Refuse).await
     }
 
-    /// As [`init`](Self::init), with a choice for quorums that are not empty.
+    /// Like [`init`](Self::init), with a policy for ensembles that are not empty.
     pub async fn init_with(&self, existing: Existing) -> Result<(), Error> {
         let cell = &self.0;
         cell.enroll(existing).await?;
@@ -102,7 +102,7 @@ impl GlobalConn {
         loop {
             let route = cell.current_route().await?;
             let flushed =
-                cell.flush(&route, &[], |have| have.len() + 1 >= cell.quorums.len()).await;
+                cell.flush(&route, &[], |have| have.len() + 1 >= cell.ensembles.len()).await;
             let status = self.recorded_status().await;
             let err = match flushed {
                 Ok(()) if status.iter().all(|it| it.is_complete || it.problem.is_some()) => {
@@ -116,14 +116,14 @@ impl GlobalConn {
             let working =
                 status.iter().filter(|it| it.problem.is_none() && it.replicator.is_some()).count();
             if end.is_past()
-                || (working + 1 < cell.quorums.len() && err.kind() != ErrorKind::WrongQuorum)
+                || (working + 1 < cell.ensembles.len() && err.kind() != ErrorKind::WrongQuorum)
             {
                 return Err(err);
             }
         }
     }
 
-    /// Returns the state of each quorum, in the order of [`new`](Self::new).
+    /// Returns the state of each ensemble, in the order of [`new`](Self::new).
     ///
     /// Each replica is compared with the primary, which reads both trees: a replicator gets no event for
     /// some changes of other tools. A node that this connection may not read is reported as a problem.
@@ -139,7 +139,7 @@ impl GlobalConn {
         all
     }
 
-    /// Compares the replica `index` with the quorum `primary`, and adds the result to `status`.
+    /// Compares the replica `index` with the ensemble `primary`, and adds the result to `status`.
     async fn add_differences(&self, primary: usize, index: usize, status: &mut QuorumStatus) {
         let (cell, mut lasting) = (&self.0, 0_u32);
         // Changes that a working replicator is about to copy are lag, not a problem.
@@ -175,11 +175,11 @@ impl GlobalConn {
                 format!("cannot be compared with the primary ({err})")
             }
         };
-        let why = format!("quorum {} {why}, and {advice}", index + 1);
+        let why = format!("ensemble {} {why}, and {advice}", index + 1);
         status.problem = Some(cell.error(ErrorKind::NotReplicated, why));
     }
 
-    /// As [`status`](Self::status), without comparing trees.
+    /// Like [`status`](Self::status), without comparing trees.
     pub(crate) async fn recorded_status(&self) -> Vec<QuorumStatus> {
         self.0.status(&MemberSurvey::take(&self.0, |_| false).await).await
     }
@@ -191,13 +191,13 @@ fn needed(members: usize, require: usize) -> usize {
 }
 
 impl ReplicatedCell {
-    /// Returns the index of the quorum `number`.
+    /// Returns the index of the ensemble `number`.
     pub(super) fn index(&self, number: usize) -> Result<usize, Error> {
-        let count = self.quorums.len();
+        let count = self.ensembles.len();
         if (1..=count).contains(&number) {
             return Ok(number - 1);
         }
-        let why = format!("there is no quorum {number}; they are numbered from 1 to {count}");
+        let why = format!("there is no ensemble {number}; they are numbered from 1 to {count}");
         Err(self.error(ErrorKind::BadArguments, why))
     }
 
@@ -236,7 +236,7 @@ impl ReplicatedCell {
         self.wait_for(position, paths, enough, request.deadline).await
     }
 
-    /// Gives all quorums identities with the same members. Returns whether anything has changed.
+    /// Gives all ensembles identities with the same members. Returns whether anything has changed.
     pub(super) async fn enroll(&self, existing: Existing) -> Result<bool, Error> {
         use ErrorKind::{BadVersion, NodeExists, SessionExpired};
         for step in 0..20 {
@@ -251,10 +251,10 @@ impl ReplicatedCell {
         Err(self.error(ErrorKind::Contended, "another client changes the members; try again"))
     }
 
-    /// Surveys the quorums and makes the next change that `enroll` needs. Returns `false` if none is left.
+    /// Surveys the ensembles and makes the next change that `enroll` needs. Returns `false` if none is left.
     async fn enroll_step(&self, existing: Existing) -> Result<bool, Error> {
         let survey = MemberSurvey::take(self, |_| false).await;
-        let count = self.quorums.len();
+        let count = self.ensembles.len();
         survey.first_error().map_or(Ok(()), Err)?;
         let primary = if survey.is_new() { None } else { Some(survey.primary()?) };
         let mut joining = Vec::new();
@@ -305,15 +305,18 @@ impl ReplicatedCell {
 
     async fn check_empty(&self, index: usize) -> Result<(), Error> {
         let (top, excluded) = (&self.options.top, self.options.scope(&self.options.top).excluded);
-        let nodes =
-            tree::scan(self.quorum(index), top, ScanOptions { excluded, ..ScanOptions::default() });
+        let nodes = tree::scan(
+            self.ensemble(index),
+            top,
+            ScanOptions { excluded, ..ScanOptions::default() },
+        );
         let nodes: Vec<_> = if_exists(nodes.take(2).try_collect().await)?.unwrap_or_default();
         let Some(node) = nodes.iter().find(|it| it.path != *top || !it.data.is_empty()) else {
             return Ok(());
         };
-        let advice = "check the order of the quorums, \
+        let advice = "check the order of the ensembles, \
                       or overwrite it with `zk global init CELL --take-over`";
-        Err(self.wrong_quorum(index, &format!("has nodes, such as {}; {advice}", node.path)))
+        Err(self.wrong_ensemble(index, &format!("has nodes, such as {}; {advice}", node.path)))
     }
 
     async fn create_identity(
@@ -322,7 +325,7 @@ impl ReplicatedCell {
         index: usize,
         identity: MemberIdentity,
     ) -> Result<(), Error> {
-        let (conn, options) = (self.quorum(index), &self.options);
+        let (conn, options) = (self.ensemble(index), &self.options);
         for parent in [&options.home, &options.top].into_iter().filter_map(ZkPath::parent) {
             tree::ensure_path(conn, parent).await?;
         }
@@ -340,7 +343,7 @@ impl ReplicatedCell {
         conn.multi(nodes).await.map(drop)
     }
 
-    /// Changes the identities of all members, the primary last. Returns whether one has changed.
+    /// Changes the identities of all members, the primary last. Returns whether any has changed.
     async fn configure(
         &self,
         survey: &MemberSurvey<'_>,
@@ -365,7 +368,7 @@ impl ReplicatedCell {
     }
 
     async fn status(&self, survey: &MemberSurvey<'_>) -> Vec<QuorumStatus> {
-        join_all((0..self.quorums.len()).map(|index| self.status_of(survey, index))).await
+        join_all((0..self.ensembles.len()).map(|index| self.status_of(survey, index))).await
     }
 
     async fn status_of(&self, survey: &MemberSurvey<'_>, index: usize) -> QuorumStatus {
@@ -374,7 +377,7 @@ impl ReplicatedCell {
         let role = own.map(|it| {
             (if it.is_primary() { Role::Primary } else { Role::Replica }, it.identity.term.epoch)
         });
-        // A quorum without an identity is recognized by its place in the list.
+        // An ensemble without an identity is recognized by its place in the list.
         let listed = survey.newest().ok().and_then(|it| it.members.get(index));
         let listed = listed.filter(|id| !members.iter().any(|it| it.identity.member == **id));
         let id = own.map(|it| &it.identity.member).or(listed);
@@ -399,20 +402,20 @@ impl ReplicatedCell {
         status
     }
 
-    /// Adds the replicator and the lag of the replica `member` to `status`. `answer` is its metadata.
+    /// Adds the replicator and the lag of the replica `member` to `status`. `reply` is its metadata.
     async fn add_replication(
         &self,
         primary: &MemberState,
         member: &str,
-        answer: &Result<Option<MemberState>, Error>,
+        reply: &Result<Option<MemberState>, Error>,
         status: &mut QuorumStatus,
     ) {
-        let replicator = self.quorum(primary.index).get(self.options.replicator(member));
+        let replicator = self.ensemble(primary.index).get(self.options.replicator(member));
         let (replicator, heartbeat) = tokio::join!(replicator, self.heartbeat(primary, member));
         let is_alive =
             replicator.as_ref().is_ok_and(|node| age(node.stat.mtime) < 3 * KEEPALIVE_INTERVAL);
         status.replicator = replicator.ok().map(|node| node.data.escape_ascii().to_string());
-        let beat = match answer {
+        let beat = match reply {
             Ok(Some(own)) if own.applied.term == primary.identity.term => Some(own.applied.beat),
             Ok(_) => None,
             // The primary also knows the last round of a replica that is down.
@@ -426,7 +429,7 @@ impl ReplicatedCell {
             Lag { time: if is_current { Duration::ZERO } else { beat.age() }, changes }
         });
         if status.problem.is_none()
-            && let Ok(Some(own)) = answer
+            && let Ok(Some(own)) = reply
             && let Some(path) = own.applied.skipped.first()
         {
             let why = self.skipped_message(own.index, path);
@@ -443,7 +446,7 @@ impl ReplicatedCell {
                 read.unwrap_or(Err(ErrorKind::Timeout.into()))
             };
             let mut survey = MemberSurvey::new(self);
-            survey.replies = join_all((0..self.quorums.len()).map(read)).await;
+            survey.replies = join_all((0..self.ensembles.len()).map(read)).await;
             for (number, status) in (1_usize..).zip(self.status(&survey).await) {
                 let labels = [
                     ("cell", self.options.home.name().to_string()),

@@ -1,7 +1,7 @@
-//! Copies the present state of nodes from the primary to one replica.
+//! Copies the current state of nodes from the primary to one replica.
 //!
-//! The replicator passes changed paths to a `Copier`. The copier reads them on both quorums, plans the writes
-//! that remove the differences, and sends those to the replica in batches.
+//! The replicator passes changed paths to a `Copier`. The copier reads them on both ensembles, plans the writes
+//! that remove the differences, and sends these writes to the replica in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::tree::{self, Entry, Pair, ScanOptions, hidden_acl};
 
 /// How many nodes are read at once.
 pub(super) const CHUNK_SIZE: usize = 256;
-/// How far a round raises one sequence counter at most. A very high counter must not delay other writes.
+/// The most that one round raises a sequence counter. A very high counter must not delay other writes.
 const MAX_COUNTER_STEPS: u32 = 500;
 /// How many skipped subtrees are listed. If there are more, the whole tree counts as skipped.
 const MAX_SKIPPED: usize = 16;
@@ -41,7 +41,7 @@ pub(super) struct Copier<'a> {
     missing_follower: Option<ZkPath>,
 }
 
-/// The writes that make a set of nodes on the replica equal to those on the primary.
+/// The writes that make a set of nodes on the replica equal to the primary's.
 #[derive(Default)]
 struct Plan {
     batches: Vec<Batch>,
@@ -77,7 +77,7 @@ impl<'a> Copier<'a> {
         primary: &'a dyn Conn,
         replica: MemberState,
     ) -> Self {
-        let conn = BoundConn::new(cell.quorum(replica.index).clone(), &replica.session);
+        let conn = BoundConn::new(cell.ensemble(replica.index).clone(), &replica.session);
         let skipped = replica.applied.skipped.clone();
         Copier {
             cell,
@@ -104,7 +104,7 @@ impl<'a> Copier<'a> {
         self.send(Vec::new(), None).await
     }
 
-    /// Reads `paths` and their ancestors on both quorums.
+    /// Reads `paths` and their ancestors on both ensembles.
     pub(super) async fn read(&self, paths: &[ZkPath]) -> Result<Pairs, Error> {
         let paths =
             paths.iter().flat_map(|path| std::iter::successors(Some(path.clone()), ZkPath::parent));
@@ -171,7 +171,7 @@ impl<'a> Copier<'a> {
         Ok(std::mem::take(&mut self.lagging))
     }
 
-    /// Writes `pairs`. A node that the replica refuses is skipped, and the others are tried again.
+    /// Writes `pairs`. A node that the replica rejects is skipped, and the others are tried again.
     ///
     /// Each sequence counter rises by `max_steps` at most. The last batch stores `end` in the node `applied`.
     async fn copy(
@@ -198,7 +198,7 @@ impl<'a> Copier<'a> {
             if !self.set_acls_first(&pairs, &refused).await {
                 pairs.insert(refused, None);
             }
-            // Earlier batches may be applied, so all nodes are read again. Skipped ones stay `None`.
+            // Earlier batches may be applied, so all nodes are read again. Skipped nodes stay `None`.
             let again = self.read(&Vec::from_iter(pairs.keys().cloned())).await?;
             for (old, new) in pairs.values_mut().zip(again.into_values()) {
                 *old = old.take().and(new);
@@ -206,7 +206,7 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Copies the changed ACL that is nearest at or above `refused`, which may allow the refused write.
+    /// Copies the nearest changed ACL at or above `refused`, because it may allow the rejected write.
     ///
     /// Returns whether an ACL was set.
     async fn set_acls_first(&self, pairs: &Pairs, refused: &ZkPath) -> bool {
@@ -227,7 +227,7 @@ impl<'a> Copier<'a> {
         end: Option<(Position, Beat)>,
     ) -> Result<(), Error> {
         let Plan { mut batches, acls } = self.plan(pairs, max_steps).await?;
-        // The position moves with the last batch, unless access lists follow it.
+        // The position moves with the last batch, unless ACLs follow it.
         let last = batches.pop_if(|_| acls.is_empty()).unwrap_or_default().ops;
         for batch in batches {
             self.send(batch.ops, None).await?;

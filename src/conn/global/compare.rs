@@ -18,49 +18,49 @@ use crate::tree::{self, Aspects, Entry, Pair, Subtree, get_all};
 pub(super) type Pairs = BTreeMap<ZkPath, Option<Pair>>;
 
 impl GlobalConn {
-    /// Passes each node of the subtree `path` in which the replica `quorum` differs to `found`.
+    /// Calls `found` with each node of the subtree `path` that differs on the replica `ensemble`.
     ///
     /// Nodes that clients change meanwhile are left out.
     ///
     /// # Errors
     ///
-    /// `BadArguments` if `path` is not replicated or `quorum` is no replica, and the first error of a read.
+    /// `BadArguments` if `path` is not replicated or `ensemble` is not a replica, and the first error of a read.
     pub async fn diff(
         &self,
-        quorum: usize,
+        ensemble: usize,
         path: impl IntoPath,
         found: impl FnMut(Pair) + Send,
     ) -> Result<(), Error> {
-        self.differences(quorum, path.into_path()?, false, found).await
+        self.differences(ensemble, path.into_path()?, false, found).await
     }
 
-    /// As [`diff`](Self::diff), and waits until the replicator has copied each node.
+    /// Like [`diff`](Self::diff), but also waits until the replicator has copied each node.
     ///
-    /// Replicators do this by themselves from time to time.
+    /// Replicators also do this periodically.
     ///
     /// # Errors
     ///
-    /// Those of `diff`, and `NotReplicated` if the replica does not follow.
+    /// The errors of `diff`, and `NotReplicated` if the replica does not follow.
     pub async fn repair(
         &self,
-        quorum: usize,
+        ensemble: usize,
         path: impl IntoPath,
         found: impl FnMut(Pair) + Send,
     ) -> Result<(), Error> {
-        self.differences(quorum, path.into_path()?, true, found).await
+        self.differences(ensemble, path.into_path()?, true, found).await
     }
 
     async fn differences(
         &self,
-        quorum: usize,
+        ensemble: usize,
         path: ZkPath,
         repairs: bool,
         mut found: impl FnMut(Pair) + Send,
     ) -> Result<(), Error> {
-        let (cell, index) = (&self.0, self.0.index(quorum)?);
+        let (cell, index) = (&self.0, self.0.index(ensemble)?);
         let route = cell.current_route().await?;
         if index == route.index || !cell.options.is_replicated(&path) {
-            let why = format!("{path} is not replicated to quorum {quorum}");
+            let why = format!("{path} is not replicated to ensemble {ensemble}");
             return Err(cell.error(ErrorKind::BadArguments, why));
         }
         // A replica that does not follow can still be compared.
@@ -89,7 +89,7 @@ impl GlobalConn {
 }
 
 impl ReplicatedCell {
-    /// Counts the nodes in which the quorum `index` differs from the quorum `primary`.
+    /// Counts the nodes in which the ensemble `index` differs from the ensemble `primary`.
     pub(super) async fn count_differences(
         &self,
         primary: usize,
@@ -131,14 +131,15 @@ impl ReplicatedCell {
         Ok(count)
     }
 
-    /// Returns the subtree `root` of the quorums `primary` and `index`.
+    /// Returns the subtree `root` of the ensembles `primary` and `index`.
     pub(super) fn trees(
         &self,
         primary: usize,
         index: usize,
         root: &ZkPath,
     ) -> (Subtree<'_>, Subtree<'_>) {
-        let tree = |index| Subtree { conn: &**self.quorum(index), scope: self.options.scope(root) };
+        let tree =
+            |index| Subtree { conn: &**self.ensemble(index), scope: self.options.scope(root) };
         (tree(primary), tree(index))
     }
 
@@ -151,7 +152,7 @@ impl ReplicatedCell {
             }
             _ => return Ok(()),
         };
-        let replicas = (0..self.quorums.len()).filter(|index| *index != route.index);
+        let replicas = (0..self.ensembles.len()).filter(|index| *index != route.index);
         let all: Vec<_> =
             replicas.map(|index| self.compare_replica(route, index, &reads)).collect();
         let compared = tokio::select! {
@@ -174,7 +175,7 @@ impl ReplicatedCell {
         index: usize,
         reads: &[(Op, &ZkPath)],
     ) -> Result<(), Error> {
-        let (primary, replica) = (self.quorum(route.index), self.quorum(index));
+        let (primary, replica) = (self.ensemble(route.index), self.ensemble(index));
         let mut paths = BTreeSet::new();
         for (op, path) in reads {
             paths.insert((*path).clone());
@@ -193,7 +194,8 @@ impl ReplicatedCell {
         else {
             return Ok(());
         };
-        let why = format!("quorum {} differs at {path}; see `zk global diff /zk/CELL`", index + 1);
+        let why =
+            format!("ensemble {} differs at {path}; see `zk global diff /zk/CELL`", index + 1);
         Err(self.error(ErrorKind::Diverged, why))
     }
 
@@ -203,7 +205,8 @@ impl ReplicatedCell {
         index: usize,
         paths: BTreeSet<ZkPath>,
     ) -> Result<Vec<Pair>, Error> {
-        let pairs = self.read_pairs(self.quorum(route.index), self.quorum(index), paths).await?;
+        let pairs =
+            self.read_pairs(self.ensemble(route.index), self.ensemble(index), paths).await?;
         Ok(pairs
             .into_values()
             .filter_map(|pair| pair?.into_difference(Aspects::default()))
@@ -225,7 +228,7 @@ impl ReplicatedCell {
         Ok(again.into_iter().filter(|pair| pairs.contains(pair)).collect())
     }
 
-    /// Reads the replicated `paths` on both quorums. Ephemeral nodes of the primary count as absent.
+    /// Reads the replicated `paths` on both ensembles. Ephemeral nodes of the primary count as absent.
     pub(super) async fn read_pairs(
         &self,
         primary: &dyn Conn,

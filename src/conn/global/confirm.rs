@@ -3,7 +3,7 @@
 //! One observer per replica reads its position (the last applied write) for all waiting writes.
 //!
 //! A replica has a write if its position and its heartbeat on the primary are both at least that write.
-//! The position alone is not enough, because a restored primary gives out old zxids again. Such a primary
+//! The position alone is not enough, because a restored primary reuses old zxids. Such a primary
 //! gets no more heartbeats, so the observer reads both values after the write.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use crate::runtime::background::sleep;
 /// How long `close` waits for replicas to get the last write.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The channels between the waiting writes and the observers of the replicas.
+/// The channels between waiting writes and the observers of the replicas.
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// The newest write of this connection.
@@ -31,7 +31,7 @@ pub(super) struct Confirmations {
     pub(super) in_progress: watch::Sender<()>,
     /// The number of calls of `wait_for` that had to wait. Each makes the observers read again.
     waits: watch::Sender<u64>,
-    /// The progress of each replica, by quorum index.
+    /// The progress of each replica, by ensemble index.
     seen: watch::Sender<BTreeMap<usize, ReplicaProgress>>,
 }
 
@@ -95,7 +95,9 @@ impl ReplicatedCell {
             lacking.map(|(index, replica)| match (replica, seen.get(&index).and_then(skipped)) {
                 (Err(err), _) => reason(&err),
                 (_, Some(path)) => self.skipped_message(index, &path),
-                _ => format!("quorum {} has not caught up; see `zk global status CELL`", index + 1),
+                _ => {
+                    format!("ensemble {} has not caught up; see `zk global status CELL`", index + 1)
+                }
             });
         Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
     }
@@ -108,13 +110,13 @@ impl ReplicatedCell {
 
     pub(super) fn skipped_message(&self, index: usize, path: &ZkPath) -> String {
         format!(
-            "the replicator cannot copy {path} to quorum {}; \
-             run `zk global follow CELL` with all rights",
+            "the replicator cannot copy {path} to ensemble {}; \
+             run `zk global follow CELL` with all permissions",
             index + 1
         )
     }
 
-    /// Waits until all writes have returned, and the replicas that answer have them.
+    /// Waits until all writes have returned, and the reachable replicas have them.
     pub(super) async fn finish_writes(&self) {
         let deadline = Deadline::after(CLOSE_TIMEOUT);
         tokio::select! {
@@ -139,7 +141,7 @@ impl ReplicatedCell {
         until(&self.replicas, |all| is_any_down(all).then_some(())).await;
     }
 
-    /// Waits until the quorum `index` is a valid replica. Returns the primary and the member id.
+    /// Waits until the ensemble `index` is a valid replica. Returns the primary and the member id.
     pub(super) async fn next_replica(&self, index: usize) -> (Arc<Route>, String) {
         loop {
             let route = self.next_route().await;
@@ -177,8 +179,8 @@ impl ReplicatedCell {
         let before = *waits.borrow();
         let wanted = *written.borrow();
         let ((beat, next_beat), (applied, next_batch)) = tokio::try_join!(
-            self.quorum(route.index).exists_watch(self.options.heartbeat(member)),
-            self.quorum(index).get_watch(self.options.applied()),
+            self.ensemble(route.index).exists_watch(self.options.heartbeat(member)),
+            self.ensemble(index).get_watch(self.options.applied()),
         )?;
         let Applied { position: applied, skipped, .. } = parse(&self.options.home, &applied.data)?;
         let beat = beat.map(|stat| (route.identity.term, stat.mzxid));

@@ -1,9 +1,9 @@
-//! A replicated cell: the same tree on several quorums. [`crate::replication`] describes the protocol.
+//! A replicated cell: the same tree on several ensembles. [`crate::replication`] describes the protocol.
 //!
 //! | module | what it decides |
 //! |---|---|
-//! | `nodes` | what each quorum stores about itself |
-//! | `topology` | which quorum is the primary, and which are valid replicas |
+//! | `nodes` | what each ensemble stores about itself |
+//! | `topology` | which ensemble is the primary, and which are valid replicas |
 //! | `route` | where a call goes, and when it must wait |
 //! | `write`, `confirm` | how a write is guarded, and when the replicas have it |
 //! | `replicator`, `apply` | which process copies changes to a replica, and how |
@@ -13,15 +13,15 @@
 //!
 //! | term | meaning | explained in |
 //! |---|---|---|
-//! | member, identity | a quorum that belongs to the cell; the node that says so | `nodes` |
-//! | term, position | the time of one primary; a write's term and zxid | `nodes` |
-//! | survey | one read of the metadata of all quorums | `topology` |
+//! | member, identity | an ensemble that belongs to the cell; the node that says so | `nodes` |
+//! | term, position | the period of one primary; a write's term and zxid | `nodes` |
+//! | survey | one read of the metadata of all ensembles | `topology` |
 //! | route, gate | the verified primary; the queue of calls that wait for it | `route` |
 //! | guard, note | the operations added to each write; a request to copy a node | `write` |
 //! | round, heartbeat | one pass of the replicator; the write that starts it | `replicator` |
 //! | seal | to make a member reject the writes of older terms | `promote` |
 //!
-//! An `index` counts the quorums from 0. A `number`, as users see it, counts them from 1.
+//! An `index` counts the ensembles from 0. A `number`, as users see it, counts them from 1.
 
 mod admin;
 mod apply;
@@ -56,10 +56,10 @@ use super::{Conn, Pending};
 use crate::model::{Error, ErrorKind, Reply, Request};
 use crate::runtime::background::Background;
 
-/// The thread of all replicated cells. Copying a large tree must not delay sessions or guards.
+/// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
 static THREAD: Background = Background::new("zkcells-global", || {});
 
-/// A connection to a replicated cell: one tree on several quorums.
+/// A connection to a replicated cell: one tree on several ensembles.
 ///
 /// Calls go to the primary, also after a promotion. Replicas follow its tree, and a write returns when
 /// [enough](GlobalOptions::require) of them have it. See [`replication`](crate::replication).
@@ -68,12 +68,12 @@ static THREAD: Background = Background::new("zkcells-global", || {});
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
 /// use std::sync::Arc;
 /// use zkcells::{Conn, ConnExt, GlobalConn, GlobalOptions, MemoryQuorum, Mode};
-/// let quorums = [MemoryQuorum::new(), MemoryQuorum::new()];
-/// let conns = quorums.iter().map(|quorum| Arc::new(quorum.connect()) as Arc<dyn Conn>);
+/// let ensembles = [MemoryQuorum::new(), MemoryQuorum::new()];
+/// let conns = ensembles.iter().map(|ensemble| Arc::new(ensemble.connect()) as Arc<dyn Conn>);
 /// let conn = GlobalConn::new(conns, GlobalOptions::default());
 /// conn.init().await?;
 /// conn.create("/motd", "hello", Mode::Persistent).await?;
-/// assert_eq!(quorums[1].connect().get("/motd").await?.data, "hello");
+/// assert_eq!(ensembles[1].connect().get("/motd").await?.data, "hello");
 ///
 /// assert_eq!(conn.promote(Default::default()).await?, 2);
 /// assert_eq!(conn.get("/motd").await?.data, "hello");
@@ -83,14 +83,14 @@ pub struct GlobalConn(Arc<ReplicatedCell>);
 
 /// The state that a `GlobalConn` shares with its background tasks. The submodules add its methods.
 struct ReplicatedCell {
-    quorums: Vec<Arc<dyn Conn>>,
+    ensembles: Vec<Arc<dyn Conn>>,
     options: GlobalOptions,
     gate: Mutex<Gate>,
     /// Signals that a call has been queued in the `Gate`.
     queued: Notify,
     /// The verified primary.
     route: watch::Sender<Option<Arc<Route>>>,
-    /// For each quorum: its member id if it is a valid replica, or else why not.
+    /// For each ensemble: its member id if it is a valid replica, or else why not.
     replicas: watch::Sender<Vec<Result<String, Error>>>,
     confirmations: Confirmations,
     started: Once,
@@ -98,11 +98,12 @@ struct ReplicatedCell {
 }
 
 impl GlobalConn {
-    /// Connects `quorums`, which are numbered from 1. The first is the primary until another is promoted.
+    /// Returns a connection to the cell on `ensembles`, which are numbered from 1. The first is the primary
+    /// until another is promoted.
     ///
-    /// Each quorum needs a session of its own, which should keep [null data](crate::model::null).
-    pub fn new(quorums: impl IntoIterator<Item = Arc<dyn Conn>>, options: GlobalOptions) -> Self {
-        let quorums: Vec<_> = quorums.into_iter().collect();
+    /// Each ensemble needs its own session, which should keep [null data](crate::model::null).
+    pub fn new(ensembles: impl IntoIterator<Item = Arc<dyn Conn>>, options: GlobalOptions) -> Self {
+        let ensembles: Vec<_> = ensembles.into_iter().collect();
         GlobalConn(Arc::new(ReplicatedCell {
             gate: Mutex::default(),
             queued: Notify::new(),
@@ -111,14 +112,14 @@ impl GlobalConn {
             confirmations: Confirmations::default(),
             started: Once::new(),
             is_stopped: watch::Sender::new(false),
-            quorums,
+            ensembles,
             options,
         }))
     }
 }
 
 impl ReplicatedCell {
-    /// Starts the background work, at the first call.
+    /// Starts the background work. Only the first call has an effect.
     fn start(self: &Arc<Self>) {
         self.started.call_once(|| {
             // Without a thread, calls fail at their deadlines.
@@ -129,7 +130,7 @@ impl ReplicatedCell {
     /// Runs all background work until the connection is closed.
     async fn run(self: Arc<Self>) {
         let each = |index| join(self.observe(index), self.replicate(index));
-        let replicas = join_all((0..self.quorums.len()).map(each));
+        let replicas = join_all((0..self.ensembles.len()).map(each));
         tokio::select! {
             biased;
             () = self.stopped() => {}
@@ -141,9 +142,9 @@ impl ReplicatedCell {
         until(&self.is_stopped, |is_stopped| is_stopped.then_some(())).await;
     }
 
-    fn quorum(&self, index: usize) -> &Arc<dyn Conn> {
+    fn ensemble(&self, index: usize) -> &Arc<dyn Conn> {
         // Invariant: indexes come from this list.
-        &self.quorums[index]
+        &self.ensembles[index]
     }
 
     /// Returns an error about the whole cell. The name of the cell replaces `CELL` in `why`.
@@ -192,7 +193,7 @@ impl Conn for GlobalConn {
             // This process may be the only replicator, so its last writes are copied before it stops.
             cell.finish_writes().await;
             cell.is_stopped.send_replace(true);
-            join_all(cell.quorums.iter().map(Conn::close)).await.into_iter().collect()
+            join_all(cell.ensembles.iter().map(Conn::close)).await.into_iter().collect()
         })
     }
 }
@@ -207,13 +208,13 @@ impl Drop for GlobalConn {
 
 impl fmt::Display for GlobalConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown: Vec<String> = self.0.quorums.iter().map(ToString::to_string).collect();
+        let shown: Vec<String> = self.0.ensembles.iter().map(ToString::to_string).collect();
         write!(f, "global({})", shown.join(", "))
     }
 }
 
 impl fmt::Debug for GlobalConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("GlobalConn").field(&self.0.quorums).field(&self.0.options).finish()
+        f.debug_tuple("GlobalConn").field(&self.0.ensembles).field(&self.0.options).finish()
     }
 }

@@ -1,10 +1,10 @@
-//! The metadata nodes that a replicated cell keeps on its quorums, and the types of their JSON data.
+//! The metadata nodes that a replicated cell keeps on its ensembles, and the types of their JSON data.
 //!
 //! | node | on | content |
 //! |---|---|---|
 //! | `/zkcells/global` | all | [`MemberIdentity`]; each write of a client or replicator checks its version |
 //! | `…/applied` | replicas | [`Applied`]; each batch sets it, on condition of its version |
-//! | `…/follower-<session>` | replicas | ephemeral: a living process that has completed a round as replicator |
+//! | `…/follower-<session>` | replicas | ephemeral: a running process that has completed a round as replicator |
 //! | `…/writes` | primary | nothing; each write sets it, which shows its zxid and wakes replicators |
 //! | `…/heartbeat-<member>` | primary | [`Heartbeat`] |
 //! | `…/replicator-<member>` | primary | ephemeral: the process that copies to this replica |
@@ -24,7 +24,7 @@ use crate::tree::Scope;
 /// The start of the name of a node `follower-<session>`.
 pub(super) const FOLLOWER_PREFIX: &str = "follower-";
 
-/// The period in which one quorum is the primary. The random `id` orders concurrent promotions.
+/// The period in which one ensemble is the primary. The random `id` orders concurrent promotions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Term {
     pub(super) epoch: u64,
@@ -34,12 +34,12 @@ pub(super) struct Term {
 /// The place of a write in the cell's history: the term of its primary, and its zxid there.
 pub(super) type Position = (Term, i64);
 
-/// The membership record of a quorum: its cell, all members, and the primary that it knows.
+/// The membership record of an ensemble: its cell, all members, and the primary that it knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberIdentity {
     /// The random id of the replicated cell.
     pub(super) cell: String,
-    /// The random id of this quorum.
+    /// The random id of this ensemble.
     pub(super) member: String,
     pub(super) members: Vec<String>,
     pub(super) primary: String,
@@ -48,18 +48,18 @@ pub(super) struct MemberIdentity {
     pub(super) require: usize,
     /// How many members a promotion must seal to find every confirmed write.
     pub(super) needed: usize,
-    /// The term of the promotion that has sealed this quorum. Writes of older terms are refused.
+    /// The term of the promotion that has sealed this ensemble. Writes of older terms are rejected.
     pub(super) sealed: Option<Term>,
-    /// Set if an operator must decide about this quorum.
+    /// Set if an operator must decide about this ensemble.
     pub(super) blocked: Option<Blocked>,
 }
 
-/// The reason why a quorum is out of use until an operator acts.
+/// The reason why an ensemble is out of use until an operator acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Blocked {
-    /// The quorum was restored from an old backup.
+    /// The ensemble was restored from an old backup.
     Restored,
-    /// The quorum was the primary, and missed a promotion.
+    /// The ensemble was the primary, and missed a promotion.
     Replaced,
 }
 
@@ -91,13 +91,13 @@ impl Applied {
     }
 }
 
-/// The state of the primary at the start of one replication round.
+/// A heartbeat: the state of the primary at the start of one replication round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Beat {
     /// Random; `None` before the first round of a term.
     pub(super) id: Option<u32>,
     pub(super) zxid: i64,
-    /// Milliseconds since 1970 on the primary.
+    /// The Unix time on the primary, in milliseconds.
     pub(super) time: i64,
     /// The version of the node `writes`.
     pub(super) writes: i32,
@@ -110,14 +110,14 @@ impl Beat {
     }
 }
 
-/// The time since `millis` after 1970, by the clock of this host.
+/// Returns the time since the Unix timestamp `millis`, by the clock of this host.
 pub(super) fn age(millis: i64) -> Duration {
     wall_clock().saturating_sub(Duration::from_millis(millis.unsigned_abs()))
 }
 
 /// The last two replication rounds of a replica, stored on the primary.
 ///
-/// If the replica's `Applied` names neither round, one of the two quorums was restored.
+/// If the replica's `Applied` names neither round, one of the two ensembles was restored.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Heartbeat {
     /// The last complete round.

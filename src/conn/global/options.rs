@@ -11,24 +11,24 @@ use crate::model::{Acl, Deadline, ZkPath};
 pub struct GlobalOptions {
     /// How many replicas must have a write before it returns. Default: all.
     ///
-    /// `init` stores this number in the cell. A client waits for at least the stored number, unless its
-    /// own is 0: then its writes are unconfirmed.
+    /// `init` stores this number in the cell. A client waits for at least the stored number, unless its own
+    /// setting is 0: then its writes are unconfirmed.
     pub require: Require,
     /// Whether reads are compared with the replicas. Default: no.
     pub reads: Reads,
-    /// Whether this connection copies changes to replicas. Default: if no other one does.
+    /// Whether this connection copies changes to replicas. Default: if no other connection does.
     pub replicate: Replicate,
-    /// The node with the identity of each quorum. Default: `/zkcells/global`.
+    /// The node with the identity of each ensemble. Default: `/zkcells/global`.
     pub home: ZkPath,
     /// The replicated subtree. Default: `/`.
     pub top: ZkPath,
     /// The `jute.maxbuffer` of the servers in bytes, if it is not their default.
     pub max_request: Option<usize>,
-    /// How long `init`, `status`, `promote` and `repair` wait for a quorum. Default: 10 s.
+    /// How long `init`, `status`, `promote` and `repair` wait for an ensemble. Default: 10 s.
     pub wait: Duration,
-    /// The access list of created nodes without one of their own. Set it here, not for the sessions.
+    /// The default ACL of new nodes. Set it here, not in the options of the sessions.
     pub acl: Vec<Acl>,
-    /// Whether new quorums are set up at the first call, because they are in memory.
+    /// Whether new ensembles are set up at the first call, because they are in memory.
     pub(crate) auto_init: bool,
 }
 
@@ -40,7 +40,7 @@ pub enum Replicate {
     /// The connection replicates if there is no working replicator.
     #[default]
     IfNeeded,
-    /// The connection also takes over from those without this setting, as `zk global follow` does.
+    /// The connection also takes over from replicators without this setting, as `zk global follow` does.
     Preferred,
 }
 
@@ -85,9 +85,9 @@ impl GlobalOptions {
         GlobalOptions { top, ..self }
     }
 
-    /// Returns `require` as a number of replicas, for a cell of `quorums` quorums.
-    pub(super) fn required(&self, quorums: usize) -> usize {
-        let replicas = quorums.saturating_sub(1);
+    /// Returns `require` as a number of replicas, for a cell of `ensembles` ensembles.
+    pub(super) fn required(&self, ensembles: usize) -> usize {
+        let replicas = ensembles.saturating_sub(1);
         if let Require::AtLeast(count) = self.require { count.min(replicas) } else { replicas }
     }
 }

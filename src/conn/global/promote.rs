@@ -1,13 +1,13 @@
-//! Failover of a replicated cell: `GlobalConn::promote` makes another quorum the primary.
+//! Failover of a replicated cell: `GlobalConn::promote` makes another ensemble the primary.
 //!
-//! A member is a quorum of the cell. Sealing a member makes it refuse writes of older terms.
+//! A member is an ensemble of the cell. *Sealing* a member makes it reject writes of older terms.
 //!
-//! A promotion first seals so many members that the old primary can get no write confirmed. Each
+//! A promotion first seals enough members that the old primary can no longer get a write confirmed. Each
 //! confirmed write is then on the sealed member with the highest position. An interrupted promotion
-//! leaves members sealed, and the next one seals them again with a higher term.
+//! leaves members sealed, and the next promotion seals them again with a higher term.
 //!
 //! Positions do not show changes that raise no event, such as an ACL set by another tool. So if the old
-//! primary works, its whole tree is also compared with the new one.
+//! primary works, its whole tree is also compared with the new primary.
 
 use futures::future::{join_all, try_join_all};
 
@@ -17,36 +17,36 @@ use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::model::{Deadline, Error, ErrorKind, Multi, Version};
 
-/// How often the trees are compared while the old primary is sealed, before a promotion gives up.
+/// How many times the trees are compared while the old primary is sealed, before a promotion gives up.
 const MAX_SEALED_COMPARISONS: usize = 3;
 
-/// The choices of an operator for [`GlobalConn::promote`].
+/// The operator's choices for [`GlobalConn::promote`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Promotion {
     /// The number of the new primary. Default: the replica with the newest writes.
     pub quorum: Option<usize>,
-    /// Confirms that an old primary that does not answer is off. Otherwise its clients keep their locks.
+    /// Confirms that an unreachable old primary is shut down. Otherwise its clients keep their locks.
     pub old_primary_is_off: bool,
-    /// Accepts that the new primary may lack confirmed writes, or writes of other tools.
+    /// Accepts that the new primary may lack confirmed writes, or writes by other tools.
     pub accept_loss: bool,
 }
 
 impl GlobalConn {
-    /// Makes another quorum the primary, and returns its number. All clients follow, in new sessions.
+    /// Makes another ensemble the primary, and returns its number. All clients follow, in new sessions.
     ///
     /// If the old primary works, it becomes a replica and no write of a `GlobalConn` is lost. Both
-    /// trees are compared and repaired, ACLs included: first while writes go on, then while they are refused.
+    /// trees are compared and repaired, ACLs included: first while writes go on, then while they are rejected.
     /// This connection must be allowed to read all nodes.
     ///
     /// # Errors
     ///
     /// `WrongQuorum` if writes could be lost or the old primary could still be in use. If the primary is
-    /// lost, a process that has replicated to the new one must still run: otherwise the writes of other tools
-    /// may be missing there.
+    /// lost, a process that has replicated to the new primary must still be running: otherwise the writes of
+    /// other tools may be missing there.
     ///
     /// # Cancel safety
     ///
-    /// After a drop or the error of a quorum, writes may be refused until another promotion has finished.
+    /// If the future is dropped or an ensemble fails, writes may be rejected until another promotion has finished.
     /// The next promotion may also choose the old primary.
     pub async fn promote(&self, promotion: Promotion) -> Result<usize, Error> {
         for _ in 0..3 {
@@ -126,7 +126,7 @@ impl GlobalConn {
         Ok(winner.index + 1)
     }
 
-    /// Seals the working primary `old`, and waits until the quorum `index` has the same tree.
+    /// Seals the working primary `old`, and waits until the ensemble `index` has the same tree.
     ///
     /// If that fails, `old` is unsealed again.
     async fn hand_over(
@@ -152,7 +152,7 @@ impl GlobalConn {
             return Err(err);
         }
         let why = format!(
-            "{}; quorum {} may still be sealed, and `zk global promote CELL {}` unseals it",
+            "{}; ensemble {} may still be sealed, and `zk global promote CELL {}` unseals it",
             reason(&err),
             old.index + 1,
             old.index + 1
@@ -162,7 +162,7 @@ impl GlobalConn {
 }
 
 impl ReplicatedCell {
-    /// Makes the other members replicas of the quorum `index`, if it is still the primary of `term`.
+    /// Makes the other members replicas of the ensemble `index`, if it is still the primary of `term`.
     async fn adopt_others(&self, survey: &MemberSurvey<'_>, index: usize, term: Term) {
         let Ok(Some(primary)) = self.read(index).await else { return };
         let mut others = survey.members();
@@ -187,13 +187,13 @@ impl ReplicatedCell {
             }
         }
         let why = "keeps differing from the primary; stop other tools that write, and try again";
-        Err(self.wrong_quorum(index, why))
+        Err(self.wrong_ensemble(index, why))
     }
 
     /// Repairs the replica `index`, and returns how many nodes differed. Fails if its copy is incomplete.
     async fn repair_replica(&self, primary: &MemberState, index: usize) -> Result<usize, Error> {
         let replica = self.read_fresh(index).await?;
-        let replica = replica.ok_or_else(|| self.wrong_quorum(index, "has lost its identity"))?;
+        let replica = replica.ok_or_else(|| self.wrong_ensemble(index, "has lost its identity"))?;
         self.check_complete(&replica)?;
         self.copy_differences(primary, index).await.map_err(|err| {
             if err.kind() != ErrorKind::NoAuth {
@@ -204,7 +204,7 @@ impl ReplicatedCell {
                  use --auth with all permissions, or add --accept-loss",
                 err.path()
             );
-            self.wrong_quorum(index, &why)
+            self.wrong_ensemble(index, &why)
         })
     }
 
@@ -216,12 +216,12 @@ impl ReplicatedCell {
         }
         if !replica.applied.is_complete() {
             let why = "has no complete copy yet; `zk global init CELL` waits for it";
-            return Err(self.wrong_quorum(replica.index, why));
+            return Err(self.wrong_ensemble(replica.index, why));
         }
         Ok(())
     }
 
-    /// Fails unless the quorum `index` has the tree of `primary`, after an interrupted promotion.
+    /// Fails unless the ensemble `index` has the tree of `primary`, after an interrupted promotion.
     ///
     /// The replica may be sealed already, so it cannot be repaired.
     async fn check_equal(&self, primary: &MemberState, index: usize) -> Result<(), Error> {
@@ -240,14 +240,15 @@ impl ReplicatedCell {
             "{problem}; run `zk global promote CELL {}` first, or add --accept-loss",
             primary.index + 1
         );
-        Err(self.wrong_quorum(index, &why))
+        Err(self.wrong_ensemble(index, &why))
     }
 
     /// Seals `member`, and returns its state after that.
     async fn seal(&self, member: &MemberState, term: Term) -> Result<MemberState, Error> {
         self.write_seal(member, term).await.map_err(|err| {
             let number = member.index + 1;
-            let why = format!("quorum {number} was not sealed; run `zk global promote CELL` again");
+            let why =
+                format!("ensemble {number} was not sealed; run `zk global promote CELL` again");
             self.error(err.kind(), why)
         })
     }
@@ -260,9 +261,9 @@ impl ReplicatedCell {
 
     /// Fails unless a process that has replicated to `replica` is still running.
     ///
-    /// Positions do not show what other tools wrote without a replicator, and a lost primary cannot be asked.
+    /// Positions do not show what other tools wrote without a replicator, and a lost primary cannot be queried.
     async fn check_followed(&self, replica: &MemberState) -> Result<(), Error> {
-        let names = self.quorum(replica.index).children(&self.options.home).await?.names;
+        let names = self.ensemble(replica.index).children(&self.options.home).await?.names;
         if names.iter().any(|name| name.starts_with(FOLLOWER_PREFIX)) {
             return Ok(());
         }
@@ -276,10 +277,10 @@ impl ReplicatedCell {
              so it lacks what other tools wrote {since}; \
              add --accept-loss if they wrote nothing, or to do without it"
         );
-        Err(self.wrong_quorum(replica.index, &why))
+        Err(self.wrong_ensemble(replica.index, &why))
     }
 
-    /// Fails if a confirmed write may be only on quorums that have not answered.
+    /// Fails if a confirmed write may be only on ensembles that have not replied.
     fn check_count(&self, survey: &MemberSurvey, promotion: Promotion) -> Result<(), Error> {
         let needed = survey.members().iter().map(|it| it.identity.needed).max().unwrap_or(1);
         let count = candidates(survey)?.len();
@@ -287,7 +288,7 @@ impl ReplicatedCell {
             return Ok(());
         }
         let why = format!(
-            "to find all confirmed writes, {needed} complete quorums must answer, not {count}; \
+            "to find all confirmed writes, {needed} complete ensembles must answer, not {count}; \
              bring others back, or add --accept-loss"
         );
         Err(self.error(ErrorKind::WrongQuorum, why))
@@ -325,7 +326,7 @@ impl ReplicatedCell {
             }
             _ => "has no complete copy; choose another".into(),
         };
-        Err(self.wrong_quorum(chosen.index, &format!("{problem}, or add --accept-loss")))
+        Err(self.wrong_ensemble(chosen.index, &format!("{problem}, or add --accept-loss")))
     }
 }
 

@@ -32,7 +32,7 @@ impl Primary {
         self.conn.0.term_ended(self.term).await;
     }
 
-    /// Confirms the writes that another session has made on this primary so far. `paths` are the persistent
+    /// Confirms the writes that another session has sent to this primary so far. `paths` are the persistent
     /// nodes among them.
     ///
     /// # Errors

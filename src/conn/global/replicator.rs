@@ -2,13 +2,13 @@
 //!
 //! For each replica, the clients elect one process as its replicator.
 //!
-//! A round first writes a heartbeat on the primary. The reply to that write arrives after the watch events of
-//! all earlier changes. The round copies the current state of the changed nodes, and then advances the
-//! position of the replica. The module `nodes` describes positions, terms, and the metadata nodes `applied`,
-//! `writes` and `heartbeat-<member>`.
+//! The replicator works in *rounds*. A round first writes a *heartbeat*, a node on the primary. The reply to
+//! that write arrives after the watch events of all earlier changes. The round copies the current state of
+//! the changed nodes, and then advances the position of the replica. The module `nodes` describes positions,
+//! terms, and the metadata nodes `applied`, `writes` and `heartbeat-<member>`.
 //!
-//! The election only avoids double work. A replaced replicator can do no harm, because its batches depend
-//! on the version of `applied`. So an unresponsive replicator is replaced long before its session ends.
+//! The election only avoids duplicate work. A replaced replicator can do no harm, because its batches depend
+//! on the version of `applied`. So an unresponsive replicator is replaced long before its session expires.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -41,7 +41,7 @@ pub(super) const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// How many changed paths are remembered. If there are more, the tree is scanned for them.
 const MAX_CHANGED_PATHS: usize = 100_000;
-/// Ends the data of the election node if the replicator has [`Replicate::Preferred`].
+/// The suffix of the election node's data if the replicator has [`Replicate::Preferred`].
 const PREFERRED_SUFFIX: &str = " (follow)";
 
 /// The changes that the next round must copy.
@@ -74,7 +74,7 @@ impl Inbox {
 }
 
 impl ReplicatedCell {
-    /// Copies changes to the quorum `index` whenever it is a replica and this connection is elected.
+    /// Copies changes to the ensemble `index` whenever it is a replica and this connection is elected.
     pub(super) async fn replicate(&self, index: usize) {
         match self.options.replicate {
             Replicate::Never => return,
@@ -140,7 +140,7 @@ impl ReplicatedCell {
 
     /// Returns the connection to the primary, bound to the session of `route`.
     fn bound_primary(&self, route: &Route) -> BoundConn<Arc<dyn Conn>> {
-        BoundConn::new(self.quorum(route.index).clone(), &route.session)
+        BoundConn::new(self.ensemble(route.index).clone(), &route.session)
     }
 
     /// Rewrites the election node `path` for as long as this process owns it and reaches the replica `index`.
@@ -152,9 +152,9 @@ impl ReplicatedCell {
         name: &str,
     ) -> Result<Infallible, Error> {
         let primary = self.bound_primary(route);
-        let replica = self.quorum(index).session("/").await?;
+        let replica = self.ensemble(index).session("/").await?;
         let mut version = 0;
-        // If this process loses the replica, another one may still reach it.
+        // If this process loses the replica, another process may still reach it.
         while timeout(KEEPALIVE_INTERVAL, replica.disconnected()).await.is_err() {
             let stat = primary.set(path, name, Version::Exact(version)).await?;
             if !route.session.owns(&stat) {
@@ -219,7 +219,7 @@ impl ReplicatedCell {
         path: &ZkPath,
         name: &str,
     ) -> Result<(), Error> {
-        let primary = self.quorum(route.index);
+        let primary = self.ensemble(route.index);
         // The holder's last keepalive, and when this process first saw it.
         let (mut keepalive_zxid, mut seen_at) = (0, Deadline::now());
         let take_over = loop {
@@ -240,12 +240,12 @@ impl ReplicatedCell {
             // After an event or the timeout, the loop reads the node again.
             let _ = timeout(KEEPALIVE_INTERVAL * 3 / 2, children?.1).await;
         };
-        self.quorum(index).session("/").await?;
+        self.ensemble(index).session("/").await?;
         let primary = self.bound_primary(route);
         primary.multi(take_over.create(path, name, Mode::Ephemeral)).await.map(drop)
     }
 
-    /// Checks that the replica and the primary have the same history, and blocks a restored quorum.
+    /// Checks that the replica and the primary have the same history, and blocks a restored ensemble.
     ///
     /// Returns the replica and the version of its heartbeat node.
     async fn verify(
@@ -257,13 +257,13 @@ impl ReplicatedCell {
         loop {
             let replica = self.read_fresh(index).await?.filter(|it| it.identity.member == member);
             let replica =
-                replica.ok_or_else(|| self.wrong_quorum(index, "has lost its identity"))?;
+                replica.ok_or_else(|| self.wrong_ensemble(index, "has lost its identity"))?;
             self.check_replica(&route.identity, &replica)?;
             if replica.identity.term != route.identity.term {
                 self.adopt(route, &replica).await?;
                 continue;
             }
-            let (primary, beat) = (self.quorum(route.index), replica.applied.beat);
+            let (primary, beat) = (self.ensemble(route.index), replica.applied.beat);
             let ((), known) = tokio::try_join!(primary.sync("/"), self.heartbeat(route, member))?;
             let (restored, unchanged) = match known {
                 None if beat.id.is_none() => {
@@ -287,7 +287,7 @@ impl ReplicatedCell {
             };
             self.update_identity(restored, unchanged, |it| it.blocked = Some(Blocked::Restored))
                 .await?;
-            return Err(self.wrong_quorum(restored.index, "was restored from an old backup"));
+            return Err(self.wrong_ensemble(restored.index, "was restored from an old backup"));
         }
     }
 
@@ -329,7 +329,7 @@ impl ReplicatedCell {
         let heartbeat_path = options.heartbeat(&copier.replica.identity.member);
         let data = json(&Heartbeat { finished, started: id });
         // `early` has paths that changed before this round; `late` gets the rest after the heartbeat's reply.
-        // The server replies in this order, so `early` is read after the heartbeat is written.
+        // The server processes them in this order, so `early` is read after the heartbeat is written.
         let (writes, stat, mut pairs) = tokio::try_join!(
             primary.get(options.writes()),
             primary.set(heartbeat_path, data, Version::Exact(*heartbeat)),
@@ -371,7 +371,7 @@ impl ReplicatedCell {
         Ok(())
     }
 
-    /// Finds differences that no event reports: access lists set by other tools, and writes to the replica.
+    /// Finds differences that no event reports: ACLs set by other tools, and writes to the replica.
     async fn audit(&self, route: &Route, index: usize, inbox: &Inbox) -> Infallible {
         sleep(KEEPALIVE_INTERVAL).await;
         loop {

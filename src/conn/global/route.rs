@@ -1,7 +1,7 @@
 //! Routes the calls of a `GlobalConn` to the primary. Until a primary is verified, they queue in the `Gate`.
 //!
 //! A *route* is the primary as a survey found it, together with the session in which its identity was read.
-//! Calls are bound to that session, so no call reaches a quorum that has lost its data since then.
+//! Calls are bound to that session, so no call reaches an ensemble that has lost its data since then.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::runtime::background::{or_pending, sleep};
 
 /// The maximum number of calls in the `Gate`.
 const MAX_WAITING: usize = 64 * 1024;
-/// The time after which a quorum that failed is read again.
+/// The time after which an ensemble that failed is read again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The primary, as it was verified.
@@ -33,7 +33,7 @@ pub(super) struct Gate {
     calls: u64,
     /// The last verified primary.
     pub(super) last: Option<Arc<Route>>,
-    /// Why there is no route. A call that times out in the gate reports this.
+    /// The reason why there is no route. A call that times out in the gate reports this.
     problem: Option<Error>,
     is_closed: bool,
 }
@@ -44,7 +44,7 @@ struct QueuedCall {
     number: u64,
     /// The primary from which versions in the request were read.
     origin: Option<Arc<Route>>,
-    /// Passes the pending reply to the caller once the request is sent or refused.
+    /// Passes the pending reply to the caller once the request is sent or rejected.
     sent: oneshot::Sender<Pending<Reply>>,
 }
 
@@ -115,7 +115,7 @@ impl ReplicatedCell {
         let reply = if request.op.is_write() {
             self.write(route, bound)
         } else {
-            self.quorum(route.index).call(bound)
+            self.ensemble(route.index).call(bound)
         };
         Pending::new(self.clone().finish_call(route.clone(), request, number, reply))
     }
@@ -179,7 +179,7 @@ impl ReplicatedCell {
         until(&self.route, |now| (!now.as_ref().is_some_and(is_current)).then_some(())).await;
     }
 
-    /// Refuses waiting and new calls. Returns `false` if the gate was closed already.
+    /// Rejects waiting and new calls. Returns `false` if the gate was closed already.
     pub(super) fn close_gate(&self) -> bool {
         let mut gate = self.gate.lock();
         gate.release(u64::MAX, |call| Err(call.request.error(ErrorKind::Closed)));
@@ -213,14 +213,14 @@ impl ReplicatedCell {
         }
     }
 
-    /// Reads all quorums, and acts on their replies until one of them may be out of date.
+    /// Reads all ensembles, and acts on their replies until one of them may be out of date.
     async fn survey_until_change(self: &Arc<Self>) {
         let mut survey = MemberSurvey::new(self);
         let calls = self.gate.lock().calls;
         let read = |index| async move { (index, self.read_and_watch(index).await) };
-        let mut reads: FuturesUnordered<_> = (0..self.quorums.len()).map(read).collect();
+        let mut reads: FuturesUnordered<_> = (0..self.ensembles.len()).map(read).collect();
         let mut changes = FuturesUnordered::new();
-        // When to decide without the quorums that have not replied yet.
+        // When to decide without the ensembles that have not replied yet.
         let mut grace = None::<Deadline>;
         let started = Deadline::now();
         let mut has_decided = false;
@@ -229,16 +229,16 @@ impl ReplicatedCell {
                 biased;
                 Some(()) = changes.next() => return,
                 Some((index, read)) = reads.next() => {
-                    let (answer, watch) = match read {
+                    let (reply, watch) = match read {
                         Ok((member, watch)) => (Ok(member), Some(watch)),
                         Err(err) => (Err(err), None),
                     };
-                    survey.replies[index] = answer;
+                    survey.replies[index] = reply;
                     changes.push(until_stale(watch));
                 }
                 () = or_pending(grace.map(|end| sleep(end.remaining()))), if !has_decided => {}
                 () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
-                // A call is refused only because of replies that are newer than the call.
+                // A call is rejected only because of replies that are newer than the call.
                 () = self.queued.notified(), if has_decided => {
                     if self.gate.lock().waiting.is_empty() {
                         continue;
@@ -273,12 +273,12 @@ impl ReplicatedCell {
         }
     }
 
-    /// Reads the metadata of the quorum `index`, and watches its identity.
+    /// Reads the metadata of the ensemble `index`, and watches its identity.
     async fn read_and_watch(
         &self,
         index: usize,
     ) -> Result<(Option<MemberState>, IdentityWatch), Error> {
-        let conn = self.quorum(index);
+        let conn = self.ensemble(index);
         let ((_, watch), member, session) = tokio::try_join!(
             conn.exists_watch(&self.options.home),
             self.read_fresh(index),
@@ -287,11 +287,11 @@ impl ReplicatedCell {
         Ok((member, IdentityWatch { watch, session }))
     }
 
-    /// Publishes the result of `survey`, and sends or refuses waiting calls.
+    /// Publishes the result of `survey`, and sends or rejects waiting calls.
     ///
-    /// If the primary takes no writes, only the calls up to the number `calls` leave the gate.
+    /// If the primary rejects writes, only the calls up to the number `calls` leave the gate.
     fn decide(self: &Arc<Self>, survey: &MemberSurvey, calls: u64) {
-        let replicas = (0..self.quorums.len())
+        let replicas = (0..self.ensembles.len())
             .map(|index| survey.replica(index).map(|it| it.identity.member.clone()));
         self.replicas.send_replace(replicas.collect());
         let mut gate = self.gate.lock();
@@ -300,11 +300,11 @@ impl ReplicatedCell {
         gate.problem = route.clone().err();
         let is_writable = route.as_ref().is_ok_and(|route| route.identity.sealed.is_none());
         let last_released = if is_writable { u64::MAX } else { calls };
-        // Until `init` has run, the first quorum serves reads.
+        // Until `init` has run, the first ensemble serves reads.
         let is_unused = gate.last.is_none() && survey.is_new();
         gate.release(last_released, |call| {
             if is_unused && !call.request.op.is_write() {
-                return Ok(self.quorum(0).call(call.request.clone()));
+                return Ok(self.ensemble(0).call(call.request.clone()));
             }
             self.send_queued(&route.clone()?, call)
         });
@@ -343,10 +343,10 @@ impl ReplicatedCell {
     /// Ends the watches, leases and ephemeral nodes on a replaced primary, so that their owners start again.
     fn end_session(&self, old: &Route) {
         let end = Request::new(Op::EndSession, self.options.home.clone());
-        drop(self.quorum(old.index).call(Request { session: Some(old.session.id()), ..end }));
+        drop(self.ensemble(old.index).call(Request { session: Some(old.session.id()), ..end }));
     }
 
-    /// Returns the route to `primary`, and ends the session on the `last` one if it was replaced.
+    /// Returns the route to `primary`, and ends the session on the `last` primary if that was replaced.
     fn route_to(
         &self,
         primary: &MemberState,
@@ -382,13 +382,13 @@ fn shows_outdated_route(request: &Request, reply: &Result<Reply, Error>) -> bool
     }
 }
 
-/// The watch on the identity of a quorum, and the session that holds it.
+/// The watch on the identity of an ensemble, and the session that holds it.
 struct IdentityWatch {
     watch: Watch,
     session: Session,
 }
 
-/// Waits until a quorum must be read again. `watch` is `None` if the last read has failed.
+/// Waits until an ensemble must be read again. `watch` is `None` if the last read has failed.
 async fn until_stale(watch: Option<IdentityWatch>) {
     let Some(IdentityWatch { watch, session }) = watch else { return sleep(RETRY_INTERVAL).await };
     tokio::select! {
@@ -398,14 +398,14 @@ async fn until_stale(watch: Option<IdentityWatch>) {
 }
 
 impl Gate {
-    /// Sends or refuses the waiting calls up to the number `last`.
+    /// Sends or rejects the waiting calls up to the number `last`.
     fn release(&mut self, last: u64, send: impl Fn(&QueuedCall) -> Result<Pending<Reply>, Error>) {
         let count = self.waiting.partition_point(|call| call.number <= last);
         for call in self.waiting.drain(..count).filter(|call| !call.sent.is_closed()) {
             let Request { op, path, .. } = &call.request;
             let reply = send(&call)
                 .unwrap_or_else(|err| Pending::ready(Err(err.with_op(op.name()).at(path))));
-            // The caller may have gone just now.
+            // The caller may have just dropped its future.
             let _ = call.sent.send(reply);
         }
     }

@@ -1,7 +1,7 @@
 //! Finds the primary and the valid replicas of a replicated cell.
 //!
-//! A `MemberSurvey` reads the metadata of each quorum into a `MemberState`. Routing, `init`, `status` and `promote` base
-//! their decisions on a survey.
+//! A `MemberSurvey` reads the metadata of each ensemble into a `MemberState`. Routing, `init`, `status` and
+//! `promote` base their decisions on a survey.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::conn::bound::BoundConn;
 use crate::model::{Deadline, Error, ErrorKind, Multi, Session, Stat, Version, if_exists};
 use crate::runtime::background::sleep;
 
-/// How long a survey waits for the remaining quorums after enough have answered.
+/// How long a survey waits for the remaining ensembles after enough have replied.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
-/// The metadata of one quorum, and the session in which it was read.
+/// The metadata of one ensemble, and the session in which it was read.
 #[derive(Clone, Debug)]
 pub(super) struct MemberState {
     pub(super) index: usize,
@@ -37,7 +37,7 @@ impl MemberState {
         self.identity.member == self.identity.primary
     }
 
-    /// Returns the progress of the quorum. The position of a primary is its last write.
+    /// Returns the progress of the ensemble. The position of a primary is its last write.
     pub(super) fn state(&self) -> Applied {
         let term = self.identity.term;
         if self.is_primary() {
@@ -48,7 +48,7 @@ impl MemberState {
     }
 }
 
-/// The replies of all quorums. `None` is a quorum without an identity.
+/// The replies of all ensembles. `None` is an ensemble without an identity.
 pub(super) struct MemberSurvey<'a> {
     cell: &'a ReplicatedCell,
     /// The id of the cell that this connection has used so far.
@@ -57,9 +57,9 @@ pub(super) struct MemberSurvey<'a> {
 }
 
 impl ReplicatedCell {
-    /// Syncs and then reads the metadata of the quorum `index`, so that the result is not stale.
+    /// Syncs and then reads the metadata of the ensemble `index`, so that the result is not stale.
     pub(super) async fn read_fresh(&self, index: usize) -> Result<Option<MemberState>, Error> {
-        let synced = self.quorum(index).sync("/");
+        let synced = self.ensemble(index).sync("/");
         match tokio::try_join!(synced, self.read(index)) {
             Err(err) if err.kind() == ErrorKind::SessionExpired => self.read(index).await,
             read => read.map(|((), member)| member),
@@ -68,13 +68,13 @@ impl ReplicatedCell {
 
     pub(super) async fn read(&self, index: usize) -> Result<Option<MemberState>, Error> {
         let (options, home) = (&self.options, &self.options.home);
-        let session = self.quorum(index).session(home).await?;
+        let session = self.ensemble(index).session(home).await?;
         if session.is_keeper() {
             // Replication relies on sequence counters, and on deletions that raise `pzxid`.
             let why = "ClickHouse Keeper cannot be part of a replicated cell; use ZooKeeper";
             return Err(self.error(ErrorKind::Unsupported, why));
         }
-        let conn = BoundConn::new(self.quorum(index).clone(), &session);
+        let conn = BoundConn::new(self.ensemble(index).clone(), &session);
         let (identity, applied, writes) =
             tokio::join!(conn.get(home), conn.get(options.applied()), conn.get(options.writes()));
         let Some(identity) = if_exists(identity)? else { return Ok(None) };
@@ -98,7 +98,7 @@ impl ReplicatedCell {
         member: &str,
     ) -> Result<Option<(Heartbeat, Stat)>, Error> {
         let path = self.options.heartbeat(member);
-        let node = if_exists(self.quorum(primary.index).get(&path).await)?;
+        let node = if_exists(self.ensemble(primary.index).get(&path).await)?;
         node.map(|node| Ok((parse(&path, &node.data)?, node.stat))).transpose()
     }
 
@@ -113,7 +113,7 @@ impl ReplicatedCell {
     ) -> Result<(), Error> {
         let mut identity = member.identity.clone();
         change(&mut identity);
-        let conn = BoundConn::new(self.quorum(member.index).clone(), &member.session);
+        let conn = BoundConn::new(self.ensemble(member.index).clone(), &member.session);
         let ops = other_ops.set(&self.options.home, json(&identity), member.version);
         conn.multi(ops).await.map(drop)
     }
@@ -160,29 +160,29 @@ impl ReplicatedCell {
             _ => return Ok(()),
         };
         let why = format!("{problem} overwrite it with `zk global init CELL --take-over`");
-        Err(self.wrong_quorum(member.index, &why))
+        Err(self.wrong_ensemble(member.index, &why))
     }
 
     pub(super) fn sealed_error(&self, index: usize) -> Error {
         let why = "is sealed for a promotion; if that was interrupted, \
                    run `zk global promote CELL` again";
-        self.error(ErrorKind::NotSent, format!("quorum {} {why}", index + 1))
+        self.error(ErrorKind::NotSent, format!("ensemble {} {why}", index + 1))
     }
 
-    pub(super) fn wrong_quorum(&self, index: usize, why: &str) -> Error {
-        self.error(ErrorKind::WrongQuorum, format!("quorum {} {why}", index + 1))
+    pub(super) fn wrong_ensemble(&self, index: usize, why: &str) -> Error {
+        self.error(ErrorKind::WrongQuorum, format!("ensemble {} {why}", index + 1))
     }
 }
 
 impl<'a> MemberSurvey<'a> {
     pub(super) fn new(cell: &'a ReplicatedCell) -> Self {
-        let no_answer =
+        let no_reply =
             |conn| Err(cell.error(ErrorKind::NotSent, format!("{conn} does not answer")));
         let known_cell = cell.gate.lock().last.as_ref().map(|it| it.identity.cell.clone());
-        MemberSurvey { cell, known_cell, replies: cell.quorums.iter().map(no_answer).collect() }
+        MemberSurvey { cell, known_cell, replies: cell.ensembles.iter().map(no_reply).collect() }
     }
 
-    /// Reads all quorums. Once `enough` accepts the replies, waits at most [`GRACE`] for the rest.
+    /// Reads all ensembles. Once `enough` accepts the replies, waits at most [`GRACE`] for the rest.
     pub(super) async fn take(
         cell: &'a ReplicatedCell,
         enough: impl Fn(&MemberSurvey) -> bool,
@@ -190,11 +190,11 @@ impl<'a> MemberSurvey<'a> {
         let mut survey = MemberSurvey::new(cell);
         let mut end = Deadline::after(cell.options.wait);
         let read = |index| async move { (index, cell.read_fresh(index).await) };
-        let mut reads: FuturesUnordered<_> = (0..cell.quorums.len()).map(read).collect();
+        let mut reads: FuturesUnordered<_> = (0..cell.ensembles.len()).map(read).collect();
         while !reads.is_empty() {
             tokio::select! {
                 biased;
-                Some((index, answer)) = reads.next() => survey.replies[index] = answer,
+                Some((index, reply)) = reads.next() => survey.replies[index] = reply,
                 () = sleep(end.remaining()) => break,
             }
             if enough(&survey) {
@@ -210,14 +210,14 @@ impl<'a> MemberSurvey<'a> {
         self.replies.iter().flatten().flatten()
     }
 
-    /// Whether all quorums have answered that they have no identity.
+    /// Whether all ensembles have replied that they have no identity.
     pub(super) fn is_new(&self) -> bool {
         !self.replies.is_empty() && self.replies.iter().all(|it| matches!(it, Ok(None)))
     }
 
-    /// Returns the quorums that belong to this cell, each once.
+    /// Returns the ensembles that belong to this cell, each once.
     ///
-    /// A connection that has not used a cell yet takes the cell id that most of the replies have.
+    /// A connection that has not used a cell yet takes the cell id found in most replies.
     pub(super) fn members(&self) -> Vec<&MemberState> {
         let votes = |cell: &str| self.all().filter(|it| it.identity.cell == cell).count();
         let is_first = |it: &MemberState| {
@@ -231,17 +231,17 @@ impl<'a> MemberSurvey<'a> {
         self.all().filter(|it| is_own(&it.identity.cell) && is_first(it)).collect()
     }
 
-    /// Returns the identity of the newest term.
+    /// Returns the identity with the newest term.
     pub(super) fn newest(&self) -> Result<&MemberIdentity, Error> {
         let newest =
             self.members().into_iter().max_by_key(|it| (it.identity.term, it.is_primary()));
         newest.map(|it| &it.identity).ok_or_else(|| {
             let why = match self.first_error() {
-                _ if self.replies.is_empty() => "a replicated cell needs at least one quorum",
-                _ if self.is_new() => "no quorum has an identity; run `zk global init CELL`",
+                _ if self.replies.is_empty() => "a replicated cell needs at least one ensemble",
+                _ if self.is_new() => "no ensemble has an identity; run `zk global init CELL`",
                 Some(err) => return err,
                 None => {
-                    "the quorums belong to different cells; check the addresses, \
+                    "the ensembles belong to different cells; check the addresses, \
                      or delete /zkcells/CELL on the wrong one"
                 }
             };
@@ -249,17 +249,17 @@ impl<'a> MemberSurvey<'a> {
         })
     }
 
-    /// Returns the error of the first quorum that has not answered.
+    /// Returns the error of the first ensemble that has not replied.
     pub(super) fn first_error(&self) -> Option<Error> {
-        (0..self.replies.len()).find_map(|index| self.answer(index).err())
+        (0..self.replies.len()).find_map(|index| self.reply(index).err())
     }
 
-    fn answer(&self, index: usize) -> Result<&Option<MemberState>, Error> {
-        // Invariant: there is an answer for each quorum.
+    fn reply(&self, index: usize) -> Result<&Option<MemberState>, Error> {
+        // Invariant: there is an answer for each ensemble.
         self.replies[index].as_ref().map_err(|err| {
             let is_final = !err.is_unavailable() || err.kind() == ErrorKind::AuthFailed;
             let kind = if is_final { err.kind() } else { ErrorKind::NotSent };
-            self.cell.error(kind, format!("quorum {}: {}", index + 1, reason(err)))
+            self.cell.error(kind, format!("ensemble {}: {}", index + 1, reason(err)))
         })
     }
 
@@ -271,12 +271,12 @@ impl<'a> MemberSurvey<'a> {
             Some(it) if it.identity.term == newest.term && it.identity.blocked.is_none() => Ok(it),
             Some(it) if it.identity.blocked == Some(Blocked::Replaced) => {
                 Err(self.first_error().unwrap_or_else(|| {
-                    self.cell.wrong_quorum(it.index, "is an old primary; list all quorums")
+                    self.cell.wrong_ensemble(it.index, "is an old primary; list all ensembles")
                 }))
             }
             Some(it) => {
                 let why = format!("was restored from an old backup; {advice}");
-                Err(self.cell.wrong_quorum(it.index, &why))
+                Err(self.cell.wrong_ensemble(it.index, &why))
             }
             None => Err(self.first_error().unwrap_or_else(|| {
                 let why =
@@ -286,16 +286,16 @@ impl<'a> MemberSurvey<'a> {
         }
     }
 
-    /// Returns the quorum `index` if it is a valid replica.
+    /// Returns the ensemble `index` if it is a valid replica.
     pub(super) fn replica(&self, index: usize) -> Result<&MemberState, Error> {
-        let Some(member) = self.answer(index)? else {
+        let Some(member) = self.reply(index)? else {
             let why = "is new or has lost its data; add it with `zk global init CELL`";
-            return Err(self.cell.wrong_quorum(index, why));
+            return Err(self.cell.wrong_ensemble(index, why));
         };
         let newest = self.newest()?;
         let is_counted = self.members().iter().any(|it| it.index == index);
         if member.identity.cell == newest.cell && !is_counted {
-            let why = format!("quorum {} is listed twice; check the addresses", index + 1);
+            let why = format!("ensemble {} is listed twice; check the addresses", index + 1);
             return Err(self.cell.error(ErrorKind::Config, why));
         }
         self.cell.check_replica(newest, member).map(|()| member)
@@ -311,7 +311,7 @@ impl<'a> MemberSurvey<'a> {
                 outdated.push((primary.clone(), Blocked::Replaced));
             } else if self.lacks_heartbeat(primary).await? {
                 // The server may just be lagging, so the check is repeated after a sync.
-                self.cell.quorum(primary.index).sync("/").await?;
+                self.cell.ensemble(primary.index).sync("/").await?;
                 if self.lacks_heartbeat(primary).await? {
                     outdated.push((primary.clone(), Blocked::Restored));
                 }

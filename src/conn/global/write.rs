@@ -63,7 +63,7 @@ impl ReplicatedCell {
             own if own == 0 || request.is_acked_by_primary() => 0,
             own => own.max(route.identity.require),
         };
-        let (primary, ops) = (self.quorum(route.index), operations(&request));
+        let (primary, ops) = (self.ensemble(route.index), operations(&request));
         let before_delete = (matches!(request.op, Op::Delete { .. }) && required > 0).then(|| {
             primary.call(request.subrequest(Op::Exists(LeaveWatch::No), request.path.clone()))
         });
@@ -82,7 +82,7 @@ impl ReplicatedCell {
         if required == 0 {
             return Pending::new(finish);
         }
-        // Replicas must confirm by the deadline, also if the caller awaits the reply later.
+        // Replicas must confirm by the deadline, even if the caller awaits the reply later.
         let (mut responder, reply) = Pending::channel(|| ErrorKind::OutcomeUnknown.into());
         // Without a thread, the dropped responder gives the error.
         let _ = super::THREAD.spawn(async move {
@@ -203,7 +203,7 @@ impl ReplicatedCell {
         paths.into_iter().flat_map(|path| create_and_delete(self.options.note(path))).collect()
     }
 
-    /// Sends `ops` in one multi after the guard. Errors are reported as those of `request`.
+    /// Sends `ops` in one multi after the guard. Errors name the operation and path of `request`.
     fn send_guarded(&self, route: &Route, request: &Request, ops: Vec<MultiOp>) -> Pending<Reply> {
         let guard: [_; GUARD_OPS] = [
             MultiOp::Check { path: self.options.home.clone(), version: route.version },
@@ -214,7 +214,7 @@ impl ReplicatedCell {
             },
         ];
         let multi = Op::Multi(guard.into_iter().chain(ops).collect());
-        let reply = self.quorum(route.index).call(Request {
+        let reply = self.ensemble(route.index).call(Request {
             delete_if_abandoned: request.delete_if_abandoned,
             retryable_prefix: GUARD_OPS + request.retryable_prefix,
             ..request.subrequest(multi, request.path.clone())
@@ -315,7 +315,7 @@ fn zxid(reply: &Reply) -> Option<i64> {
     }
 }
 
-/// Returns the write `request` as the operations of a multi. Of a `set_acl`, only the version check remains.
+/// Returns the write `request` as the operations of a multi. A `set_acl` yields only its version check.
 fn operations(request: &Request) -> Vec<MultiOp> {
     let path = request.path.clone();
     match request.op.clone() {

@@ -1,4 +1,4 @@
-//! Creates the root of a cell (`/zk/<cell>` on its servers) and its ancestors on an empty quorum.
+//! Creates the root of a cell (`/zk/<cell>` on its servers) and its ancestors on an empty ensemble.
 //!
 //! Callers cannot create them, because their paths are not part of this tree.
 
@@ -16,24 +16,24 @@ impl MetaConn {
         {
             return Err(request.error(ErrorKind::BadPath).with_detail(why));
         }
-        let answer = route.call(request.clone());
+        let reply = route.call(request.clone());
         // Further down, a missing parent is the caller's error.
         if !may_lack_cell_root(&request.path) {
-            return Ok(answer);
+            return Ok(reply);
         }
         Ok(Pending::new(async move {
-            match answer.await {
+            match reply.await {
                 Err(err) if err.kind() == ErrorKind::NoNode => {
                     route.create_cell_root(&request, is_cell_root(&request.path)).await?;
                     route.call(request).await
                 }
-                answer => answer,
+                reply => reply,
             }
         }))
     }
 }
 
-/// Why a sequential create of `path` is refused: the root of a cell cannot have a number.
+/// Why a sequential create of `path` is rejected: the root of a cell cannot have a sequence number.
 pub(super) fn refuse_sequential_root(path: &ZkPath) -> Option<&'static str> {
     is_cell_root(path)
         .then_some("the sequence number would change the name of the cell; add a / or a name")
@@ -51,7 +51,7 @@ pub(super) fn may_lack_cell_root(path: &ZkPath) -> bool {
 impl CellRoute {
     /// Creates the cell's root and its missing ancestors. With `creates_root`, the root is left to `request`.
     ///
-    /// A missing chroot is only created together with the root of the cell, so that a typing error
+    /// A missing chroot is only created together with the root of the cell, so that a typo
     /// in an address creates no tree. Other errors are ignored here: the caller repeats `request`,
     /// which shows them.
     ///
@@ -83,8 +83,9 @@ impl CellRoute {
             Some(Err(err)) if err.kind() == ErrorKind::NoNode => {
                 let (err, cell) = (request.error(ErrorKind::NoNode), &self.cell);
                 Err(err.with_detail(format!(
-                    "the chroot in the address of {cell} is not on its servers; check the address, or \
-                     create it with the node /zk/{cell}, as by `zk touch -p /zk/{cell}`"
+                    "the chroot in the address of {cell} is not on its servers; \
+                     check the address, or create it with the node /zk/{cell}, \
+                     as by `zk touch -p /zk/{cell}`"
                 )))
             }
             _ => Ok(()),

@@ -1,6 +1,6 @@
 //! `Dialer`: the factory with which `ConnCache` turns the configuration of a cell into a connection.
 //!
-//! `CellDialer` is the default. It supports ZooKeeper servers, in-memory quorums and replicated cells.
+//! `CellDialer` is the default. It supports ZooKeeper servers, in-memory ensembles and replicated cells.
 
 use std::fmt::{self, Debug};
 use std::path::Path;
@@ -95,15 +95,18 @@ impl Dialer for CellDialer {
     }
 }
 
-/// Connects to one quorum of a replicated cell.
-fn quorum(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConnection, Error> {
+/// Connects to one ensemble of a replicated cell.
+fn dial_ensemble(
+    cell: &CellConfig,
+    give_up_after: Option<Duration>,
+) -> Result<CellConnection, Error> {
     match &cell.address {
         Address::Zk(hosts) => {
             ZkConn::with_hosts(hosts.clone(), options(cell, give_up_after)).map(movable)
         }
         Address::Memory(file) => in_memory(cell, file.as_deref()),
         address => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)
-            .with_detail(format!("{address} cannot be a quorum of a replicated cell"))),
+            .with_detail(format!("{address} cannot be an ensemble of a replicated cell"))),
     }
 }
 
@@ -119,19 +122,19 @@ pub(crate) fn whole_quorum(
         Address::Memory(_) => (cell.address.clone(), top),
         Address::Replicated(_) => {
             let err = Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported);
-            return Err(err.with_detail("the cell has several quorums; choose one with --server"));
+            return Err(err.with_detail("the cell has several ensembles; choose one with --server"));
         }
     };
-    Ok((quorum(&CellConfig { address, ..cell.clone() }, give_up_after)?.conn, top))
+    Ok((dial_ensemble(&CellConfig { address, ..cell.clone() }, give_up_after)?.conn, top))
 }
 
-/// Connects to the one ensemble in the address of `cell`. Paths are relative to its chroot.
+/// Connects to the single ensemble in the address of `cell`. Paths are relative to its chroot.
 #[cfg(feature = "serve")]
 pub(crate) fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>, Error> {
-    Ok(quorum(cell, Some(Duration::ZERO))?.conn)
+    Ok(dial_ensemble(cell, Some(Duration::ZERO))?.conn)
 }
 
-/// Returns the quorum of a cell with the address `memory:` or `memory:<file>`.
+/// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`.
 pub(crate) fn memory_quorum(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryQuorum, Error> {
     let key = (cell.name.clone(), cell.replica, cell.address.clone());
     cell.embedded.quorum(key, || match file {
@@ -172,14 +175,14 @@ fn movable_replicated(
     })
 }
 
-/// The node that marks each quorum of `cell`, relative to the chroot of its address.
+/// The node that marks each ensemble of `cell`, relative to the chroot of its address.
 fn home(cell: &CellConfig) -> ZkPath {
     ZkPath::root().child("zkcells").child(cell.name.as_str())
 }
 
-/// Whether only the addresses of quorums have changed, not their order.
+/// Whether only the addresses of ensembles have changed, not their order.
 ///
-/// If two quorums had swapped places, their sessions would be resumed on the wrong servers.
+/// If two ensembles had swapped places, their sessions would be resumed on the wrong servers.
 fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
     let same = Replicas { quorums: before.quorums.clone(), ..after.clone() } == *before;
     same && before.quorums.len() == after.quorums.len()
@@ -188,14 +191,14 @@ fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
         })
 }
 
-/// Connects to the quorums of a replicated cell.
+/// Connects to the ensembles of a replicated cell.
 ///
-/// Each quorum keeps its identity in [`home`], below the chroot of its address. Quorums in memory
+/// Each ensemble keeps its identity in [`home`], below the chroot of its address. Ensembles in memory
 /// are initialized at once.
 ///
 /// # Errors
 ///
-/// `BadArguments` if the cell has only one quorum, and errors of the dialers.
+/// `BadArguments` if the cell has only one ensemble, and errors of the dialers.
 pub(crate) fn replicated(
     cell: &CellConfig,
     give_up_after: Option<Duration>,
@@ -204,12 +207,12 @@ pub(crate) fn replicated(
     let Address::Replicated(set) = &cell.address else {
         let err = Error::new("cell", cell.name.as_str(), ErrorKind::BadArguments);
         return Err(err.with_detail(format!(
-            "it has one quorum, {}; a replicated cell has \"replicas\" in the configuration",
+            "it has one ensemble, {}; a replicated cell has \"replicas\" in the configuration",
             cell.address
         )));
     };
     let quorums = set.quorums.iter().enumerate().map(|(replica, address)| {
-        quorum(
+        dial_ensemble(
             &CellConfig { address: address.clone(), replica, null_data: true, ..cell.clone() },
             give_up_after,
         )
@@ -266,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn quorums_may_change_addresses_but_not_places() {
+    fn ensembles_may_change_addresses_but_not_order() {
         let before = set(&["a:1", "b:1", "c:1"]);
         assert!(differs_only_in_addresses(&before, &before));
         assert!(differs_only_in_addresses(&before, &set(&["a:1", "b:2", "c:1"])));

@@ -96,7 +96,7 @@ impl MetaConn {
         read.reply(self.cell_list.answer(&self.cells(), &request)?)
     }
 
-    /// Sends a transaction. Refuses it if it is for more than one cell.
+    /// Sends a transaction. Rejects it if it spans cells.
     pub(super) fn multi(&self, request: Request) -> Result<Pending<Reply>, Error> {
         let Op::Multi(ops) = &request.op else {
             return Err(request.error(ErrorKind::Unexpected));

@@ -19,16 +19,15 @@ use pool::{CellRoute, ConnCache};
 
 /// One tree over all cells.
 ///
-/// `/zk/<cell>/…` is on the quorum of that cell, `/zk/local/…` on that of the cell in which this
-/// process runs, `/zk/global/…` on that of the cell for all sites. `/zk` itself is virtual and
-/// read-only; its children are the known cells.
+/// `/zk/<cell>/…` is on that cell's ensemble. `/zk/local/…` is in the cell in which this process runs, and
+/// `/zk/global/…` is in the cell that spans all sites. `/zk` itself is virtual and read-only; its children
+/// are the known cells.
 ///
-/// If a cell has a read server (`"<cell>:_zkocc"` in the configuration, a `zk serve`), reads go there. The first
-/// other request opens a session with the cell, which answers all later ones.
+/// If a cell has a read server (`"<cell>:_zkocc"` in the configuration, a `zk serve`), reads go there. The
+/// first request of any other kind opens a session with the cell, which then serves all later requests.
 ///
-/// Each cell has at most one session, however its name is spelled. Replies, events and errors use
-/// the spelling of the caller. Cells are dialled on first use, and one that is down does not delay
-/// others.
+/// Each cell has at most one session, however its name is spelled. Replies, events and errors use the
+/// caller's spelling. Cells are dialled on first use, and a cell that is down does not delay the others.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -104,7 +103,7 @@ fn no_cell(path: &ZkPath) -> Error {
 impl Conn for MetaConn {
     fn call(&self, request: Request) -> Pending<Reply> {
         let op = request.op.name();
-        let answer = match &request.op {
+        let reply = match &request.op {
             Op::ReadMany(_) => return self.read_many(request),
             Op::Multi(_) => self.multi(request),
             _ if cell_list::is_cell_list(&request.path) => self
@@ -114,7 +113,7 @@ impl Conn for MetaConn {
             Op::Create { .. } => self.create(request),
             _ => self.route(&request.path).map(|route| route.call(request)),
         };
-        answer.unwrap_or_else(|err| Pending::ready(Err(err.with_op(op))))
+        reply.unwrap_or_else(|err| Pending::ready(Err(err.with_op(op))))
     }
 
     fn close(&self) -> Pending<()> {

@@ -15,7 +15,7 @@ use crate::cells::{CellConfig, Cells};
 use crate::conn::{Conn, Pending};
 use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request};
 
-/// The connections of a process: one per cell, shared by aliases such as `local`.
+/// A connection pool: one connection per cell, shared by aliases such as `local`.
 ///
 /// Cells on the same servers share a session if they have the same credentials and their subtrees do not
 /// overlap. Closing the connection of one cell ends only that cell's watches, leases and ephemeral nodes.
@@ -55,7 +55,7 @@ pub(crate) struct CellRoute {
     /// The name in the configuration.
     pub(crate) cell: CellName,
     pub(crate) conn: Arc<dyn Conn>,
-    /// Maps the caller's paths to those of the connection.
+    /// Maps the caller's paths to the connection's paths.
     pub(crate) rebase: Rebase,
 }
 
@@ -66,13 +66,13 @@ struct Slot {
 }
 
 impl ConnCache {
-    /// A cache for `cells` with the default dialers. Does no I/O.
+    /// Returns a pool for `cells` with the default dialers. Does no I/O.
     #[doc(alias = "NewConnCache")]
     pub fn new(cells: Cells) -> Self {
         Self::with_dialers(cells, dialer::defaults(None))
     }
 
-    /// A cache that uses the first of `dialers` that supports the address of a cell.
+    /// Returns a pool that uses the first of `dialers` that supports the address of a cell.
     pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
         let state = PoolState { cells, slots: Some(BTreeMap::new()), routes: HashMap::new() };
         ConnCache(Arc::new(Pool { dialers, state: Mutex::new(state) }))
@@ -103,7 +103,7 @@ impl ConnCache {
 
     /// Returns the connection to `cell`. It takes paths as on the cell's servers.
     ///
-    /// Closing the connection closes it for all users; the next call creates a new one.
+    /// Closing the connection closes it for all users; the next call creates a new connection.
     ///
     /// # Errors
     ///
@@ -120,7 +120,7 @@ impl ConnCache {
     ///
     /// Connections to unchanged cells continue. If only the address of a cell has changed, its
     /// connection moves there and keeps its session, if possible. Other connections are closed
-    /// after the pending requests have been answered; their sessions end.
+    /// once their pending requests have completed; their sessions end.
     pub fn replace(&self, cells: Cells) {
         let mut state = self.0.state.lock();
         state.cells = cells.clone();

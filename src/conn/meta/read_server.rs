@@ -1,7 +1,7 @@
-//! `ReadServer`: sends the plain reads of a cell to a shared `zk serve` instead of the cell's quorum.
+//! `ReadServer`: sends the plain reads of a cell to a shared `zk serve` instead of the cell's ensemble.
 //!
-//! Any other request, such as a write or a watch, switches the connection to the quorum. Reads also fall back
-//! to the quorum while the read server is unavailable.
+//! Any other request, such as a write or a watch, switches the connection to the ensemble. Reads also fall back
+//! to the ensemble while the read server is unavailable.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use crate::conn::zk::ZkConn;
 use crate::conn::{Conn, Pending, rebase};
 use crate::model::{Deadline, Error, LeaveWatch, Op, Rebase, Reply, Request};
 
-/// How long reads go to the quorum after the read server has failed.
+/// How long reads go to the ensemble after the read server has failed.
 const FALLBACK_DURATION: Duration = Duration::from_secs(10);
 
 /// The longest wait for a read from the read server. The rest of the request's time is for the fallback to
-/// the quorum.
+/// the ensemble.
 const READ_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection that reads through a read server until a request needs a session with the quorum.
+/// A connection that reads through a read server until a request needs a session with the ensemble.
 ///
-/// Each switch between read server and quorum begins with a sync, so a read never returns older data than an
-/// earlier one.
+/// Each switch between read server and ensemble begins with a sync, so a read never returns older data than
+/// an earlier read.
 #[doc(alias = "ZkoccConn")]
 #[derive(Clone)]
 pub(super) struct ReadServer(Arc<ReadRouter>);
@@ -33,7 +33,7 @@ pub(super) struct ReadServer(Arc<ReadRouter>);
 struct ReadRouter {
     cell: Arc<dyn Conn>,
     server: ZkConn,
-    /// Maps the paths of `cell` to those of `server`.
+    /// Maps paths on `cell` to paths on `server`.
     to_server: Rebase,
     target: Mutex<ReadTarget>,
 }
@@ -42,7 +42,7 @@ struct ReadRouter {
 #[derive(Clone, Copy)]
 enum ReadTarget {
     Server,
-    /// To the quorum of the cell: until the deadline, or without a limit if `None`.
+    /// To the ensemble of the cell: until the deadline, or without a limit if `None`.
     Cell(Option<Deadline>),
 }
 
@@ -68,7 +68,7 @@ impl ReadRouter {
         rebase::call(&self.to_server, request, |request| self.server.call(request))
     }
 
-    /// Sends reads to the quorum for [`FALLBACK_DURATION`], unless they already go there permanently.
+    /// Sends reads to the ensemble for [`FALLBACK_DURATION`], unless they already go there permanently.
     fn fall_back(&self) {
         let mut target = self.target.lock();
         if !matches!(*target, ReadTarget::Cell(None)) {

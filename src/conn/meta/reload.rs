@@ -46,10 +46,10 @@ impl MetaConn {
     /// Reads the configuration again from its source and applies it. Blocks while files are read.
     ///
     /// Unchanged cells keep their sessions. If only the address of a cell has changed, the same
-    /// quorum is assumed: the session moves there with its ephemeral nodes and watches. Connections
-    /// to removed cells, and to cells with other changes, are closed after the pending requests
-    /// have been answered; their locks are reported as lost. Watches on the children of `/zk` fire
-    /// if the list of cells has changed.
+    /// ensemble is assumed: the session moves there with its ephemeral nodes and watches. Connections
+    /// to removed cells, and to cells with other changes, are closed once their pending requests have
+    /// completed; their locks are reported as lost. Watches on the children of `/zk` fire if the list of
+    /// cells has changed.
     ///
     /// # Errors
     ///
@@ -88,7 +88,7 @@ impl MetaConn {
 
     /// Reloads the configuration whenever its file changes, until this tree is dropped or closed.
     ///
-    /// The file is checked once in every `period`. Replace it by renaming another file, so that it
+    /// The file is checked every `period`. Replace it by renaming another file, so that it
     /// is never read half-written. An invalid file changes nothing; it is logged once, and
     /// [`reload_error`](Self::reload_error) returns the error.
     ///

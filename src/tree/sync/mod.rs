@@ -1,7 +1,7 @@
 //! Makes a subtree equal to another tree.
 //!
 //! One pass compares both trees, parents first, and creates and sets nodes on its way. When it leaves
-//! a node, it raises the sequence counter and sets the access list. Deletes wait for the end of the pass.
+//! a node, it raises the sequence counter and sets the ACL. Deletes wait for the end of the pass.
 
 mod overlap;
 mod writer;
@@ -34,12 +34,12 @@ pub struct SyncOptions {
     pub dry_run: bool,
     /// New nodes are containers if their path in the target matches one of these patterns.
     pub containers: Vec<glob::Pattern>,
-    /// The access list of new nodes if access lists are not copied. Default: that of the connection.
+    /// The ACL of new nodes if ACLs are not copied. Default: the connection's default ACL.
     pub acl: Vec<Acl>,
     /// Whether ACLs are copied only where the copy would otherwise be more open than its source.
     ///
     /// Other existing nodes then keep their ACLs, and new copies of open nodes get the default ACL. If
-    /// [`acl`](Self::acl) is set, all new nodes get that. An existing node is skipped with its subtree if
+    /// [`acl`](Self::acl) is set, all new nodes get that ACL. An existing node is skipped with its subtree if
     /// the ACL of its source would give a client more permissions, or leave it without an administrator.
     /// Default: ACLs are copied exactly.
     pub only_restrict: bool,
@@ -58,7 +58,7 @@ pub enum Step {
     Created(ZkPath),
     /// The data of the node was replaced.
     Set(ZkPath),
-    /// The access list of the node was replaced.
+    /// The ACL of the node was replaced.
     AclSet(ZkPath),
     /// The sequence counter of the node was raised by this number.
     CounterRaised(ZkPath, u32),
@@ -72,11 +72,11 @@ pub enum Step {
 
 /// Makes `target` equal to `source`, and passes each step to `report`.
 ///
-/// - Data and access lists are exact, and so is [null data](crate::model::null) if both connections keep it.
-/// - Sequence counters are raised to those of the source, by creating and deleting a child once for
+/// - Data and ACLs are exact, and so is [null data](crate::model::null) if both connections keep it.
+/// - Sequence counters are raised to the source's values, by creating and deleting a child once for
 ///   each missing number.
 /// - Ephemeral nodes are neither copied nor deleted.
-/// - Containers and nodes with a time to live become persistent, because ZooKeeper does not show
+/// - Containers and TTL nodes become persistent, because ZooKeeper does not show
 ///   them. See [`SyncOptions::containers`].
 /// - Nothing is deleted before both trees were read to their end, and nothing if a part was unreadable.
 /// - A node that is too large for the target is skipped.
@@ -107,11 +107,11 @@ pub enum Step {
 /// - `BadArguments` if one tree contains the other, or if the source is an ephemeral node and extra nodes
 ///   would be deleted. Nothing is changed then. A dry run misses equal trees and overlaps that a chroot or
 ///   a mount hides, because only a write can prove them.
-/// - The first failed read or write, also if another client has changed the target meanwhile.
+/// - The first failed read or write, including when another client has changed the target meanwhile.
 ///
 /// # Cancel safety
 ///
-/// After an error or a drop, a part of the steps is done. Another call does the rest.
+/// If it fails or the future is dropped, only some steps are done. Another call does the rest.
 pub async fn sync(
     source: &dyn Source,
     target: &Subtree<'_>,
@@ -160,7 +160,7 @@ struct Pass<'a> {
     open: Vec<OpenNode>,
     /// Nodes to delete and their versions, children first.
     extra: Vec<(ZkPath, i32)>,
-    /// Access lists to set after the deletes, because they might forbid them.
+    /// ACLs to set after the deletes, because they might forbid them.
     deferred_acls: Vec<(ZkPath, Vec<Acl>)>,
     /// The root of the last subtree that could not be copied. Its descendants are ignored.
     skipped: Option<ZkPath>,
@@ -238,7 +238,7 @@ impl Pass<'_> {
 
     /// Drops the ACL of the source of `pair`, unless the copy needs it for protection.
     ///
-    /// Fails if the copy needs that ACL, but it must not replace the existing one.
+    /// Fails if the copy needs that ACL, but it must not replace the existing ACL.
     fn forget_unneeded_acl(&self, pair: &mut Pair) -> Result<(), Error> {
         let Some(source) = &mut pair.source else { return Ok(()) };
         let is_needed = match &pair.target {
@@ -355,15 +355,16 @@ impl Pass<'_> {
             || self.options.containers.iter().any(|glob| glob.matches_with(path.as_str(), by_name));
         let mode = if is_container { Mode::Container } else { Mode::Persistent };
         let acl = if source.acl.is_empty() { self.options.acl.clone() } else { source.acl };
-        let rights = match source.stat.next_sequence() {
+        let extra_entry = match source.stat.next_sequence() {
             0 => None,
             _ => self.writer.missing_permissions(&path, &acl).await?,
         };
-        if rights == Some(Acl::world(Perms::ALL)) && !may_open {
+        if extra_entry == Some(Acl::world(Perms::ALL)) && !may_open {
             return Ok(Some(needs_credentials(&path)));
         }
-        node.acl = rights.is_some().then(|| acl.clone());
-        let options = CreateOptions::from(mode).with_acl(acl.into_iter().chain(rights).collect());
+        node.acl = extra_entry.is_some().then(|| acl.clone());
+        let options =
+            CreateOptions::from(mode).with_acl(acl.into_iter().chain(extra_entry).collect());
         let step = Step::Created(path.clone());
         self.writer.write_data(MultiOp::Create { path, data: source.data, options }, step).await
     }
@@ -413,24 +414,25 @@ fn skip_reason(pair: &Pair) -> Option<Error> {
 
 fn conflicting_acl(path: &ZkPath) -> Error {
     Error::new(OPERATION, path, ErrorKind::BadArguments).with_detail(
-        "its ACL allows more than the ACL of the source, which would open it to other clients or lock \
-         out its owner; keep its ACL with --no-acl, or replace it with zk sync",
+        "its ACL allows more than the ACL of the source, \
+         which would open it to other clients or lock out its owner; \
+         keep its ACL with --no-acl, or replace it with zk sync",
     )
 }
 
 fn needs_credentials(path: &ZkPath) -> Error {
     Error::new(OPERATION, path, ErrorKind::NoAuth).with_detail(
-        "without credentials, this protected node would be open to all clients while it is written; \
-         use any credentials (--auth), or allow that (--open-temporarily)",
+        "without credentials, this protected node would be open to all clients \
+         while it is written; use any credentials (--auth), or allow that (--open-temporarily)",
     )
 }
 
-/// Returns an error if the access list of `entry` lacks its hashes. A copy of it would lock the owner out.
+/// Returns an error if the ACL of `entry` lacks its password hashes. A copy would lock the owner out.
 pub(crate) fn hidden_acl(entry: &Entry) -> Option<Error> {
     entry.acl.iter().any(Acl::is_hidden).then(|| {
         Error::new(OPERATION, &entry.path, ErrorKind::NoAuth).with_detail(
-            "only clients with the right ADMIN see its whole access list; \
-             use such credentials, or leave access lists out",
+            "only clients with the ADMIN permission see its whole ACL; \
+             use such credentials, or leave out ACLs",
         )
     })
 }

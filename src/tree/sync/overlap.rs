@@ -1,4 +1,4 @@
-//! Refuses a sync between trees that overlap: the copy would be copied again, or the source deleted.
+//! Rejects a sync between trees that overlap: the copy would be copied again, or the source deleted.
 //!
 //! One node can be reached by several addresses and mounts, so nodes are recognized by their `Stat`.
 

@@ -12,7 +12,7 @@ use crate::model::{
 use crate::tree::batch::{Batch, counter_step, to_request};
 use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
 
-/// The maximum number of queued access lists, and of cached results of `missing_permissions`.
+/// The maximum number of queued ACLs, and of cached results of `missing_permissions`.
 const MAX_ACLS: usize = 1000;
 
 /// Larger writes are sent on their own, because the headers of a `multi` might make them too large.
@@ -27,9 +27,9 @@ pub(super) struct SyncWriter<'a> {
     /// The steps that `batch` completes.
     steps: Vec<Step>,
     sent: VecDeque<(Pending<Vec<MultiReply>>, Vec<Step>)>,
-    /// Access lists to set. They wait for all earlier writes, which they may forbid.
+    /// ACLs to set. They wait for all earlier writes, which they may forbid.
     acls: Vec<(ZkPath, Vec<Acl>)>,
-    /// The cached results of `missing_permissions`, by access list.
+    /// The cached results of `missing_permissions`, by ACL.
     missing_permissions: HashMap<Vec<Acl>, Option<Acl>>,
 }
 
@@ -63,7 +63,7 @@ impl<'a> SyncWriter<'a> {
         Ok(())
     }
 
-    /// As [`write`](Self::write), for a create or a set. Returns the reason if the node is too large.
+    /// Like [`write`](Self::write), for a create or a set. Returns the reason if the node is too large.
     pub(super) async fn write_data(
         &mut self,
         op: MultiOp,
@@ -115,7 +115,7 @@ impl<'a> SyncWriter<'a> {
         if self.acls.len() < MAX_ACLS { Ok(()) } else { self.flush().await }
     }
 
-    /// Adds the entries of `acl` to the list of `node`, because the next writes may need them.
+    /// Adds the entries of `acl` to the ACL of `node`, because the next writes may need them.
     pub(super) async fn add_permissions(&mut self, node: &Entry, acl: &[Acl]) -> Result<(), Error> {
         if self.dry_run || node.acl.contains(&Acl::world(Perms::ALL)) {
             return Ok(());
@@ -147,7 +147,7 @@ impl<'a> SyncWriter<'a> {
         }
     }
 
-    /// Returns the extra ACL entry, if any, that this session needs to create children of the new node
+    /// Returns the extran ACL entry, if any, that this session needs to create children of the new node
     /// `path`.
     pub(super) async fn missing_permissions(
         &mut self,
@@ -163,7 +163,7 @@ impl<'a> SyncWriter<'a> {
         self.flush().await?;
         let mut missing = Some(Acl::world(Perms::ALL));
         for entry in [None, Some(Acl::creator(Perms::ALL))] {
-            // The last operation always fails, so the server only checks the rights.
+            // The last operation always fails, so the server only checks the permissions.
             let options = CreateOptions::default().with_acl([acl, entry.as_slice()].concat());
             let mut probe = Multi::new().create(path, "", options);
             probe.extend(counter_step(path));

@@ -52,7 +52,7 @@ async fn without_a_quorum_every_call_says_so() {
         conn.create("/a", "", Mode::Persistent).await.unwrap_err(),
         conn.init().await.unwrap_err(),
     ] {
-        assert!(err.to_string().contains("a replicated cell needs at least one quorum"), "{err}");
+        assert!(err.to_string().contains("a replicated cell needs at least one ensemble"), "{err}");
     }
     conn.close().await.unwrap();
 }

@@ -52,7 +52,7 @@ async fn a_promotion_that_could_lose_a_write_is_refused() {
     assert_fails(
         operator.conn.promote(FAILOVER).await,
         refused,
-        "2 complete quorums must answer, not 1",
+        "2 complete ensembles must answer, not 1",
     );
     operator.line(2).join();
 
@@ -97,7 +97,7 @@ async fn an_old_primary_gets_no_write_confirmed_and_waits_for_the_operator() {
     let new = old.another(requiring(1));
     new.set("new").await.unwrap();
     assert_eq!(new.data(0).await, "late");
-    assert_fails(new.conn.init().await, ErrorKind::WrongQuorum, "quorum 1 is an old primary");
+    assert_fails(new.conn.init().await, ErrorKind::WrongQuorum, "ensemble 1 is an old primary");
     new.conn.init_with(Existing::Overwrite).await.unwrap();
     new.assert_equal(1).await;
 }

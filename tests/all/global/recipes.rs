@@ -100,7 +100,7 @@ async fn writes_through_guards_and_registers_wait_for_replicas() {
         guard.multi(Multi::new().set("/a", "1", Version::Any)),
         register.write(guard.token(), "1")
     );
-    assert_fails(by_guard, ErrorKind::NotReplicated, "quorum 3");
+    assert_fails(by_guard, ErrorKind::NotReplicated, "ensemble 3");
     assert_fails(by_register, ErrorKind::NotReplicated, "/values/of/mine");
     assert_eq!(register.read().await.unwrap().unwrap().data, "1");
 }

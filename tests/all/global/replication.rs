@@ -70,7 +70,7 @@ async fn only_ephemeral_nodes_and_unconfirmed_writes_do_without_a_required_repli
     assert_fails(
         client.brief().set("/a", "1", Version::Any).await,
         ErrorKind::NotReplicated,
-        "quorum 3",
+        "ensemble 3",
     );
     assert_eq!(client.data(0).await, "1");
     client.conn.create("/e", "", Mode::Ephemeral).await.unwrap();
@@ -83,7 +83,7 @@ async fn only_ephemeral_nodes_and_unconfirmed_writes_do_without_a_required_repli
     assert_fails(
         lax.brief().set("/a", "2", Version::Any).await,
         ErrorKind::NotReplicated,
-        "quorum 3",
+        "ensemble 3",
     );
     unconfirmed.set("3").await.unwrap();
 }
@@ -209,7 +209,7 @@ async fn a_new_cell_needs_init_which_overwrites_nothing_by_itself() {
     assert_fails(
         client.conn.init().await,
         ErrorKind::WrongQuorum,
-        "quorum 3 has nodes, such as /precious",
+        "ensemble 3 has nodes, such as /precious",
     );
     assert_eq!(client.direct(0).exists("/zkcells").await.unwrap(), None);
 }
