@@ -5,18 +5,44 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-use super::Shared;
 use super::four_letter_words::{self, Health};
+use super::limits::Limits;
 use super::socket::{self, Socket};
+use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::Attached;
 use crate::wire::server::outbox::{ConnectionEnd, Outbox};
+
+/// The state shared by all connections to one quorum in memory.
+pub(super) struct Shared {
+    quorum: MemoryQuorum,
+    limits: Limits,
+    /// The number of open connections.
+    open: AtomicUsize,
+    /// How long each reply is delayed, in milliseconds.
+    pub(super) delay: AtomicU64,
+}
+
+impl Shared {
+    pub(super) fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<Shared> {
+        Arc::new(Shared { quorum, limits, open: AtomicUsize::new(0), delay: AtomicU64::new(0) })
+    }
+
+    /// Expires idle sessions at each `tick`, for ever.
+    pub(super) async fn expire_sessions(&self, tick: Duration) {
+        let mut ticks = tokio::time::interval(tick);
+        loop {
+            ticks.tick().await;
+            self.quorum.expire_idle_sessions();
+        }
+    }
+}
 
 /// Accepts connections for as long as the server exists.
 pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {

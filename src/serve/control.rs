@@ -14,8 +14,8 @@ use axum::routing::post;
 use serde::Deserialize;
 use tokio::net::TcpListener;
 
-use super::Shared;
 use super::allowed_hosts::{self, AllowedHosts};
+use super::connection::Shared;
 use crate::conn::memory::MemoryQuorum;
 
 /// The server state that the HTTP handlers act on.

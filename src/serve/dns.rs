@@ -14,7 +14,7 @@ use hickory_server::server::{
 use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::net::{ToSocketAddrs, UdpSocket};
 
-use super::{listen_error, socket};
+use super::socket::{self, listen_error};
 use crate::model::Error;
 use crate::naming::{Answer, Kind, Record, RecordData, Zone};
 

@@ -22,23 +22,26 @@ mod control;
 mod dns;
 mod four_letter_words;
 mod gateway;
+mod limits;
 mod socket;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use tokio::net::ToSocketAddrs;
 use tokio::task::AbortHandle;
 
 use self::allowed_hosts::AllowedHosts;
+use self::connection::Shared;
 #[cfg(feature = "dns")]
 pub use self::dns::Dns;
 pub use self::gateway::{Gateway, GatewayOptions};
+pub use self::limits::Limits;
+use self::socket::listen_error;
 use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::ServedSettings;
-use crate::model::{Error, ErrorKind, Secret};
+use crate::model::{Error, Secret};
 
 /// A running server. Dropping it closes all connections.
 #[must_use = "dropping it ends the server"]
@@ -49,50 +52,6 @@ pub struct Server {
     tree: String,
     allowed_hosts: AllowedHosts,
     tasks: Vec<AbortHandle>,
-}
-
-/// The state shared by all connections to one quorum in memory.
-struct Shared {
-    quorum: MemoryQuorum,
-    limits: Limits,
-    /// The number of open connections.
-    open: AtomicUsize,
-    /// How long each reply is delayed, in milliseconds.
-    delay: AtomicU64,
-}
-
-impl Shared {
-    fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<Shared> {
-        Arc::new(Shared { quorum, limits, open: AtomicUsize::new(0), delay: AtomicU64::new(0) })
-    }
-
-    /// Expires idle sessions at each `tick`, for ever.
-    async fn expire_sessions(&self, tick: Duration) {
-        let mut ticks = tokio::time::interval(tick);
-        loop {
-            ticks.tick().await;
-            self.quorum.expire_idle_sessions();
-        }
-    }
-}
-
-/// A server's limits on request size, connections and buffered replies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// The longest request in bytes. A longer one closes its connection.
-    pub frame: usize,
-    /// The maximum number of connections. Further ones are closed at once.
-    pub connections: usize,
-    /// How many bytes of replies may be buffered for one client. Above this, its requests are not processed
-    /// until it has read the replies.
-    pub unsent: usize,
-}
-
-impl Default for Limits {
-    /// 1,048,575 bytes, 100,000 connections, 1 MiB.
-    fn default() -> Self {
-        Limits { frame: 0xf_ffff, connections: 100_000, unsent: 1 << 20 }
-    }
 }
 
 /// The options of a [`Server`].
@@ -261,10 +220,6 @@ impl ServerOptions {
         let allowed_hosts = AllowedHosts::new(&self.allowed_hosts);
         Ok(Server { address, quorum: self.quorum, shared, tree: self.tree, allowed_hosts, tasks })
     }
-}
-
-fn listen_error(err: std::io::Error) -> Error {
-    Error::new("listen", "", ErrorKind::Input).with_cause(err)
 }
 
 impl Drop for Server {

@@ -9,10 +9,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{sleep, timeout};
 
+use crate::model::{Error, ErrorKind};
 use crate::wire::{ConnectRequest, ErrorCode, frame, raw};
 
 /// How many bytes one read may take.
@@ -49,6 +51,17 @@ pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListen
     bound
 }
 
+/// Converts an error of [`listen`].
+pub(super) fn listen_error(err: std::io::Error) -> Error {
+    Error::new("listen", "", ErrorKind::Input).with_cause(err)
+}
+
+/// Whether the client has closed its side, even if requests are still unread.
+pub(super) fn has_left(socket: &Socket<TcpStream>) -> bool {
+    let mut polled = [PollFd::new(&socket.stream, PollFlags::RDHUP)];
+    poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
 /// Waits for the next client.
 pub(super) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
@@ -72,10 +85,6 @@ pub(super) struct Socket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     pub(super) fn new(stream: S) -> Self {
         Socket { stream, input: BytesMut::new(), skipped: 0, output: BytesMut::new() }
-    }
-
-    pub(super) fn stream(&self) -> &S {
-        &self.stream
     }
 
     /// Returns the number of bytes that have arrived and were not taken as frames.

@@ -10,13 +10,13 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::Warnings;
 use super::link::{Dialer, Link, Refusal, handshake};
 use super::options::Rule;
 use super::paths::Mount;
 use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
-use super::shared::{Phase, SharedLink};
+use super::shared_link::{Phase, SharedLink};
+use super::warnings::Warnings;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::CacheOptions;
 use crate::conn::global::Primary;
@@ -27,7 +27,8 @@ use crate::model::{
     Acl, CellName, CreateOptions, Deadline, Error, ErrorKind, Mode, Perms, ZkPath, if_exists,
 };
 use crate::runtime::backoff::Backoff;
-use crate::serve::{Limits, Shared};
+use crate::serve::connection::Shared;
+use crate::serve::limits::Limits;
 use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 
 /// How often a cell that enforces authentication is probed, and how many probes pass before an anonymous

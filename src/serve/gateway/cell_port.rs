@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use tokio::net::TcpStream;
 
-use super::Core;
 use super::cell::Upstream;
 use super::paths::Translation;
 use super::peer::Peer;
-use super::port::has_left;
 use super::relay::{Incoming, Relay};
+use super::state::Core;
 use crate::model::Deadline;
-use crate::serve::socket::Socket;
+use crate::serve::socket::{Socket, has_left};
 use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 
 /// How long the servers may take for a handshake.

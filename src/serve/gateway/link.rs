@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use crate::conn::zk::Stream;
 use crate::conn::zk::servers::{ProbedServer, Servers};
 use crate::model::Deadline;
+use crate::serve::connection::{self, Shared};
 use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
-use crate::serve::{Shared, connection};
 use crate::wire::raw::{self, RawReply};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, xid};
 

@@ -6,13 +6,13 @@
 //! |---|---|
 //! | `port`, `state`, `peer` | Who is connected, and is the gateway healthy? |
 //! | `cell`, `link` | How is a cell reached? |
-//! | `shared`, `cache` | How do readers share one session with a cell? |
+//! | `shared_link`, `cache` | How do readers share one session with a cell? |
 //! | `client` | How is a connection to the main port served? |
 //! | `cell_port` | How is a connection to a cell port served? |
 //! | `relay`, `paths` | How do a client's own frames get to a cell and back? |
 //! | `record` | How does another gateway find a client's sessions? |
 //! | `check` | Is it safe to serve these cells? |
-//! | `http` | What do browsers and monitoring get? |
+//! | `http`, `http_source` | What do browsers and monitoring get? |
 
 mod cache;
 mod cell;
@@ -20,6 +20,7 @@ mod cell_port;
 mod check;
 mod client;
 mod http;
+mod http_source;
 mod link;
 mod options;
 mod paths;
@@ -27,8 +28,9 @@ mod peer;
 mod port;
 mod record;
 mod relay;
-mod shared;
+mod shared_link;
 mod state;
+mod warnings;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -41,10 +43,9 @@ use tokio::time::sleep;
 
 use self::cell::Upstream;
 pub use self::options::GatewayOptions;
-use self::port::Port;
-use self::shared::Phase;
-use self::state::{Core, Warnings};
-use super::{listen_error, socket};
+use self::shared_link::Phase;
+use self::state::{Core, Port};
+use super::socket::{self, listen_error};
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error};
 
@@ -231,6 +232,22 @@ impl Gateway {
                 return;
             }
         }
+    }
+}
+
+impl GatewayOptions {
+    /// Starts the gateway, which connects to all cells. It waits up to 1 s for them, and serves the others
+    /// while one is down.
+    ///
+    /// # Errors
+    ///
+    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), or `Input` if the address cannot be
+    /// used.
+    pub async fn bind(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
+        if let Some(root) = &mut self.root {
+            *root = self.cells.cell(root)?.name;
+        }
+        Gateway::start(self, address).await
     }
 }
 

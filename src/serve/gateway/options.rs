@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use tokio::net::ToSocketAddrs;
-
-use super::{Gateway, check};
+use super::check;
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
 use crate::model::{CellName, Error};
-use crate::serve::Limits;
+use crate::serve::limits::Limits;
 use crate::wire::frame;
 
 /// The rules of the [guide](crate::gateways), by their numbers.
@@ -25,7 +23,7 @@ pub(super) enum Rule {
     FirstWriteWhileConnected,
 }
 
-/// The options of a [`Gateway`].
+/// The options of a [`Gateway`](super::Gateway).
 #[derive(Clone, Debug)]
 #[must_use = "call `bind` to start the gateway"]
 pub struct GatewayOptions {
@@ -108,7 +106,7 @@ impl GatewayOptions {
         self
     }
 
-    /// Allows writes through [HTTP](Gateway::http) and the web page.
+    /// Allows writes through [HTTP](super::Gateway::http) and the web page.
     ///
     /// Anyone who can connect may then write the nodes that clients without credentials may write.
     pub fn with_http_writes(mut self) -> Self {
@@ -116,7 +114,7 @@ impl GatewayOptions {
         self
     }
 
-    /// Allows `name` as the `Host` of requests to the [HTTP port](Gateway::http), as behind an ingress.
+    /// Allows `name` as the `Host` of requests to the [HTTP port](super::Gateway::http), as behind an ingress.
     ///
     /// IP addresses, `localhost` and the name of this machine are always allowed. Other names get status 403,
     /// which prevents DNS rebinding. `name` has no port.
@@ -150,19 +148,5 @@ impl GatewayOptions {
     /// The check takes some seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
         check::check(&self.cells).await
-    }
-
-    /// Starts the gateway, which connects to all cells. It waits up to 1 s for them, and serves the others
-    /// while one is down.
-    ///
-    /// # Errors
-    ///
-    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), or `Input` if the address cannot be
-    /// used.
-    pub async fn bind(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
-        if let Some(root) = &mut self.root {
-            *root = self.cells.cell(root)?.name;
-        }
-        Gateway::start(self, address).await
     }
 }

@@ -9,7 +9,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
 use super::cache::Found;
-use super::shared::SharedReply;
+use super::shared_link::SharedReply;
 use crate::model::EventKind;
 
 /// A connection of a client, after its handshake.

@@ -5,31 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer::Peer;
-use super::{Core, cell_port, client};
-use crate::model::CellName;
+use super::state::{Core, Port};
+use super::{cell_port, client};
 use crate::serve::four_letter_words::{self, Health};
 use crate::serve::socket::{self, Socket};
 use crate::wire::server::status::ServerStatus;
-
-/// The kind of a port.
-#[derive(Clone, Debug)]
-pub(super) enum Port {
-    /// The main port. It shows all cells, or one as `/`.
-    Main(Option<CellName>),
-    /// A cell port.
-    Cell(CellName),
-}
-
-/// Whether the client has closed its side, even if requests are still unread.
-pub(super) fn has_left(socket: &Socket<TcpStream>) -> bool {
-    let mut polled = [PollFd::new(socket.stream(), PollFlags::RDHUP)];
-    poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
-}
 
 /// Counts a connection against the limits, and lists it once it has a `Peer`.
 struct Admission {

@@ -9,15 +9,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, broadcast};
-use tracing::{Level, warn};
 
 use super::cell::{Cell, Settings, Upstream};
-use super::http::source::LazySource;
+use super::http_source::{LazySource, Source};
 use super::options::{GatewayOptions, Rule};
 use super::peer::{Mail, Peer};
-use super::port::Port;
 use super::record::Record;
-use super::shared::Phase;
+use super::shared_link::Phase;
+use super::warnings::Warnings;
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error, ZkPath};
 use crate::serve::four_letter_words::Health;
@@ -45,9 +44,18 @@ pub(super) struct Core {
     /// The number of requests that failed because their cell was down or full.
     pub(super) unsent: AtomicU64,
     is_draining: AtomicBool,
-    pub(super) http: LazySource,
+    http: LazySource,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
+}
+
+/// The kind of a port.
+#[derive(Clone, Debug)]
+pub(super) enum Port {
+    /// The main port. It shows all cells, or one as `/`.
+    Main(Option<CellName>),
+    /// A cell port.
+    Cell(CellName),
 }
 
 /// The connections of all ports.
@@ -139,6 +147,11 @@ impl Core {
             self.peers().iter().for_each(|peer| peer.post(Mail::CellsChanged));
         }
         Ok(())
+    }
+
+    /// Returns the connection behind the HTTP interface, and opens it if necessary.
+    pub(super) fn http_source(&self) -> Arc<Source> {
+        self.http.get_or_open(|| Source::new(self.cells(), &self.settings, self.changes.clone()))
     }
 
     /// Returns the upstream of `cell`, which may be `local`.
@@ -270,26 +283,5 @@ impl Core {
         self.kept
             .lock()
             .retain(|id, (_, until)| !until.is_past() || clients.sessions.contains_key(id));
-    }
-}
-
-/// Logs warnings, each at most once a minute.
-#[derive(Default)]
-pub(super) struct Warnings(Mutex<HashMap<String, Deadline>>);
-
-impl Warnings {
-    const INTERVAL: Duration = Duration::from_secs(60);
-    /// How many different warnings are logged in one interval.
-    const MAX_COUNT: usize = 256;
-
-    pub(super) fn emit(&self, text: String) {
-        let (mut recent, now) = (self.0.lock(), Deadline::now());
-        recent.retain(|_, until| *until > now);
-        if recent.len() < Self::MAX_COUNT && !recent.contains_key(&text) {
-            recent.insert(text.clone(), now.plus(Self::INTERVAL));
-            crate::runtime::reports::send(Level::WARN, move || {
-                warn!(warning = text.as_str(), "gateway")
-            });
-        }
     }
 }

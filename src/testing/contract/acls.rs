@@ -325,8 +325,9 @@ pub async fn a_watch_does_not_report_unreadable_nodes(b: Bench) {
     let (_, hers) = b.ok(alice.exists_watch(b.at("/own")).await);
     b.ok(alice.set(b.at("/own"), "x", Version::Any).await);
     assert_eq!(b.fires(hers).await, EventKind::DataChanged, "{b}");
-    match hides_events(&b).await {
-        true => b.is_quiet(&mut watch).await,
-        false => assert_eq!(b.fires(watch).await, EventKind::DataChanged, "{b}"),
+    if hides_events(&b).await {
+        b.is_quiet(&mut watch).await;
+    } else {
+        assert_eq!(b.fires(watch).await, EventKind::DataChanged, "{b}");
     }
 }

@@ -75,9 +75,10 @@ pub async fn create_names_the_operation_and_the_path_in_errors(b: Bench) {
 /// A request for an ephemeral node that is deleted if the caller does not claim the reply.
 fn abandonable(path: ZkPath, is_multi: bool) -> Request {
     let (data, options) = (Bytes::new(), CreateOptions::from(Mode::Ephemeral));
-    let op = match is_multi {
-        false => Op::Create { data, options },
-        true => Op::Multi(vec![MultiOp::Create { path: path.clone(), data, options }]),
+    let op = if is_multi {
+        Op::Multi(vec![MultiOp::Create { path: path.clone(), data, options }])
+    } else {
+        Op::Create { data, options }
     };
     Request { delete_if_abandoned: true, ..Request::new(op, path) }
 }

@@ -42,7 +42,7 @@
 //! counts them.
 
 mod connection;
-mod end;
+mod end_sessions;
 mod faults;
 mod interceptor;
 mod log;
@@ -321,7 +321,7 @@ impl FaultProxy {
     ///
     /// `ConnectionLoss` if the server does not answer. Some sessions may have ended then.
     pub async fn end_sessions(&self) -> Result<usize, Error> {
-        end::end_sessions(&self.shared, self.server).await.map_err(|err| {
+        end_sessions::end_sessions(&self.shared, self.server).await.map_err(|err| {
             Error::new("end_sessions", self.server.to_string(), ErrorKind::ConnectionLoss)
                 .with_cause(err)
         })

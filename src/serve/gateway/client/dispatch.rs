@@ -14,7 +14,7 @@ use crate::serve::gateway::cache::{Found, Part, Reader, Wanted};
 use crate::serve::gateway::options::Rule;
 use crate::serve::gateway::record::Position;
 use crate::serve::gateway::relay::is_transaction;
-use crate::serve::gateway::shared::{Outcome, SharedReply};
+use crate::serve::gateway::shared_link::{Outcome, SharedReply};
 use crate::wire::server::watch_table::{Kinds, List, WatchLists};
 use crate::wire::{ErrorCode, OpCode, Request, Response, raw};
 

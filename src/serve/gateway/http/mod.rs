@@ -6,7 +6,6 @@
 mod listable;
 mod listener;
 mod reads;
-pub(super) mod source;
 mod streams;
 mod writes;
 
@@ -29,9 +28,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use self::source::Source;
-use super::Core;
-use super::port::{self, Port};
+use super::http_source::Source;
+use super::port;
+use super::state::{Core, Port};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
@@ -87,9 +86,10 @@ type Reply<T> = Result<T, (StatusCode, Json<Value>)>;
 /// Answers requests for as long as the gateway exists.
 pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metrics) {
     let streams = Arc::new(Semaphore::new(MAX_STREAMS));
-    let writes = match core.options.allows_http_writes {
-        true => Router::new().route("/v1/zk/{*path}", put(writes::put).delete(writes::delete)),
-        false => Router::new(),
+    let writes = if core.options.allows_http_writes {
+        Router::new().route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
+    } else {
+        Router::new()
     };
     let listener = listener::Bounded::new(listener, core.settings.clone());
     let hosts = AllowedHosts::new(&core.options.allowed_hosts);
@@ -141,7 +141,7 @@ fn error_reply(err: &Error) -> (StatusCode, Json<Value>) {
 
 impl AppState {
     fn source(&self) -> Arc<Source> {
-        self.core.http.get(&self.core)
+        self.core.http_source()
     }
 }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
+use super::cell::Settings;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::{CacheOptions, CachedConn, Notification};
 use crate::conn::global::Replicate;
 use crate::conn::meta::MetaConn;
 use crate::conn::meta::dialer::{self, CellConnection, Dialer};
 use crate::model::{Deadline, Error, ZkPath};
-use crate::serve::gateway::Core;
 
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ impl Dialer for AnonymousDialer {
 }
 
 /// A connection to all cells, with and without a cache.
-pub(in crate::serve::gateway) struct Source {
+pub(super) struct Source {
     pub(super) uncached: Arc<MetaConn>,
     pub(super) conn: CachedConn,
     /// The bytes that this cache reserves, and the gateway's count of them.
@@ -54,24 +54,23 @@ impl Drop for Source {
 
 /// The current `Source`, with the time of its last use.
 #[derive(Default)]
-pub(in crate::serve::gateway) struct LazySource(Mutex<Option<(Arc<Source>, Deadline)>>);
+pub(super) struct LazySource(Mutex<Option<(Arc<Source>, Deadline)>>);
 
 impl LazySource {
-    pub(super) fn get(&self, core: &Core) -> Arc<Source> {
+    pub(super) fn get_or_open(&self, open: impl FnOnce() -> Source) -> Arc<Source> {
         let mut current = self.0.lock();
-        let source =
-            current.take().map_or_else(|| Arc::new(Source::new(core)), |(source, _)| source);
+        let source = current.take().map_or_else(|| Arc::new(open()), |(source, _)| source);
         current.insert((source, Deadline::now())).0.clone()
     }
 
-    pub(in crate::serve::gateway) fn replace_cells(&self, cells: &Cells) {
+    pub(super) fn replace_cells(&self, cells: &Cells) {
         if let Some((source, _)) = &*self.0.lock() {
             source.uncached.replace(cells.clone());
         }
     }
 
     /// Closes the connection if it has not been used for a while. Its watches cost a frame for each write.
-    pub(in crate::serve::gateway) fn close_if_idle(&self) {
+    pub(super) fn close_if_idle(&self) {
         let is_idle = |(source, used): &mut (Arc<Source>, Deadline)| {
             Arc::strong_count(source) == 1 && used.elapsed() > IDLE_TIMEOUT
         };
@@ -80,13 +79,17 @@ impl LazySource {
 }
 
 impl Source {
-    fn new(core: &Core) -> Source {
+    /// Connects to `cells`, and broadcasts each changed path to `changes`.
+    pub(super) fn new(
+        cells: Cells,
+        settings: &Settings,
+        changes: broadcast::Sender<ZkPath>,
+    ) -> Source {
         let anonymous = |dialer| Arc::new(AnonymousDialer(dialer)) as Arc<dyn Dialer>;
         let dialers = dialer::defaults(None).into_iter().map(anonymous).collect();
-        let uncached = Arc::new(MetaConn::with_dialers(core.cells(), dialers));
-        let max_bytes = core.options.cache.max_bytes / BUDGET_SHARE;
-        core.settings.cached_bytes.fetch_add(max_bytes, Ordering::Relaxed);
-        let changes: broadcast::Sender<ZkPath> = core.changes.clone();
+        let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
+        let max_bytes = settings.cache.max_bytes / BUDGET_SHARE;
+        settings.cached_bytes.fetch_add(max_bytes, Ordering::Relaxed);
         let listener = Box::new(move |notification: Notification<'_>| {
             let path = match notification {
                 Notification::Changed(event) => &event.path,
@@ -95,8 +98,8 @@ impl Source {
             // Fails if no stream is open.
             let _ = changes.send(path.clone());
         });
-        let options = CacheOptions { max_bytes, ..core.options.cache.clone() };
+        let options = CacheOptions { max_bytes, ..settings.cache.clone() };
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
-        Source { uncached, conn, reserved: (max_bytes, core.settings.cached_bytes.clone()) }
+        Source { uncached, conn, reserved: (max_bytes, settings.cached_bytes.clone()) }
     }
 }
