@@ -20,7 +20,7 @@ use crate::conn::memory::served::Attached;
 use crate::wire::server::outbox::{ConnectionEnd, Outbox};
 
 /// The state shared by all connections to one quorum in memory.
-pub(super) struct Shared {
+pub(super) struct ServerState {
     quorum: MemoryQuorum,
     limits: Limits,
     /// The number of open connections.
@@ -29,9 +29,14 @@ pub(super) struct Shared {
     pub(super) delay: AtomicU64,
 }
 
-impl Shared {
-    pub(super) fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<Shared> {
-        Arc::new(Shared { quorum, limits, open: AtomicUsize::new(0), delay: AtomicU64::new(0) })
+impl ServerState {
+    pub(super) fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<ServerState> {
+        Arc::new(ServerState {
+            quorum,
+            limits,
+            open: AtomicUsize::new(0),
+            delay: AtomicU64::new(0),
+        })
     }
 
     /// Expires idle sessions at each `tick`, for ever.
@@ -45,7 +50,7 @@ impl Shared {
 }
 
 /// Accepts connections for as long as the server exists.
-pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
+pub(super) async fn accept(listener: TcpListener, shared: Arc<ServerState>) {
     loop {
         let (stream, address) = socket::accept(&listener).await;
         if shared.open.fetch_add(1, Ordering::Relaxed) >= shared.limits.connections {
@@ -64,7 +69,7 @@ pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     address: SocketAddr,
-    shared: &Shared,
+    shared: &ServerState,
 ) {
     let mut socket = Socket::new(stream);
     let answer =
@@ -88,7 +93,7 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut Socket<S>,
     out: &Outbox,
     attached: Attached,
-    shared: &Shared,
+    shared: &ServerState,
 ) -> io::Result<()> {
     loop {
         while out.len() <= shared.limits.unsent {

@@ -15,14 +15,14 @@ use serde::Deserialize;
 use tokio::net::TcpListener;
 
 use super::allowed_hosts::{self, AllowedHosts};
-use super::connection::Shared;
+use super::connection::ServerState;
 use crate::conn::memory::MemoryQuorum;
 
 /// The server state that the HTTP handlers act on.
 #[derive(Clone)]
 pub(super) struct ControlState {
     pub(super) quorum: MemoryQuorum,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<ServerState>,
     /// The initial tree as JSON, which `/reset` restores.
     pub(super) tree: Arc<str>,
 }

@@ -33,7 +33,7 @@ use tokio::net::ToSocketAddrs;
 use tokio::task::AbortHandle;
 
 use self::allowed_hosts::AllowedHosts;
-use self::connection::Shared;
+use self::connection::ServerState;
 #[cfg(feature = "dns")]
 pub use self::dns::Dns;
 pub use self::gateway::{Gateway, GatewayOptions};
@@ -48,7 +48,7 @@ use crate::model::{Error, Secret};
 pub struct Server {
     address: SocketAddr,
     quorum: MemoryQuorum,
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     tree: String,
     allowed_hosts: AllowedHosts,
     tasks: Vec<AbortHandle>,
@@ -210,7 +210,7 @@ impl ServerOptions {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let tick = self.settings.tick.max(Duration::from_millis(1));
         self.quorum.set_served_settings(self.settings);
-        let shared = Shared::new(self.quorum.clone(), self.limits);
+        let shared = ServerState::new(self.quorum.clone(), self.limits);
         let ticking = shared.clone();
         let ticks = async move { ticking.expire_sessions(tick).await };
         let tasks = vec![

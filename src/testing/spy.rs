@@ -15,12 +15,12 @@ use crate::model::{Error, ErrorKind, Op, Reply, Request};
 pub(crate) struct Spy {
     conn: Arc<Intercept<MemoryConn>>,
     log: Arc<Mutex<Vec<Request>>>,
-    in_flight: Arc<InFlight>,
+    in_flight: Arc<PendingCount>,
 }
 
 /// The number of pending requests, now and at most.
 #[derive(Debug, Default)]
-struct InFlight {
+struct PendingCount {
     now: AtomicUsize,
     most: AtomicUsize,
 }
@@ -59,7 +59,7 @@ impl Spy {
 
     fn with(
         inner: MemoryConn,
-        mut handler: impl FnMut(&Request, &MemoryConn, &Arc<InFlight>) -> Option<Pending<Reply>>
+        mut handler: impl FnMut(&Request, &MemoryConn, &Arc<PendingCount>) -> Option<Pending<Reply>>
         + Send
         + 'static,
     ) -> Self {

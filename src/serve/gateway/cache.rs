@@ -27,7 +27,7 @@ pub(super) enum Part {
 
 /// The watch that a read leaves.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Wanted {
+pub(super) enum WantedWatch {
     NoWatch,
     Watch,
     /// A watch of an earlier connection, which has seen everything up to this zxid.
@@ -36,28 +36,28 @@ pub(super) enum Wanted {
 
 /// A client, and the spelling of the cell in its request. A watch belongs to both.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reader {
+pub(super) struct CacheReader {
     pub(super) key: i64,
     pub(super) spelling: usize,
 }
 
-impl Reader {
+impl CacheReader {
     fn id(self) -> i64 {
         self.key * 2 + i64::from(self.spelling > 0)
     }
 
-    fn of(id: i64) -> Reader {
-        Reader { key: id / 2, spelling: usize::from(id % 2 == 1) }
+    fn of(id: i64) -> CacheReader {
+        CacheReader { key: id / 2, spelling: usize::from(id % 2 == 1) }
     }
 
-    fn all(key: i64) -> [Reader; 2] {
-        [0, 1].map(|spelling| Reader { key, spelling })
+    fn all(key: i64) -> [CacheReader; 2] {
+        [0, 1].map(|spelling| CacheReader { key, spelling })
     }
 }
 
 /// The result of a read.
 #[derive(Clone)]
-pub(super) struct Found {
+pub(super) struct ReadResult {
     /// The position of the link. The client's mail has all events up to it.
     pub(super) zxid: i64,
     /// The encoded data or list of children, and the stat.
@@ -73,31 +73,31 @@ pub(super) struct Freshness {
 }
 
 /// A node that clients read or watch.
-struct Node {
+struct CachedNode {
     /// The stat at the last fetch, which is what watchers have seen. `None` if the node was missing.
     stat: Option<Stat>,
-    entry: Option<Entry>,
+    entry: Option<CachedParts>,
     /// The time and the number of the last fetch's reply.
     fetched: (Deadline, u64),
     /// The link's own watches on the node.
     armed: Kinds,
     /// For each `Part` that is being fetched, the clients that wait for it.
-    fetches: [Option<Vec<(Reader, Wanted)>>; 3],
+    fetches: [Option<Vec<(CacheReader, WantedWatch)>>; 3],
     /// The parts that watchers have read. They are fetched again, so that they can be read during an outage.
     kept: Kinds,
-    /// What the node counts in the budget; 0 if it is not in `Cache::by_age`.
+    /// What the node counts in the budget; 0 if it is not in `LinkCache::by_age`.
     weight: usize,
 }
 
 /// The parts of a node that are current. Its stat always is.
 #[derive(Default)]
-struct Entry {
+struct CachedParts {
     data: Option<Bytes>,
     children: Option<Bytes>,
 }
 
-impl Node {
-    fn fetch(&mut self, part: Part) -> &mut Option<Vec<(Reader, Wanted)>> {
+impl CachedNode {
+    fn fetch(&mut self, part: Part) -> &mut Option<Vec<(CacheReader, WantedWatch)>> {
         let [stat, data, children] = &mut self.fetches;
         match part {
             Part::Stat => stat,
@@ -120,8 +120,8 @@ struct Subscriber {
 }
 
 /// The nodes and the clients of one cell.
-pub(super) struct Cache {
-    nodes: HashMap<Arc<str>, Node>,
+pub(super) struct LinkCache {
+    nodes: HashMap<Arc<str>, CachedNode>,
     /// The nodes that count in the budget, by the number of their last fetch's reply.
     by_age: BTreeMap<u64, Arc<str>>,
     watches: WatchTable,
@@ -131,10 +131,10 @@ pub(super) struct Cache {
     total: Arc<AtomicU64>,
 }
 
-impl Cache {
+impl LinkCache {
     pub(super) fn new(total: Arc<AtomicU64>) -> Self {
         let (nodes, by_age, watches, subscribers) = Default::default();
-        Cache { nodes, by_age, watches, subscribers, bytes: 0, total }
+        LinkCache { nodes, by_age, watches, subscribers, bytes: 0, total }
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -164,7 +164,7 @@ impl Cache {
     /// Registers the watch that a read with `result` leaves, as a server does.
     pub(super) fn watch(
         &mut self,
-        (reader, wanted): (Reader, Wanted),
+        (reader, wanted): (CacheReader, WantedWatch),
         (path, part): (&str, Part),
         result: &Result<(Bytes, Stat), ErrorCode>,
     ) {
@@ -174,8 +174,10 @@ impl Cache {
             Err(code) => Err(*code),
         };
         let read = match (wanted, part) {
-            (Wanted::Watch, Part::Data) | (Wanted::Restored(List::Data, _), _) => Kinds::DATA,
-            (Wanted::Watch, Part::Children) | (Wanted::Restored(List::Child, _), _) => {
+            (WantedWatch::Watch, Part::Data) | (WantedWatch::Restored(List::Data, _), _) => {
+                Kinds::DATA
+            }
+            (WantedWatch::Watch, Part::Children) | (WantedWatch::Restored(List::Child, _), _) => {
                 Kinds::CHILDREN
             }
             _ => Kinds::NONE,
@@ -186,13 +188,14 @@ impl Cache {
             node.kept = node.kept.with(read);
         }
         match (wanted, stat, part) {
-            (Wanted::Watch, Ok(_), Part::Stat) | (Wanted::Watch, Ok(Some(_)), Part::Data) => {
+            (WantedWatch::Watch, Ok(_), Part::Stat)
+            | (WantedWatch::Watch, Ok(Some(_)), Part::Data) => {
                 self.watches.add(reader.id(), path, Kinds::DATA);
             }
-            (Wanted::Watch, Ok(Some(_)), Part::Children) => {
+            (WantedWatch::Watch, Ok(Some(_)), Part::Children) => {
                 self.watches.add(reader.id(), path, Kinds::CHILDREN);
             }
-            (Wanted::Restored(list, since), stat, _) => {
+            (WantedWatch::Restored(list, since), stat, _) => {
                 // A node that may not be read counts as changed: a spurious event is allowed, a lost one is not.
                 let changed = Stat { mzxid: i64::MAX, pzxid: i64::MAX, ..Stat::default() };
                 match list.missed(stat.unwrap_or(Some(changed)), since) {
@@ -209,10 +212,10 @@ impl Cache {
         &mut self,
         path: &str,
         part: Part,
-        waiter: Option<(Reader, Wanted)>,
+        waiter: Option<(CacheReader, WantedWatch)>,
     ) -> Option<Arc<str>> {
         let path = self.nodes.get_key_value(path).map_or_else(|| path.into(), |it| it.0.clone());
-        let node = self.nodes.entry(path.clone()).or_insert_with(|| Node {
+        let node = self.nodes.entry(path.clone()).or_insert_with(|| CachedNode {
             stat: None,
             entry: None,
             fetched: (Deadline::now(), 0),
@@ -234,7 +237,13 @@ impl Cache {
     }
 
     /// Takes the result of a fetch, which came in the link's reply `number`. Those who wait get it in any case.
-    pub(super) fn finish_fetch(&mut self, path: &Arc<str>, part: Part, found: &Found, number: u64) {
+    pub(super) fn finish_fetch(
+        &mut self,
+        path: &Arc<str>,
+        part: Part,
+        found: &ReadResult,
+        number: u64,
+    ) {
         self.unweigh(path);
         let Some(node) = self.nodes.get_mut(path) else { return };
         let (waiters, seen) = (node.fetch(part).take().unwrap_or_default(), node.stat);
@@ -242,7 +251,7 @@ impl Cache {
         node.fetched = (Deadline::now(), number);
         if let Ok(_) | Err(ErrorCode::NO_NODE) = found.result {
             node.stat = found.result.as_ref().ok().map(|(_, stat)| *stat);
-            entry = entry.filter(|_| node.stat == seen).or_else(|| Some(Entry::default()));
+            entry = entry.filter(|_| node.stat == seen).or_else(|| Some(CachedParts::default()));
             // A copy, so that the entry does not keep the link's whole buffer alive.
             let body = || found.result.as_ref().ok().map(|(body, _)| Bytes::copy_from_slice(body));
             match (&mut entry, part) {
@@ -331,11 +340,11 @@ impl Cache {
 
     fn fire(&mut self, path: &Arc<str>, kind: EventKind, zxid: i64) {
         for id in self.watches.fire(path, kind) {
-            self.notify(Reader::of(id), kind, zxid, path);
+            self.notify(CacheReader::of(id), kind, zxid, path);
         }
     }
 
-    fn notify(&self, reader: Reader, kind: EventKind, zxid: i64, path: &Arc<str>) {
+    fn notify(&self, reader: CacheReader, kind: EventKind, zxid: i64, path: &Arc<str>) {
         if let Some(Subscriber { peer, route, .. }) = self.subscribers.get(&reader.key) {
             let (route, spelling, path) = (*route, reader.spelling, path.clone());
             peer.post(Mail::Event { route, spelling, kind, zxid, path });
@@ -417,7 +426,7 @@ impl Cache {
             subscriber.has_own_link = true;
         }
         let mut taken = Vec::new();
-        for reader in Reader::all(key) {
+        for reader in CacheReader::all(key) {
             for (path, kinds) in self.watches.end(reader.id()) {
                 let exists = self.nodes.get(&path).is_some_and(|node| node.stat.is_some());
                 let lists = [if exists { List::Data } else { List::Exist }, List::Child];
@@ -431,7 +440,7 @@ impl Cache {
     /// Returns whether `reader` has such a watch. With `remove`, it is removed.
     pub(super) fn has_watch(
         &mut self,
-        reader: Reader,
+        reader: CacheReader,
         path: &str,
         kinds: Kinds,
         remove: Kinds,
@@ -443,7 +452,7 @@ impl Cache {
 
     /// Returns the number of watched paths of one client, or of all.
     pub(super) fn watch_count(&self, key: Option<i64>) -> usize {
-        let of = |key| Reader::all(key).iter().map(|it| self.watches.count_of(it.id())).sum();
+        let of = |key| CacheReader::all(key).iter().map(|it| self.watches.count_of(it.id())).sum();
         key.map_or_else(|| self.watches.count(), of)
     }
 
@@ -468,7 +477,7 @@ impl Cache {
     }
 }
 
-impl Drop for Cache {
+impl Drop for LinkCache {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }

@@ -10,8 +10,8 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::link::{Dialer, Link, Refusal, handshake};
-use super::options::Rule;
+use super::link::{LinkDialer, Refusal, ServerLink, handshake};
+use super::options::GatewayRule;
 use super::paths::Mount;
 use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
@@ -27,7 +27,7 @@ use crate::model::{
     Acl, CellName, CreateOptions, Deadline, Error, ErrorKind, Mode, Perms, ZkPath, if_exists,
 };
 use crate::runtime::backoff::Backoff;
-use crate::serve::connection::Shared;
+use crate::serve::connection::ServerState;
 use crate::serve::limits::Limits;
 use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 
@@ -42,7 +42,7 @@ const SUSPICIOUS_SILENCE: Duration = Duration::from_millis(500);
 const DIRECTORY_RETRY: Duration = Duration::from_secs(2);
 
 /// What all cells of a gateway have in common.
-pub(super) struct Settings {
+pub(super) struct GatewaySettings {
     pub(super) cache: CacheOptions,
     /// The longest session timeout that the gateway grants.
     pub(super) max_timeout: Duration,
@@ -60,9 +60,9 @@ pub(super) struct Settings {
     pub(super) warnings: Warnings,
 }
 
-impl Settings {
+impl GatewaySettings {
     /// Whether the gateway follows `rule`. Only tests of the tests turn one off.
-    pub(super) fn keeps(&self, rule: Rule) -> bool {
+    pub(super) fn keeps(&self, rule: GatewayRule) -> bool {
         self.broken_rule != Some(rule as u8)
     }
 
@@ -82,7 +82,7 @@ impl Settings {
 /// The right to keep a link for one client.
 pub(super) struct LinkPermit {
     _file: OwnedSemaphorePermit,
-    settings: Arc<Settings>,
+    settings: Arc<GatewaySettings>,
 }
 
 impl Drop for LinkPermit {
@@ -92,16 +92,19 @@ impl Drop for LinkPermit {
 }
 
 /// A configured cell. Dropping it disconnects the cell's clients.
-pub(super) struct Cell {
+pub(super) struct RunningCell {
     pub(super) config: CellConfig,
     /// A promotion replaces the upstream.
     current: Arc<Mutex<Arc<Upstream>>>,
     task: AbortHandle,
 }
 
-impl Cell {
+impl RunningCell {
     /// Starts to connect to the cell.
-    pub(super) fn start(config: CellConfig, settings: &Arc<Settings>) -> Result<Cell, Error> {
+    pub(super) fn start(
+        config: CellConfig,
+        settings: &Arc<GatewaySettings>,
+    ) -> Result<RunningCell, Error> {
         let first = Upstream::new(config.clone(), None, settings)?;
         let current = Arc::new(Mutex::new(first.clone()));
         let task = match &config.address {
@@ -111,7 +114,7 @@ impl Cell {
             }
             _ => tokio::spawn(async move { first.run().await }),
         };
-        Ok(Cell { config, current, task: task.abort_handle() })
+        Ok(RunningCell { config, current, task: task.abort_handle() })
     }
 
     pub(super) fn upstream(&self) -> Arc<Upstream> {
@@ -119,7 +122,7 @@ impl Cell {
     }
 }
 
-impl Drop for Cell {
+impl Drop for RunningCell {
     fn drop(&mut self) {
         self.task.abort();
         self.upstream().shared.retire();
@@ -159,9 +162,9 @@ pub(super) struct Upstream {
     pub(super) shared: SharedLink,
     /// The chroot of the address; empty if there is none.
     chroot: String,
-    dialer: Dialer,
+    dialer: LinkDialer,
     primary: Option<Primary>,
-    settings: Arc<Settings>,
+    settings: Arc<GatewaySettings>,
     /// The longest session timeout that the cell grants, in milliseconds.
     max_timeout: AtomicU64,
     /// Set while the shared link finds all servers full. Clients then get no new links.
@@ -191,7 +194,7 @@ pub(super) struct Unavailable;
 
 /// The result of looking for a record.
 #[derive(Default)]
-pub(super) struct Lookup {
+pub(super) struct RecordLookup {
     pub(super) data: Option<Bytes>,
     /// The number of the shared link's reply.
     pub(super) number: u64,
@@ -201,18 +204,25 @@ impl Upstream {
     fn new(
         config: CellConfig,
         primary: Option<Primary>,
-        settings: &Arc<Settings>,
+        settings: &Arc<GatewaySettings>,
     ) -> Result<Arc<Upstream>, Error> {
         let (dialer, chroot) = match &config.address {
-            Address::Zk(hosts) => {
-                (Dialer::Servers(Servers::new(hosts, config.tls.clone())), hosts.chroot().as_str())
-            }
+            Address::Zk(hosts) => (
+                LinkDialer::Servers(Servers::new(hosts, config.tls.clone())),
+                hosts.chroot().as_str(),
+            ),
             Address::Memory(file) => {
                 let quorum = dialer::memory_quorum(&config, file.as_deref())?;
                 let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
-                (Dialer::Memory(Shared::new(quorum, Limits { frame, ..Limits::default() })), "")
+                (
+                    LinkDialer::Memory(ServerState::new(
+                        quorum,
+                        Limits { frame, ..Limits::default() },
+                    )),
+                    "",
+                )
             }
-            Address::Replicated(_) => (Dialer::NoPrimary, ""),
+            Address::Replicated(_) => (LinkDialer::NoPrimary, ""),
         };
         let chroot = chroot.trim_end_matches('/').to_string();
         let root = format!("{chroot}{}", config.mount().to());
@@ -290,7 +300,7 @@ impl Upstream {
         &self,
         request: &ConnectRequest,
         deadline: Deadline,
-    ) -> Result<(Link, LinkPermit), Refusal> {
+    ) -> Result<(ServerLink, LinkPermit), Refusal> {
         let opened = match self.settings.files.clone().try_acquire_owned() {
             Ok(file) if !self.is_reserved.load(Ordering::Relaxed) => {
                 self.dial(request, deadline).await.map(|link| (link, file))
@@ -308,14 +318,18 @@ impl Upstream {
         Ok((link, LinkPermit { _file, settings: self.settings.clone() }))
     }
 
-    async fn dial(&self, request: &ConnectRequest, deadline: Deadline) -> Result<Link, Refusal> {
+    async fn dial(
+        &self,
+        request: &ConnectRequest,
+        deadline: Deadline,
+    ) -> Result<ServerLink, Refusal> {
         self.dialer.open(request, deadline, |why| self.warn(why)).await
     }
 
     /// Runs for as long as this ensemble serves the cell.
     async fn run(&self) {
         match &self.dialer {
-            Dialer::Memory(shared) => tokio::select! {
+            LinkDialer::Memory(shared) => tokio::select! {
                 () = self.keep_shared_link() => {}
                 () = shared.expire_sessions(Duration::from_secs(1)) => {}
             },
@@ -364,7 +378,7 @@ impl Upstream {
     }
 
     /// Returns a link and its server's zxid after a `sync`, or `None` if the cell enforces authentication.
-    async fn connect_shared_link(&self) -> Result<Option<(Link, i64)>, Refusal> {
+    async fn connect_shared_link(&self) -> Result<Option<(ServerLink, i64)>, Refusal> {
         let deadline = Deadline::after(Deadline::DEFAULT);
         if self.has_certificate() {
             *self.subjects.lock() = self.ask_subjects(deadline).await;
@@ -474,7 +488,7 @@ impl Upstream {
         &self,
         path: &str,
         deadline: Deadline,
-    ) -> Result<Lookup, Unavailable> {
+    ) -> Result<RecordLookup, Unavailable> {
         let get = Request::GetData { path: self.below_chroot(path), watch: false };
         let Some(found) =
             self.shared.call(&[Request::Sync { path: "/".into() }, get], deadline).await
@@ -482,20 +496,20 @@ impl Upstream {
             return self.find_record_with_credentials(path).await;
         };
         match found.reply.decode(OpCode::GetData) {
-            Ok(Response::GetData { data, .. }) => Ok(Lookup { data, number: found.number }),
+            Ok(Response::GetData { data, .. }) => Ok(RecordLookup { data, number: found.number }),
             Err(ErrorCode::NO_NODE | ErrorCode::NO_AUTH) => {
-                Ok(Lookup { data: None, number: found.number })
+                Ok(RecordLookup { data: None, number: found.number })
             }
             _ => Err(Unavailable),
         }
     }
 
-    async fn find_record_with_credentials(&self, path: &str) -> Result<Lookup, Unavailable> {
+    async fn find_record_with_credentials(&self, path: &str) -> Result<RecordLookup, Unavailable> {
         if !self.is_enforcing() {
             return Err(Unavailable);
         }
         if !self.can_read_records() {
-            return Ok(Lookup::default());
+            return Ok(RecordLookup::default());
         }
         let read = async {
             let conn =
@@ -504,13 +518,13 @@ impl Upstream {
             if_exists(conn.get(path).await)
         };
         match read.await {
-            Ok(node) => Ok(Lookup { data: node.map(|node| node.data), number: 0 }),
+            Ok(node) => Ok(RecordLookup { data: node.map(|node| node.data), number: 0 }),
             Err(err) if err.is_unavailable() => Err(Unavailable),
             Err(err) => {
                 self.warn(format_args!(
                     "cannot read session records with the configured credentials: {err}"
                 ));
-                Ok(Lookup::default())
+                Ok(RecordLookup::default())
             }
         }
     }

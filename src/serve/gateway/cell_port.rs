@@ -21,19 +21,19 @@ use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What to do with the reply to a request.
-enum Purpose {
+enum PortPurpose {
     /// Relay it with this xid.
     Relay(i32),
     /// The client's request could not be decoded. Another one keeps its place among the replies.
     Refuse(i32, ErrorCode),
 }
 
-struct Connection {
+struct CellPortConnection {
     core: Arc<Core>,
     peer: Arc<Peer>,
     socket: Socket<TcpStream>,
     translation: Translation,
-    relay: Relay<Purpose>,
+    relay: Relay<PortPurpose>,
     /// How many bytes of the output may be sent. The rest waits for the replicas of a replicated cell.
     released: usize,
 }
@@ -70,7 +70,7 @@ pub(super) async fn serve(
     *peer.session.lock() = (session.session_id, session.timeout.into());
     // The servers close an idle link long before, unless they are frozen.
     let idle_limit = link.timeout() * 2;
-    let mut connection = Connection {
+    let mut connection = CellPortConnection {
         core,
         peer,
         released: socket.output.len(),
@@ -84,7 +84,7 @@ pub(super) async fn serve(
     }
 }
 
-impl Connection {
+impl CellPortConnection {
     async fn run(&mut self, idle_limit: Duration) {
         let mut idle = std::pin::pin!(tokio::time::sleep(idle_limit));
         let mut was_active = true;
@@ -151,11 +151,12 @@ impl Connection {
                 .map_err(|_| ErrorCode::UNIMPLEMENTED)
                 .and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
             let (mut request, purpose) = match decoded {
-                Ok(ping @ Request::Ping {}) => (ping, Purpose::Relay(xid::PING)),
-                Ok(request) => (request, Purpose::Relay(xid)),
-                Err(code) => {
-                    (Request::Exists { path: "/".into(), watch: false }, Purpose::Refuse(xid, code))
-                }
+                Ok(ping @ Request::Ping {}) => (ping, PortPurpose::Relay(xid::PING)),
+                Ok(request) => (request, PortPurpose::Relay(xid)),
+                Err(code) => (
+                    Request::Exists { path: "/".into(), watch: false },
+                    PortPurpose::Refuse(xid, code),
+                ),
             };
             let paths = self.translation.outbound(&mut request);
             self.relay.send(request, paths, purpose, now);
@@ -165,7 +166,7 @@ impl Connection {
         Ok(has_read || count > 0)
     }
 
-    fn receive(&mut self, incoming: Incoming<Purpose>) -> io::Result<()> {
+    fn receive(&mut self, incoming: Incoming<PortPurpose>) -> io::Result<()> {
         let output = &mut self.socket.output;
         match incoming {
             Incoming::Event(zxid, mut event) => {
@@ -175,15 +176,17 @@ impl Connection {
                 }
             }
             Incoming::Reply(sent, reply) => match sent.purpose {
-                Purpose::Relay(xid) => {
+                PortPurpose::Relay(xid) => {
                     let request = (sent.op, &sent.paths[..]);
                     self.translation.put_reply(output, (xid, reply.zxid), request, &reply);
                 }
-                Purpose::Refuse(xid, code @ ErrorCode::UNIMPLEMENTED) => {
+                PortPurpose::Refuse(xid, code @ ErrorCode::UNIMPLEMENTED) => {
                     raw::put_reply(output, xid, -1, &Err(code));
                     return Err(io::ErrorKind::Unsupported.into());
                 }
-                Purpose::Refuse(xid, code) => raw::put_reply(output, xid, reply.zxid, &Err(code)),
+                PortPurpose::Refuse(xid, code) => {
+                    raw::put_reply(output, xid, reply.zxid, &Err(code))
+                }
             },
         }
         Ok(())

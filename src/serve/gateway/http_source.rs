@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-use super::cell::Settings;
+use super::cell::GatewaySettings;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::{CacheOptions, CachedConn, Notification};
 use crate::conn::global::Replicate;
@@ -39,25 +39,25 @@ impl Dialer for AnonymousDialer {
 }
 
 /// A connection to all cells, with and without a cache.
-pub(super) struct Source {
+pub(super) struct HttpSource {
     pub(super) uncached: Arc<MetaConn>,
     pub(super) conn: CachedConn,
     /// The bytes that this cache reserves, and the gateway's count of them.
     reserved: (u64, Arc<AtomicU64>),
 }
 
-impl Drop for Source {
+impl Drop for HttpSource {
     fn drop(&mut self) {
         self.reserved.1.fetch_sub(self.reserved.0, Ordering::Relaxed);
     }
 }
 
-/// The current `Source`, with the time of its last use.
+/// The current `HttpSource`, with the time of its last use.
 #[derive(Default)]
-pub(super) struct LazySource(Mutex<Option<(Arc<Source>, Deadline)>>);
+pub(super) struct LazyHttpSource(Mutex<Option<(Arc<HttpSource>, Deadline)>>);
 
-impl LazySource {
-    pub(super) fn get_or_open(&self, open: impl FnOnce() -> Source) -> Arc<Source> {
+impl LazyHttpSource {
+    pub(super) fn get_or_open(&self, open: impl FnOnce() -> HttpSource) -> Arc<HttpSource> {
         let mut current = self.0.lock();
         let source = current.take().map_or_else(|| Arc::new(open()), |(source, _)| source);
         current.insert((source, Deadline::now())).0.clone()
@@ -71,20 +71,20 @@ impl LazySource {
 
     /// Closes the connection if it has not been used for a while. Its watches cost a frame for each write.
     pub(super) fn close_if_idle(&self) {
-        let is_idle = |(source, used): &mut (Arc<Source>, Deadline)| {
+        let is_idle = |(source, used): &mut (Arc<HttpSource>, Deadline)| {
             Arc::strong_count(source) == 1 && used.elapsed() > IDLE_TIMEOUT
         };
         self.0.lock().take_if(is_idle);
     }
 }
 
-impl Source {
+impl HttpSource {
     /// Connects to `cells`, and broadcasts each changed path to `changes`.
     pub(super) fn new(
         cells: Cells,
-        settings: &Settings,
+        settings: &GatewaySettings,
         changes: broadcast::Sender<ZkPath>,
-    ) -> Source {
+    ) -> HttpSource {
         let anonymous = |dialer| Arc::new(AnonymousDialer(dialer)) as Arc<dyn Dialer>;
         let dialers = dialer::defaults(None).into_iter().map(anonymous).collect();
         let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
@@ -100,6 +100,6 @@ impl Source {
         });
         let options = CacheOptions { max_bytes, ..settings.cache.clone() };
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
-        Source { uncached, conn, reserved: (max_bytes, settings.cached_bytes.clone()) }
+        HttpSource { uncached, conn, reserved: (max_bytes, settings.cached_bytes.clone()) }
     }
 }

@@ -1,4 +1,4 @@
-//! `Link`: one connection to one server of a cell. It has no queue, and never retries or reconnects.
+//! `ServerLink`: one connection to one server of a cell. It has no queue, and never retries or reconnects.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::conn::zk::Stream;
 use crate::conn::zk::servers::{ProbedServer, Servers};
 use crate::model::Deadline;
-use crate::serve::connection::{self, Shared};
+use crate::serve::connection::{self, ServerState};
 use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
 use crate::wire::raw::{self, RawReply};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, xid};
@@ -29,7 +29,7 @@ const FIRST_WAIT: Duration = Duration::from_secs(1);
 const PIPE_BYTES: usize = 64 << 10;
 
 /// A connection after its handshake.
-pub(super) struct Link {
+pub(super) struct ServerLink {
     pub(super) socket: Socket<Box<dyn Stream>>,
     /// The server's reply to the handshake.
     pub(super) greeting: Bytes,
@@ -40,9 +40,9 @@ pub(super) struct Link {
 }
 
 /// Opens links to one ensemble.
-pub(super) enum Dialer {
+pub(super) enum LinkDialer {
     Servers(Servers),
-    Memory(Arc<Shared>),
+    Memory(Arc<ServerState>),
     /// A replicated cell whose primary is not known yet.
     NoPrimary,
 }
@@ -90,13 +90,13 @@ pub(super) fn explain_full(hosts: &[String]) -> String {
     )
 }
 
-impl Link {
-    async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<Link> {
+impl ServerLink {
+    async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<ServerLink> {
         let (mut socket, opened) = (Socket::new(stream), Deadline::now());
         socket.put(&request.encode());
         socket.flush().await?;
         let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
-        Ok(Link { socket, greeting, opened, server: None })
+        Ok(ServerLink { socket, greeting, opened, server: None })
     }
 
     /// Decodes the reply to the handshake. A read-only server may have sent something else.
@@ -118,35 +118,37 @@ impl Link {
     }
 }
 
-impl Dialer {
+impl LinkDialer {
     /// Sends `request` to one server after the other, until one replies. `on_full` learns of full servers.
     pub(super) async fn open(
         &self,
         request: &ConnectRequest,
         deadline: Deadline,
         on_full: impl Fn(String),
-    ) -> Result<Link, Refusal> {
+    ) -> Result<ServerLink, Refusal> {
         let refusal = |why: String| Refusal { why, is_full: false };
         match self {
-            Dialer::Servers(servers) => {
+            LinkDialer::Servers(servers) => {
                 let opening = open_any(servers, request, on_full);
                 let opened = timeout(deadline.remaining(), opening).await;
                 opened.unwrap_or_else(|_| Err(refusal("no server replied in time".into())))
             }
-            Dialer::Memory(shared) => {
+            LinkDialer::Memory(shared) => {
                 let ((near, far), shared) = (tokio::io::duplex(PIPE_BYTES), shared.clone());
                 let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
                 // The task ends when the link is dropped.
                 tokio::spawn(async move { connection::serve(far, address, &shared).await });
-                Link::open(Box::new(near), request).await.map_err(|err| refusal(err.to_string()))
+                ServerLink::open(Box::new(near), request)
+                    .await
+                    .map_err(|err| refusal(err.to_string()))
             }
-            Dialer::NoPrimary => Err(refusal("its primary is not known".into())),
+            LinkDialer::NoPrimary => Err(refusal("its primary is not known".into())),
         }
     }
 
     /// Whether `server` does not answer a probe that another server answers.
     pub(super) async fn has_better_than(&self, server: Option<SocketAddr>) -> bool {
-        let (Dialer::Servers(all), Some(server)) = (self, server) else { return false };
+        let (LinkDialer::Servers(all), Some(server)) = (self, server) else { return false };
         let survey = all.survey(Deadline::now(), FIRST_WAIT).await;
         // A full server closes probes, and still serves its links.
         let is_absent =
@@ -157,9 +159,9 @@ impl Dialer {
     /// Whether a server says that it serves clients.
     pub(super) async fn is_serving(&self, wait: Duration) -> bool {
         match self {
-            Dialer::Servers(all) => !all.survey(Deadline::now(), wait).await.servers.is_empty(),
-            Dialer::Memory(_) => true,
-            Dialer::NoPrimary => false,
+            LinkDialer::Servers(all) => !all.survey(Deadline::now(), wait).await.servers.is_empty(),
+            LinkDialer::Memory(_) => true,
+            LinkDialer::NoPrimary => false,
         }
     }
 }
@@ -169,7 +171,7 @@ async fn open_any(
     servers: &Servers,
     request: &ConnectRequest,
     on_full: impl Fn(String),
-) -> Result<Link, Refusal> {
+) -> Result<ServerLink, Refusal> {
     let start = Deadline::now();
     let (mut since, mut wait) = (start.minus(SURVEY_AGE), FIRST_WAIT);
     loop {
@@ -182,9 +184,9 @@ async fn open_any(
         let (mut failures, mut is_silent) = (vec![survey.failures.clone()], false);
         let tried = Deadline::now();
         for server in order {
-            let opening = async { Link::open(server.connect().await?, request).await };
+            let opening = async { ServerLink::open(server.connect().await?, request).await };
             match timeout(wait + server.latency() * 4, opening).await {
-                Ok(Ok(link)) => return Ok(Link { server: Some(server.address()), ..link }),
+                Ok(Ok(link)) => return Ok(ServerLink { server: Some(server.address()), ..link }),
                 Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host())),
                 Err(_) => is_silent = true,
             }

@@ -44,7 +44,7 @@ use tokio::time::sleep;
 use self::cell::Upstream;
 pub use self::options::GatewayOptions;
 use self::shared_link::Phase;
-use self::state::{Core, Port};
+use self::state::{Core, PortKind};
 use super::socket::{self, listen_error};
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error};
@@ -100,7 +100,7 @@ impl Gateway {
 
     async fn start(options: GatewayOptions, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let (port, core) = (Port::Main(options.root.clone()), Core::start(options)?);
+        let (port, core) = (PortKind::Main(options.root.clone()), Core::start(options)?);
         let tidied = core.clone();
         let tidy = async move {
             loop {
@@ -140,7 +140,7 @@ impl Gateway {
         cell: &CellName,
         address: impl ToSocketAddrs,
     ) -> Result<SocketAddr, Error> {
-        let port = Port::Cell(self.core.cells().cell(cell)?.name);
+        let port = PortKind::Cell(self.core.cells().cell(cell)?.name);
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.ports
             .push(tokio::spawn(port::accept(listener, self.core.clone(), port)).abort_handle());

@@ -11,7 +11,7 @@ use crate::wire::frame;
 
 /// The rules of the [guide](crate::gateways), by their numbers.
 #[derive(Clone, Copy)]
-pub(super) enum Rule {
+pub(super) enum GatewayRule {
     OneRoute = 1,
     OneCellAtATime,
     NeverKeepsAlive,

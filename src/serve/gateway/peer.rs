@@ -8,7 +8,7 @@ use std::task::Waker;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use super::cache::Found;
+use super::cache::ReadResult;
 use super::shared_link::SharedReply;
 use crate::model::EventKind;
 
@@ -35,7 +35,7 @@ pub(super) enum Mail {
     /// A watch on the shared link of `route` has fired. `path` is the path on the servers.
     Event { route: usize, spelling: usize, kind: EventKind, zxid: i64, path: Arc<str> },
     /// The result of the read for which the client waits.
-    Found(Found),
+    Found(ReadResult),
     /// The reply to the oldest forwarded request.
     Reply(SharedReply),
     /// The shared link of this route has broken or recovered. Requests in flight there get no reply.

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer::Peer;
-use super::state::{Core, Port};
+use super::state::{Core, PortKind};
 use super::{cell_port, client};
 use crate::serve::four_letter_words::{self, Health};
 use crate::serve::socket::{self, Socket};
@@ -58,7 +58,7 @@ impl Drop for Admission {
 }
 
 /// Accepts connections until the task is aborted.
-pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: Port) {
+pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKind) {
     loop {
         let (stream, address) = socket::accept(&listener).await;
         match Admission::new(&core, address.ip()) {
@@ -69,7 +69,7 @@ pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: Port) {
     }
 }
 
-async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: Port) {
+async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: PortKind) {
     let (core, mut socket) = (admission.core.clone(), Socket::new(stream));
     let answer =
         |word: &str| four_letter_words::answer(word, core.port_health(&port), || status(&core));
@@ -81,9 +81,9 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
     }
     match port {
         // Like a server without a quorum, so that the client tries another gateway.
-        Port::Main(root) if core.health(root.as_ref()) == Health::Down => {}
-        Port::Main(root) => Box::pin(client::serve(core, root, peer, socket, request)).await,
-        Port::Cell(cell) => {
+        PortKind::Main(root) if core.health(root.as_ref()) == Health::Down => {}
+        PortKind::Main(root) => Box::pin(client::serve(core, root, peer, socket, request)).await,
+        PortKind::Cell(cell) => {
             if let Some(upstream) = core.upstream(cell.as_str()) {
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;
             }

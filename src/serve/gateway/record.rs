@@ -17,7 +17,7 @@ pub(super) struct Password([u8; 16]);
 
 /// A dedicated session.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct SessionRecord {
     pub(super) cell: String,
     pub(super) session: i64,
     pub(super) password: Vec<u8>,
@@ -58,7 +58,7 @@ impl Password {
     }
 
     /// Encrypts a record: a random nonce, followed by the sealed JSON.
-    pub(super) fn seal(&self, number: u32, record: &Record) -> Option<Bytes> {
+    pub(super) fn seal(&self, number: u32, record: &SessionRecord) -> Option<Bytes> {
         let (nonce, mut text) = (random()?, serde_json::to_vec(record).ok()?);
         let unique = aead::Nonce::assume_unique_for_key(nonce);
         self.key(number)?.seal_in_place_append_tag(unique, aead::Aad::empty(), &mut text).ok()?;
@@ -66,7 +66,7 @@ impl Password {
     }
 
     /// Decrypts a record. Returns `None` if `data` was not sealed with this password and `number`.
-    pub(super) fn open(&self, number: u32, data: &[u8]) -> Option<Record> {
+    pub(super) fn open(&self, number: u32, data: &[u8]) -> Option<SessionRecord> {
         let (nonce, sealed) = data.split_first_chunk()?;
         let (nonce, mut sealed) = (aead::Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
         let text = self.key(number)?.open_in_place(nonce, aead::Aad::empty(), &mut sealed).ok()?;
@@ -106,7 +106,7 @@ impl Tag {
 
 /// The content of a header zxid. Clients send it back when they reconnect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Position {
+pub(super) struct ClientPosition {
     /// Whether the client has records.
     pub(super) has_home: bool,
     /// The client's main cell: its home, or else the first cell that it read.
@@ -115,17 +115,18 @@ pub(super) struct Position {
     zxid: i64,
 }
 
-impl Position {
-    pub(super) const START: Position = Position { has_home: false, tag: Tag::NO_CELL, zxid: 0 };
+impl ClientPosition {
+    pub(super) const START: ClientPosition =
+        ClientPosition { has_home: false, tag: Tag::NO_CELL, zxid: 0 };
     const ZXID_BITS: u32 = 48;
     const ZXID_MASK: i64 = (1 << Self::ZXID_BITS) - 1;
     const HAS_HOME: i64 = 1 << 62;
 
-    pub(super) fn decode(header: i64) -> Position {
+    pub(super) fn decode(header: i64) -> ClientPosition {
         let header = header.max(0);
         let tag = u16::try_from(header >> Self::ZXID_BITS).unwrap_or_default() % Tag::COUNT;
         let has_home = header & Self::HAS_HOME != 0;
-        Position { has_home, tag: Tag(tag), zxid: header & Self::ZXID_MASK }
+        ClientPosition { has_home, tag: Tag(tag), zxid: header & Self::ZXID_MASK }
     }
 
     pub(super) fn encode(self) -> i64 {
@@ -150,7 +151,7 @@ impl Position {
 
     pub(super) fn set_home(&mut self, tag: Tag) {
         let zxid = if self.tag == tag { self.zxid } else { 0 };
-        *self = Position { has_home: true, tag, zxid };
+        *self = ClientPosition { has_home: true, tag, zxid };
     }
 
     /// Forgets the zxid if it is ahead of the cell `tag`, whose data must then have been wiped.
@@ -179,7 +180,7 @@ mod tests {
     #[test]
     fn only_the_password_and_the_number_of_a_record_open_it() {
         let (own, other) = (Password::random().unwrap(), Password::random().unwrap());
-        let record = Record { cell: "nyc".into(), session: 7, password: vec![1; 16] };
+        let record = SessionRecord { cell: "nyc".into(), session: 7, password: vec![1; 16] };
         let sealed = own.seal(1, &record).unwrap();
         assert_eq!(own.open(1, &sealed).unwrap().session, 7);
         assert!(own.open(0, &sealed).is_none() && other.open(1, &sealed).is_none());
@@ -191,7 +192,7 @@ mod tests {
     #[test]
     fn header_zxids_never_fall() {
         let (nyc, sjc) = (Tag::of("nyc", 0), Tag::of("sjc", 0));
-        let mut position = Position::START;
+        let mut position = ClientPosition::START;
         let mut seen = vec![position.encode()];
         for (tag, zxid) in [(nyc, 900), (sjc, 5000), (nyc, 800)] {
             position.advance(tag, zxid);
@@ -202,7 +203,7 @@ mod tests {
         position.set_home(sjc);
         seen.push(position.encode());
         assert!(seen.is_sorted(), "{seen:?}");
-        assert_eq!(Position::decode(position.encode()), position);
-        assert_eq!(Position::decode(-1).tag, Tag::UNKNOWN);
+        assert_eq!(ClientPosition::decode(position.encode()), position);
+        assert_eq!(ClientPosition::decode(-1).tag, Tag::UNKNOWN);
     }
 }

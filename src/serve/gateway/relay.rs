@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use futures::future::{BoxFuture, FutureExt as _};
 
 use super::cell::{LinkPermit, Upstream};
-use super::link::{Link, MAX_REPLY, next_xid};
+use super::link::{MAX_REPLY, ServerLink, next_xid};
 use crate::model::{Deadline, Error};
 use crate::wire::raw::{self, RawReply};
 use crate::wire::rules::create_flags;
@@ -24,7 +24,7 @@ pub(super) const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 
 /// A link with its requests in flight. Each request carries a `T` that tells who gets the reply.
 pub(super) struct Relay<T> {
-    pub(super) link: Link,
+    pub(super) link: ServerLink,
     in_flight: VecDeque<Sent<T>>,
     in_flight_bytes: usize,
     last_xid: i32,
@@ -61,7 +61,7 @@ pub(super) fn is_transaction(request: &Request) -> bool {
 }
 
 impl<T> Relay<T> {
-    pub(super) fn new(link: Link, permit: LinkPermit, upstream: &Arc<Upstream>) -> Self {
+    pub(super) fn new(link: ServerLink, permit: LinkPermit, upstream: &Arc<Upstream>) -> Self {
         let replication = upstream.is_replicated().then(|| Box::new(Replication::new(upstream)));
         let in_flight = VecDeque::new();
         Relay { link, in_flight, in_flight_bytes: 0, last_xid: 0, replication, _permit: permit }

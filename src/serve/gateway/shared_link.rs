@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::cache::{Cache, Found, Freshness, Part, Reader, Wanted};
-use super::cell::Settings;
-use super::link::{Link, MAX_REPLY, next_xid};
-use super::options::Rule;
+use super::cache::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
+use super::cell::GatewaySettings;
+use super::link::{MAX_REPLY, ServerLink, next_xid};
+use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
 use crate::model::{Deadline, EventKind};
 use crate::wire::raw::{self, RawReply};
@@ -61,12 +61,12 @@ pub(super) enum Phase {
 
 /// The phase, and when the cell was last known to be up.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Status {
+pub(super) struct SharedLinkStatus {
     pub(super) phase: Phase,
     since: Deadline,
 }
 
-impl Status {
+impl SharedLinkStatus {
     /// Returns when the cell became unavailable, or `None` if it is available.
     pub(super) fn down_since(self) -> Option<Deadline> {
         (!matches!(self.phase, Phase::Up | Phase::Enforcing)).then_some(self.since)
@@ -81,7 +81,7 @@ pub(super) struct SharedReply {
 }
 
 /// What became of a client's request.
-pub(super) enum Outcome<T> {
+pub(super) enum SharedOutcome<T> {
     Done(T),
     /// The result will come as mail.
     Sent,
@@ -92,7 +92,7 @@ pub(super) enum Outcome<T> {
 }
 
 /// Who gets a reply.
-enum Purpose {
+enum SharedPurpose {
     Nobody,
     /// The clients' watches on a new link.
     Watches,
@@ -107,18 +107,18 @@ enum Purpose {
 
 /// The shared link of one cell, across reconnects.
 pub(super) struct SharedLink {
-    state: Mutex<State>,
+    state: Mutex<SharedLinkState>,
     /// Changes only while `state` is locked.
-    status: watch::Sender<Status>,
+    status: watch::Sender<SharedLinkStatus>,
     /// Wakes the task that owns the socket.
     waker: AtomicWaker,
-    settings: Arc<Settings>,
+    settings: Arc<GatewaySettings>,
 }
 
-struct State {
-    cache: Cache,
+struct SharedLinkState {
+    cache: LinkCache,
     output: BytesMut,
-    in_flight: VecDeque<(i32, Purpose)>,
+    in_flight: VecDeque<(i32, SharedPurpose)>,
     last_xid: i32,
     /// Rule 8: events wait for the next reply, which comes after all events of their transaction.
     staged: Vec<(Arc<str>, EventKind, i64)>,
@@ -135,8 +135,8 @@ struct State {
     is_retired: bool,
 }
 
-impl State {
-    fn send(&mut self, request: &Request, purpose: Purpose) {
+impl SharedLinkState {
+    fn send(&mut self, request: &Request, purpose: SharedPurpose) {
         let xid = next_xid(&mut self.last_xid, request.op());
         raw::put_request(&mut self.output, xid, request);
         self.in_flight.push_back((xid, purpose));
@@ -144,15 +144,18 @@ impl State {
 
     fn evict(&mut self, path: &str) {
         if self.cache.evict(path) {
-            self.send(&Request::RemoveWatches { path: path.into(), kind: 3 }, Purpose::Nobody);
+            self.send(
+                &Request::RemoveWatches { path: path.into(), kind: 3 },
+                SharedPurpose::Nobody,
+            );
         }
     }
 }
 
 impl SharedLink {
-    pub(super) fn new(settings: Arc<Settings>) -> Self {
-        let state = State {
-            cache: Cache::new(settings.cached_bytes.clone()),
+    pub(super) fn new(settings: Arc<GatewaySettings>) -> Self {
+        let state = SharedLinkState {
+            cache: LinkCache::new(settings.cached_bytes.clone()),
             output: BytesMut::new(),
             in_flight: VecDeque::new(),
             last_xid: 0,
@@ -165,19 +168,20 @@ impl SharedLink {
             asked: None,
             is_retired: false,
         };
-        let status = watch::Sender::new(Status { phase: Phase::Starting, since: Deadline::now() });
+        let status =
+            watch::Sender::new(SharedLinkStatus { phase: Phase::Starting, since: Deadline::now() });
         SharedLink { state: Mutex::new(state), status, waker: AtomicWaker::new(), settings }
     }
 
-    pub(super) fn with_cache<T>(&self, action: impl FnOnce(&mut Cache) -> T) -> T {
+    pub(super) fn with_cache<T>(&self, action: impl FnOnce(&mut LinkCache) -> T) -> T {
         action(&mut self.state.lock().cache)
     }
 
-    pub(super) fn status(&self) -> Status {
+    pub(super) fn status(&self) -> SharedLinkStatus {
         let status = *self.status.borrow();
         match status.phase {
             Phase::Stale if status.since.plus(self.settings.cache.max_stale).is_past() => {
-                Status { phase: Phase::Down, ..status }
+                SharedLinkStatus { phase: Phase::Down, ..status }
             }
             _ => status,
         }
@@ -227,30 +231,30 @@ impl SharedLink {
     pub(super) fn read(
         &self,
         peer: &Peer,
-        waiter: (Reader, Wanted),
+        waiter: (CacheReader, WantedWatch),
         (path, part): (&str, Part),
         (now, after_reply): (Deadline, u64),
-    ) -> Outcome<Found> {
+    ) -> SharedOutcome<ReadResult> {
         let mut state = self.state.lock();
         if peer.has_mail() {
-            return Outcome::MailFirst;
+            return SharedOutcome::MailFirst;
         }
-        let Status { phase, since } = self.status();
+        let SharedLinkStatus { phase, since } = self.status();
         let as_of = match phase {
             Phase::Up => now,
             Phase::Stale => since,
-            _ => return Outcome::Down,
+            _ => return SharedOutcome::Down,
         };
         let fresh = Freshness { after: as_of.minus(self.settings.cache.acl_bound), after_reply };
         if let Some(result) = state.cache.get(path, part, fresh) {
             state.cache.watch(waiter, (path, part), &result);
-            return Outcome::Done(Found { zxid: state.zxid, result });
+            return SharedOutcome::Done(ReadResult { zxid: state.zxid, result });
         }
         if phase != Phase::Up {
-            return Outcome::Down;
+            return SharedOutcome::Down;
         }
         self.fetch(&mut state, path, part, Some(waiter));
-        Outcome::Sent
+        SharedOutcome::Sent
     }
 
     /// Fetches a node that a client will read soon. Returns `false` if the link is too busy for that.
@@ -272,14 +276,21 @@ impl SharedLink {
         true
     }
 
-    fn fetch(&self, state: &mut State, path: &str, part: Part, waiter: Option<(Reader, Wanted)>) {
+    fn fetch(
+        &self,
+        state: &mut SharedLinkState,
+        path: &str,
+        part: Part,
+        waiter: Option<(CacheReader, WantedWatch)>,
+    ) {
         let Some(key) = state.cache.begin_fetch(path, part, waiter) else { return };
         let (path, watch) = (|| path.to_string(), true);
         // A stat changes with the children, too. This sets a child watch without transferring their list.
-        let child = if self.settings.keeps(Rule::BackedByWatches) { vec![path()] } else { vec![] };
+        let child =
+            if self.settings.keeps(GatewayRule::BackedByWatches) { vec![path()] } else { vec![] };
         let arm =
             Request::SetWatches { relative_zxid: i64::MAX, data: vec![], exist: vec![], child };
-        state.send(&arm, Purpose::ChildWatch(key.clone()));
+        state.send(&arm, SharedPurpose::ChildWatch(key.clone()));
         let exists = Request::Exists { path: path(), watch };
         let read = match part {
             Part::Stat => exists.clone(),
@@ -288,9 +299,9 @@ impl SharedLink {
         };
         if part != Part::Stat {
             // Only `exists` leaves a watch on a missing node.
-            state.send(&exists, Purpose::DataWatch(key.clone()));
+            state.send(&exists, SharedPurpose::DataWatch(key.clone()));
         }
-        state.send(&read, Purpose::Fetch(key, part));
+        state.send(&read, SharedPurpose::Fetch(key, part));
         self.waker.wake();
     }
 
@@ -299,17 +310,17 @@ impl SharedLink {
         &self,
         peer: &Peer,
         request: &Request,
-    ) -> Outcome<std::convert::Infallible> {
+    ) -> SharedOutcome<std::convert::Infallible> {
         let mut state = self.state.lock();
         if peer.has_mail() {
-            return Outcome::MailFirst;
+            return SharedOutcome::MailFirst;
         }
         if self.status().phase != Phase::Up {
-            return Outcome::Down;
+            return SharedOutcome::Down;
         }
-        state.send(request, Purpose::Client(peer.key));
+        state.send(request, SharedPurpose::Client(peer.key));
         self.waker.wake();
-        Outcome::Sent
+        SharedOutcome::Sent
     }
 
     /// Sends `requests`, again if the link breaks, and returns the reply to the last one.
@@ -328,8 +339,8 @@ impl SharedLink {
             {
                 let mut state = self.state.lock();
                 if self.status().phase == Phase::Up {
-                    earlier.iter().for_each(|request| state.send(request, Purpose::Nobody));
-                    state.send(last, Purpose::Caller(sender));
+                    earlier.iter().for_each(|request| state.send(request, SharedPurpose::Nobody));
+                    state.send(last, SharedPurpose::Caller(sender));
                     self.waker.wake();
                 } else {
                     continue;
@@ -352,8 +363,8 @@ impl SharedLink {
         has_evicted
     }
 
-    fn set_status(&self, state: &State, phase: Phase, since: Deadline) {
-        if self.status.send_replace(Status { phase, since }).phase != phase {
+    fn set_status(&self, state: &SharedLinkState, phase: Phase, since: Deadline) {
+        if self.status.send_replace(SharedLinkStatus { phase, since }).phase != phase {
             state.cache.announce_link_change();
         }
     }
@@ -378,7 +389,7 @@ impl SharedLink {
     /// Returns the reason.
     pub(super) async fn serve(
         &self,
-        mut link: Link,
+        mut link: ServerLink,
         zxid: i64,
         leave: impl Future<Output = ()>,
     ) -> io::Error {
@@ -394,7 +405,7 @@ impl SharedLink {
             state.to_refresh.clear();
             state.newest = zxid;
             for request in state.cache.clear().into_requests(state.zxid) {
-                state.send(&request, Purpose::Watches);
+                state.send(&request, SharedPurpose::Watches);
             }
             let since = self.status().down_since().unwrap_or_else(Deadline::now);
             self.set_status(&state, Phase::Restoring, since);
@@ -417,7 +428,7 @@ impl SharedLink {
 
     async fn exchange(
         &self,
-        link: &mut Link,
+        link: &mut ServerLink,
         heard: &mut Deadline,
     ) -> io::Result<std::convert::Infallible> {
         let bound = self.settings.cache.acl_bound;
@@ -450,7 +461,7 @@ impl SharedLink {
                 self.refresh(&mut state);
                 let is_idle = is_tick && heard.elapsed() >= ping_interval;
                 if state.in_flight.is_empty() && (is_idle || !state.staged.is_empty()) {
-                    state.send(&Request::Ping {}, Purpose::Nobody);
+                    state.send(&Request::Ping {}, SharedPurpose::Nobody);
                 }
                 if !state.in_flight.is_empty() {
                     state.asked.get_or_insert_with(Deadline::now);
@@ -468,7 +479,7 @@ impl SharedLink {
     }
 
     /// Drops expired entries, and lists the watched nodes to read again before theirs expire.
-    fn sweep(&self, state: &mut State) {
+    fn sweep(&self, state: &mut SharedLinkState) {
         let (now, bound) = (Deadline::now(), self.settings.cache.acl_bound);
         let refresh = now.minus((bound * 7 / 10).max(MIN_REFRESH_INTERVAL));
         let [watched, unused] = state.cache.due(refresh, now.minus(bound));
@@ -479,7 +490,7 @@ impl SharedLink {
     }
 
     /// Reads the next watched nodes again. A new link is up once the server has all its watches.
-    fn refresh(&self, state: &mut State) {
+    fn refresh(&self, state: &mut SharedLinkState) {
         let is_restoring = self.status().phase == Phase::Restoring;
         while state.in_flight.len() < MAX_REFRESHING
             && state.refreshes_left > 0
@@ -490,7 +501,7 @@ impl SharedLink {
                 Some(part) => self.fetch(state, &path, part, None),
                 None => {
                     let exists = Request::Exists { path: path.to_string(), watch: true };
-                    state.send(&exists, Purpose::Renewal(path));
+                    state.send(&exists, SharedPurpose::Renewal(path));
                 }
             }
         }
@@ -501,11 +512,11 @@ impl SharedLink {
         }
     }
 
-    fn receive(&self, state: &mut State, payload: Bytes) -> io::Result<()> {
+    fn receive(&self, state: &mut SharedLinkState, payload: Bytes) -> io::Result<()> {
         let reply = RawReply::split(payload).map_err(io::Error::other)?;
         if let Some(event) = reply.event().map_err(io::Error::other)? {
             let Some(kind) = event.change() else { return Ok(()) };
-            if self.settings.keeps(Rule::EventsAtNextReply) {
+            if self.settings.keeps(GatewayRule::EventsAtNextReply) {
                 state.staged.push((event.path.into(), kind, reply.zxid));
             } else {
                 state.cache.apply(&event.path.into(), kind, reply.zxid);
@@ -524,24 +535,26 @@ impl SharedLink {
         let (is_ok, number) = (reply.code == ErrorCode::OK, state.replies);
         let exists_has_watch = is_ok || reply.code == ErrorCode::NO_NODE;
         match purpose {
-            Purpose::ChildWatch(path) => {
+            SharedPurpose::ChildWatch(path) => {
                 let is_missing = staged.iter().any(|it| it.0 == path && it.1 == EventKind::Deleted);
                 if is_ok && !is_missing {
                     state.cache.arm(&path, Kinds::CHILDREN);
                 }
             }
-            Purpose::DataWatch(path) if exists_has_watch => state.cache.arm(&path, Kinds::DATA),
-            Purpose::Fetch(path, part) => {
+            SharedPurpose::DataWatch(path) if exists_has_watch => {
+                state.cache.arm(&path, Kinds::DATA)
+            }
+            SharedPurpose::Fetch(path, part) => {
                 match part {
                     Part::Stat if exists_has_watch => state.cache.arm(&path, Kinds::DATA),
                     Part::Data if is_ok => state.cache.arm(&path, Kinds::DATA),
                     Part::Children if is_ok => state.cache.arm(&path, Kinds::CHILDREN),
                     _ => {}
                 }
-                let found = Found { zxid: state.zxid, result: reply.split_stat() };
+                let found = ReadResult { zxid: state.zxid, result: reply.split_stat() };
                 state.cache.finish_fetch(&path, part, &found, number);
             }
-            Purpose::Renewal(path) => {
+            SharedPurpose::Renewal(path) => {
                 if exists_has_watch {
                     state.cache.arm(&path, Kinds::DATA);
                 }
@@ -550,15 +563,17 @@ impl SharedLink {
                     self.fetch(state, &path, Part::Stat, None);
                 }
             }
-            Purpose::Client(key) => {
+            SharedPurpose::Client(key) => {
                 if let Some(peer) = state.cache.peer(key) {
                     peer.post(Mail::Reply(SharedReply { reply, number }));
                 }
             }
             // The caller may be gone.
-            Purpose::Caller(sender) => drop(sender.send(SharedReply { reply, number })),
-            Purpose::Watches if !is_ok => return Err(io::Error::other(reply.code.to_string())),
-            Purpose::Nobody | Purpose::Watches | Purpose::DataWatch(_) => {}
+            SharedPurpose::Caller(sender) => drop(sender.send(SharedReply { reply, number })),
+            SharedPurpose::Watches if !is_ok => {
+                return Err(io::Error::other(reply.code.to_string()));
+            }
+            SharedPurpose::Nobody | SharedPurpose::Watches | SharedPurpose::DataWatch(_) => {}
         }
         Ok(())
     }

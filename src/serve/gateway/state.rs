@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, broadcast};
 
-use super::cell::{Cell, Settings, Upstream};
-use super::http_source::{LazySource, Source};
-use super::options::{GatewayOptions, Rule};
+use super::cell::{GatewaySettings, RunningCell, Upstream};
+use super::http_source::{HttpSource, LazyHttpSource};
+use super::options::{GatewayOptions, GatewayRule};
 use super::peer::{Mail, Peer};
-use super::record::Record;
+use super::record::SessionRecord;
 use super::shared_link::Phase;
 use super::warnings::Warnings;
 use crate::cells::Cells;
@@ -32,26 +32,26 @@ const MAX_HTTP_CONNECTIONS: usize = 1024;
 
 pub(super) struct Core {
     pub(super) options: GatewayOptions,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<GatewaySettings>,
     /// The configuration, and its cells by name.
-    cells: Mutex<(Cells, BTreeMap<String, Cell>)>,
+    cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
     pub(super) clients: Mutex<Clients>,
     /// The records that their cell has refused, by session id, and until when they are kept.
-    kept: Mutex<HashMap<i64, (Vec<Record>, Deadline)>>,
+    kept: Mutex<HashMap<i64, (Vec<SessionRecord>, Deadline)>>,
     /// The first and the last time that a session could not resume because one of its cells is down.
     refused: Mutex<HashMap<i64, (Deadline, Deadline)>>,
     pub(super) received: AtomicU64,
     /// The number of requests that failed because their cell was down or full.
     pub(super) unsent: AtomicU64,
     is_draining: AtomicBool,
-    http: LazySource,
+    http: LazyHttpSource,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
 }
 
 /// The kind of a port.
 #[derive(Clone, Debug)]
-pub(super) enum Port {
+pub(super) enum PortKind {
     /// The main port. It shows all cells, or one as `/`.
     Main(Option<CellName>),
     /// A cell port.
@@ -94,7 +94,7 @@ impl Core {
         let files =
             usize::try_from(files - reserved).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let http_files = (files / 8).min(MAX_HTTP_CONNECTIONS);
-        let settings = Arc::new(Settings {
+        let settings = Arc::new(GatewaySettings {
             cache: options.cache.clone(),
             max_timeout: options.tick.saturating_mul(20),
             local: cells.local().ok(),
@@ -114,7 +114,7 @@ impl Core {
             received: AtomicU64::new(0),
             unsent: AtomicU64::new(0),
             is_draining: AtomicBool::new(false),
-            http: LazySource::default(),
+            http: LazyHttpSource::default(),
             changes: broadcast::Sender::new(MAX_BUFFERED_CHANGES),
             options,
             settings,
@@ -134,7 +134,7 @@ impl Core {
         for name in &known {
             let config = cells.cell(name)?;
             if current.1.get(name.as_str()).is_none_or(|cell| cell.config != config) {
-                started.push((name.to_string(), Cell::start(config, &self.settings)?));
+                started.push((name.to_string(), RunningCell::start(config, &self.settings)?));
             }
         }
         let has_other_names = current.0.known() != known;
@@ -150,18 +150,19 @@ impl Core {
     }
 
     /// Returns the connection behind the HTTP interface, and opens it if necessary.
-    pub(super) fn http_source(&self) -> Arc<Source> {
-        self.http.get_or_open(|| Source::new(self.cells(), &self.settings, self.changes.clone()))
+    pub(super) fn http_source(&self) -> Arc<HttpSource> {
+        self.http
+            .get_or_open(|| HttpSource::new(self.cells(), &self.settings, self.changes.clone()))
     }
 
     /// Returns the upstream of `cell`, which may be `local`.
     pub(super) fn upstream(&self, cell: &str) -> Option<Arc<Upstream>> {
         let local = self.settings.local.as_ref().filter(|_| cell == CellName::local().as_str());
-        self.cells.lock().1.get(local.map_or(cell, CellName::as_str)).map(Cell::upstream)
+        self.cells.lock().1.get(local.map_or(cell, CellName::as_str)).map(RunningCell::upstream)
     }
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
-        self.cells.lock().1.values().map(Cell::upstream).collect()
+        self.cells.lock().1.values().map(RunningCell::upstream).collect()
     }
 
     pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
@@ -172,7 +173,7 @@ impl Core {
     pub(super) fn grant(&self, millis: i32) -> Duration {
         let asked = Duration::from_millis(millis.try_into().unwrap_or_default());
         let own = asked.clamp(self.settings.max_timeout / 10, self.settings.max_timeout);
-        if !self.settings.keeps(Rule::GrantedTimeout) {
+        if !self.settings.keeps(GatewayRule::GrantedTimeout) {
             return own;
         }
         self.upstreams().iter().map(|upstream| upstream.max_timeout()).fold(own, Duration::min)
@@ -180,7 +181,7 @@ impl Core {
 
     /// Returns the health of the main port, which shows all cells or only `root`.
     pub(super) fn health(&self, root: Option<&CellName>) -> Health {
-        let of = |cell: &Cell| match cell.upstream().shared.status().phase {
+        let of = |cell: &RunningCell| match cell.upstream().shared.status().phase {
             Phase::Up | Phase::Enforcing | Phase::Restoring => Health::Serving,
             Phase::Stale => Health::ReadOnly,
             Phase::Starting | Phase::Down => Health::Down,
@@ -192,13 +193,13 @@ impl Core {
     }
 
     /// Returns what health checks of `port` report.
-    pub(super) fn port_health(&self, port: &Port) -> Health {
+    pub(super) fn port_health(&self, port: &PortKind) -> Health {
         match port {
             _ if self.is_draining() => Health::Down,
-            Port::Main(root) => self.health(root.as_ref()),
+            PortKind::Main(root) => self.health(root.as_ref()),
             // A cell port has no cache.
-            Port::Cell(cell) if self.health(Some(cell)) == Health::Serving => Health::Serving,
-            Port::Cell(_) => Health::Down,
+            PortKind::Cell(cell) if self.health(Some(cell)) == Health::Serving => Health::Serving,
+            PortKind::Cell(_) => Health::Down,
         }
     }
 
@@ -235,7 +236,7 @@ impl Core {
     }
 
     /// Keeps a record that its cell has refused. The client can then resume only at this gateway.
-    pub(super) fn keep_record(&self, session: i64, record: Record) {
+    pub(super) fn keep_record(&self, session: i64, record: SessionRecord) {
         let mut kept = self.kept.lock();
         kept.entry(session).or_insert_with(|| (Vec::new(), self.record_expiry())).0.push(record);
     }
@@ -250,7 +251,7 @@ impl Core {
         }
     }
 
-    pub(super) fn kept_records(&self, session: i64) -> Vec<Record> {
+    pub(super) fn kept_records(&self, session: i64) -> Vec<SessionRecord> {
         self.kept.lock().get(&session).map(|(records, _)| records.clone()).unwrap_or_default()
     }
 

@@ -187,35 +187,35 @@ pub async fn a_tree_watch_ends_with_its_session(b: Bench) {
 
 /// The read that sets the one-shot watch on the path of a tree watch.
 #[derive(Clone, Copy)]
-enum Read {
+enum WatchingRead {
     Get,
     Exists,
     Children,
 }
 
-async fn leave(b: &Bench, by: Read) -> Watch {
+async fn leave(b: &Bench, by: WatchingRead) -> Watch {
     match by {
-        Read::Get => b.ok(b.conn.get_watch(b.at("/p")).await).1,
-        Read::Exists => b.ok(b.conn.exists_watch(b.at("/p")).await).1,
-        Read::Children => b.ok(b.conn.children_watch(b.at("/p")).await).1,
+        WatchingRead::Get => b.ok(b.conn.get_watch(b.at("/p")).await).1,
+        WatchingRead::Exists => b.ok(b.conn.exists_watch(b.at("/p")).await).1,
+        WatchingRead::Children => b.ok(b.conn.children_watch(b.at("/p")).await).1,
     }
 }
 
 /// Checks both watches through several changes at and below the node. Sets the one-shot watch again
 /// each time.
-async fn both_work(b: &Bench, mut watch: Watch, mut tree: TreeWatch, by: Read) {
+async fn both_work(b: &Bench, mut watch: Watch, mut tree: TreeWatch, by: WatchingRead) {
     for _ in 0..3 {
         b.set("/p", "x").await;
         b.make("/p/a", "").await;
         b.set("/p/a", "x").await;
-        let kind = if matches!(by, Read::Children) { ChildrenChanged } else { DataChanged };
+        let kind = if matches!(by, WatchingRead::Children) { ChildrenChanged } else { DataChanged };
         assert_eq!(b.fires(watch).await, kind, "{b}");
         watch = leave(b, by).await;
         b.delete("/p/a").await;
         let changes =
             [(DataChanged, "/p"), (Created, "/p/a"), (DataChanged, "/p/a"), (Deleted, "/p/a")];
         b.expect_changes(&mut tree, &changes).await;
-        if matches!(by, Read::Children) {
+        if matches!(by, WatchingRead::Children) {
             assert_eq!(b.fires(watch).await, kind, "{b}");
             watch = leave(b, by).await;
         }
@@ -228,14 +228,14 @@ async fn both_work(b: &Bench, mut watch: Watch, mut tree: TreeWatch, by: Read) {
     b.tree_is_quiet(&mut tree).await;
 }
 
-async fn tree_watch_first(b: Bench, by: Read) {
+async fn tree_watch_first(b: Bench, by: WatchingRead) {
     b.make("/p", "").await;
     let tree = b.ok(b.conn.watch_tree(b.at("/p")).await);
     let watch = leave(&b, by).await;
     both_work(&b, watch, tree, by).await;
 }
 
-async fn one_shot_first(b: Bench, by: Read) {
+async fn one_shot_first(b: Bench, by: WatchingRead) {
     b.make("/p", "").await;
     let watch = leave(&b, by).await;
     let tree = b.ok(b.conn.watch_tree(b.at("/p")).await);
@@ -244,29 +244,29 @@ async fn one_shot_first(b: Bench, by: Read) {
 
 /// ZooKeeper itself loses the tree watch at the next event (ZOOKEEPER-4466).
 pub async fn get_watch_on_the_path_of_a_tree_watch_leaves_it_alive(b: Bench) {
-    tree_watch_first(b, Read::Get).await;
+    tree_watch_first(b, WatchingRead::Get).await;
 }
 
 /// ZooKeeper itself loses the tree watch at the next event (ZOOKEEPER-4466).
 pub async fn exists_watch_on_the_path_of_a_tree_watch_leaves_it_alive(b: Bench) {
-    tree_watch_first(b, Read::Exists).await;
+    tree_watch_first(b, WatchingRead::Exists).await;
 }
 
 pub async fn children_watch_on_the_path_of_a_tree_watch_leaves_it_alive(b: Bench) {
-    tree_watch_first(b, Read::Children).await;
+    tree_watch_first(b, WatchingRead::Children).await;
 }
 
 pub async fn a_tree_watch_on_the_path_of_a_get_watch_leaves_it_alive(b: Bench) {
-    one_shot_first(b, Read::Get).await;
+    one_shot_first(b, WatchingRead::Get).await;
 }
 
 pub async fn a_tree_watch_on_the_path_of_an_exists_watch_leaves_it_alive(b: Bench) {
-    one_shot_first(b, Read::Exists).await;
+    one_shot_first(b, WatchingRead::Exists).await;
 }
 
 /// ZooKeeper itself loses the children watch when the tree watch is set.
 pub async fn a_tree_watch_on_the_path_of_a_children_watch_leaves_it_alive(b: Bench) {
-    one_shot_first(b, Read::Children).await;
+    one_shot_first(b, WatchingRead::Children).await;
 }
 
 pub async fn exists_watch_of_a_missing_node_works_beside_a_tree_watch(b: Bench) {
@@ -285,7 +285,7 @@ pub async fn exists_watch_of_a_missing_node_works_beside_a_tree_watch(b: Bench) 
 }
 
 pub async fn dropping_a_one_shot_watch_leaves_the_tree_watch_alive(b: Bench) {
-    for by in [Read::Get, Read::Exists, Read::Children] {
+    for by in [WatchingRead::Get, WatchingRead::Exists, WatchingRead::Children] {
         for tree_first in [true, false] {
             b.make("/p", "").await;
             let early = if tree_first { None } else { Some(leave(&b, by).await) };
@@ -325,7 +325,11 @@ pub async fn dropping_a_tree_watch_does_not_affect_later_one_shot_watches(b: Ben
 }
 
 async fn leave_all(b: &Bench) -> [Watch; 3] {
-    [leave(b, Read::Get).await, leave(b, Read::Exists).await, leave(b, Read::Children).await]
+    [
+        leave(b, WatchingRead::Get).await,
+        leave(b, WatchingRead::Exists).await,
+        leave(b, WatchingRead::Children).await,
+    ]
 }
 
 async fn all_fire(b: &Bench, [get, exists, children]: [Watch; 3]) {

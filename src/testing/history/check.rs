@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::record::{Call, Outcome, Requested};
-use super::register::{End, Step};
+use super::record::{CallOutcome, RecordedCall, Requested};
+use super::register::{RegisterStep, WriteResult};
 use super::report::{Fault, Report, Violation};
-use super::search::{Operation, Order, find_order};
+use super::search::{Operation, SearchResult, find_order};
 use crate::model::{ErrorKind, ZkPath};
 
 /// The longest search for an order, per node.
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Calls on one node that the search may order, at most.
 const MAX_CALLS: usize = 10_000;
 
-pub(super) fn check(calls: &[Call]) -> Report {
+pub(super) fn check(calls: &[RecordedCall]) -> Report {
     let mut report = counted(calls);
     let fresh = fresh(calls);
     let mut keys: BTreeMap<&ZkPath, Vec<usize>> = BTreeMap::new();
@@ -29,7 +29,7 @@ pub(super) fn check(calls: &[Call]) -> Report {
     keys.retain(|_, places| places.iter().any(|at| calls[*at].requested != Requested::Sync));
     report.keys = keys.len();
     for (key, places) in keys {
-        let of_key: Vec<&Call> = places.iter().map(|at| &calls[*at]).collect();
+        let of_key: Vec<&RecordedCall> = places.iter().map(|at| &calls[*at]).collect();
         let is_fresh: Vec<bool> = places.iter().map(|at| fresh[*at]).collect();
         report.fresh += is_fresh.iter().filter(|fresh| **fresh).count();
         let mut found = |fault, shown| {
@@ -46,17 +46,17 @@ pub(super) fn check(calls: &[Call]) -> Report {
     report
 }
 
-fn counted(calls: &[Call]) -> Report {
+fn counted(calls: &[RecordedCall]) -> Report {
     let mut report = Report { calls: calls.len(), ..Report::default() };
     for call in calls {
         let is_write = call.is_write();
         report.writes += usize::from(is_write);
         report.unknown += usize::from(call.is_unknown());
         match &call.outcome {
-            Outcome::Seen(_) => report.reads += 1,
-            Outcome::Done(_) if is_write => report.done += 1,
-            Outcome::Failed(kind) if is_write && is_refusal(*kind) => report.refused += 1,
-            Outcome::Failed(_) if is_write && !call.is_unknown() => report.failed += 1,
+            CallOutcome::Seen(_) => report.reads += 1,
+            CallOutcome::Done(_) if is_write => report.done += 1,
+            CallOutcome::Failed(kind) if is_write && is_refusal(*kind) => report.refused += 1,
+            CallOutcome::Failed(_) if is_write && !call.is_unknown() => report.failed += 1,
             _ => {}
         }
     }
@@ -75,32 +75,34 @@ fn is_refusal(kind: ErrorKind) -> bool {
 }
 
 /// Marks the successful reads right after a successful sync of the same node.
-fn fresh(calls: &[Call]) -> Vec<bool> {
-    let mut last: HashMap<usize, &Call> = HashMap::new();
+fn fresh(calls: &[RecordedCall]) -> Vec<bool> {
+    let mut last: HashMap<usize, &RecordedCall> = HashMap::new();
     calls
         .iter()
         .map(|call| {
             let before = last.insert(call.connection, call);
-            matches!(call.outcome, Outcome::Seen(_))
+            matches!(call.outcome, CallOutcome::Seen(_))
                 && before.is_some_and(|before| {
                     before.requested == Requested::Sync
                         && before.key == call.key
-                        && matches!(before.outcome, Outcome::Done(_))
+                        && matches!(before.outcome, CallOutcome::Done(_))
                 })
         })
         .collect()
 }
 
 /// Checks that reads show written data, and that all show the same for one transaction.
-fn written(calls: &[&Call], found: &mut impl FnMut(Fault, String)) {
-    let mut shown: HashMap<i64, (i32, Option<&Bytes>, &Call)> = HashMap::new();
+fn written(calls: &[&RecordedCall], found: &mut impl FnMut(Fault, String)) {
+    let mut shown: HashMap<i64, (i32, Option<&Bytes>, &RecordedCall)> = HashMap::new();
     for call in calls {
         let (data, stat) = match &call.outcome {
             // After a lost reply, a create may return the node as it is now.
-            Outcome::Done(Some(stat)) if !matches!(call.requested, Requested::Create { .. }) => {
+            CallOutcome::Done(Some(stat))
+                if !matches!(call.requested, Requested::Create { .. }) =>
+            {
                 (call.data(), stat)
             }
-            Outcome::Seen(Some((data, stat))) => (data.as_ref(), stat),
+            CallOutcome::Seen(Some((data, stat))) => (data.as_ref(), stat),
             _ => continue,
         };
         let (version, before, reader) =
@@ -110,8 +112,9 @@ fn written(calls: &[&Call], found: &mut impl FnMut(Fault, String)) {
             found(Fault::NeverWritten, format!("{reader} but {call}"));
         }
         *before = before.or(data);
-        let Outcome::Seen(Some((Some(data), _))) = &call.outcome else { continue };
-        let wrote = |write: &&&Call| write.data() == Some(data) && Some(write.start) < call.end;
+        let CallOutcome::Seen(Some((Some(data), _))) = &call.outcome else { continue };
+        let wrote =
+            |write: &&&RecordedCall| write.data() == Some(data) && Some(write.start) < call.end;
         if !calls.iter().filter(wrote).any(|write| write.may_be_applied()) {
             let outcome = calls.iter().find(wrote).map(|write| format!("{write} and "));
             found(Fault::NeverWritten, format!("{}{call}", outcome.unwrap_or_default()));
@@ -129,13 +132,13 @@ struct Latest {
 }
 
 /// Checks that no connection sees an older state than before.
-fn forward(calls: &[&Call], found: &mut impl FnMut(Fault, String)) {
+fn forward(calls: &[&RecordedCall], found: &mut impl FnMut(Fault, String)) {
     let mut latest: HashMap<usize, Latest> = HashMap::new();
     for call in calls {
         let seen = match &call.outcome {
-            Outcome::Done(Some(stat)) | Outcome::Seen(Some((_, stat))) => Some(stat),
-            Outcome::Seen(None) => None,
-            Outcome::Done(None) if matches!(call.requested, Requested::Delete { .. }) => None,
+            CallOutcome::Done(Some(stat)) | CallOutcome::Seen(Some((_, stat))) => Some(stat),
+            CallOutcome::Seen(None) => None,
+            CallOutcome::Done(None) if matches!(call.requested, Requested::Delete { .. }) => None,
             _ => continue,
         };
         let latest = latest.entry(call.connection).or_default();
@@ -162,10 +165,10 @@ fn forward(calls: &[&Call], found: &mut impl FnMut(Fault, String)) {
 }
 
 /// Whether a delete explains why `reader` no longer sees a node created by transaction `made`.
-fn may_be_deleted(calls: &[&Call], made: i64, reader: &Call) -> bool {
+fn may_be_deleted(calls: &[&RecordedCall], made: i64, reader: &RecordedCall) -> bool {
     let maker = calls.iter().find(|call| {
         matches!(call.requested, Requested::Create { .. })
-            && matches!(&call.outcome, Outcome::Done(Some(stat)) if stat.czxid == made)
+            && matches!(&call.outcome, CallOutcome::Done(Some(stat)) if stat.czxid == made)
     });
     let since = maker.map_or(i64::MIN, |maker| maker.start);
     calls.iter().any(|call| {
@@ -176,7 +179,7 @@ fn may_be_deleted(calls: &[&Call], made: i64, reader: &Call) -> bool {
     })
 }
 
-fn linearizable(calls: &[&Call], fresh: &[bool], found: &mut impl FnMut(Fault, String)) {
+fn linearizable(calls: &[&RecordedCall], fresh: &[bool], found: &mut impl FnMut(Fault, String)) {
     let mut numbers: HashMap<&Bytes, usize> = HashMap::new();
     let mut number = |data| {
         let next = numbers.len();
@@ -185,34 +188,36 @@ fn linearizable(calls: &[&Call], fresh: &[bool], found: &mut impl FnMut(Fault, S
     let mut operations = Vec::new();
     for (place, (call, fresh)) in calls.iter().zip(fresh).enumerate() {
         let end = match &call.outcome {
-            Outcome::Done(stat) => End::Done(match call.requested {
+            CallOutcome::Done(stat) => WriteResult::Done(match call.requested {
                 Requested::Set { .. } => stat.map(|stat| stat.version),
                 _ => None,
             }),
-            Outcome::Failed(kind) if is_refusal(*kind) => End::Refused(*kind),
-            Outcome::Nothing => End::Maybe,
-            Outcome::Failed(kind) if leaves_open(*kind) => End::Maybe,
+            CallOutcome::Failed(kind) if is_refusal(*kind) => WriteResult::Refused(*kind),
+            CallOutcome::Nothing => WriteResult::Maybe,
+            CallOutcome::Failed(kind) if leaves_open(*kind) => WriteResult::Maybe,
             // Other errors say nothing about the node.
-            Outcome::Failed(_) => continue,
-            Outcome::Seen(_) if *fresh => End::Maybe,
-            Outcome::Seen(_) => continue,
+            CallOutcome::Failed(_) => continue,
+            CallOutcome::Seen(_) if *fresh => WriteResult::Maybe,
+            CallOutcome::Seen(_) => continue,
         };
         let step = match (&call.requested, &call.outcome) {
-            (Requested::Create { data }, _) => Step::Create { data: number(data), end },
+            (Requested::Create { data }, _) => RegisterStep::Create { data: number(data), end },
             (Requested::Set { data, version }, _) => {
-                Step::Set { data: number(data), version: *version, end }
+                RegisterStep::Set { data: number(data), version: *version, end }
             }
-            (Requested::Delete { version }, _) => Step::Delete { version: *version, end },
-            (_, Outcome::Seen(seen)) => match seen {
-                Some((Some(data), stat)) => Step::Read { seen: Some((stat.version, number(data))) },
-                Some((None, stat)) => Step::Exists { seen: Some(stat.version) },
-                None => Step::Exists { seen: None },
+            (Requested::Delete { version }, _) => RegisterStep::Delete { version: *version, end },
+            (_, CallOutcome::Seen(seen)) => match seen {
+                Some((Some(data), stat)) => {
+                    RegisterStep::Read { seen: Some((stat.version, number(data))) }
+                }
+                Some((None, stat)) => RegisterStep::Exists { seen: Some(stat.version) },
+                None => RegisterStep::Exists { seen: None },
             },
             _ => continue,
         };
         let start = match &step {
             // It may show the node as it was when the sync started.
-            Step::Read { .. } | Step::Exists { .. } => sync_before(calls, place),
+            RegisterStep::Read { .. } | RegisterStep::Exists { .. } => sync_before(calls, place),
             _ => call.start,
         };
         let end = match call.end {
@@ -225,33 +230,33 @@ fn linearizable(calls: &[&Call], fresh: &[bool], found: &mut impl FnMut(Fault, S
         return found(Fault::Undecided, format!("too many calls: {}", operations.len()));
     }
     match find_order(&operations, TIMEOUT) {
-        Order::Found => {}
-        Order::Undecided => {
+        SearchResult::Found => {}
+        SearchResult::Undecided => {
             found(
                 Fault::Undecided,
                 format!("no order of {} calls found in time", operations.len()),
             );
         }
-        Order::Impossible => {
+        SearchResult::Impossible => {
             found(Fault::NotLinearizable, format!("{} calls have no order", operations.len()));
         }
     }
 }
 
 /// The start of the sync before the fresh read at `place`.
-fn sync_before(calls: &[&Call], place: usize) -> i64 {
+fn sync_before(calls: &[&RecordedCall], place: usize) -> i64 {
     let read = calls[place];
     let before = calls[..place].iter().rev().find(|call| call.connection == read.connection);
     before.map_or(read.start, |sync| sync.start)
 }
 
 /// When a write of unknown outcome had certainly been applied: a read had shown its unique data.
-fn shown_by(calls: &[&Call], write: &Call) -> Option<i64> {
+fn shown_by(calls: &[&RecordedCall], write: &RecordedCall) -> Option<i64> {
     let data = write.data()?;
     if calls.iter().filter(|call| call.data() == Some(data)).count() > 1 {
         return None;
     }
-    let saw = |call: &&&Call| matches!(&call.outcome, Outcome::Seen(Some((Some(seen), _))) if seen == data);
+    let saw = |call: &&&RecordedCall| matches!(&call.outcome, CallOutcome::Seen(Some((Some(seen), _))) if seen == data);
     calls.iter().filter(saw).filter_map(|call| call.end).min()
 }
 
@@ -267,7 +272,7 @@ mod tests {
     /// A history of one node, written by hand.
     struct ByHand(History);
 
-    const UNKNOWN: Outcome = Outcome::Failed(ErrorKind::OutcomeUnknown);
+    const UNKNOWN: CallOutcome = CallOutcome::Failed(ErrorKind::OutcomeUnknown);
 
     fn key() -> ZkPath {
         ZkPath::new("/x").unwrap()
@@ -277,12 +282,12 @@ mod tests {
         Stat { czxid, mzxid, version, ..Stat::default() }
     }
 
-    fn done(czxid: i64, mzxid: i64, version: i32) -> Outcome {
-        Outcome::Done(Some(stat(czxid, mzxid, version)))
+    fn done(czxid: i64, mzxid: i64, version: i32) -> CallOutcome {
+        CallOutcome::Done(Some(stat(czxid, mzxid, version)))
     }
 
-    fn seen(data: &'static str, czxid: i64, mzxid: i64, version: i32) -> Outcome {
-        Outcome::Seen(Some((Some(data.into()), stat(czxid, mzxid, version))))
+    fn seen(data: &'static str, czxid: i64, mzxid: i64, version: i32) -> CallOutcome {
+        CallOutcome::Seen(Some((Some(data.into()), stat(czxid, mzxid, version))))
     }
 
     fn create(data: &'static str) -> Requested {
@@ -295,11 +300,11 @@ mod tests {
 
     impl ByHand {
         /// A history of sequential calls.
-        fn of(calls: impl IntoIterator<Item = (usize, Requested, Outcome)>) -> ByHand {
+        fn of(calls: impl IntoIterator<Item = (usize, Requested, CallOutcome)>) -> ByHand {
             let history = History::new();
             for (connection, requested, outcome) in calls {
                 let place = history.begin(connection, key(), requested);
-                if outcome != Outcome::Nothing {
+                if outcome != CallOutcome::Nothing {
                     history.finish(place, outcome);
                 }
             }
@@ -315,18 +320,18 @@ mod tests {
     fn sequential_calls_are_valid() {
         let history = ByHand::of([
             (0, create("a"), done(1, 1, 0)),
-            (1, create("b"), Outcome::Failed(ErrorKind::NodeExists)),
+            (1, create("b"), CallOutcome::Failed(ErrorKind::NodeExists)),
             (1, set("c"), done(1, 2, 1)),
-            (0, Requested::Sync, Outcome::Done(None)),
+            (0, Requested::Sync, CallOutcome::Done(None)),
             (0, Requested::Get, seen("c", 1, 2, 1)),
             (
                 0,
                 Requested::Delete { version: Version::Exact(0) },
-                Outcome::Failed(ErrorKind::BadVersion),
+                CallOutcome::Failed(ErrorKind::BadVersion),
             ),
-            (0, Requested::Delete { version: Version::Exact(1) }, Outcome::Done(None)),
-            (0, Requested::Get, Outcome::Seen(None)),
-            (1, set("d"), Outcome::Failed(ErrorKind::NoNode)),
+            (0, Requested::Delete { version: Version::Exact(1) }, CallOutcome::Done(None)),
+            (0, Requested::Get, CallOutcome::Seen(None)),
+            (1, set("d"), CallOutcome::Failed(ErrorKind::NoNode)),
         ]);
         let report = history.0.check();
         assert!(report.violations.is_empty(), "{:?}", report.violations);
@@ -343,7 +348,7 @@ mod tests {
             let history = ByHand::of([
                 (0, create("a"), done(1, 1, 0)),
                 (0, set("b"), UNKNOWN),
-                (1, Requested::Sync, Outcome::Done(None)),
+                (1, Requested::Sync, CallOutcome::Done(None)),
                 (1, Requested::Get, seen("a", 1, 1, 0)),
                 (1, set("c"), last),
             ]);
@@ -355,7 +360,7 @@ mod tests {
     fn a_failed_write_leaves_a_gap_in_the_versions() {
         let history = ByHand::of([
             (0, create("a"), done(1, 1, 0)),
-            (0, set("b"), Outcome::Failed(ErrorKind::NotSent)),
+            (0, set("b"), CallOutcome::Failed(ErrorKind::NotSent)),
             (1, set("c"), done(1, 3, 2)),
         ]);
         assert_eq!(history.faults(), [Fault::NotLinearizable]);
@@ -365,7 +370,7 @@ mod tests {
     fn a_failed_write_must_not_be_seen() {
         let history = ByHand::of([
             (0, create("a"), done(1, 1, 0)),
-            (0, set("b"), Outcome::Failed(ErrorKind::NotSent)),
+            (0, set("b"), CallOutcome::Failed(ErrorKind::NotSent)),
             (1, Requested::Get, seen("b", 1, 2, 1)),
         ]);
         assert_eq!(history.faults(), [Fault::NeverWritten]);
@@ -387,7 +392,11 @@ mod tests {
             let calls = [
                 (0, create("a"), done(1, 1, 0)),
                 (0, set("b"), done(1, 2, 1)),
-                (1, if sync { Requested::Sync } else { Requested::Exists }, Outcome::Done(None)),
+                (
+                    1,
+                    if sync { Requested::Sync } else { Requested::Exists },
+                    CallOutcome::Done(None),
+                ),
                 (1, Requested::Get, seen("a", 1, 1, 0)),
             ];
             ByHand::of(calls).faults()
@@ -413,9 +422,9 @@ mod tests {
     #[test]
     fn a_node_disappears_only_by_a_delete() {
         let gone = |deleted: bool| {
-            let delete = (1, Requested::Delete { version: Version::Any }, Outcome::Nothing);
+            let delete = (1, Requested::Delete { version: Version::Any }, CallOutcome::Nothing);
             let calls = [(0, create("a"), done(1, 1, 0))];
-            let read = [(0, Requested::Get, Outcome::Seen(None))];
+            let read = [(0, Requested::Get, CallOutcome::Seen(None))];
             let calls = calls.into_iter().chain(deleted.then_some(delete)).chain(read);
             ByHand::of(calls).faults()
         };
@@ -428,8 +437,8 @@ mod tests {
         let history = ByHand::of([
             (1, create("a"), done(1, 1, 0)),
             (0, Requested::Get, seen("a", 1, 1, 0)),
-            (1, Requested::Delete { version: Version::Any }, Outcome::Done(None)),
-            (0, Requested::Get, Outcome::Seen(None)),
+            (1, Requested::Delete { version: Version::Any }, CallOutcome::Done(None)),
+            (0, Requested::Get, CallOutcome::Seen(None)),
             (0, Requested::Get, seen("a", 1, 1, 0)),
         ]);
         assert_eq!(history.faults(), [Fault::WentBack]);

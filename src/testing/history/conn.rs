@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::record::{History, Outcome, Requested};
+use super::record::{CallOutcome, History, Requested};
 use crate::conn::{Conn, Pending};
 use crate::model::{Error, ErrorKind, Mode, MultiOp, Op, Reply, Request};
 
@@ -59,14 +59,14 @@ fn requested_by(op: &Op) -> Option<Requested> {
     })
 }
 
-fn outcome_of(answer: &Result<Reply, Error>) -> Outcome {
+fn outcome_of(answer: &Result<Reply, Error>) -> CallOutcome {
     match answer {
-        Ok(Reply::Node(node, _)) => Outcome::Seen(Some((Some(node.data.clone()), node.stat))),
-        Ok(Reply::Exists(stat, _)) => Outcome::Seen(stat.map(|stat| (None, stat))),
-        Ok(Reply::Created(_, stat) | Reply::Stat(stat)) => Outcome::Done(Some(*stat)),
-        Ok(_) => Outcome::Done(None),
-        Err(err) if err.op() == "get" && err.kind() == ErrorKind::NoNode => Outcome::Seen(None),
-        Err(err) => Outcome::Failed(err.kind()),
+        Ok(Reply::Node(node, _)) => CallOutcome::Seen(Some((Some(node.data.clone()), node.stat))),
+        Ok(Reply::Exists(stat, _)) => CallOutcome::Seen(stat.map(|stat| (None, stat))),
+        Ok(Reply::Created(_, stat) | Reply::Stat(stat)) => CallOutcome::Done(Some(*stat)),
+        Ok(_) => CallOutcome::Done(None),
+        Err(err) if err.op() == "get" && err.kind() == ErrorKind::NoNode => CallOutcome::Seen(None),
+        Err(err) => CallOutcome::Failed(err.kind()),
     }
 }
 

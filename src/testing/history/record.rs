@@ -1,6 +1,6 @@
 //! `History`: the log of calls that the linearizability checker examines.
 //!
-//! Each `Call` has a request, an outcome, and start and end times on a logical clock.
+//! Each `RecordedCall` has a request, an outcome, and start and end times on a logical clock.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -35,19 +35,19 @@ use crate::model::{ErrorKind, Stat, Version, ZkPath};
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Default)]
-pub struct History(Arc<Shared>);
+pub struct History(Arc<HistoryState>);
 
 #[derive(Default)]
-struct Shared {
+struct HistoryState {
     /// Numbers the events in order, which is more precise than real time.
     clock: AtomicI64,
     connections: AtomicUsize,
-    calls: Mutex<Vec<Call>>,
+    calls: Mutex<Vec<RecordedCall>>,
 }
 
 /// One call.
 #[derive(Clone, Debug)]
-pub(super) struct Call {
+pub(super) struct RecordedCall {
     pub(super) connection: usize,
     pub(super) key: ZkPath,
     pub(super) requested: Requested,
@@ -55,7 +55,7 @@ pub(super) struct Call {
     pub(super) start: i64,
     /// When the reply came, if it did.
     pub(super) end: Option<i64>,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: CallOutcome,
 }
 
 /// The operation of a recorded call.
@@ -80,7 +80,7 @@ pub(super) enum Requested {
 
 /// The result of a recorded call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum CallOutcome {
     /// No reply, at least not yet.
     Nothing,
     /// Success. `None` for a delete.
@@ -91,20 +91,20 @@ pub(super) enum Outcome {
     Failed(ErrorKind),
 }
 
-impl Call {
+impl RecordedCall {
     /// Whether this is a write that may have been applied.
     pub(super) fn may_be_applied(&self) -> bool {
         self.is_write()
             && match self.outcome {
-                Outcome::Nothing | Outcome::Done(_) => true,
-                Outcome::Seen(_) => false,
-                Outcome::Failed(kind) => leaves_open(kind),
+                CallOutcome::Nothing | CallOutcome::Done(_) => true,
+                CallOutcome::Seen(_) => false,
+                CallOutcome::Failed(kind) => leaves_open(kind),
             }
     }
 
     /// Whether this is a write of unknown outcome.
     pub(super) fn is_unknown(&self) -> bool {
-        self.may_be_applied() && !matches!(self.outcome, Outcome::Done(_))
+        self.may_be_applied() && !matches!(self.outcome, CallOutcome::Done(_))
     }
 
     pub(super) fn is_write(&self) -> bool {
@@ -159,19 +159,19 @@ impl History {
     pub(super) fn begin(&self, connection: usize, key: ZkPath, requested: Requested) -> usize {
         let mut calls = self.0.calls.lock();
         let start = self.0.clock.fetch_add(1, Ordering::SeqCst);
-        calls.push(Call {
+        calls.push(RecordedCall {
             connection,
             key,
             requested,
             start,
             end: None,
-            outcome: Outcome::Nothing,
+            outcome: CallOutcome::Nothing,
         });
         calls.len() - 1
     }
 
     /// Records a reply.
-    pub(super) fn finish(&self, place: usize, outcome: Outcome) {
+    pub(super) fn finish(&self, place: usize, outcome: CallOutcome) {
         let mut calls = self.0.calls.lock();
         let end = self.0.clock.fetch_add(1, Ordering::SeqCst);
         if let Some(call) = calls.get_mut(place) {
@@ -180,7 +180,7 @@ impl History {
     }
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for RecordedCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let end = self.end.map(|end| end.to_string()).unwrap_or_default();
         write!(f, "{:>7}..{end:<7} conn {} ", self.start, self.connection)?;
@@ -197,15 +197,15 @@ impl fmt::Display for Call {
             write!(f, "version {}, made {:#x}, set {:#x}", stat.version, stat.czxid, stat.mzxid)
         };
         match &self.outcome {
-            Outcome::Nothing => write!(f, ": no answer"),
-            Outcome::Done(None) => write!(f, ": done"),
-            Outcome::Done(Some(now)) => write!(f, ": done, ").and_then(|()| stat(f, now)),
-            Outcome::Seen(None) => write!(f, ": no node"),
-            Outcome::Seen(Some((Some(data), now))) => {
+            CallOutcome::Nothing => write!(f, ": no answer"),
+            CallOutcome::Done(None) => write!(f, ": done"),
+            CallOutcome::Done(Some(now)) => write!(f, ": done, ").and_then(|()| stat(f, now)),
+            CallOutcome::Seen(None) => write!(f, ": no node"),
+            CallOutcome::Seen(Some((Some(data), now))) => {
                 write!(f, ": {data:?}, ").and_then(|()| stat(f, now))
             }
-            Outcome::Seen(Some((None, now))) => write!(f, ": ").and_then(|()| stat(f, now)),
-            Outcome::Failed(kind) => write!(f, ": {kind}"),
+            CallOutcome::Seen(Some((None, now))) => write!(f, ": ").and_then(|()| stat(f, now)),
+            CallOutcome::Failed(kind) => write!(f, ": {kind}"),
         }
     }
 }

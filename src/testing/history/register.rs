@@ -9,17 +9,17 @@ pub(super) type Held = Option<(i32, usize)>;
 
 /// A call on a node with its reply.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
-    Create { data: usize, end: End },
-    Set { data: usize, version: Version, end: End },
-    Delete { version: Version, end: End },
+pub(super) enum RegisterStep {
+    Create { data: usize, end: WriteResult },
+    Set { data: usize, version: Version, end: WriteResult },
+    Delete { version: Version, end: WriteResult },
     Read { seen: Held },
     Exists { seen: Option<i32> },
 }
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum WriteResult {
     /// Success, with the new version if the reply shows it reliably.
     Done(Option<i32>),
     /// Refused because of the node's state.
@@ -28,32 +28,36 @@ pub(super) enum End {
     Maybe,
 }
 
-impl End {
+impl WriteResult {
     /// Whether the result fits a write that leads to `next`.
     fn allows(self, next: Result<Held, ErrorKind>) -> bool {
         match (self, next) {
-            (End::Maybe, _) => true,
-            (End::Done(Some(version)), Ok(next)) => next.is_some_and(|(now, _)| now == version),
-            (End::Done(None), Ok(_)) => true,
-            (End::Refused(outcome), Err(kind)) => outcome == kind,
+            (WriteResult::Maybe, _) => true,
+            (WriteResult::Done(Some(version)), Ok(next)) => {
+                next.is_some_and(|(now, _)| now == version)
+            }
+            (WriteResult::Done(None), Ok(_)) => true,
+            (WriteResult::Refused(outcome), Err(kind)) => outcome == kind,
             _ => false,
         }
     }
 }
 
 /// Applies `step` to `state`. Returns whether the recorded reply is possible, and the next state.
-pub(super) fn step(state: &Held, step: &Step) -> (bool, Held) {
+pub(super) fn step(state: &Held, step: &RegisterStep) -> (bool, Held) {
     let (end, next) = match step {
-        Step::Read { seen } => return (seen == state, *state),
-        Step::Exists { seen } => return (*seen == state.map(|(version, _)| version), *state),
-        Step::Create { data, end } => {
+        RegisterStep::Read { seen } => return (seen == state, *state),
+        RegisterStep::Exists { seen } => {
+            return (*seen == state.map(|(version, _)| version), *state);
+        }
+        RegisterStep::Create { data, end } => {
             let free = state.is_none();
             (end, if free { Ok(Some((0, *data))) } else { Err(ErrorKind::NodeExists) })
         }
-        Step::Set { data, version, end } => {
+        RegisterStep::Set { data, version, end } => {
             (end, at(state, *version).map(|now| Some((now.wrapping_add(1), *data))))
         }
-        Step::Delete { version, end } => (end, at(state, *version).map(|_| None)),
+        RegisterStep::Delete { version, end } => (end, at(state, *version).map(|_| None)),
     };
     (end.allows(next), next.unwrap_or(*state))
 }

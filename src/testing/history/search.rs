@@ -5,18 +5,18 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use super::register::{Held, Step, step};
+use super::register::{Held, RegisterStep, step};
 
 /// A call with the time in which it took effect.
 pub(super) struct Operation {
     pub(super) start: i64,
     pub(super) end: i64,
-    pub(super) step: Step,
+    pub(super) step: RegisterStep,
 }
 
 /// The result of the search.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum SearchResult {
     Found,
     Impossible,
     /// The time limit was reached first.
@@ -25,12 +25,12 @@ pub(super) enum Order {
 
 /// The start of an operation, or its end.
 #[derive(Clone, Copy)]
-enum Event {
+enum TimelineEvent {
     Start(usize),
     End,
 }
 
-pub(super) fn find_order(operations: &[Operation], limit: Duration) -> Order {
+pub(super) fn find_order(operations: &[Operation], limit: Duration) -> SearchResult {
     let stop = Instant::now() + limit;
     let mut timeline = Timeline::new(operations);
     let mut applied = vec![0_u64; operations.len().div_ceil(64)];
@@ -40,10 +40,10 @@ pub(super) fn find_order(operations: &[Operation], limit: Duration) -> Order {
     let (mut state, mut at) = (None, timeline.first());
     while let Some(event) = timeline.event(at) {
         if Instant::now() > stop {
-            return Order::Undecided;
+            return SearchResult::Undecided;
         }
         match event {
-            Event::Start(operation) => {
+            TimelineEvent::Start(operation) => {
                 let (explained, next) = step(&state, &operations[operation].step);
                 applied[operation / 64] ^= 1 << (operation % 64);
                 if explained && seen.insert((applied.clone(), next)) {
@@ -56,20 +56,22 @@ pub(super) fn find_order(operations: &[Operation], limit: Duration) -> Order {
                 }
             }
             // No operation can come next, and this one must not come later.
-            Event::End => {
-                let Some((operation, before)) = order.pop() else { return Order::Impossible };
+            TimelineEvent::End => {
+                let Some((operation, before)) = order.pop() else {
+                    return SearchResult::Impossible;
+                };
                 applied[operation / 64] ^= 1 << (operation % 64);
                 timeline.restore(operation);
                 (state, at) = (before, timeline.after(timeline.places[operation].0));
             }
         }
     }
-    Order::Found
+    SearchResult::Found
 }
 
 /// The starts and ends of the operations that have no place in the order yet: a linked list, by time.
 struct Timeline {
-    events: Vec<Event>,
+    events: Vec<TimelineEvent>,
     /// The places of each operation's start and end in `events`.
     places: Vec<(usize, usize)>,
     /// The neighbours of each event. The place after the last event is both ends of the list.
@@ -87,10 +89,10 @@ impl Timeline {
         let events = times.iter().enumerate().map(|(place, (_, is_end, operation))| {
             if *is_end {
                 places[*operation].1 = place;
-                return Event::End;
+                return TimelineEvent::End;
             }
             places[*operation].0 = place;
-            Event::Start(*operation)
+            TimelineEvent::Start(*operation)
         });
         let events: Vec<_> = events.collect();
         let count = events.len() + 1;
@@ -99,7 +101,7 @@ impl Timeline {
         Timeline { events, places, next, previous }
     }
 
-    fn event(&self, place: usize) -> Option<Event> {
+    fn event(&self, place: usize) -> Option<TimelineEvent> {
         self.events.get(place).copied()
     }
 
@@ -133,16 +135,16 @@ impl Timeline {
 mod tests {
     use super::*;
     use crate::model::Version;
-    use crate::testing::history::register::End;
+    use crate::testing::history::register::WriteResult;
 
-    fn random_step() -> Step {
+    fn random_step() -> RegisterStep {
         let (data, version) = (fastrand::usize(..2), Version::Any);
-        let end = if fastrand::u8(..4) == 0 { End::Maybe } else { End::Done(None) };
+        let end = if fastrand::u8(..4) == 0 { WriteResult::Maybe } else { WriteResult::Done(None) };
         match fastrand::u8(..4) {
-            0 => Step::Create { data, end },
-            1 => Step::Set { data, version, end },
-            2 => Step::Delete { version, end },
-            _ => Step::Read { seen: fastrand::bool().then(|| (fastrand::i32(..2), data)) },
+            0 => RegisterStep::Create { data, end },
+            1 => RegisterStep::Set { data, version, end },
+            2 => RegisterStep::Delete { version, end },
+            _ => RegisterStep::Read { seen: fastrand::bool().then(|| (fastrand::i32(..2), data)) },
         }
     }
 
@@ -172,7 +174,7 @@ mod tests {
                 .collect();
             let expected = has_order(None, &operations.iter().collect::<Vec<_>>());
             let order = find_order(&operations, Duration::from_secs(60));
-            assert_eq!(order == Order::Found, expected, "seed {seed}");
+            assert_eq!(order == SearchResult::Found, expected, "seed {seed}");
             found += usize::from(expected);
         }
         assert!((300..2_700).contains(&found), "{found} orders, seed {seed}");

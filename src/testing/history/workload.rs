@@ -87,14 +87,14 @@ impl Workload {
         if let Some(conn) = conns.first() {
             make(conn, root).await?;
         }
-        let nodes = Nodes {
+        let nodes = NodesInUse {
             root: ZkPath::new(root)?,
             calls_per_key: self.calls_per_key,
-            places: Mutex::new(vec![Place::default(); self.keys]),
+            places: Mutex::new(vec![NodeSlot::default(); self.keys]),
         };
         let over = AtomicBool::new(false);
         let clients = conns.into_iter().enumerate().map(|(number, conn)| {
-            let client = Client {
+            let client = WorkloadClient {
                 number,
                 conn: history.conn(conn),
                 random: fastrand::Rng::with_seed(self.seed.wrapping_add(number as u64)),
@@ -132,15 +132,15 @@ async fn make(conn: &dyn Conn, root: &str) -> Result<(), Error> {
 }
 
 /// The nodes in use.
-struct Nodes {
+struct NodesInUse {
     root: ZkPath,
     calls_per_key: usize,
-    places: Mutex<Vec<Place>>,
+    places: Mutex<Vec<NodeSlot>>,
 }
 
 /// A slot for one node at a time.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct NodeSlot {
     /// The number of earlier nodes in this slot.
     turn: usize,
     /// The calls on the current node.
@@ -149,14 +149,14 @@ struct Place {
     unknown: usize,
 }
 
-impl Nodes {
+impl NodesInUse {
     /// Returns the node at `place` for one more call.
     fn take(&self, place: usize) -> ZkPath {
         let mut places = self.places.lock();
         // Invariant: clients choose among the existing slots.
         let now = &mut places[place];
         if now.calls >= self.calls_per_key || now.unknown >= MAX_UNKNOWN {
-            *now = Place { turn: now.turn + 1, ..Place::default() };
+            *now = NodeSlot { turn: now.turn + 1, ..NodeSlot::default() };
         }
         now.calls += 1;
         self.root.child(&format!("register-{place}-{}", now.turn))
@@ -172,7 +172,7 @@ impl Nodes {
     }
 }
 
-struct Client {
+struct WorkloadClient {
     number: usize,
     conn: HistoryConn,
     random: fastrand::Rng,
@@ -181,8 +181,8 @@ struct Client {
     known: Option<(ZkPath, i32)>,
 }
 
-impl Client {
-    async fn run(mut self, nodes: &Nodes, pause: Duration, over: &AtomicBool) {
+impl WorkloadClient {
+    async fn run(mut self, nodes: &NodesInUse, pause: Duration, over: &AtomicBool) {
         while !over.load(Ordering::Relaxed) {
             // A quorum in memory answers at once, so other tasks would never run.
             tokio::task::yield_now().await;

@@ -1,6 +1,6 @@
 //! Relays one client connection through the `FaultProxy`.
 //!
-//! The `Interceptor` chooses an action for each frame. One `Queue` per direction then
+//! The `Interceptor` chooses an action for each frame. One `DeliveryQueue` per direction then
 //! writes the frames.
 
 use std::net::SocketAddr;
@@ -13,14 +13,14 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::watch;
 
-use super::faults::{Direction, Shared};
-use super::interceptor::{Action, Interceptor, Payload};
-use super::queue::{CountedFault, Item, Queue, Sender};
+use super::faults::{Direction, ProxyState};
+use super::interceptor::{FrameAction, Interceptor, Payload};
+use super::queue::{CountedFault, DeliveryQueue, QueueItem, Sender};
 use crate::wire::{Hidden, frame};
 
 /// How a connection is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum BreakKind {
     /// Like the end of a process.
     Close,
     /// Like the restart of a host.
@@ -30,7 +30,7 @@ pub(super) enum End {
 /// A handle to an open connection.
 #[derive(Clone)]
 pub(super) struct Live {
-    end: Arc<watch::Sender<Option<End>>>,
+    end: Arc<watch::Sender<Option<BreakKind>>>,
     session: Arc<Mutex<Option<(i64, Hidden)>>>,
 }
 
@@ -40,7 +40,7 @@ impl Live {
     }
 
     /// Breaks the connection. Nothing more is delivered.
-    pub(super) fn kill(&self, end: End) {
+    pub(super) fn kill(&self, end: BreakKind) {
         self.end.send_replace(Some(end));
     }
 
@@ -48,7 +48,7 @@ impl Live {
         self.end.borrow().is_some()
     }
 
-    async fn killed(&self) -> Option<End> {
+    async fn killed(&self) -> Option<BreakKind> {
         let mut end = self.end.subscribe();
         // `self` has the sender.
         end.wait_for(Option::is_some).await.ok().and_then(|end| *end)
@@ -65,7 +65,7 @@ impl Live {
 }
 
 /// Serves one client until either side or a fault ends the connection.
-pub(super) async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<Shared>) {
+pub(super) async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<ProxyState>) {
     // The sender lives as long as `shared`.
     let _ = shared.faults.subscribe().wait_for(|faults| !faults.waiting).await;
     if shared.faults.borrow().refusing {
@@ -95,7 +95,7 @@ fn reset(stream: &TcpStream) {
 async fn relay(
     client: TcpStream,
     server: TcpStream,
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyState>,
     live: &Live,
     number: u64,
 ) {
@@ -105,7 +105,7 @@ async fn relay(
     }
     let (mut from_client, to_client) = client.into_split();
     let (mut from_server, to_server) = server.into_split();
-    let queue = |output, way| Queue::new(output, shared.clone(), live.clone(), way);
+    let queue = |output, way| DeliveryQueue::new(output, shared.clone(), live.clone(), way);
     let (client_sender, client_queue) = queue(to_client, Direction::ToClient);
     let (server_sender, server_queue) = queue(to_server, Direction::ToServer);
     let interceptor = Interceptor::new(shared.clone(), live.clone(), number);
@@ -122,7 +122,7 @@ async fn relay(
         end = live.killed() => end,
         _ = passing => None,
     };
-    if end == Some(End::Reset) {
+    if end == Some(BreakKind::Reset) {
         reset(from_client.as_ref());
         reset(from_server.as_ref());
     }
@@ -143,25 +143,25 @@ async fn read_client(
         }
         while let Some(payload) = interceptor.next(&mut bytes) {
             match payload {
-                Payload::Raw(bytes) => put(&server, Item::Frame(bytes, None)).await,
+                Payload::Raw(bytes) => put(&server, QueueItem::Frame(bytes, None)).await,
                 Payload::Frame(payload) => match interceptor.client(&payload) {
-                    Action::Pass => put(&server, Item::frame(&payload)).await,
-                    Action::Withhold => {}
-                    Action::Replace(payload, fault) => {
-                        put(&server, Item::Frame(frame::framed(&payload), Some(fault))).await;
+                    FrameAction::Pass => put(&server, QueueItem::frame(&payload)).await,
+                    FrameAction::Withhold => {}
+                    FrameAction::Replace(payload, fault) => {
+                        put(&server, QueueItem::Frame(frame::framed(&payload), Some(fault))).await;
                     }
-                    Action::Break(fault) => put(&server, Item::Break(fault)).await,
-                    Action::Answer(answer, fault) => {
-                        put(&client, Item::Frame(frame::framed(&answer), Some(fault))).await;
-                        put(&client, Item::Eof).await;
+                    FrameAction::Break(fault) => put(&server, QueueItem::Break(fault)).await,
+                    FrameAction::Answer(answer, fault) => {
+                        put(&client, QueueItem::Frame(frame::framed(&answer), Some(fault))).await;
+                        put(&client, QueueItem::Eof).await;
                     }
                     // Only servers send events.
-                    Action::Late(_) | Action::Twice => {}
+                    FrameAction::Late(_) | FrameAction::Twice => {}
                 },
             }
         }
     }
-    put(&server, Item::Eof).await;
+    put(&server, QueueItem::Eof).await;
 }
 
 /// Queues what the server sends for the client.
@@ -170,32 +170,32 @@ async fn read_server(input: &mut OwnedReadHalf, interceptor: &Interceptor, clien
     while matches!(input.read_buf(&mut bytes).await, Ok(1..)) {
         while let Some(payload) = interceptor.next(&mut bytes) {
             match payload {
-                Payload::Raw(bytes) => put(&client, Item::Frame(bytes, None)).await,
+                Payload::Raw(bytes) => put(&client, QueueItem::Frame(bytes, None)).await,
                 Payload::Frame(payload) => match interceptor.server(&payload) {
-                    Action::Break(fault) => put(&client, Item::Break(fault)).await,
-                    Action::Late(delay) => {
-                        put(&client, Item::Late(frame::framed(&payload), delay)).await;
+                    FrameAction::Break(fault) => put(&client, QueueItem::Break(fault)).await,
+                    FrameAction::Late(delay) => {
+                        put(&client, QueueItem::Late(frame::framed(&payload), delay)).await;
                     }
-                    Action::Twice => {
-                        put(&client, Item::frame(&payload)).await;
+                    FrameAction::Twice => {
+                        put(&client, QueueItem::frame(&payload)).await;
                         put(
                             &client,
-                            Item::Frame(frame::framed(&payload), Some(CountedFault::Doubled)),
+                            QueueItem::Frame(frame::framed(&payload), Some(CountedFault::Doubled)),
                         )
                         .await;
                     }
-                    Action::Pass | Action::Answer(..) | Action::Replace(..) => {
-                        put(&client, Item::frame(&payload)).await;
+                    FrameAction::Pass | FrameAction::Answer(..) | FrameAction::Replace(..) => {
+                        put(&client, QueueItem::frame(&payload)).await;
                     }
-                    Action::Withhold => {}
+                    FrameAction::Withhold => {}
                 },
             }
         }
     }
-    put(&client, Item::Eof).await;
+    put(&client, QueueItem::Eof).await;
 }
 
 /// Queues an item. After the end of the queue, items are discarded.
-async fn put(sender: &Sender, item: Item) {
+async fn put(sender: &Sender, item: QueueItem) {
     let _ = sender.put(item).await;
 }

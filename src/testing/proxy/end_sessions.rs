@@ -8,32 +8,32 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::faults::Shared;
+use super::faults::ProxyState;
 use crate::wire::{ClientFrame, ConnectRequest, ConnectResponse, Hidden, Request, frame};
 
 /// How long a server may take to end a session.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes new connections wait until it is dropped.
-struct Waiting<'a>(&'a Shared);
+struct AcceptPause<'a>(&'a ProxyState);
 
-impl<'a> Waiting<'a> {
-    fn begin(shared: &'a Shared) -> Self {
+impl<'a> AcceptPause<'a> {
+    fn begin(shared: &'a ProxyState) -> Self {
         shared.set(|faults| faults.waiting = true);
-        Waiting(shared)
+        AcceptPause(shared)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for AcceptPause<'_> {
     fn drop(&mut self) {
         self.0.set(|faults| faults.waiting = false);
     }
 }
 
 /// Ends the sessions of all connections. Returns their number.
-pub(super) async fn end_sessions(shared: &Shared, server: SocketAddr) -> io::Result<usize> {
+pub(super) async fn end_sessions(shared: &ProxyState, server: SocketAddr) -> io::Result<usize> {
     // The clients reconnect at once, and must not get their sessions back.
-    let _waiting = Waiting::begin(shared);
+    let _waiting = AcceptPause::begin(shared);
     let mut ended = 0;
     for (id, passwd) in shared.credentials() {
         let end = end_session(server, id, passwd);

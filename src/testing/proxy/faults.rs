@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::connection::{End, Live};
+use super::connection::{BreakKind, Live};
 use super::log::Log;
 use crate::model::fault::{FaultCounts, OpKind, Target};
 use crate::wire::Request;
@@ -31,7 +31,7 @@ pub(super) struct DirectionFaults {
 
 /// The current faults.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Faults {
+pub(super) struct ProxyFaults {
     pub(super) refusing: bool,
     /// Whether new connections wait.
     pub(super) waiting: bool,
@@ -47,23 +47,23 @@ pub(super) struct Faults {
     pub(super) max_session_timeout: Option<Duration>,
 }
 
-impl Faults {
+impl ProxyFaults {
     pub(super) fn in_direction(&self, direction: Direction) -> &DirectionFaults {
         if direction == Direction::ToServer { &self.to_server } else { &self.to_client }
     }
 }
 
 /// The state that the methods and all connections of a proxy share.
-pub(super) struct Shared {
-    pub(super) faults: watch::Sender<Faults>,
+pub(super) struct ProxyState {
+    pub(super) faults: watch::Sender<ProxyFaults>,
     pub(super) counts: watch::Sender<FaultCounts>,
     log: Mutex<Log>,
     live: Mutex<(u64, BTreeMap<u64, Live>)>,
 }
 
-impl Shared {
+impl ProxyState {
     pub(super) fn new() -> Self {
-        Shared {
+        ProxyState {
             faults: watch::Sender::default(),
             counts: watch::Sender::default(),
             log: Mutex::default(),
@@ -71,7 +71,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn set(&self, change: impl FnOnce(&mut Faults)) {
+    pub(super) fn set(&self, change: impl FnOnce(&mut ProxyFaults)) {
         self.faults.send_modify(change);
     }
 
@@ -105,7 +105,7 @@ impl Shared {
     }
 
     /// Breaks all connections. Only those with a session are counted.
-    pub(super) fn cut(&self, end: End) {
+    pub(super) fn cut(&self, end: BreakKind) {
         let all = std::mem::take(&mut self.live.lock().1);
         let with_session = all.values().filter(|live| live.session().is_some()).count() as u64;
         // Counted first, so that a client that notices the break finds it counted.

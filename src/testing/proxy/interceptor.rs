@@ -1,4 +1,4 @@
-//! Decodes the frames of one `FaultProxy` connection, and chooses an `Action` for each from the faults.
+//! Decodes the frames of one `FaultProxy` connection, and chooses an `FrameAction` for each from the faults.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::connection::Live;
-use super::faults::{Direction, Shared, kind_of};
+use super::faults::{Direction, ProxyState, kind_of};
 use super::log::{Fate, LogEntry};
 use super::queue::CountedFault;
 use crate::model::fault::{OpKind, take};
@@ -26,7 +26,7 @@ pub(super) enum Payload {
 }
 
 /// The proxy's decision about one frame.
-pub(super) enum Action {
+pub(super) enum FrameAction {
     Pass,
     Withhold,
     /// Break the connection instead.
@@ -41,14 +41,14 @@ pub(super) enum Action {
 
 /// The parsed state of one connection.
 pub(super) struct Interceptor {
-    state: Mutex<State>,
-    shared: Arc<Shared>,
+    state: Mutex<ParserState>,
+    shared: Arc<ProxyState>,
     live: Live,
     number: u64,
 }
 
 #[derive(Default)]
-struct State {
+struct ParserState {
     /// Whether the rest of the stream is not frames.
     raw: bool,
     /// Whether the client got a false report that its session has expired.
@@ -66,7 +66,7 @@ struct Asked {
 }
 
 impl Interceptor {
-    pub(super) fn new(shared: Arc<Shared>, live: Live, number: u64) -> Self {
+    pub(super) fn new(shared: Arc<ProxyState>, live: Live, number: u64) -> Self {
         Interceptor { state: Mutex::default(), shared, live, number }
     }
 
@@ -89,7 +89,7 @@ impl Interceptor {
     }
 
     /// Decides what to do with a frame of the client.
-    pub(super) fn client(&self, payload: &Bytes) -> Action {
+    pub(super) fn client(&self, payload: &Bytes) -> FrameAction {
         let mut state = self.state.lock();
         let mut entry = self.entry(Direction::ToServer);
         let action = match state.dialogue.client(payload.clone()) {
@@ -113,15 +113,15 @@ impl Interceptor {
                 let most = most.and_then(|most| i32::try_from(most.as_millis()).ok());
                 if expire {
                     let answer = ConnectResponse::expired(&connect).encode();
-                    Action::Answer(answer, CountedFault::FalseExpiration)
+                    FrameAction::Answer(answer, CountedFault::FalseExpiration)
                 } else if another {
                     let new = ConnectRequest { session_id: 0, ..connect };
-                    Action::Replace(new.encode(), CountedFault::AnotherSession)
+                    FrameAction::Replace(new.encode(), CountedFault::AnotherSession)
                 } else if let Some(timeout) = most.filter(|most| *most < connect.timeout) {
                     let shorter = ConnectRequest { timeout, ..connect };
-                    Action::Replace(shorter.encode(), CountedFault::Shortened)
+                    FrameAction::Replace(shorter.encode(), CountedFault::Shortened)
                 } else {
-                    Action::Pass
+                    FrameAction::Pass
                 }
             }
             Ok(ClientFrame::Request { xid, request }) => {
@@ -130,23 +130,23 @@ impl Interceptor {
                 (entry.kind, entry.paths) = (Some(kind), paths.clone());
                 let dropped = self.change(|faults| take(&mut faults.drop, kind, &paths));
                 if dropped {
-                    Action::Break(CountedFault::Dropped)
+                    FrameAction::Break(CountedFault::Dropped)
                 } else {
                     let swallow = self.change(|faults| take(&mut faults.swallow, kind, &paths));
                     let asked = Asked { op: request.op(), kind, paths, swallow };
                     state.asked.insert(xid, asked);
-                    Action::Pass
+                    FrameAction::Pass
                 }
             }
             // The server handles invalid frames.
-            Err(_) => Action::Pass,
+            Err(_) => FrameAction::Pass,
         };
-        let over = state.over && matches!(action, Action::Pass);
-        self.enter(entry, if over { Action::Withhold } else { action })
+        let over = state.over && matches!(action, FrameAction::Pass);
+        self.enter(entry, if over { FrameAction::Withhold } else { action })
     }
 
     /// Decides what to do with a frame of the server.
-    pub(super) fn server(&self, payload: &Bytes) -> Action {
+    pub(super) fn server(&self, payload: &Bytes) -> FrameAction {
         let mut state = self.state.lock();
         let mut entry = self.entry(Direction::ToClient);
         let action = match state.dialogue.server(payload.clone()) {
@@ -154,21 +154,21 @@ impl Interceptor {
                 if connected.session_id != 0 && connected.timeout != 0 {
                     self.live.has_session(connected.session_id, connected.passwd);
                 }
-                Action::Pass
+                FrameAction::Pass
             }
             Ok(ServerFrame::Event { event, .. }) => {
                 entry.xid = xid::EVENT;
                 entry.paths = vec![event.path];
                 if let Some(delay) = self.change(|faults| faults.late.pop_front()) {
-                    Action::Late(delay)
+                    FrameAction::Late(delay)
                 } else if self.change(|faults| {
                     let any = faults.twice > 0;
                     faults.twice -= usize::from(any);
                     any
                 }) {
-                    Action::Twice
+                    FrameAction::Twice
                 } else {
-                    Action::Pass
+                    FrameAction::Pass
                 }
             }
             Ok(ServerFrame::Reply { xid, result, .. }) => {
@@ -180,9 +180,13 @@ impl Interceptor {
                     (entry.op, entry.kind) = (Some(asked.op), Some(asked.kind));
                     entry.paths = asked.paths;
                 }
-                if swallow { Action::Break(CountedFault::Swallowed) } else { Action::Pass }
+                if swallow {
+                    FrameAction::Break(CountedFault::Swallowed)
+                } else {
+                    FrameAction::Pass
+                }
             }
-            Err(_) => Action::Pass,
+            Err(_) => FrameAction::Pass,
         };
         self.enter(entry, action)
     }
@@ -201,19 +205,21 @@ impl Interceptor {
         }
     }
 
-    fn enter(&self, mut entry: LogEntry, action: Action) -> Action {
+    fn enter(&self, mut entry: LogEntry, action: FrameAction) -> FrameAction {
         entry.fate = match action {
-            Action::Pass | Action::Replace(..) => Fate::Passed,
-            Action::Withhold | Action::Break(_) | Action::Answer(..) => Fate::Withheld,
-            Action::Late(_) => Fate::Late,
-            Action::Twice => Fate::Doubled,
+            FrameAction::Pass | FrameAction::Replace(..) => Fate::Passed,
+            FrameAction::Withhold | FrameAction::Break(_) | FrameAction::Answer(..) => {
+                Fate::Withheld
+            }
+            FrameAction::Late(_) => Fate::Late,
+            FrameAction::Twice => Fate::Doubled,
         };
         self.shared.log().enter(entry);
         action
     }
 
     /// Takes an injected fault without waking the lines, which do not wait for this.
-    fn change<T>(&self, change: impl FnOnce(&mut super::faults::Faults) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut super::faults::ProxyFaults) -> T) -> T {
         let mut change = Some(change);
         let mut result = None;
         self.shared.faults.send_if_modified(|faults| {

@@ -62,7 +62,7 @@ pub use faults::Direction;
 pub use log::{Fate, LogEntry};
 
 use crate::model::{Error, ErrorKind};
-use faults::Shared;
+use faults::ProxyState;
 
 /// How long [`FaultProxy::until`] waits.
 const UNTIL: Duration = Duration::from_secs(30);
@@ -72,7 +72,7 @@ const UNTIL: Duration = Duration::from_secs(30);
 pub struct FaultProxy {
     addr: SocketAddr,
     server: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
@@ -93,7 +93,7 @@ impl FaultProxy {
         let server_addr = found.next().ok_or_else(|| {
             Error::new("proxy", server, ErrorKind::Config).with_detail("no such address")
         })?;
-        let shared = Arc::new(Shared::new());
+        let shared = Arc::new(ProxyState::new());
         let start = || {
             let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
             listener.set_nonblocking(true)?;
@@ -185,13 +185,13 @@ impl FaultProxy {
 
     /// Breaks all connections, possibly in the middle of a frame. New ones work.
     pub fn cut(&self) {
-        self.shared.cut(connection::End::Close);
+        self.shared.cut(connection::BreakKind::Close);
     }
 
     /// Like [`cut`](Self::cut), with a TCP reset in both directions, as after the restart of a
     /// host.
     pub fn reset(&self) {
-        self.shared.cut(connection::End::Reset);
+        self.shared.cut(connection::BreakKind::Reset);
     }
 
     /// Breaks new connections at once, until [`join`](Self::join). Open ones continue; see
@@ -328,7 +328,7 @@ impl FaultProxy {
     }
 }
 
-async fn accept(listener: std::net::TcpListener, server: SocketAddr, shared: Arc<Shared>) {
+async fn accept(listener: std::net::TcpListener, server: SocketAddr, shared: Arc<ProxyState>) {
     let Ok(listener) = TcpListener::from_std(listener) else { return };
     loop {
         match listener.accept().await {

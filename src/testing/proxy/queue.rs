@@ -1,6 +1,6 @@
 //! The delivery queue for one direction of a `FaultProxy` connection.
 //!
-//! Frames enter through `Sender`. `Queue` writes them out, and applies delays, throttling and black holes.
+//! Frames enter through `Sender`. `DeliveryQueue` writes them out, and applies delays, throttling and black holes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::connection::{End, Live};
-use super::faults::{Direction, Shared};
+use super::connection::{BreakKind, Live};
+use super::faults::{Direction, ProxyState};
 use crate::model::fault::FaultCounts;
 use crate::wire::frame;
 
@@ -24,7 +24,7 @@ const CAPACITY: usize = 4096;
 const PIECES: u32 = 50;
 
 /// An item in the queue.
-pub(super) enum Item {
+pub(super) enum QueueItem {
     /// Bytes to deliver, and the fault to count then.
     Frame(Bytes, Option<CountedFault>),
     /// Bytes to deliver after a delay, overtaken by later ones.
@@ -35,10 +35,10 @@ pub(super) enum Item {
     Break(CountedFault),
 }
 
-impl Item {
+impl QueueItem {
     /// Frames `payload`.
-    pub(super) fn frame(payload: &[u8]) -> Item {
-        Item::Frame(frame::framed(payload), None)
+    pub(super) fn frame(payload: &[u8]) -> QueueItem {
+        QueueItem::Frame(frame::framed(payload), None)
     }
 }
 
@@ -69,14 +69,14 @@ impl CountedFault {
 /// The sending end of the queue.
 #[derive(Clone)]
 pub(super) struct Sender {
-    items: mpsc::Sender<(Option<Instant>, Item)>,
-    shared: Arc<Shared>,
+    items: mpsc::Sender<(Option<Instant>, QueueItem)>,
+    shared: Arc<ProxyState>,
     direction: Direction,
 }
 
 impl Sender {
     /// Queues `item`. Fails if the queue has ended.
-    pub(super) async fn put(&self, item: Item) -> Result<(), ()> {
+    pub(super) async fn put(&self, item: QueueItem) -> Result<(), ()> {
         let delay = self.shared.faults.borrow().in_direction(self.direction).delay;
         let due = (!delay.is_zero()).then(|| Instant::now() + delay);
         self.items.send((due, item)).await.map_err(|_| ())
@@ -84,29 +84,29 @@ impl Sender {
 }
 
 /// The delivering end of the queue.
-pub(super) struct Queue {
-    items: mpsc::Receiver<(Option<Instant>, Item)>,
+pub(super) struct DeliveryQueue {
+    items: mpsc::Receiver<(Option<Instant>, QueueItem)>,
     late: BTreeMap<(Instant, u64), Bytes>,
     late_count: u64,
     output: Option<OwnedWriteHalf>,
     /// Whether the receiver has closed its side.
     is_closed: bool,
     free_at: Instant,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     live: Live,
     direction: Direction,
 }
 
-impl Queue {
+impl DeliveryQueue {
     pub(super) fn new(
         output: OwnedWriteHalf,
-        shared: Arc<Shared>,
+        shared: Arc<ProxyState>,
         live: Live,
         direction: Direction,
-    ) -> (Sender, Queue) {
+    ) -> (Sender, DeliveryQueue) {
         let (sender, items) = mpsc::channel(CAPACITY);
         let sender = Sender { items: sender, shared: shared.clone(), direction };
-        let queue = Queue {
+        let queue = DeliveryQueue {
             items,
             late: BTreeMap::new(),
             late_count: 0,
@@ -146,16 +146,16 @@ impl Queue {
     }
 
     /// Handles one item. Returns whether the queue continues.
-    async fn take(&mut self, due: Option<Instant>, item: Item) -> bool {
+    async fn take(&mut self, due: Option<Instant>, item: QueueItem) -> bool {
         if let Some(due) = due {
             sleep_until(due).await;
         }
         match item {
-            Item::Late(frame, delay) => {
+            QueueItem::Late(frame, delay) => {
                 self.late_count += 1;
                 self.late.insert((Instant::now() + delay, self.late_count), frame);
             }
-            Item::Frame(frame, fault) => {
+            QueueItem::Frame(frame, fault) => {
                 self.pass_holes().await;
                 if due.is_some() {
                     self.shared.count(|counts| counts.delayed += 1);
@@ -165,7 +165,7 @@ impl Queue {
                 }
                 self.deliver(&frame).await;
             }
-            Item::Eof => {
+            QueueItem::Eof => {
                 self.pass_holes().await;
                 // The receiver may have closed its side already.
                 if let Some(output) = &mut self.output {
@@ -173,10 +173,10 @@ impl Queue {
                 }
                 return false;
             }
-            Item::Break(fault) => {
+            QueueItem::Break(fault) => {
                 self.pass_holes().await;
                 self.shared.count(|counts| fault.count(counts));
-                self.live.kill(End::Close);
+                self.live.kill(BreakKind::Close);
                 return false;
             }
         }
@@ -220,7 +220,7 @@ impl Queue {
     }
 }
 
-impl Drop for Queue {
+impl Drop for DeliveryQueue {
     /// Does not close the stream when dropped, because the connection may have to be reset first.
     fn drop(&mut self) {
         if let Some(output) = self.output.take() {

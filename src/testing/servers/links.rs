@@ -58,7 +58,7 @@ enum Protocol {
 
 /// One direction between two servers.
 #[derive(Clone)]
-struct Relay {
+struct PeerRelay {
     from: usize,
     to: usize,
     protocol: Protocol,
@@ -68,12 +68,12 @@ struct Relay {
 
 /// All relays of an ensemble, stopped on drop.
 pub(super) struct Links {
-    relays: Vec<Relay>,
-    shared: Arc<Shared>,
+    relays: Vec<PeerRelay>,
+    shared: Arc<LinksState>,
     running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
-struct Shared {
+struct LinksState {
     /// The partitioned servers.
     cut: watch::Sender<BTreeSet<usize>>,
     /// Closes the connections of followers to a partitioned leader, at their end only.
@@ -91,12 +91,12 @@ impl Links {
                 for protocol in [Protocol::Quorum, Protocol::Election] {
                     let listener = StdListener::bind("127.0.0.1:0")?;
                     listener.set_nonblocking(true)?;
-                    relays.push(Relay { from, to, protocol, addr: listener.local_addr()? });
+                    relays.push(PeerRelay { from, to, protocol, addr: listener.local_addr()? });
                     listeners.push(listener);
                 }
             }
         }
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LinksState {
             cut: watch::Sender::default(),
             disconnect: Notify::new(),
             held: 0.into(),
@@ -177,13 +177,13 @@ impl Drop for Links {
     }
 }
 
-impl Relay {
+impl PeerRelay {
     fn is_cut(&self, cut: &BTreeSet<usize>) -> bool {
         cut.contains(&self.from) || cut.contains(&self.to)
     }
 
     /// Waits while the link is cut, and counts that.
-    async fn free(&self, shared: &Shared) {
+    async fn free(&self, shared: &LinksState) {
         if self.is_cut(&shared.cut.borrow()) {
             shared.held.fetch_add(1, Ordering::SeqCst);
             // The sender lives as long as `shared`.
@@ -193,10 +193,10 @@ impl Relay {
 }
 
 async fn accept(
-    relay: Relay,
+    relay: PeerRelay,
     back: Option<SocketAddr>,
     listener: StdListener,
-    shared: Arc<Shared>,
+    shared: Arc<LinksState>,
 ) {
     let Ok(listener) = TcpListener::from_std(listener) else { return };
     loop {
@@ -210,7 +210,12 @@ async fn accept(
     }
 }
 
-async fn serve(relay: Relay, back: Option<SocketAddr>, caller: TcpStream, shared: Arc<Shared>) {
+async fn serve(
+    relay: PeerRelay,
+    back: Option<SocketAddr>,
+    caller: TcpStream,
+    shared: Arc<LinksState>,
+) {
     relay.free(&shared).await;
     let Some(called) = call(&relay, &shared).await else { return };
     for stream in [&caller, &called] {
@@ -251,7 +256,7 @@ async fn serve(relay: Relay, back: Option<SocketAddr>, caller: TcpStream, shared
 }
 
 /// Connects to the target server; `None` if it does not listen.
-async fn call(relay: &Relay, shared: &Shared) -> Option<TcpStream> {
+async fn call(relay: &PeerRelay, shared: &LinksState) -> Option<TcpStream> {
     let ports = ports(&shared.ports);
     let ports = ports.get(relay.to.checked_sub(1)?)?;
     let port = if relay.protocol == Protocol::Quorum { ports.quorum } else { ports.election };
@@ -327,7 +332,12 @@ async fn join_leader<F: Future<Output = ()>>(
 }
 
 /// Passes bytes on in one direction until the end or an error.
-async fn pass(relay: &Relay, mut from: OwnedReadHalf, mut to: OwnedWriteHalf, shared: &Shared) {
+async fn pass(
+    relay: &PeerRelay,
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    shared: &LinksState,
+) {
     let mut piece = vec![0; 16384];
     loop {
         let count = from.read(&mut piece).await.unwrap_or(0);

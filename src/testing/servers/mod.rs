@@ -52,7 +52,7 @@ pub use four_letter_words::{Mode, ServerInfo, ask};
 use crate::model::Error;
 use links::Links;
 use process::Process;
-use run::Run;
+use run::EnsembleRun;
 
 /// The name of the only cell in the cell map of an ensemble.
 const CELL: &str = "ensemble";
@@ -67,7 +67,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 #[must_use = "dropping it ends the servers"]
 pub struct Ensemble {
     /// Declared first, so that the servers end before the links between them.
-    run: Run,
+    run: EnsembleRun,
     addrs: Vec<String>,
     links: Links,
 }
@@ -96,7 +96,7 @@ impl Ensemble {
         properties: &str,
         settings: &str,
     ) -> Result<Ensemble, Error> {
-        let mut run = Run::begin()?;
+        let mut run = EnsembleRun::begin()?;
         run.write("properties", properties)?;
         run.write("settings", settings)?;
         let ports = run.dir().join(CELL).join("ports");

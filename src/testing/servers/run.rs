@@ -1,4 +1,4 @@
-//! `Run`: the temporary directory and the start scripts of a test `Ensemble`.
+//! `EnsembleRun`: the temporary directory and the start scripts of a test `Ensemble`.
 //!
 //! `cells/up` starts the servers. A `cells/keep` child process cleans up when the test process ends.
 
@@ -10,16 +10,16 @@ use crate::model::{Error, ErrorKind};
 use crate::testing::cells::fresh_root;
 
 /// The servers of one directory. Dropping it ends them and deletes the directory.
-pub(super) struct Run {
+pub(super) struct EnsembleRun {
     dir: PathBuf,
     /// Runs `cells/keep`, which cleans up when its standard input is closed.
     keeper: Child,
     open: Option<ChildStdin>,
 }
 
-impl Run {
+impl EnsembleRun {
     /// Creates a new directory without servers.
-    pub(super) fn begin() -> Result<Run, Error> {
+    pub(super) fn begin() -> Result<EnsembleRun, Error> {
         let dir = fresh_dir();
         std::fs::create_dir_all(&dir).map_err(|err| error(&dir, "it cannot be made", err))?;
         let mut keeper = script("keep", &dir)
@@ -29,7 +29,7 @@ impl Run {
             .spawn()
             .map_err(|err| error(&dir, "cells/keep does not run", err))?;
         let open = keeper.stdin.take();
-        Ok(Run { dir, keeper, open })
+        Ok(EnsembleRun { dir, keeper, open })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -82,7 +82,7 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for EnsembleRun {
     fn drop(&mut self) {
         drop(self.open.take());
         // Bounded, and cleanup continues if waiting fails. Errors cannot be reported from `drop`.

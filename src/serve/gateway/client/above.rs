@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::route::WatchChange;
-use super::{Client, Stop};
+use super::{ClientStop, MainPortClient};
 use crate::cells::Cells;
 use crate::model::{Acl, EventKind, Perms, Stat};
 use crate::serve::gateway::paths::CONFIG;
@@ -17,7 +17,7 @@ use crate::wire::{
 /// The longest path outside the cells that may be watched. No node can ever appear there.
 const MAX_WATCHED_PATH: usize = 4096;
 
-impl Client {
+impl MainPortClient {
     /// Returns the children of a node above the cells; `None` if there is no such node.
     fn children_above(&self, path: &str) -> Option<Vec<String>> {
         Some(match path {
@@ -145,13 +145,13 @@ impl Client {
     }
 
     /// Fires the watches on the list of cells. A client that watches a path in a new cell must reconnect.
-    pub(super) fn on_cells_changed(&mut self) -> Result<(), Stop> {
+    pub(super) fn on_cells_changed(&mut self) -> Result<(), ClientStop> {
         if !self.watches_above.fire(Cells::PREFIX, EventKind::ChildrenChanged).is_empty() {
             self.put_event_above(EventKind::ChildrenChanged, Cells::PREFIX);
         }
         let watched: Vec<_> = self.watches_above.paths().cloned().collect();
         if watched.iter().any(|path| self.locate(path).is_some()) {
-            Err(Stop::Disconnect)
+            Err(ClientStop::Disconnect)
         } else {
             Ok(())
         }

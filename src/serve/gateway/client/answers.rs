@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use super::dispatch::{Action, Need, Step, need_of, only_checks};
-use super::route::Purpose;
-use super::{Client, Stop};
+use super::dispatch::{Need, QueuedStep, StepAction, need_of, only_checks};
+use super::route::SessionPurpose;
+use super::{ClientStop, MainPortClient};
 use crate::serve::gateway::link::MAX_REPLY;
-use crate::serve::gateway::record::Position;
+use crate::serve::gateway::record::ClientPosition;
 use crate::wire::server::watch_table::{List, WatchLists};
 use crate::wire::{
     ClientInfo, ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, raw,
@@ -15,24 +15,24 @@ use crate::wire::{
 /// The limits for the credentials of one client: their number, and the bytes of each.
 const MAX_CREDENTIALS: (usize, usize) = (64, 16 << 10);
 
-impl Client {
+impl MainPortClient {
     pub(super) fn first_request(&self) -> Option<&Request> {
         match &self.queue.front()?.action {
-            Action::Request(request) => Some(request),
+            StepAction::Request(request) => Some(request),
             _ => None,
         }
     }
 
     /// Answers the first request. No other one is in flight.
-    pub(super) async fn answer(&mut self) -> Result<(), Stop> {
+    pub(super) async fn answer(&mut self) -> Result<(), ClientStop> {
         let Some(step) = self.queue.front() else { return Ok(()) };
         let (xid, bytes) = (step.xid, step.bytes);
         let request = match &step.action {
-            Action::Request(request) => request.clone(),
-            Action::Reply(result) => return self.finish(xid, &result.clone()),
+            StepAction::Request(request) => request.clone(),
+            StepAction::Reply(result) => return self.finish(xid, &result.clone()),
             _ => {
                 raw::put_reply(&mut self.socket.output, xid, -1, &Err(ErrorCode::UNIMPLEMENTED));
-                return Err(Stop::Finish);
+                return Err(ClientStop::Finish);
             }
         };
         let result = match request {
@@ -40,14 +40,14 @@ impl Client {
             // An exchange belongs to one connection, and the client may use several cells.
             Request::Sasl { .. } => {
                 raw::put_sasl_failure(&mut self.socket.output, xid);
-                return Err(Stop::Finish);
+                return Err(ClientStop::Finish);
             }
             Request::CloseSession {} => {
                 self.adopt_unknown_sessions().await?;
                 self.close_sessions().await?;
                 self.core.forget_records(self.id);
                 self.finish(xid, &Ok(Response::CloseSession {}))?;
-                return Err(Stop::Finish);
+                return Err(ClientStop::Finish);
             }
             Request::SetWatches { .. } | Request::SetWatches2 { .. } => {
                 return self.restore_watches(request);
@@ -56,7 +56,7 @@ impl Client {
             Request::WhoAmI {} => Ok(self.who_am_i()),
             Request::GetEphemerals { prefix } => self.ephemerals(prefix).await?,
             // The port's only cell has been removed from the configuration.
-            _ if self.root.is_some() => return Err(Stop::Disconnect),
+            _ if self.root.is_some() => return Err(ClientStop::Disconnect),
             Request::Sync { path } => {
                 self.sync_all(Request::Sync { path: "/".into() }).await?;
                 Ok(Response::Sync { path })
@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// Answers the first request, after the events that have come so far.
-    fn finish(&mut self, xid: i32, result: &Result<Response, ErrorCode>) -> Result<(), Stop> {
+    fn finish(&mut self, xid: i32, result: &Result<Response, ErrorCode>) -> Result<(), ClientStop> {
         self.take_mail()?;
         self.pop();
         self.reply(xid, result);
@@ -85,7 +85,12 @@ impl Client {
     }
 
     /// Accepts credentials at once. A cell that refuses them later closes the connection with `AuthFailed`.
-    async fn authenticate(&mut self, xid: i32, request: Request, bytes: usize) -> Result<(), Stop> {
+    async fn authenticate(
+        &mut self,
+        xid: i32,
+        request: Request,
+        bytes: usize,
+    ) -> Result<(), ClientStop> {
         let Request::Auth { kind, scheme, mut auth } = request else { return Ok(()) };
         // Servers take the address from the connection.
         let has_effect = scheme != "ip";
@@ -96,7 +101,7 @@ impl Client {
         self.pop();
         if is_new && (self.credentials.len() >= MAX_CREDENTIALS.0 || bytes > MAX_CREDENTIALS.1) {
             raw::put_reply(&mut self.socket.output, xid, 0, &Err(ErrorCode::AUTH_FAILED));
-            return Err(Stop::Finish);
+            return Err(ClientStop::Finish);
         }
         raw::put_reply(&mut self.socket.output, xid, 0, &Ok(Response::Auth {}));
         if !is_new {
@@ -105,13 +110,13 @@ impl Client {
         self.credentials.push(request.clone());
         let now = self.now;
         for route in self.routes.iter_mut().filter(|route| route.session.is_some()) {
-            route.send(request.clone(), Purpose::Setup, now);
+            route.send(request.clone(), SessionPurpose::Setup, now);
         }
         // Servers send events only to clients that may read the node.
         for index in 0..self.routes.len() {
             if self.shared_watches(self.route(index)) > 0 {
                 self.prepare(index, Need::Session).await.map_err(|stop| match stop {
-                    Stop::Unavailable => Stop::Disconnect,
+                    ClientStop::Unavailable => ClientStop::Disconnect,
                     stop => stop,
                 })?;
                 while !self.is_idle() {
@@ -137,13 +142,13 @@ impl Client {
     }
 
     /// Splits a `setWatches` into one step for each cell, and a last one for the reply.
-    fn restore_watches(&mut self, request: Request) -> Result<(), Stop> {
-        let Some(Step { xid, arrived, .. }) = self.pop() else { return Ok(()) };
+    fn restore_watches(&mut self, request: Request) -> Result<(), ClientStop> {
+        let Some(QueuedStep { xid, arrived, .. }) = self.pop() else { return Ok(()) };
         let Some((lists, seen)) = WatchLists::of(request) else { return Ok(()) };
         // A path can be on several lists, so one request may exceed the limit. Clients ignore the error.
         if !self.has_room_for_watches(0) {
             self.reply(xid, &Err(ErrorCode::THROTTLED_OP));
-            return Err(Stop::Finish);
+            return Err(ClientStop::Finish);
         }
         self.watch_estimate += lists.iter().count();
         let mut by_route: Vec<Vec<(List, String)>> = Vec::new();
@@ -157,10 +162,14 @@ impl Client {
         }
         let parts = by_route.into_iter().enumerate().filter(|(_, paths)| !paths.is_empty());
         let parts = parts.map(|(index, paths)| {
-            Action::Watches(index, Box::new(paths.into_iter().collect()), Position::decode(seen))
+            StepAction::Watches(
+                index,
+                Box::new(paths.into_iter().collect()),
+                ClientPosition::decode(seen),
+            )
         });
-        for action in parts.chain([Action::Reply(Ok(Response::SetWatches {}))]).rev() {
-            self.queue.push_front(Step { xid, arrived, bytes: 0, action });
+        for action in parts.chain([StepAction::Reply(Ok(Response::SetWatches {}))]).rev() {
+            self.queue.push_front(QueuedStep { xid, arrived, bytes: 0, action });
         }
         Ok(())
     }
@@ -170,25 +179,28 @@ impl Client {
         &mut self,
         index: usize,
         mut request: Request,
-    ) -> Result<(Result<Response, ErrorCode>, usize), Stop> {
+    ) -> Result<(Result<Response, ErrorCode>, usize), ClientStop> {
         let (op, need) = (request.op(), need_of(&request, request.encode().len()));
         while !self.is_ready(index, need) {
             self.prepare(index, need).await?;
         }
         let (paths, reply) = if self.route(index).session.is_some() {
             let now = self.now;
-            self.route_mut(index).send(request, Purpose::Gateway, now);
+            self.route_mut(index).send(request, SessionPurpose::Gateway, now);
             self.own_reply(index).await?
         } else {
             let paths = self.route_mut(index).translation.outbound(&mut request);
             let (upstream, deadline) = (self.route(index).upstream().clone(), self.patience(index));
             let reply = self.wait(upstream.shared.call(&[request], deadline)).await?;
-            (paths, reply.ok_or(Stop::Unavailable)?.reply)
+            (paths, reply.ok_or(ClientStop::Unavailable)?.reply)
         };
         Ok((self.route(index).translation.inbound(op, &paths, &reply), reply.body.len()))
     }
 
-    async fn ephemerals(&mut self, prefix: String) -> Result<Result<Response, ErrorCode>, Stop> {
+    async fn ephemerals(
+        &mut self,
+        prefix: String,
+    ) -> Result<Result<Response, ErrorCode>, ClientStop> {
         self.adopt_unknown_sessions().await?;
         let mut all = Vec::new();
         for index in 0..self.routes.len() {
@@ -204,7 +216,7 @@ impl Client {
 
     /// Sends `barrier`, a request for the servers' root, to each cell that the client uses. Others catch up at
     /// its first request there.
-    async fn sync_all(&mut self, barrier: Request) -> Result<(), Stop> {
+    async fn sync_all(&mut self, barrier: Request) -> Result<(), ClientStop> {
         self.has_synced_all = true;
         for index in 0..self.routes.len() {
             let route = self.route(index);
@@ -215,7 +227,7 @@ impl Client {
                 let synced = self
                     .wait(upstream.shared.call(std::slice::from_ref(&barrier), deadline))
                     .await?;
-                self.route_mut(index).synced = synced.ok_or(Stop::Unavailable)?.number;
+                self.route_mut(index).synced = synced.ok_or(ClientStop::Unavailable)?.number;
             }
         }
         Ok(())
@@ -225,7 +237,7 @@ impl Client {
     async fn read_across_cells(
         &mut self,
         ops: MultiRequest,
-    ) -> Result<Result<Response, ErrorCode>, Stop> {
+    ) -> Result<Result<Response, ErrorCode>, ClientStop> {
         if !ops.0.iter().all(|op| matches!(op.op(), OpCode::GetData | OpCode::GetChildren)) {
             return Ok(Err(ErrorCode::MARSHALLING));
         }
@@ -242,7 +254,7 @@ impl Client {
                         self.ask(index, Request::MultiRead { ops: MultiRequest(part) }).await?;
                     total += bytes;
                     match found {
-                        Ok(_) if total > MAX_REPLY => return Err(Stop::Disconnect),
+                        Ok(_) if total > MAX_REPLY => return Err(ClientStop::Disconnect),
                         Ok(Response::MultiRead { results }) => results.0,
                         failed => return Ok(failed),
                     }

@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering;
 
 use bytes::{BufMut as _, Bytes};
 
-use super::route::{Purpose, WatchChange};
-use super::{Client, Stop};
+use super::route::{SessionPurpose, WatchChange};
+use super::{ClientStop, MainPortClient};
 use crate::model::Deadline;
-use crate::serve::gateway::cache::{Found, Part, Reader, Wanted};
-use crate::serve::gateway::options::Rule;
-use crate::serve::gateway::record::Position;
+use crate::serve::gateway::cache::{CacheReader, Part, ReadResult, WantedWatch};
+use crate::serve::gateway::options::GatewayRule;
+use crate::serve::gateway::record::ClientPosition;
 use crate::serve::gateway::relay::is_transaction;
-use crate::serve::gateway::shared_link::{Outcome, SharedReply};
+use crate::serve::gateway::shared_link::{SharedOutcome, SharedReply};
 use crate::wire::server::watch_table::{Kinds, List, WatchLists};
 use crate::wire::{ErrorCode, OpCode, Request, Response, raw};
 
@@ -31,22 +31,22 @@ const MAX_FORWARDED: usize = 64;
 const MAX_PREFETCHED: usize = 256;
 
 /// A request of the client, or a part of one.
-pub(super) struct Step {
+pub(super) struct QueuedStep {
     pub(super) xid: i32,
     pub(super) arrived: Deadline,
     /// The size of the request.
     pub(super) bytes: usize,
-    pub(super) action: Action,
+    pub(super) action: StepAction,
 }
 
-pub(super) enum Action {
+pub(super) enum StepAction {
     Request(Request),
     /// The reply is known already.
     Reply(Result<Response, ErrorCode>),
     /// The request has an unknown opcode.
     Unknown,
     /// The part of a `setWatches` for one route, with the header zxid that the client has seen.
-    Watches(usize, Box<WatchLists>, Position),
+    Watches(usize, Box<WatchLists>, ClientPosition),
     /// One watch to restore on the shared link of a route, with the cell's zxid that the client has seen.
     Watch(usize, List, String, i64),
 }
@@ -63,17 +63,21 @@ pub(super) enum Need {
     Record,
 }
 
-impl Action {
+impl StepAction {
     /// Returns the path, the part and the watch of a read that the cache can answer.
-    fn cached_read(&self) -> Option<(&str, Part, Wanted)> {
-        let wanted = |watch: &bool| if *watch { Wanted::Watch } else { Wanted::NoWatch };
+    fn cached_read(&self) -> Option<(&str, Part, WantedWatch)> {
+        let wanted = |watch: &bool| if *watch { WantedWatch::Watch } else { WantedWatch::NoWatch };
         Some(match self {
-            Action::Watch(_, list, path, since) => {
-                (path, Part::Stat, Wanted::Restored(*list, *since))
+            StepAction::Watch(_, list, path, since) => {
+                (path, Part::Stat, WantedWatch::Restored(*list, *since))
             }
-            Action::Request(Request::Exists { path, watch }) => (path, Part::Stat, wanted(watch)),
-            Action::Request(Request::GetData { path, watch }) => (path, Part::Data, wanted(watch)),
-            Action::Request(
+            StepAction::Request(Request::Exists { path, watch }) => {
+                (path, Part::Stat, wanted(watch))
+            }
+            StepAction::Request(Request::GetData { path, watch }) => {
+                (path, Part::Data, wanted(watch))
+            }
+            StepAction::Request(
                 Request::GetChildren { path, watch } | Request::GetChildren2 { path, watch },
             ) => (path, Part::Children, wanted(watch)),
             _ => return None,
@@ -97,7 +101,7 @@ pub(super) fn need_of(request: &Request, bytes: usize) -> Need {
     }
 }
 
-impl Client {
+impl MainPortClient {
     /// Whether no request of the client is in flight.
     pub(super) fn is_idle(&self) -> bool {
         let session = self.routes.get(self.current).and_then(|route| route.session.as_ref());
@@ -105,7 +109,7 @@ impl Client {
             && session.is_none_or(|it| it.awaited == 0 && !it.relay.is_unconfirmed())
     }
 
-    pub(super) fn pop(&mut self) -> Option<Step> {
+    pub(super) fn pop(&mut self) -> Option<QueuedStep> {
         let step = self.queue.pop_front()?;
         self.queued_bytes -= step.bytes;
         self.prefetched = self.prefetched.saturating_sub(1);
@@ -116,20 +120,20 @@ impl Client {
     }
 
     /// Starts the next request. Returns `false` if there is none, or if it must wait.
-    pub(super) async fn start_next(&mut self) -> Result<bool, Stop> {
+    pub(super) async fn start_next(&mut self) -> Result<bool, ClientStop> {
         if self.is_backlogged() || self.queue.len() <= self.forwarded {
             return Ok(false);
         }
         let (target, is_idle) = (self.target(), self.is_idle());
         let adds_watch = match self.queue.get(self.forwarded).map(|step| &step.action) {
-            Some(Action::Request(request)) => WatchChange::of(request).adds(),
+            Some(StepAction::Request(request)) => WatchChange::of(request).adds(),
             _ => false,
         };
         let is_near_limit = adds_watch && self.watch_estimate >= self.core.options.max_watches;
         if is_near_limit && is_idle && !self.has_room_for_watches(1) {
             return self.fail(ErrorCode::THROTTLED_OP);
         }
-        let may_overtake = self.forwarded == 0 && !self.keeps(Rule::OneCellAtATime);
+        let may_overtake = self.forwarded == 0 && !self.keeps(GatewayRule::OneCellAtATime);
         let started = match target {
             _ if is_near_limit && !is_idle => return Ok(false),
             Some((index, need)) if self.is_ready(index, need) => {
@@ -151,8 +155,8 @@ impl Client {
     }
 
     /// Fails the first request if its cell is down. Other reasons end the connection.
-    fn on_stop(&mut self, stop: Stop) -> Result<bool, Stop> {
-        if stop != Stop::Unavailable {
+    fn on_stop(&mut self, stop: ClientStop) -> Result<bool, ClientStop> {
+        if stop != ClientStop::Unavailable {
             return Err(stop);
         }
         self.core.unsent.fetch_add(1, Ordering::Relaxed);
@@ -161,10 +165,11 @@ impl Client {
     }
 
     /// Answers the first request with `code`.
-    fn fail(&mut self, code: ErrorCode) -> Result<bool, Stop> {
+    fn fail(&mut self, code: ErrorCode) -> Result<bool, ClientStop> {
         match self.pop() {
-            Some(Step {
-                action: Action::Watches(index, ..) | Action::Watch(index, ..), ..
+            Some(QueuedStep {
+                action: StepAction::Watches(index, ..) | StepAction::Watch(index, ..),
+                ..
             }) => {
                 self.route_mut(index).owes_watches = true;
                 self.route(index).check_owed_watches()?;
@@ -180,10 +185,10 @@ impl Client {
         // The queue is lent out, because finding a route may add one.
         let queue = std::mem::take(&mut self.queue);
         let target = queue.get(self.forwarded).and_then(|step| match &step.action {
-            Action::Request(request) => {
+            StepAction::Request(request) => {
                 Some((self.route_of(request)?, need_of(request, step.bytes)))
             }
-            Action::Watches(index, lists, _) => {
+            StepAction::Watches(index, lists, _) => {
                 let is_plain = |(list, path): (List, &String)| {
                     !matches!(list, List::Persistent | List::Recursive)
                         && path.len() < MAX_SHARED_REQUEST
@@ -193,8 +198,8 @@ impl Client {
                     if lists.iter().all(is_plain) { Need::SharedLink } else { Need::Session },
                 ))
             }
-            Action::Watch(index, ..) => Some((*index, Need::SharedLink)),
-            Action::Reply(_) | Action::Unknown => None,
+            StepAction::Watch(index, ..) => Some((*index, Need::SharedLink)),
+            StepAction::Reply(_) | StepAction::Unknown => None,
         });
         self.queue = queue;
         target
@@ -232,19 +237,21 @@ impl Client {
     }
 
     /// Starts the next request on a route that is ready for it.
-    fn start(&mut self, index: usize, is_idle: bool) -> Result<bool, Stop> {
+    fn start(&mut self, index: usize, is_idle: bool) -> Result<bool, ClientStop> {
         let Some(step) = self.queue.get(self.forwarded) else { return Ok(false) };
         let route = self.route(index);
         let is_cached = step.action.cached_read().is_some();
         let removal = matches!(
             step.action,
-            Action::Request(Request::CheckWatches { .. } | Request::RemoveWatches { .. })
+            StepAction::Request(Request::CheckWatches { .. } | Request::RemoveWatches { .. })
         );
-        let is_request = matches!(step.action, Action::Request(_));
+        let is_request = matches!(step.action, StepAction::Request(_));
         match &route.session {
-            Some(_) if is_cached && !self.keeps(Rule::OneRoute) && is_idle => self.read(index),
+            Some(_) if is_cached && !self.keeps(GatewayRule::OneRoute) && is_idle => {
+                self.read(index)
+            }
             Some(session) if session.relay.is_full() || self.forwarded > 0 => Ok(false),
-            Some(_) if is_cached && !self.keeps(Rule::OneRoute) => Ok(false),
+            Some(_) if is_cached && !self.keeps(GatewayRule::OneRoute) => Ok(false),
             Some(_) if removal && route.mount().spellings() > 1 && !is_idle => Ok(false),
             Some(_) if removal => Ok(self.remove_one_spelling(index) || self.relay(index)?),
             Some(_) => self.relay(index),
@@ -257,29 +264,29 @@ impl Client {
     }
 
     /// Sends the first request on a dedicated session.
-    fn relay(&mut self, index: usize) -> Result<bool, Stop> {
-        let (Some(Step { xid, action, .. }), now) = (self.pop(), self.now) else {
+    fn relay(&mut self, index: usize) -> Result<bool, ClientStop> {
+        let (Some(QueuedStep { xid, action, .. }), now) = (self.pop(), self.now) else {
             return Ok(false);
         };
         match action {
-            Action::Request(request) => {
-                let purpose = Purpose::Client(xid, WatchChange::of(&request));
+            StepAction::Request(request) => {
+                let purpose = SessionPurpose::Client(xid, WatchChange::of(&request));
                 self.route_mut(index).send(request, purpose, now);
             }
-            Action::Watches(_, lists, seen) => {
+            StepAction::Watches(_, lists, seen) => {
                 let since = self.zxid_seen(index, seen);
                 self.route_mut(index).set_watches(*lists, since, now);
             }
-            Action::Watch(_, list, path, since) => {
+            StepAction::Watch(_, list, path, since) => {
                 self.route_mut(index).set_watches([(list, path)].into_iter().collect(), since, now);
             }
-            Action::Reply(_) | Action::Unknown => {}
+            StepAction::Reply(_) | StepAction::Unknown => {}
         }
         Ok(true)
     }
 
     /// Returns the cell's zxid up to which the client has events; 0 unless it is the client's main cell.
-    fn zxid_seen(&self, index: usize, seen: Position) -> i64 {
+    fn zxid_seen(&self, index: usize, seen: ClientPosition) -> i64 {
         let upstream = self.route(index).upstream();
         let is_unambiguous =
             self.core.upstreams().iter().filter(|it| it.tag == upstream.tag).count() == 1;
@@ -289,38 +296,40 @@ impl Client {
     }
 
     /// Replaces the first step by one step for each of its watches.
-    fn restore_shared_watches(&mut self, index: usize) -> Result<bool, Stop> {
-        if let Some(Step { xid, arrived, action: Action::Watches(_, lists, seen), .. }) = self.pop()
+    fn restore_shared_watches(&mut self, index: usize) -> Result<bool, ClientStop> {
+        if let Some(QueuedStep {
+            xid, arrived, action: StepAction::Watches(_, lists, seen), ..
+        }) = self.pop()
         {
             let since = self.zxid_seen(index, seen);
             for (list, path) in lists.into_paths().rev() {
-                let action = Action::Watch(index, list, path, since);
-                self.queue.push_front(Step { xid, arrived, bytes: 0, action });
+                let action = StepAction::Watch(index, list, path, since);
+                self.queue.push_front(QueuedStep { xid, arrived, bytes: 0, action });
             }
         }
         Ok(true)
     }
 
     /// Answers the first request from the cache, or has its node fetched.
-    fn read(&mut self, index: usize) -> Result<bool, Stop> {
+    fn read(&mut self, index: usize) -> Result<bool, ClientStop> {
         let read = self.queue.front().and_then(|step| step.action.cached_read());
         let Some((path, part, wanted)) = read else { return Ok(false) };
         let route = self.route(index);
         let waiter =
-            (Reader { key: self.peer.key, spelling: route.mount().spelling(path) }, wanted);
+            (CacheReader { key: self.peer.key, spelling: route.mount().spelling(path) }, wanted);
         let node = (&*route.mount().to_server(path), part);
         match route.upstream().shared.read(&self.peer, waiter, node, (self.now, route.synced)) {
-            Outcome::Done(found) => {
+            SharedOutcome::Done(found) => {
                 self.finish_read(found);
                 Ok(true)
             }
-            Outcome::Sent => {
+            SharedOutcome::Sent => {
                 self.forwarded = 1;
                 self.prefetch(index);
                 Ok(true)
             }
-            Outcome::MailFirst => self.take_mail(),
-            Outcome::Down => self.wait_for_link(index),
+            SharedOutcome::MailFirst => self.take_mail(),
+            SharedOutcome::Down => self.wait_for_link(index),
         }
     }
 
@@ -338,9 +347,11 @@ impl Client {
     }
 
     /// Answers the first request, a read, with `found`.
-    pub(super) fn finish_read(&mut self, found: Found) {
+    pub(super) fn finish_read(&mut self, found: ReadResult) {
         self.forwarded = 0;
-        let Some(Step { xid, action: Action::Request(request), .. }) = self.pop() else { return };
+        let Some(QueuedStep { xid, action: StepAction::Request(request), .. }) = self.pop() else {
+            return;
+        };
         let route = self.route(self.current);
         let is_config = request.path().is_some_and(|path| route.translation.is_config(path));
         self.position.advance(route.upstream().tag, found.zxid);
@@ -364,20 +375,21 @@ impl Client {
     }
 
     /// Sends the next request on the shared link. It stays in the queue, to be sent again if the link breaks.
-    fn forward(&mut self, index: usize) -> Result<bool, Stop> {
+    fn forward(&mut self, index: usize) -> Result<bool, ClientStop> {
         let mut steps = self.queue.iter().take(self.forwarded + 1);
-        let Some(Step { xid, action: Action::Request(request), .. }) = steps.next_back() else {
+        let Some(QueuedStep { xid, action: StepAction::Request(request), .. }) = steps.next_back()
+        else {
             return Ok(false);
         };
-        let has_long_reply = |step: &Step| match &step.action {
-            Action::Request(Request::MultiRead { .. } | Request::GetAcl { .. }) => true,
+        let has_long_reply = |step: &QueuedStep| match &step.action {
+            StepAction::Request(Request::MultiRead { .. } | Request::GetAcl { .. }) => true,
             action => action.cached_read().is_some(),
         };
         if self.forwarded >= MAX_FORWARDED || steps.next_back().is_some_and(has_long_reply) {
             return Ok(false);
         }
         if let (Request::Sync { path }, false, 0) =
-            (request, self.keeps(Rule::ReadWhenFirst), self.forwarded)
+            (request, self.keeps(GatewayRule::ReadWhenFirst), self.forwarded)
         {
             let (xid, reply) = (*xid, Ok(Response::Sync { path: path.clone() }));
             self.reply(xid, &reply);
@@ -386,20 +398,21 @@ impl Client {
         let mut request = request.clone();
         self.route_mut(index).translation.outbound(&mut request);
         match self.route(index).upstream().shared.forward(&self.peer, &request) {
-            Outcome::Sent => {
+            SharedOutcome::Sent => {
                 self.forwarded += 1;
                 Ok(true)
             }
-            Outcome::MailFirst => self.take_mail(),
-            Outcome::Down if self.forwarded > 0 => Ok(false),
-            Outcome::Down => self.wait_for_link(index),
+            SharedOutcome::MailFirst => self.take_mail(),
+            SharedOutcome::Down if self.forwarded > 0 => Ok(false),
+            SharedOutcome::Down => self.wait_for_link(index),
         }
     }
 
     /// Answers the first request, which was forwarded.
     pub(super) fn finish_forwarded(&mut self, SharedReply { reply, number }: &SharedReply) {
         self.forwarded = self.forwarded.saturating_sub(1);
-        let Some(Step { xid, action: Action::Request(mut request), .. }) = self.pop() else {
+        let Some(QueuedStep { xid, action: StepAction::Request(mut request), .. }) = self.pop()
+        else {
             return;
         };
         let Some(route) = self.routes.get_mut(self.current) else { return };
@@ -422,10 +435,10 @@ impl Client {
         down_since.map_or(self.now, |since| since.min(arrived)).plus(self.timeout / 3)
     }
 
-    fn wait_for_link(&mut self, index: usize) -> Result<bool, Stop> {
+    fn wait_for_link(&mut self, index: usize) -> Result<bool, ClientStop> {
         let deadline = self.patience(index);
         if deadline <= self.now {
-            return Err(Stop::Unavailable);
+            return Err(ClientStop::Unavailable);
         }
         self.give_up_at = Some(deadline);
         Ok(false)
@@ -433,7 +446,8 @@ impl Client {
 
     /// Returns the xid, the path and the kinds of the first request, a `checkWatches` or `removeWatches`.
     fn removal(&self) -> Option<(i32, &str, Removal)> {
-        let Step { xid, action: Action::Request(request), .. } = self.queue.front()? else {
+        let QueuedStep { xid, action: StepAction::Request(request), .. } = self.queue.front()?
+        else {
             return None;
         };
         Some((*xid, request.path()?, self.kinds_of(request)?))
@@ -458,10 +472,10 @@ impl Client {
         self.reply(xid, &found.map(|()| Response::CheckWatches {}));
     }
 
-    fn remove_shared_watch(&mut self, index: usize) -> Result<bool, Stop> {
+    fn remove_shared_watch(&mut self, index: usize) -> Result<bool, ClientStop> {
         let Some((xid, path, kinds)) = self.removal() else { return Ok(false) };
         let route = self.route(index);
-        let reader = Reader { key: self.peer.key, spelling: route.mount().spelling(path) };
+        let reader = CacheReader { key: self.peer.key, spelling: route.mount().spelling(path) };
         let path = route.mount().to_server(path);
         let has_watch = kinds.map(|(kinds, remove)| {
             route

@@ -22,12 +22,12 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-use self::dispatch::{Action, Step};
-use self::route::{Purpose, Route};
+use self::dispatch::{QueuedStep, StepAction};
+use self::route::{CellRoute, SessionPurpose};
 use self::sessions::Home;
-use super::options::Rule;
+use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
-use super::record::{Password, Position};
+use super::record::{ClientPosition, Password};
 use super::relay::{Incoming, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
 use super::state::Core;
 use crate::model::{CellName, Deadline};
@@ -44,7 +44,7 @@ const EARLY_INPUT: usize = 64 << 10;
 
 /// Why a request, or the whole connection, cannot go on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stop {
+enum ClientStop {
     /// The cell is down, and the request was not sent. The connection stays open.
     Unavailable,
     /// Close the connection, and send nothing more.
@@ -55,7 +55,7 @@ enum Stop {
     Finish,
 }
 
-struct Client {
+struct MainPortClient {
     core: Arc<Core>,
     /// The cell that the port shows as `/`, if it does not show all cells.
     root: Option<CellName>,
@@ -72,7 +72,7 @@ struct Client {
     has_left: bool,
 
     /// The requests that have not started, behind those in flight on a shared link.
-    queue: VecDeque<Step>,
+    queue: VecDeque<QueuedStep>,
     queued_bytes: usize,
     /// How many steps at the front of the queue are in flight on the shared link of the current route.
     forwarded: usize,
@@ -80,11 +80,11 @@ struct Client {
     prefetched: usize,
     pongs_due: usize,
 
-    routes: Vec<Route>,
+    routes: Vec<CellRoute>,
     /// The route of the last request. Rule 2: only this one may have requests in flight.
     current: usize,
     home: Option<Home>,
-    position: Position,
+    position: ClientPosition,
     /// The client's `auth` requests.
     credentials: Vec<Request>,
     /// Whether the client has sent a `sync` for all cells. Cells that it uses later must catch up first.
@@ -128,13 +128,13 @@ pub(super) async fn serve(
         return Box::pin(socket.close()).await;
     };
     let _claim = core.claim_session(password.session_id(), &peer);
-    let mut client = Client::new(core, root, peer, socket, password, &request);
+    let mut client = MainPortClient::new(core, root, peer, socket, password, &request);
     drop(request);
     let Err(stop) = client.run(read_only).await;
     Box::pin(client.end(stop)).await;
 }
 
-impl Client {
+impl MainPortClient {
     fn new(
         core: Arc<Core>,
         root: Option<CellName>,
@@ -142,9 +142,9 @@ impl Client {
         socket: Socket<TcpStream>,
         password: Password,
         request: &ConnectRequest,
-    ) -> Box<Client> {
+    ) -> Box<MainPortClient> {
         let (now, is_resumed) = (Deadline::now(), request.session_id != 0);
-        Box::new(Client {
+        Box::new(MainPortClient {
             id: password.session_id(),
             timeout: core.grant(request.timeout),
             is_resumed,
@@ -160,9 +160,9 @@ impl Client {
             current: 0,
             home: None,
             position: if is_resumed {
-                Position::decode(request.last_zxid_seen)
+                ClientPosition::decode(request.last_zxid_seen)
             } else {
-                Position::START
+                ClientPosition::START
             },
             credentials: Vec::new(),
             has_synced_all: false,
@@ -184,7 +184,10 @@ impl Client {
         })
     }
 
-    async fn run(&mut self, read_only: Option<bool>) -> Result<std::convert::Infallible, Stop> {
+    async fn run(
+        &mut self,
+        read_only: Option<bool>,
+    ) -> Result<std::convert::Infallible, ClientStop> {
         let is_alive = !self.is_resumed || Box::pin(self.resume()).await?;
         let timeout = i32::try_from(self.timeout.as_millis()).unwrap_or(i32::MAX);
         let (timeout, session_id, password) =
@@ -195,7 +198,7 @@ impl Client {
         self.socket.put(&greeting.encode());
         drop(greeting);
         if !is_alive {
-            return Err(Stop::Finish);
+            return Err(ClientStop::Finish);
         }
         self.is_greeted = true;
         self.core.forget_refusals(self.id);
@@ -204,7 +207,7 @@ impl Client {
             self.pump().await?;
             while self.start_next().await? {}
             if self.core.is_draining() && self.is_quiet() {
-                return Err(Stop::Disconnect);
+                return Err(ClientStop::Disconnect);
             }
         }
     }
@@ -217,32 +220,32 @@ impl Client {
     }
 
     /// Rule 3: drops the links without closing their sessions, so that the client can resume them anywhere.
-    async fn end(&mut self, stop: Stop) {
-        if !self.keeps(Rule::NeverKeepsAlive) {
+    async fn end(&mut self, stop: ClientStop) {
+        if !self.keeps(GatewayRule::NeverKeepsAlive) {
             self.abandon_sessions().await;
         }
         self.release();
         let is_unconfirmed = self.sessions().any(|session| session.relay.is_unconfirmed());
-        if stop != Stop::Finish || is_unconfirmed {
+        if stop != ClientStop::Finish || is_unconfirmed {
             self.socket.output.truncate(self.released);
         }
         self.routes.clear();
-        if stop != Stop::Abort {
+        if stop != ClientStop::Abort {
             self.socket.close().await;
         }
     }
 
-    fn keeps(&self, rule: Rule) -> bool {
+    fn keeps(&self, rule: GatewayRule) -> bool {
         self.core.settings.keeps(rule)
     }
 
     /// Waits until something has happened.
-    async fn pump(&mut self) -> Result<(), Stop> {
+    async fn pump(&mut self) -> Result<(), ClientStop> {
         poll_fn(|cx| self.poll_io(cx)).await
     }
 
     /// Waits for `work`, while pings are answered and events are delivered.
-    async fn wait<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Stop> {
+    async fn wait<T>(&mut self, work: impl Future<Output = T>) -> Result<T, ClientStop> {
         let mut work = pin!(work);
         poll_fn(|cx| {
             loop {
@@ -256,7 +259,7 @@ impl Client {
         .await
     }
 
-    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientStop>> {
         self.peer.register(cx.waker());
         let deadline = self.check_time()?;
         let mut has_news = self.flush(cx)?;
@@ -280,15 +283,19 @@ impl Client {
     ///
     /// Clients that wait for a reply leave after 2T/3 of silence. So a gateway that wakes up from a pause acts
     /// for none that has left.
-    fn check_time(&mut self) -> Result<Deadline, Stop> {
+    fn check_time(&mut self) -> Result<Deadline, ClientStop> {
         self.now = Deadline::now();
         let mut deadline = self.last_heard.plus(self.timeout);
         if self.is_greeted && self.is_quiet() {
             self.last_quiet = self.now;
-        } else if self.keeps(Rule::FirstWriteWhileConnected) {
+        } else if self.keeps(GatewayRule::FirstWriteWhileConnected) {
             deadline = deadline.min(self.last_sent.max(self.last_quiet).plus(self.timeout / 2));
         }
-        if self.peer.is_cut() || deadline <= self.now { Err(Stop::Abort) } else { Ok(deadline) }
+        if self.peer.is_cut() || deadline <= self.now {
+            Err(ClientStop::Abort)
+        } else {
+            Ok(deadline)
+        }
     }
 
     fn is_backlogged(&self) -> bool {
@@ -296,11 +303,11 @@ impl Client {
     }
 
     /// Writes to the links and to the client. Returns whether that may have unblocked something.
-    fn flush(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
+    fn flush(&mut self, cx: &mut Context<'_>) -> Result<bool, ClientStop> {
         self.ping_sessions();
         let mut has_news = false;
         for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
-            has_news |= session.relay.drive(cx).map_err(|_| Stop::Disconnect)?;
+            has_news |= session.relay.drive(cx).map_err(|_| ClientStop::Disconnect)?;
         }
         self.release();
         if self.released == 0 {
@@ -313,7 +320,7 @@ impl Client {
                 self.socket.output.clear();
                 self.released
             }
-            Err(_) => return Err(Stop::Abort),
+            Err(_) => return Err(ClientStop::Abort),
         };
         if written > 0 {
             self.released -= written;
@@ -344,7 +351,7 @@ impl Client {
             return;
         }
         let (recent, needs_proof) =
-            (self.now.minus(self.timeout / 6), self.keeps(Rule::ProvedAlive));
+            (self.now.minus(self.timeout / 6), self.keeps(GatewayRule::ProvedAlive));
         let may_send = self.sessions().all(|session| {
             !(needs_proof && session.lacks_proof(recent) || session.relay.is_unconfirmed())
         });
@@ -356,13 +363,13 @@ impl Client {
         }
     }
 
-    fn read_client(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
+    fn read_client(&mut self, cx: &mut Context<'_>) -> Result<bool, ClientStop> {
         let (mut count, mut has_read) = (0, false);
         let limit = self.core.options.limits.frame;
         while self.queue.len() < MAX_IN_FLIGHT && self.queued_bytes < MAX_IN_FLIGHT_BYTES {
             let payload = if self.is_greeted { self.socket.next_frame(limit) } else { Ok(None) };
             // Like ZooKeeper, closes the connection without a reply if the frame length is invalid.
-            if let Some(payload) = payload.map_err(|_| Stop::Disconnect)? {
+            if let Some(payload) = payload.map_err(|_| ClientStop::Disconnect)? {
                 self.enqueue(payload)?;
                 count += 1;
                 continue;
@@ -371,12 +378,13 @@ impl Client {
             if has_read || self.has_left || is_early {
                 break;
             }
-            let outlives_client = self.wants_close || !self.keeps(Rule::FirstWriteWhileConnected);
+            let outlives_client =
+                self.wants_close || !self.keeps(GatewayRule::FirstWriteWhileConnected);
             match self.socket.poll_fill(cx) {
                 Poll::Pending => break,
                 Poll::Ready(Ok(())) => has_read = true,
                 Poll::Ready(Err(_)) if outlives_client => self.has_left = true,
-                Poll::Ready(Err(_)) => return Err(Stop::Abort),
+                Poll::Ready(Err(_)) => return Err(ClientStop::Abort),
             }
         }
         if has_read || count > 0 {
@@ -399,27 +407,27 @@ impl Client {
         self.sessions().next().is_none() && self.core.health(self.root.as_ref()) == Health::Down
     }
 
-    fn enqueue(&mut self, payload: Bytes) -> Result<(), Stop> {
+    fn enqueue(&mut self, payload: Bytes) -> Result<(), ClientStop> {
         let bytes = payload.len();
-        let (xid, op, body) = raw::split_request(payload).map_err(|_| Stop::Disconnect)?;
+        let (xid, op, body) = raw::split_request(payload).map_err(|_| ClientStop::Disconnect)?;
         // Current servers know `check` only inside a multi.
         let op = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let action = match op.map(|op| Request::decode_start(op, body)) {
             // Another gateway may still reach the cells.
             Some(Ok(Request::Ping {})) if self.is_stranded() => {
-                return Err(Stop::Disconnect);
+                return Err(ClientStop::Disconnect);
             }
             Some(Ok(Request::Ping {})) => {
                 self.pongs_due += 1;
                 return Ok(());
             }
-            Some(Ok(request)) => Action::Request(request),
-            Some(Err(_)) => Action::Reply(Err(ErrorCode::MARSHALLING)),
-            None => Action::Unknown,
+            Some(Ok(request)) => StepAction::Request(request),
+            Some(Err(_)) => StepAction::Reply(Err(ErrorCode::MARSHALLING)),
+            None => StepAction::Unknown,
         };
         self.wants_close |= op == Some(OpCode::CloseSession);
         self.queued_bytes += bytes;
-        self.queue.push_back(Step { xid, arrived: self.now, bytes, action });
+        self.queue.push_back(QueuedStep { xid, arrived: self.now, bytes, action });
         Ok(())
     }
 
@@ -429,7 +437,7 @@ impl Client {
     }
 
     /// Handles the messages of the shared links. Returns whether there were any.
-    fn take_mail(&mut self) -> Result<bool, Stop> {
+    fn take_mail(&mut self) -> Result<bool, ClientStop> {
         let mail = self.peer.take_mail();
         let has_mail = !mail.is_empty();
         for mail in mail {
@@ -437,7 +445,7 @@ impl Client {
                 Mail::Event { route, spelling, kind, zxid, path } => {
                     if let Some(path) = self.route(route).mount().to_client(spelling, &path) {
                         let (zxid, event) =
-                            (Position::event_zxid(zxid), WatchEvent::of(kind, path));
+                            (ClientPosition::event_zxid(zxid), WatchEvent::of(kind, path));
                         raw::put_event(&mut self.socket.output, zxid, &event);
                     }
                 }
@@ -466,7 +474,7 @@ impl Client {
     }
 
     /// Handles the frames of the dedicated sessions. Returns whether there were any.
-    fn read_links(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
+    fn read_links(&mut self, cx: &mut Context<'_>) -> Result<bool, ClientStop> {
         let mut has_news = false;
         for index in 0..self.routes.len() {
             while self.may_read_link(index)
@@ -474,7 +482,7 @@ impl Client {
                 && let Poll::Ready(incoming) = session.relay.poll_next(cx)
             {
                 has_news = true;
-                self.receive(index, incoming.map_err(|_| Stop::Disconnect)?)?;
+                self.receive(index, incoming.map_err(|_| ClientStop::Disconnect)?)?;
             }
         }
         if has_news {
@@ -483,7 +491,11 @@ impl Client {
         Ok(has_news)
     }
 
-    fn receive(&mut self, index: usize, incoming: Incoming<Purpose>) -> Result<(), Stop> {
+    fn receive(
+        &mut self,
+        index: usize,
+        incoming: Incoming<SessionPurpose>,
+    ) -> Result<(), ClientStop> {
         let (now, output) = (self.now, &mut self.socket.output);
         let Some(route) = self.routes.get_mut(index) else { return Ok(()) };
         let Some(session) = &mut route.session else { return Ok(()) };
@@ -493,7 +505,7 @@ impl Client {
                 session.spoke = Some(now);
                 session.deliver(
                     &route.translation.mount,
-                    Position::event_zxid(zxid),
+                    ClientPosition::event_zxid(zxid),
                     event,
                     output,
                 );
@@ -506,7 +518,7 @@ impl Client {
             session.proved = session.proved.max(sent.at);
         }
         match (sent.purpose, reply.code) {
-            (Purpose::Client(xid, change), _) => {
+            (SessionPurpose::Client(xid, change), _) => {
                 (session.spoke, session.awaited) = (Some(now), session.awaited - 1);
                 session.note(change, &sent.paths, reply.code);
                 self.position.advance(route.translation.upstream.tag, reply.zxid);
@@ -515,26 +527,26 @@ impl Client {
             }
             (_, code @ ErrorCode::AUTH_FAILED) => {
                 raw::put_reply(output, xid::AUTH, 0, &Err(code));
-                return Err(Stop::Finish);
+                return Err(ClientStop::Finish);
             }
             (_, code @ ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH) => {
                 // The client's oldest request gets the refusal.
                 let in_flight = session.relay.purposes().find_map(|purpose| match purpose {
-                    Purpose::Client(xid, _) => Some(*xid),
+                    SessionPurpose::Client(xid, _) => Some(*xid),
                     _ => None,
                 });
                 if let Some(xid) = in_flight.or(self.queue.front().map(|step| step.xid)) {
                     self.reply(xid, &Err(code));
                 }
-                return Err(Stop::Finish);
+                return Err(ClientStop::Finish);
             }
-            (Purpose::Gateway, _) => session.own_reply = Some((sent.paths, reply)),
-            (Purpose::Close, _) => route.session = None,
-            (Purpose::CatchUp(zxid), ErrorCode::OK) if reply.zxid >= zxid => {}
-            (Purpose::Setup, ErrorCode::OK) | (Purpose::Ignore, _) => {}
-            (Purpose::Watches, ErrorCode::OK) => session.awaited -= 1,
-            (Purpose::CatchUp(_) | Purpose::Setup | Purpose::Watches, _) => {
-                return Err(Stop::Disconnect);
+            (SessionPurpose::Gateway, _) => session.own_reply = Some((sent.paths, reply)),
+            (SessionPurpose::Close, _) => route.session = None,
+            (SessionPurpose::CatchUp(zxid), ErrorCode::OK) if reply.zxid >= zxid => {}
+            (SessionPurpose::Setup, ErrorCode::OK) | (SessionPurpose::Ignore, _) => {}
+            (SessionPurpose::Watches, ErrorCode::OK) => session.awaited -= 1,
+            (SessionPurpose::CatchUp(_) | SessionPurpose::Setup | SessionPurpose::Watches, _) => {
+                return Err(ClientStop::Disconnect);
             }
         }
         Ok(())

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use super::{Client, Stop};
+use super::{ClientStop, MainPortClient};
 use crate::model::Deadline;
 use crate::serve::gateway::cell::{Subscription, Upstream};
 use crate::serve::gateway::paths::{Mount, Translation};
-use crate::serve::gateway::record::Record;
+use crate::serve::gateway::record::SessionRecord;
 use crate::serve::gateway::relay::Relay;
 use crate::wire::raw::{self, RawReply};
 use crate::wire::server::watch_table::{Kinds, WatchLists, WatchTable};
 use crate::wire::{ErrorCode, OpCode, Request, WatchEvent};
 
 /// How one client reaches one cell.
-pub(super) struct Route {
+pub(super) struct CellRoute {
     pub(super) translation: Translation,
-    pub(super) session: Option<Box<Session>>,
+    pub(super) session: Option<Box<DedicatedSession>>,
     /// Whether the shared link has caught up for this client, and has been asked for the client's record.
     pub(super) is_entered: bool,
     /// The number of the shared link's reply to the client's last `sync`. Older entries are not used.
@@ -28,9 +28,9 @@ pub(super) struct Route {
 }
 
 /// A dedicated session.
-pub(super) struct Session {
-    pub(super) relay: Relay<Purpose>,
-    pub(super) record: Record,
+pub(super) struct DedicatedSession {
+    pub(super) relay: Relay<SessionPurpose>,
+    pub(super) record: SessionRecord,
     /// Whether the session may own ephemeral nodes, and is resumed after a reconnect.
     pub(super) has_record: bool,
     /// The client's watches here, by the client's paths. They tell the spellings of the cell apart.
@@ -56,7 +56,7 @@ pub(super) struct Session {
 
 /// Who gets the reply to a request on a dedicated session.
 #[derive(Clone, Copy)]
-pub(super) enum Purpose {
+pub(super) enum SessionPurpose {
     /// The client, with this xid.
     Client(i32, WatchChange),
     /// The gateway, which waits for it.
@@ -102,7 +102,7 @@ impl WatchChange {
     }
 }
 
-impl Route {
+impl CellRoute {
     pub(super) fn upstream(&self) -> &Arc<Upstream> {
         &self.translation.upstream
     }
@@ -112,13 +112,13 @@ impl Route {
     }
 
     /// Disconnects a client whose watches can be restored by now.
-    pub(super) fn check_owed_watches(&self) -> Result<(), Stop> {
+    pub(super) fn check_owed_watches(&self) -> Result<(), ClientStop> {
         let is_back = self.owes_watches && self.upstream().shared.status().down_since().is_none();
-        if is_back { Err(Stop::Disconnect) } else { Ok(()) }
+        if is_back { Err(ClientStop::Disconnect) } else { Ok(()) }
     }
 
     /// Sends a request with the client's paths on the dedicated session.
-    pub(super) fn send(&mut self, mut request: Request, purpose: Purpose, now: Deadline) {
+    pub(super) fn send(&mut self, mut request: Request, purpose: SessionPurpose, now: Deadline) {
         let paths = self.translation.outbound(&mut request);
         if let Some(session) = &mut self.session {
             session.send(request, paths, purpose, now);
@@ -131,18 +131,18 @@ impl Route {
             lists.iter().for_each(|(list, path)| session.watches.add(0, path, list.kinds()));
         }
         for request in lists.into_requests(since) {
-            self.send(request, Purpose::Watches, now);
+            self.send(request, SessionPurpose::Watches, now);
         }
     }
 }
 
-impl Session {
+impl DedicatedSession {
     /// Sends a request with the paths of the servers.
     pub(super) fn send(
         &mut self,
         request: Request,
         paths: Vec<String>,
-        purpose: Purpose,
+        purpose: SessionPurpose,
         now: Deadline,
     ) {
         if request.op() == OpCode::Auth {
@@ -152,9 +152,10 @@ impl Session {
         // The server may lag behind what the client has seen elsewhere.
         if let Some(zxid) = self.catch_up.take() {
             let sync = Request::Sync { path: "/".into() };
-            self.relay.send(sync, Vec::new(), Purpose::CatchUp(zxid), now);
+            self.relay.send(sync, Vec::new(), SessionPurpose::CatchUp(zxid), now);
         }
-        self.awaited += usize::from(matches!(purpose, Purpose::Client(..) | Purpose::Watches));
+        self.awaited +=
+            usize::from(matches!(purpose, SessionPurpose::Client(..) | SessionPurpose::Watches));
         self.last_request = now;
         self.relay.send(request, paths, purpose, now);
     }
@@ -167,7 +168,7 @@ impl Session {
     pub(super) fn ping(&mut self, now: Deadline) {
         if !self.is_muted {
             self.last_request = now;
-            self.relay.send(Request::Ping {}, Vec::new(), Purpose::Ignore, now);
+            self.relay.send(Request::Ping {}, Vec::new(), SessionPurpose::Ignore, now);
         }
     }
 
@@ -209,18 +210,18 @@ impl Session {
     }
 }
 
-impl Client {
-    pub(super) fn route(&self, index: usize) -> &Route {
+impl MainPortClient {
+    pub(super) fn route(&self, index: usize) -> &CellRoute {
         // Invariant: indexes come from this list, which only grows.
         &self.routes[index]
     }
 
-    pub(super) fn route_mut(&mut self, index: usize) -> &mut Route {
+    pub(super) fn route_mut(&mut self, index: usize) -> &mut CellRoute {
         // Invariant: indexes come from this list, which only grows.
         &mut self.routes[index]
     }
 
-    pub(super) fn sessions(&self) -> impl Iterator<Item = &Session> {
+    pub(super) fn sessions(&self) -> impl Iterator<Item = &DedicatedSession> {
         self.routes.iter().filter_map(|route| route.session.as_deref())
     }
 
@@ -248,7 +249,7 @@ impl Client {
             let index = self.routes.len();
             let mount = if self.root.is_some() { &upstream.as_root } else { &upstream.in_tree };
             self.routes.reserve_exact(1);
-            self.routes.push(Route {
+            self.routes.push(CellRoute {
                 translation: Translation::new(upstream.clone(), mount.clone()),
                 session: None,
                 is_entered: false,
@@ -266,7 +267,7 @@ impl Client {
     }
 
     /// Returns the number of watched paths on the shared link of `route`.
-    pub(super) fn shared_watches(&self, route: &Route) -> usize {
+    pub(super) fn shared_watches(&self, route: &CellRoute) -> usize {
         route.upstream().shared.with_cache(|cache| cache.watch_count(Some(self.peer.key)))
     }
 

@@ -12,13 +12,13 @@ use tokio::time::{sleep, timeout};
 use tracing::{Level, info};
 
 use super::dispatch::Need;
-use super::route::{Purpose, Session};
-use super::{Client, Stop};
+use super::route::{DedicatedSession, SessionPurpose};
+use super::{ClientStop, MainPortClient};
 use crate::model::{Acl, Deadline, Perms};
 use crate::serve::gateway::cell::{LinkPermit, Unavailable, Upstream};
-use crate::serve::gateway::link::{Link, handshake};
-use crate::serve::gateway::options::Rule;
-use crate::serve::gateway::record::{Password, Position, Record, Tag};
+use crate::serve::gateway::link::{ServerLink, handshake};
+use crate::serve::gateway::options::GatewayRule;
+use crate::serve::gateway::record::{ClientPosition, Password, SessionRecord, Tag};
 use crate::serve::gateway::relay::Relay;
 use crate::serve::gateway::shared_link::Phase;
 use crate::serve::socket::has_left;
@@ -43,18 +43,18 @@ pub(super) struct Home {
     is_stored: bool,
 }
 
-impl From<Unavailable> for Stop {
-    fn from(_: Unavailable) -> Stop {
-        Stop::Unavailable
+impl From<Unavailable> for ClientStop {
+    fn from(_: Unavailable) -> ClientStop {
+        ClientStop::Unavailable
     }
 }
 
-impl Client {
+impl MainPortClient {
     /// Makes a route ready for a request. No request of the client is in flight.
-    pub(super) async fn prepare(&mut self, index: usize, need: Need) -> Result<(), Stop> {
+    pub(super) async fn prepare(&mut self, index: usize, need: Need) -> Result<(), ClientStop> {
         self.route(index).check_owed_watches()?;
         if self.route(index).owes_watches {
-            return Err(Stop::Unavailable);
+            return Err(ClientStop::Unavailable);
         }
         self.current = index;
         if !self.route(index).is_entered {
@@ -73,7 +73,7 @@ impl Client {
     /// Lets the shared link catch up before the client's first request to a cell, as a new session would.
     ///
     /// A resumed client may have a session here that it never heard of, because the reply was lost.
-    async fn enter(&mut self, index: usize, need: Need) -> Result<(), Stop> {
+    async fn enter(&mut self, index: usize, need: Need) -> Result<(), ClientStop> {
         let (upstream, deadline) = (self.route(index).upstream().clone(), self.patience(index));
         if self.is_resumed {
             let path = self.password.record_path(0);
@@ -83,7 +83,7 @@ impl Client {
             if let Some(record) = found.data.and_then(|data| self.password.open(0, &data))
                 && self.adopt(record).await != Ok(true)
             {
-                return Err(Stop::Disconnect);
+                return Err(ClientStop::Disconnect);
             }
         } else if self.least_need(index, need) == Need::SharedLink {
             // A new client may read from the cache of a cell that is down.
@@ -93,7 +93,7 @@ impl Client {
             match self.wait(upstream.shared.call(&sync, deadline)).await? {
                 Some(synced) if self.has_synced_all => self.route_mut(index).synced = synced.number,
                 None if self.has_synced_all && !upstream.is_enforcing() => {
-                    return Err(Stop::Unavailable);
+                    return Err(ClientStop::Unavailable);
                 }
                 _ => {}
             }
@@ -109,8 +109,8 @@ impl Client {
     async fn dial(
         &mut self,
         index: usize,
-        record: Option<&Record>,
-    ) -> Result<(Link, LinkPermit), Stop> {
+        record: Option<&SessionRecord>,
+    ) -> Result<(ServerLink, LinkPermit), ClientStop> {
         let (upstream, deadline) = (self.route(index).upstream().clone(), self.patience(index));
         let request = handshake(self.timeout, record.map(|it| (it.session, &it.password[..])));
         let opening = async {
@@ -121,37 +121,42 @@ impl Client {
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
             }
-            Err(Stop::Unavailable)
+            Err(ClientStop::Unavailable)
         };
         self.wait(opening).await?
     }
 
-    async fn open(&mut self, index: usize) -> Result<(), Stop> {
+    async fn open(&mut self, index: usize) -> Result<(), ClientStop> {
         let (link, permit) = self.dial(index, None).await?;
         if link.timeout().is_zero() {
-            return Err(Stop::Unavailable);
+            return Err(ClientStop::Unavailable);
         }
         self.accept_timeout(index, link.timeout())?;
         self.install(index, link, permit)
     }
 
     /// Rule 5: the client's timeout is at most what each cell grants. It can change only in a handshake.
-    fn accept_timeout(&mut self, index: usize, granted: Duration) -> Result<(), Stop> {
-        if granted >= self.timeout || !self.keeps(Rule::GrantedTimeout) {
+    fn accept_timeout(&mut self, index: usize, granted: Duration) -> Result<(), ClientStop> {
+        if granted >= self.timeout || !self.keeps(GatewayRule::GrantedTimeout) {
             return Ok(());
         }
         self.route(index).upstream().set_max_timeout(granted);
         if self.is_greeted {
-            return Err(Stop::Disconnect);
+            return Err(ClientStop::Disconnect);
         }
         self.timeout = granted;
         Ok(())
     }
 
     /// Moves the client from the shared link to `link`, with its credentials and its watches.
-    fn install(&mut self, index: usize, link: Link, permit: LinkPermit) -> Result<(), Stop> {
+    fn install(
+        &mut self,
+        index: usize,
+        link: ServerLink,
+        permit: LinkPermit,
+    ) -> Result<(), ClientStop> {
         let upstream = self.route(index).upstream().clone();
-        let granted = link.session().ok_or(Stop::Unavailable)?;
+        let granted = link.session().ok_or(ClientStop::Unavailable)?;
         let (watches, zxid) = upstream.shared.detach(self.peer.key);
         self.take_mail()?;
         let (id, now, credentials) = (self.id, self.now, self.credentials.clone());
@@ -159,8 +164,12 @@ impl Client {
         let password = granted.passwd.0.unwrap_or_default().to_vec();
         route.is_entered = true;
         route.translation.owner = Some((granted.session_id, id));
-        route.session = Some(Box::new(Session {
-            record: Record { cell: upstream.name().into(), session: granted.session_id, password },
+        route.session = Some(Box::new(DedicatedSession {
+            record: SessionRecord {
+                cell: upstream.name().into(),
+                session: granted.session_id,
+                password,
+            },
             has_record: false,
             watches: WatchTable::default(),
             last_spelling: 0,
@@ -174,7 +183,7 @@ impl Client {
             is_muted: upstream.is_enforcing(),
             relay: Relay::new(link, permit, &upstream),
         }));
-        credentials.into_iter().for_each(|auth| route.send(auth, Purpose::Setup, now));
+        credentials.into_iter().for_each(|auth| route.send(auth, SessionPurpose::Setup, now));
         let spelled = watches.into_iter().filter_map(|(spelling, list, path)| {
             Some((list, route.mount().to_client(spelling, &path)?))
         });
@@ -188,20 +197,20 @@ impl Client {
     }
 
     /// Sends a request of the gateway, with the paths of the servers, and does not wait for the reply.
-    pub(super) fn send_own(&mut self, index: usize, request: Request, purpose: Purpose) {
+    pub(super) fn send_own(&mut self, index: usize, request: Request, purpose: SessionPurpose) {
         let now = self.now;
         if let Some(session) = &mut self.route_mut(index).session {
             session.send(request, Vec::new(), purpose, now);
         }
     }
 
-    /// Waits for the reply to the request that was sent with `Purpose::Gateway`.
+    /// Waits for the reply to the request that was sent with `SessionPurpose::Gateway`.
     pub(super) async fn own_reply(
         &mut self,
         index: usize,
-    ) -> Result<(Vec<String>, RawReply), Stop> {
+    ) -> Result<(Vec<String>, RawReply), ClientStop> {
         loop {
-            let session = self.route_mut(index).session.as_mut().ok_or(Stop::Disconnect)?;
+            let session = self.route_mut(index).session.as_mut().ok_or(ClientStop::Disconnect)?;
             if let Some(reply) = session.own_reply.take() {
                 return Ok(reply);
             }
@@ -210,27 +219,31 @@ impl Client {
     }
 
     /// Sends a request of the gateway on a dedicated session, and waits for the reply.
-    pub(super) async fn call(&mut self, index: usize, request: Request) -> Result<RawReply, Stop> {
-        self.send_own(index, request, Purpose::Gateway);
+    pub(super) async fn call(
+        &mut self,
+        index: usize,
+        request: Request,
+    ) -> Result<RawReply, ClientStop> {
+        self.send_own(index, request, SessionPurpose::Gateway);
         Ok(self.own_reply(index).await?.1)
     }
 
     /// Records the session of a route before its first write.
-    async fn record(&mut self, index: usize) -> Result<(), Stop> {
+    async fn record(&mut self, index: usize) -> Result<(), ClientStop> {
         self.create_root(index).await?;
         self.add_record(index).await?;
         // Rule 9: a client that has left may have looked for this record on another gateway, and missed it.
         let is_doubtful =
             self.queue.front().is_some_and(|step| Some(step.arrived) <= self.doubted_until);
         let may_have_left = !self.wants_close && (is_doubtful || has_left(&self.socket));
-        if may_have_left && self.keeps(Rule::FirstWriteWhileConnected) {
-            return Err(Stop::Abort);
+        if may_have_left && self.keeps(GatewayRule::FirstWriteWhileConnected) {
+            return Err(ClientStop::Abort);
         }
         self.check_time().map(drop)
     }
 
     /// Creates the cell's root on an empty ensemble, where clients cannot name its ancestors.
-    async fn create_root(&mut self, index: usize) -> Result<(), Stop> {
+    async fn create_root(&mut self, index: usize) -> Result<(), ClientStop> {
         let route = self.route(index);
         let (mut creates, mount) =
             (route.upstream().root_creates(), route.translation.mount.clone());
@@ -247,21 +260,23 @@ impl Client {
             {
                 creates.pop();
             }
-            creates.into_iter().for_each(|create| self.send_own(index, create, Purpose::Ignore));
+            creates
+                .into_iter()
+                .for_each(|create| self.send_own(index, create, SessionPurpose::Ignore));
         }
         Ok(())
     }
 
-    fn record_of(&self, index: usize) -> Result<Record, Stop> {
+    fn record_of(&self, index: usize) -> Result<SessionRecord, ClientStop> {
         self.route(index)
             .session
             .as_ref()
             .map(|session| session.record.clone())
-            .ok_or(Stop::Disconnect)
+            .ok_or(ClientStop::Disconnect)
     }
 
     /// Adds the session of a route to the client's records. The first one makes its cell the client's home.
-    async fn add_record(&mut self, index: usize) -> Result<(), Stop> {
+    async fn add_record(&mut self, index: usize) -> Result<(), ClientStop> {
         let record = self.record_of(index)?;
         let mut home = self.home.unwrap_or(Home { route: index, count: 0, is_stored: true });
         let upstream = self.route(home.route).upstream().clone();
@@ -269,7 +284,7 @@ impl Client {
             match self.store(home.route, home.count, &record).await? {
                 ErrorCode::OK => {}
                 // Another gateway serves the client.
-                ErrorCode::NODE_EXISTS => return Err(Stop::Disconnect),
+                ErrorCode::NODE_EXISTS => return Err(ClientStop::Disconnect),
                 code if home.count == 0 => {
                     upstream.warn(format_args!(
                         "cannot store session records ({code}), so clients that write lose their sessions \
@@ -282,7 +297,7 @@ impl Client {
                     upstream.warn(format_args!(
                         "cannot store a session record ({code}); the write fails"
                     ));
-                    return Err(Stop::Unavailable);
+                    return Err(ClientStop::Unavailable);
                 }
             }
         }
@@ -296,7 +311,7 @@ impl Client {
         if home.is_stored && home.route != index {
             // Without the copy, only a client that has lost the replies to all its writes is worse off.
             match self.store(index, 0, &self.record_of(home.route)?).await {
-                Ok(_) | Err(Stop::Unavailable) => {}
+                Ok(_) | Err(ClientStop::Unavailable) => {}
                 Err(stop) => return Err(stop),
             }
         }
@@ -313,15 +328,15 @@ impl Client {
         &mut self,
         index: usize,
         number: u32,
-        record: &Record,
-    ) -> Result<ErrorCode, Stop> {
+        record: &SessionRecord,
+    ) -> Result<ErrorCode, ClientStop> {
         let upstream = self.route(index).upstream().clone();
         if !upstream.can_read_records() {
             return Ok(ErrorCode::NO_AUTH);
         }
         let create = Request::Create {
             path: upstream.below_chroot(&self.password.record_path(number)),
-            data: Some(self.password.seal(number, record).ok_or(Stop::Unavailable)?),
+            data: Some(self.password.seal(number, record).ok_or(ClientStop::Unavailable)?),
             acl: Some(vec![Acl::world(Perms::READ).into()]),
             flags: create_flags::EPHEMERAL,
         };
@@ -336,10 +351,10 @@ impl Client {
     /// Attaches to all sessions of a client that reconnects. Returns `false` if it has expired.
     ///
     /// While that is undecided, the connection is closed without a reply, and the client tries again.
-    pub(super) async fn resume(&mut self) -> Result<bool, Stop> {
+    pub(super) async fn resume(&mut self) -> Result<bool, ClientStop> {
         let (seen, kept) = (self.position, self.core.kept_records(self.id));
         if seen.tag == Tag::UNKNOWN {
-            self.position = Position::START;
+            self.position = ClientPosition::START;
         }
         if !kept.is_empty() {
             return self.resume_kept(&kept).await;
@@ -364,7 +379,7 @@ impl Client {
     }
 
     /// Attaches to the sessions whose records only this gateway has.
-    async fn resume_kept(&mut self, records: &[Record]) -> Result<bool, Stop> {
+    async fn resume_kept(&mut self, records: &[SessionRecord]) -> Result<bool, ClientStop> {
         for record in records {
             let Some(route) = self.attach(record, self.home.is_some()).await? else {
                 self.close_sessions().await?;
@@ -379,7 +394,7 @@ impl Client {
 
     /// Attaches to the session in `first`, a record 0, and to the others that it has recorded. Returns
     /// `false` if one of them has expired.
-    async fn adopt(&mut self, first: Record) -> Result<bool, Stop> {
+    async fn adopt(&mut self, first: SessionRecord) -> Result<bool, ClientStop> {
         if self.sessions().any(|session| session.record.cell == first.cell) {
             return Ok(true);
         }
@@ -388,8 +403,9 @@ impl Client {
         let (mut adopted, mut count) = (vec![home], 1);
         while let Some(record) = self.read_record(home, count).await? {
             count += 1;
-            let is_same =
-                |it: &Session| it.record.cell == record.cell && it.record.session == record.session;
+            let is_same = |it: &DedicatedSession| {
+                it.record.cell == record.cell && it.record.session == record.session
+            };
             if !self.sessions().any(is_same) {
                 let Some(route) = self.attach(&record, true).await? else { return Ok(false) };
                 adopted.push(route);
@@ -406,7 +422,11 @@ impl Client {
         Ok(true)
     }
 
-    async fn read_record(&mut self, home: usize, number: u32) -> Result<Option<Record>, Stop> {
+    async fn read_record(
+        &mut self,
+        home: usize,
+        number: u32,
+    ) -> Result<Option<SessionRecord>, ClientStop> {
         let (upstream, path) =
             (self.route(home).upstream().clone(), self.password.record_path(number));
         let data = if upstream.is_enforcing() {
@@ -416,7 +436,7 @@ impl Client {
             match self.call(home, get).await?.decode(OpCode::GetData) {
                 Ok(Response::GetData { data, .. }) => data,
                 Err(ErrorCode::NO_NODE) => None,
-                _ => return Err(Stop::Unavailable),
+                _ => return Err(ClientStop::Unavailable),
             }
         };
         Ok(data.and_then(|data| self.password.open(number, &data)))
@@ -426,16 +446,20 @@ impl Client {
     ///
     /// With `is_bounded`, so does a session whose cell the client has tried for T. Otherwise each attempt of the client
     /// would renew its home session, and its locks there would stay for ever.
-    async fn attach(&mut self, record: &Record, is_bounded: bool) -> Result<Option<usize>, Stop> {
+    async fn attach(
+        &mut self,
+        record: &SessionRecord,
+        is_bounded: bool,
+    ) -> Result<Option<usize>, ClientStop> {
         let index =
             self.route_to(&record.cell).filter(|index| self.route(*index).session.is_none());
         let Some(index) = index else { return Ok(None) };
         // After a pause of this process, the client may use another gateway, and must keep its sessions there.
         if has_left(&self.socket) {
-            return Err(Stop::Abort);
+            return Err(ClientStop::Abort);
         }
         let (link, permit) = match self.dial(index, Some(record)).await {
-            Err(Stop::Unavailable) if is_bounded && self.has_tried_for_a_timeout(index) => {
+            Err(ClientStop::Unavailable) if is_bounded && self.has_tried_for_a_timeout(index) => {
                 return Ok(None);
             }
             dialled => dialled?,
@@ -459,7 +483,7 @@ impl Client {
     }
 
     /// Looks in all cells that are up for sessions of which a resumed client has never heard.
-    pub(super) async fn adopt_unknown_sessions(&mut self) -> Result<(), Stop> {
+    pub(super) async fn adopt_unknown_sessions(&mut self) -> Result<(), ClientStop> {
         if !self.is_resumed || self.home.is_some() {
             return Ok(());
         }
@@ -468,7 +492,7 @@ impl Client {
         let (password, timeout) = (self.password.clone(), self.timeout);
         for record in self.wait(search(&cells, &password, timeout)).await?.unwrap_or_default() {
             if self.adopt(record).await != Ok(true) {
-                return Err(Stop::Disconnect);
+                return Err(ClientStop::Disconnect);
             }
         }
         Ok(())
@@ -482,12 +506,12 @@ impl Client {
     }
 
     /// Closes all dedicated sessions, and waits until their cells have confirmed that.
-    pub(super) async fn close_sessions(&mut self) -> Result<(), Stop> {
+    pub(super) async fn close_sessions(&mut self) -> Result<(), ClientStop> {
         for route in &mut self.routes {
             route.session.take_if(|session| session.is_muted);
             if let Some(session) = &mut route.session {
                 session.catch_up = None;
-                session.send(Request::CloseSession {}, Vec::new(), Purpose::Close, self.now);
+                session.send(Request::CloseSession {}, Vec::new(), SessionPurpose::Close, self.now);
                 session.is_muted = true;
             }
         }
@@ -500,7 +524,7 @@ impl Client {
     /// Closes the sessions of a client whose connection has broken, which rule 3 forbids.
     pub(super) async fn abandon_sessions(&mut self) {
         for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
-            session.send(Request::CloseSession {}, Vec::new(), Purpose::Close, self.now);
+            session.send(Request::CloseSession {}, Vec::new(), SessionPurpose::Close, self.now);
             session.relay.link.socket.close().await;
         }
     }
@@ -511,7 +535,7 @@ async fn search(
     cells: &[Arc<Upstream>],
     password: &Password,
     session_timeout: Duration,
-) -> Result<Vec<Record>, Unavailable> {
+) -> Result<Vec<SessionRecord>, Unavailable> {
     let path = &password.record_path(0);
     let look = async |upstream: &Arc<Upstream>| {
         let since = upstream.shared.status().down_since().unwrap_or_else(Deadline::now);

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::serve::gateway::cell::Settings;
+use crate::serve::gateway::cell::GatewaySettings;
 use crate::serve::socket;
 
 /// How long a connection may be sent nothing: longer than the usual interval of scrapes. Event
@@ -21,26 +21,26 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 pub(super) struct Bounded {
     listener: TcpListener,
-    settings: Arc<Settings>,
+    settings: Arc<GatewaySettings>,
 }
 
 impl Bounded {
-    pub(super) fn new(listener: TcpListener, settings: Arc<Settings>) -> Self {
+    pub(super) fn new(listener: TcpListener, settings: Arc<GatewaySettings>) -> Self {
         Bounded { listener, settings }
     }
 }
 
 impl axum::serve::Listener for Bounded {
-    type Io = Connection;
+    type Io = HttpConnection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
+    async fn accept(&mut self) -> (HttpConnection, SocketAddr) {
         if self.settings.http_files.available_permits() == 0 {
             self.settings.warnings.emit("too many HTTP connections; new ones wait".into());
         }
         let _file = self.settings.http_files.clone().acquire_owned().await.ok();
         let (stream, address) = socket::accept(&self.listener).await;
-        (Connection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file }, address)
+        (HttpConnection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -49,13 +49,13 @@ impl axum::serve::Listener for Bounded {
 }
 
 /// A connection that fails when it is idle.
-pub(super) struct Connection {
+pub(super) struct HttpConnection {
     stream: TcpStream,
     idle: Pin<Box<Sleep>>,
     _file: Option<OwnedSemaphorePermit>,
 }
 
-impl Connection {
+impl HttpConnection {
     fn or_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -68,7 +68,7 @@ impl Connection {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for HttpConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -79,7 +79,7 @@ impl AsyncRead for Connection {
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for HttpConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

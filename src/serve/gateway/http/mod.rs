@@ -28,9 +28,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::http_source::Source;
+use super::http_source::HttpSource;
 use super::port;
-use super::state::{Core, Port};
+use super::state::{Core, PortKind};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
@@ -140,7 +140,7 @@ fn error_reply(err: &Error) -> (StatusCode, Json<Value>) {
 }
 
 impl AppState {
-    fn source(&self) -> Arc<Source> {
+    fn source(&self) -> Arc<HttpSource> {
         self.core.http_source()
     }
 }
@@ -172,7 +172,7 @@ async fn decoded(path: ZkPath, data: Bytes) -> Option<Value> {
 
 /// Reads the stats of up to `limit` children. Those that may not be read have none.
 async fn list(
-    source: &Source,
+    source: &HttpSource,
     path: &ZkPath,
     names: &[String],
     limit: usize,
@@ -190,7 +190,7 @@ async fn list(
 }
 
 /// Reads a node with its children.
-async fn read(source: &Source, path: &str, listing: Listing) -> Result<Value, Error> {
+async fn read(source: &HttpSource, path: &str, listing: Listing) -> Result<Value, Error> {
     let path = ZkPath::new(path)?;
     let found = reads::one(&source.conn, &path).await?;
     let listed = list(source, &path, &found.children, listing.list).await?;
@@ -272,7 +272,7 @@ async fn nodes(State(app): State<AppState>, Json(Paths { paths }): Json<Paths>) 
 
 /// Serves `/readyz`: the health of the main port.
 async fn readiness(State(app): State<AppState>) -> (StatusCode, &'static str) {
-    match app.core.port_health(&Port::Main(app.core.options.root.clone())) {
+    match app.core.port_health(&PortKind::Main(app.core.options.root.clone())) {
         Health::Serving => (StatusCode::OK, "ok\n"),
         Health::ReadOnly => (StatusCode::OK, "read-only: all cells are down\n"),
         Health::Down if app.core.is_draining() => {

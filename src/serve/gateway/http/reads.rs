@@ -21,7 +21,7 @@ pub(super) const MAX_REPLY_BYTES: usize = 16 << 20;
 const GROUP_LEN: usize = 16;
 
 /// A node with the names of its children.
-pub(super) struct Found {
+pub(super) struct NodeWithChildren {
     pub(super) node: Node,
     pub(super) children: Vec<String>,
     is_cached: bool,
@@ -29,14 +29,18 @@ pub(super) struct Found {
     is_reachable: bool,
 }
 
-impl Found {
-    fn new(path: &ZkPath, node: CachedReply, children: CachedReply) -> Result<Found, Error> {
+impl NodeWithChildren {
+    fn new(
+        path: &ZkPath,
+        node: CachedReply,
+        children: CachedReply,
+    ) -> Result<NodeWithChildren, Error> {
         let CachedReply { reply, is_cached, age, is_reachable } = node;
         let (ReadReply::Node(node), ReadReply::Children(children)) = (reply, children.reply) else {
             return Err(Error::unexpected_reply("get", path));
         };
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        Ok(Found { node, children, is_cached, age_ms, is_reachable })
+        Ok(NodeWithChildren { node, children, is_cached, age_ms, is_reachable })
     }
 
     pub(super) fn to_json(&self, path: &ZkPath, list: &[Value], decoded: Option<&Value>) -> Value {
@@ -56,7 +60,7 @@ impl Found {
 }
 
 /// Reads the node at `path`.
-pub(super) async fn one(conn: &CachedConn, path: &ZkPath) -> Result<Found, Error> {
+pub(super) async fn one(conn: &CachedConn, path: &ZkPath) -> Result<NodeWithChildren, Error> {
     let found = read_group(conn, &[path]).await.pop();
     found.unwrap_or_else(|| Err(Error::unexpected_reply("get", path)))
 }
@@ -110,14 +114,14 @@ async fn read_cell(
     Some(items)
 }
 
-async fn read_group(conn: &CachedConn, paths: &[&ZkPath]) -> Vec<Result<Found, Error>> {
+async fn read_group(conn: &CachedConn, paths: &[&ZkPath]) -> Vec<Result<NodeWithChildren, Error>> {
     let both = |path: &&ZkPath| [Read::Get((*path).clone()), Read::Children((*path).clone())];
     let mut replies = match conn.read_together(paths.iter().flat_map(both).collect()).await {
         Ok(replies) => replies.into_iter(),
         Err(err) => return paths.iter().map(|path| Err(err.clone().at(*path))).collect(),
     };
     let found = paths.iter().map(|path| match (replies.next(), replies.next()) {
-        (Some(node), Some(children)) => Found::new(path, node?, children?),
+        (Some(node), Some(children)) => NodeWithChildren::new(path, node?, children?),
         _ => Err(Error::unexpected_reply("get", *path)),
     });
     found.collect()

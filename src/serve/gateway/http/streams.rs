@@ -34,7 +34,7 @@ const BATCH_WINDOW: Duration = Duration::from_millis(100);
 const MAX_CHANGED: usize = 100;
 
 #[derive(Deserialize)]
-pub(super) struct Pattern {
+pub(super) struct PatternQuery {
     pattern: String,
 }
 
@@ -115,7 +115,7 @@ fn reserve_slot(app: &AppState) -> Reply<OwnedSemaphorePermit> {
 /// The stream ends if a cell fails while a new node is checked. A new stream starts with all nodes.
 pub(super) async fn watch(
     State(app): State<AppState>,
-    Query(Pattern { pattern }): Query<Pattern>,
+    Query(PatternQuery { pattern }): Query<PatternQuery>,
 ) -> Reply<Response> {
     let slot = reserve_slot(&app)?;
     let conn = app.source().uncached.clone();
