@@ -89,7 +89,7 @@ const writes_spare_a_node_that_was_created_again = async (browser) => {
   await page.goto(`${writable}/#${path}`);
   await button("Edit").click();
   recreate("second");
-  await page.getByText("changed the data meanwhile").waitFor();
+  await page.getByText("changed the data since").waitFor();
   await button("Save").click();
   await page.locator("#note", { hasText: "created again" }).waitFor();
   assert.equal(zk("cat", path), "second");
@@ -213,7 +213,7 @@ const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
   await button("Edit").click();
   await page.keyboard.type("by hand");
   zk("set", `${root}/made`, "by another");
-  await page.getByText("changed the data meanwhile").waitFor();
+  await page.getByText("changed the data since").waitFor();
   await button("Save").click();
   await page.getByText("version conflict").waitFor();
   assert.equal(zk("cat", `${root}/made`), "by another");
@@ -232,10 +232,10 @@ const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
 
   // A cell without a server.
   process.kill(serverOf("nyc"), "SIGKILL");
-  await page.getByText("nyc is not reachable").waitFor();
+  await page.getByText("nyc is unreachable").waitFor();
   await page.screenshot({ path: `${shots}/away.png` });
   execFileSync("up", ["nyc", "1"]);
-  await page.getByText("nyc is not reachable").waitFor({ state: "detached" });
+  await page.getByText("nyc is unreachable").waitFor({ state: "detached" });
 };
 
 const tests = [

@@ -1,6 +1,6 @@
 //! Checks the `Host` of HTTP requests, to prevent DNS rebinding.
 //!
-//! A web page of another site can read replies from here only if the name of that site resolves to this
+//! A web page on another site can read replies from here only if the name of that site resolves to this
 //! server. The browser then sends that name as `Host`.
 
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 
-/// The host names under which an HTTP port answers. IP addresses are always allowed.
+/// The host names that an HTTP port accepts. IP addresses are always allowed.
 #[derive(Clone, Debug)]
 pub(super) struct AllowedHosts(Arc<[String]>);
 
@@ -41,7 +41,7 @@ fn normalized(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Middleware that answers with status 403 unless the request's `Host` is allowed.
+/// Middleware that responds with status 403 unless the request's `Host` is allowed.
 pub(super) async fn check(
     State(hosts): State<AllowedHosts>,
     request: Request,

@@ -1,6 +1,6 @@
 //! The connections of the in-memory server, with one task for each.
 //!
-//! The task performs the handshake, passes request frames to the quorum, and writes the `Outbox` to the socket.
+//! The task performs the handshake, passes request frames to the `MemoryQuorum`, and writes the `Outbox` to the socket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::Attached;
 use crate::wire::server::outbox::{ConnectionEnd, Outbox};
 
-/// The state shared by all connections to one quorum in memory.
+/// The state shared by all connections to one `MemoryQuorum`.
 pub(super) struct ServerState {
     quorum: MemoryQuorum,
     limits: Limits,
@@ -39,7 +39,7 @@ impl ServerState {
         })
     }
 
-    /// Expires idle sessions at each `tick`, for ever.
+    /// Expires idle sessions at each `tick`, forever.
     pub(super) async fn expire_sessions(&self, tick: Duration) {
         let mut ticks = tokio::time::interval(tick);
         loop {
@@ -65,7 +65,7 @@ pub(super) async fn accept(listener: TcpListener, shared: Arc<ServerState>) {
     }
 }
 
-/// Serves one connection until it ends.
+/// Serves one connection until it closes.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     address: SocketAddr,
@@ -88,7 +88,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Serves a session until the connection ends.
+/// Serves a session until the connection closes.
 async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut Socket<S>,
     out: &Outbox,

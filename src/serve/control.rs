@@ -56,7 +56,7 @@ impl SessionQuery {
     }
 }
 
-/// Answers commands for as long as the server exists.
+/// Serves the control port for as long as the server exists.
 pub(super) async fn serve(listener: TcpListener, hosts: AllowedHosts, state: ControlState) {
     let routes = Router::new()
         .route("/reset", post(reset))
@@ -66,11 +66,11 @@ pub(super) async fn serve(listener: TcpListener, hosts: AllowedHosts, state: Con
         .layer(middleware::from_fn(refuse_web_pages))
         .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
         .with_state(state);
-    // `axum::serve` never returns; the server ends by aborting this task.
+    // `axum::serve` never returns; dropping the server aborts this task.
     let _ = axum::serve(listener, routes).await;
 }
 
-/// Refuses requests with an `Origin`. A browser lets any site send a `POST` here, and adds that header.
+/// Rejects requests with an `Origin` header. A browser lets any site send a `POST` here, and adds that header.
 async fn refuse_web_pages(request: Request, next: Next) -> Response {
     if request.headers().contains_key(header::ORIGIN) {
         let why = "web pages may not use the control port; send no Origin header\n";

@@ -1,4 +1,4 @@
-//! Serves [zones](Zone) as DNS, by UDP and TCP.
+//! Serves [zones](Zone) as DNS, over UDP and TCP.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const MAX_BUFFERED_REPLIES: usize = 16;
 /// The maximum number of names in a CNAME chain.
 const MAX_CNAME_CHAIN: usize = 8;
 
-/// A running DNS server. Dropping it ends it.
+/// A running DNS server. Dropping it stops the server.
 ///
 /// The server answers only for its zones, so a resolver can forward those zones to it. The resolver itself
 /// follows a CNAME that points outside the zones.
@@ -45,7 +45,7 @@ const MAX_CNAME_CHAIN: usize = 8;
 /// println!("dig -p {} @127.0.0.1 zk.example SOA", server.address().port());
 /// # Ok(()) }
 /// ```
-#[must_use = "dropping it ends the server"]
+#[must_use = "dropping it stops the server"]
 pub struct Dns {
     address: SocketAddr,
     _responder: Responder<Zones>,
@@ -55,7 +55,7 @@ pub struct Dns {
 struct Zones(Arc<[Zone]>);
 
 impl Dns {
-    /// Answers questions for `zones` at `address`.
+    /// Starts a server that answers queries for `zones` at `address`.
     ///
     /// # Errors
     ///
@@ -205,7 +205,7 @@ impl RequestHandler for Zones {
         let (answers, soa) = (sections.answers.iter(), sections.authority.iter());
         match out.send_response(builder.build(meta, answers, [], soa, [])).await {
             Ok(info) => info,
-            // The client has gone, or the reply cannot be encoded.
+            // The client has disconnected, or the reply cannot be encoded.
             Err(_) => {
                 meta.response_code = ResponseCode::ServFail;
                 hickory_server::proto::op::Header { metadata: meta, counts: Default::default() }

@@ -8,7 +8,7 @@ use crate::wire::server::status::ServerStatus;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Down,
-    /// Only cached reads are answered.
+    /// Only cached reads are served.
     ReadOnly,
     Serving,
 }
@@ -19,7 +19,7 @@ pub(super) fn answer(
     health: Health,
     status: impl FnOnce() -> ServerStatus,
 ) -> Option<String> {
-    // Probes ask these often.
+    // Health checks send these often.
     let short = match (word, health) {
         ("ruok", _) => Some("imok"),
         ("isro", Health::Serving) => Some("rw"),
@@ -81,7 +81,7 @@ fn version(status: &ServerStatus) -> String {
     format!("Zookeeper version: {}\n", full_version(status))
 }
 
-/// Has all lines of a real server, also those that are not measured, because parsers go by position.
+/// Prints every line that ZooKeeper does, even unmeasured values, because parsers rely on line positions.
 fn summary(status: &ServerStatus, mode: &str) -> String {
     let tree = status.tree.unwrap_or_default();
     format!(
@@ -108,7 +108,7 @@ fn connections(
     text
 }
 
-/// Leaves out what is not measured, because monitors take a constant 0 for good news.
+/// Omits unmeasured values, because monitoring would read a constant 0 as healthy.
 fn mntr(status: &ServerStatus, mode: &str) -> String {
     let files = std::fs::read_dir("/proc/self/fd").ok().map(Iterator::count);
     let number = |value: Option<usize>| value.map(|value| value.to_string());
@@ -130,7 +130,7 @@ fn mntr(status: &ServerStatus, mode: &str) -> String {
         .collect()
 }
 
-/// How many files this process may open.
+/// Returns the limit on open files of this process.
 fn max_open_files() -> u64 {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or_default()
 }

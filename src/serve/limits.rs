@@ -3,9 +3,9 @@
 /// A server's limits on request size, connections and buffered replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The longest request in bytes. A longer one closes its connection.
+    /// The maximum request size in bytes. A larger request closes its connection.
     pub frame: usize,
-    /// The maximum number of connections. Further ones are closed at once.
+    /// The maximum number of connections. Further connections are closed at once.
     pub connections: usize,
     /// How many bytes of replies may be buffered for one client. Above this, its requests are not processed
     /// until it has read the replies.

@@ -13,7 +13,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The command `zk serve` is the gateway as a program, and `zk serve --memory` the server.
+//! `zk serve` runs the gateway, and `zk serve --memory` runs the in-memory server.
 
 mod allowed_hosts;
 mod connection;
@@ -43,8 +43,8 @@ use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::ServedSettings;
 use crate::model::{Error, Secret};
 
-/// A running server. Dropping it closes all connections.
-#[must_use = "dropping it ends the server"]
+/// A running in-memory ZooKeeper server. Dropping it closes all connections.
+#[must_use = "dropping it stops the server"]
 pub struct Server {
     address: SocketAddr,
     quorum: MemoryQuorum,
@@ -67,12 +67,12 @@ pub struct ServerOptions {
 }
 
 impl Server {
-    /// A server with an empty tree.
+    /// Returns the options for a server with an empty tree.
     pub fn memory() -> ServerOptions {
         Self::of(MemoryQuorum::new().with_version([3, 9, 5]))
     }
 
-    /// A server for the nodes of `quorum`, which this process can use at the same time.
+    /// Returns the options for a server that serves the nodes of `quorum`, which this process can use at the same time.
     pub fn of(quorum: MemoryQuorum) -> ServerOptions {
         let (settings, limits) = (ServedSettings::default(), Limits::default());
         ServerOptions { quorum, tree: "{}".into(), settings, allowed_hosts: Vec::new(), limits }
@@ -83,7 +83,7 @@ impl Server {
         self.address
     }
 
-    /// Returns the quorum with the nodes. Its `connect` opens a session without the network.
+    /// Returns the [`MemoryQuorum`] that holds the nodes. Its `connect` opens a session without the network.
     pub fn quorum(&self) -> &MemoryQuorum {
         &self.quorum
     }
@@ -94,7 +94,7 @@ impl Server {
         let _ = self.quorum.reset(&self.tree);
     }
 
-    /// Ends a session, as after its timeout. Returns whether there was one.
+    /// Expires a session, as if it had timed out. Returns whether the session existed.
     pub fn expire(&self, session: i64) -> bool {
         self.quorum.end_served_session(session)
     }
@@ -110,7 +110,7 @@ impl Server {
         self.shared.delay.store(millis, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Listens for commands by HTTP at `address`: `POST /reset`, `/expire?session=0x…`, `/drop` and
+    /// Opens an HTTP control port at `address`, which accepts `POST /reset`, `/expire?session=0x…`, `/drop` and
     /// `/delay?ms=100`. Anyone who can connect may use them, except web pages. The `Host` of a request must be
     /// [allowed](ServerOptions::with_allowed_host). Returns the address.
     ///
@@ -145,25 +145,25 @@ impl ServerOptions {
         Ok(self)
     }
 
-    /// The version of ZooKeeper to report, and to follow where versions differ; by default 3.9.5.
+    /// Sets the ZooKeeper version to report, and to imitate where versions differ; by default 3.9.5.
     pub fn with_version(mut self, version: [u32; 3]) -> Self {
         self.quorum = self.quorum.with_version(version);
         self
     }
 
-    /// The tick of the server; by default 2 s. Session timeouts are between 2 and 20 ticks.
+    /// Sets the tick time; by default 2 s. Session timeouts are between 2 and 20 ticks.
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.settings.tick = tick;
         self
     }
 
-    /// The digest identity that may do everything, such as `super:D/InIHSb7yEEbrWz8b9l71RjZJU=`.
+    /// Sets the superuser's digest identity, such as `super:D/InIHSb7yEEbrWz8b9l71RjZJU=`.
     pub fn with_super_digest(mut self, id: impl Into<String>) -> Self {
         self.settings.super_digest = Some(id.into());
         self
     }
 
-    /// Adds a user of SASL with DIGEST-MD5, as `user:password` in ASCII.
+    /// Adds a SASL DIGEST-MD5 user, as `user:password` in ASCII.
     ///
     /// If there are no users, clients that try SASL stay anonymous, as with ZooKeeper.
     pub fn with_sasl_user(mut self, credential: Secret) -> Self {
@@ -171,20 +171,20 @@ impl ServerOptions {
         self
     }
 
-    /// The limits for each connection.
+    /// Sets the connection limits.
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// How many paths a client may watch; by default 1,000,000. Further requests with a watch get
+    /// Sets how many paths a client may watch; by default 1,000,000. Further requests with a watch get
     /// `ThrottledOp`.
     pub fn with_max_watches(mut self, paths: usize) -> Self {
         self.settings.max_watches = paths;
         self
     }
 
-    /// The size limit of all paths and data; by default 4 GiB.
+    /// Sets the limit on the total size of all paths and data; by default 4 GiB.
     ///
     /// Above the limit, creates, sets and multis that contain them get `QuotaExceeded`.
     pub fn with_max_bytes(mut self, bytes: usize) -> Self {

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::model::{Error, ErrorKind};
 use crate::wire::{ConnectRequest, ErrorCode, frame, raw};
 
-/// How many bytes one read may take.
+/// The maximum number of bytes per read.
 const READ_BYTES: usize = 64 << 10;
 
 /// The size limit of a handshake, which has about 45 bytes.
@@ -199,11 +199,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             }
             io::Result::Ok(())
         };
-        // The connection ends in any case.
+        // The connection is closed in any case.
         let _ = timeout(LINGER, closing).await;
     }
 
-    /// Reads a client's handshake. If a four-letter command arrives instead, sends `answer` to it.
+    /// Reads a client's handshake. If a four-letter command arrives instead, replies with `answer`.
     pub(super) async fn handshake(
         &mut self,
         answer: impl FnOnce(&str) -> Option<String>,

@@ -10,15 +10,15 @@ use crate::model::{Error, ErrorKind, wall_clock};
 
 /// The cells of `cells/cells.map`, running.
 ///
-/// The script `cells/up` of this project starts them, once per process. They keep running after the
-/// process, so the next one need not start them. `cells/down` ends them. This only works in a
-/// checkout of the project; elsewhere, set `ZK_CLIENT_CONFIG` to your own cells.
+/// The script `cells/up` of this project starts them, once per process. They keep running after the process exits, so
+/// the next process need not start them. `cells/down` stops them. This only works in a checkout of the project;
+/// elsewhere, set `ZK_CLIENT_CONFIG` to your own cells.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), zkcells::Error> {
 /// use zkcells::testing::cells::LocalCells;
 /// let cells = LocalCells::up()?;
-/// println!("nyc answers at {}", cells.addrs("nyc")?);
+/// println!("nyc listens at {}", cells.addrs("nyc")?);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -87,10 +87,10 @@ fn start() -> Result<LocalCells, Error> {
     let output = Command::new(script)
         .stdin(Stdio::null())
         .output()
-        .map_err(|err| wrong("it does not run").with_cause(err))?;
+        .map_err(|err| wrong("cannot run it").with_cause(err))?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
-        return Err(wrong(said.trim().lines().last().unwrap_or("it said nothing")));
+        return Err(wrong(said.trim().lines().last().unwrap_or("it printed nothing")));
     }
     let said = String::from_utf8_lossy(&output.stdout);
     let config = said.trim().strip_prefix("export ZK_CLIENT_CONFIG=");
@@ -98,7 +98,7 @@ fn start() -> Result<LocalCells, Error> {
     let text = std::fs::read_to_string(&config)
         .map_err(|err| wrong("its configuration cannot be read").with_cause(err))?;
     let addrs = serde_json::from_str(&text).map_err(|err| {
-        wrong("its configuration is no map of names to addresses").with_cause(err)
+        wrong("its configuration is not a map of names to addresses").with_cause(err)
     })?;
     Ok(LocalCells { config, addrs })
 }

@@ -40,7 +40,7 @@ impl<C: Conn + ?Sized> Intercept<C> {
 
     /// Asks `handler` for the reply to each request from now on. With `None` the request is forwarded.
     ///
-    /// The last handler counts.
+    /// Replaces any earlier handler.
     pub fn on(
         self: &Arc<Self>,
         handler: impl FnMut(&Request) -> Option<Pending<Reply>> + Send + 'static,

@@ -1,4 +1,4 @@
-//! An [`Intercept`] of a quorum in memory that records requests, for unit tests.
+//! An [`Intercept`] of a `MemoryConn` that records requests, for unit tests.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use super::Intercept;
 use crate::conn::{Conn, MemoryConn, Pending};
 use crate::model::{Error, ErrorKind, Op, Reply, Request};
 
-/// A session on a quorum in memory that records its requests.
+/// A session on a `MemoryQuorum` that records its requests.
 #[derive(Debug)]
 pub(crate) struct Spy {
     conn: Arc<Intercept<MemoryConn>>,
@@ -18,7 +18,7 @@ pub(crate) struct Spy {
     in_flight: Arc<PendingCount>,
 }
 
-/// The number of pending requests, now and at most.
+/// The current and the peak number of pending requests.
 #[derive(Debug, Default)]
 struct PendingCount {
     now: AtomicUsize,
@@ -31,7 +31,7 @@ impl Spy {
         Spy::meddling(inner, |_, _| None)
     }
 
-    /// Calls `meddler` before each request, with another connection to the same quorum. It may
+    /// Calls `meddler` before each request, with another connection to the same tree. It may
     /// return an error instead.
     pub(crate) fn meddling(
         inner: MemoryConn,

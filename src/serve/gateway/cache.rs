@@ -1,7 +1,7 @@
 //! The cache of a shared link, and the watches of the clients that use it.
 //!
 //! Rule 6: an entry is kept only while the link has a data watch and a child watch on its node, so any change
-//! removes it. What no event reports, such as a changed ACL, is found by reading the node again.
+//! removes it. Changes without an event, such as a new ACL, are found by rereading the node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -25,12 +25,12 @@ pub(super) enum Part {
     Children,
 }
 
-/// The watch that a read leaves.
+/// The watch that a read sets.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WantedWatch {
     NoWatch,
     Watch,
-    /// A watch of an earlier connection, which has seen everything up to this zxid.
+    /// A watch from an earlier connection, which has seen everything up to this zxid.
     Restored(List, i64),
 }
 
@@ -85,7 +85,7 @@ struct CachedNode {
     fetches: [Option<Vec<(CacheReader, WantedWatch)>>; 3],
     /// The parts that watchers have read. They are fetched again, so that they can be read during an outage.
     kept: Kinds,
-    /// What the node counts in the budget; 0 if it is not in `LinkCache::by_age`.
+    /// The node's size in the cache budget; 0 if it is not in `LinkCache::by_age`.
     weight: usize,
 }
 
@@ -127,7 +127,7 @@ pub(super) struct LinkCache {
     watches: WatchTable,
     subscribers: HashMap<i64, Subscriber>,
     bytes: u64,
-    /// The bytes of all caches of the gateway.
+    /// The total size of the gateway's caches, in bytes.
     total: Arc<AtomicU64>,
 }
 
@@ -161,7 +161,7 @@ impl LinkCache {
         Some(Ok((body, stat)))
     }
 
-    /// Registers the watch that a read with `result` leaves, as a server does.
+    /// Registers the watch that a read with `result` sets, as a server does.
     pub(super) fn watch(
         &mut self,
         (reader, wanted): (CacheReader, WantedWatch),
@@ -196,7 +196,7 @@ impl LinkCache {
                 self.watches.add(reader.id(), path, Kinds::CHILDREN);
             }
             (WantedWatch::Restored(list, since), stat, _) => {
-                // A node that may not be read counts as changed: a spurious event is allowed, a lost one is not.
+                // A node without read permission counts as changed: a spurious event is allowed, a lost one is not.
                 let changed = Stat { mzxid: i64::MAX, pzxid: i64::MAX, ..Stat::default() };
                 match list.missed(stat.unwrap_or(Some(changed)), since) {
                     Some(kind) => self.notify(reader, kind, -1, &path.into()),
@@ -236,7 +236,7 @@ impl LinkCache {
         }
     }
 
-    /// Takes the result of a fetch, which came in the link's reply `number`. Those who wait get it in any case.
+    /// Stores the result of a fetch, which came in the link's reply `number`. Waiters get it even if it is not cached.
     pub(super) fn finish_fetch(
         &mut self,
         path: &Arc<str>,
@@ -280,7 +280,7 @@ impl LinkCache {
         }
     }
 
-    /// Returns a part of a watched node that is no longer cached, and not for lack of room.
+    /// Returns a part of a watched node that is no longer cached, unless it was evicted.
     pub(super) fn missing_part(&self, path: &str) -> Option<Part> {
         let node = self.nodes.get(path).filter(|node| node.stat.is_some())?;
         let entry = node.entry.as_ref();
@@ -376,7 +376,7 @@ impl LinkCache {
         self.by_age.values().next().cloned()
     }
 
-    /// Returns the watched nodes that were fetched before `refresh`, and the others that are of no use since
+    /// Returns the watched nodes that were fetched before `refresh`, and the unwatched nodes that are unused as of
     /// `expiry`.
     pub(super) fn due(&self, refresh: Deadline, expiry: Deadline) -> [Vec<Arc<str>>; 2] {
         let (mut watched, mut unused) = (Vec::new(), Vec::new());
@@ -394,7 +394,7 @@ impl LinkCache {
         [watched, unused]
     }
 
-    /// Forgets all that depends on the old link. Returns the watches that a new one must set.
+    /// Drops all state that depends on the old link. Returns the watches that the new link must set.
     pub(super) fn clear(&mut self) -> WatchLists {
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.by_age.clear();

@@ -35,20 +35,20 @@ use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 /// session is tried again.
 const PROBES: (Duration, usize) = (Duration::from_secs(2), 30);
 
-/// After this silence of the shared link's server, the others are probed. Resuming clients wait for the link.
+/// If the shared link's server is silent this long, the other servers are probed. Resuming clients wait for the link.
 const SUSPICIOUS_SILENCE: Duration = Duration::from_millis(500);
 
 /// How long the result of an attempt to create the records' directory is reused.
 const DIRECTORY_RETRY: Duration = Duration::from_secs(2);
 
-/// What all cells of a gateway have in common.
+/// The settings and resources that all cells of a gateway share.
 pub(super) struct GatewaySettings {
     pub(super) cache: CacheOptions,
     /// The longest session timeout that the gateway grants.
     pub(super) max_timeout: Duration,
     pub(super) local: Option<CellName>,
     pub(super) broken_rule: Option<u8>,
-    /// The bytes of all caches.
+    /// The total size of all caches, in bytes.
     pub(super) cached_bytes: Arc<AtomicU64>,
     pub(super) upstreams: Mutex<Vec<Weak<Upstream>>>,
     /// The file descriptors for clients and their links. The rest is kept for the shared links.
@@ -61,7 +61,7 @@ pub(super) struct GatewaySettings {
 }
 
 impl GatewaySettings {
-    /// Whether the gateway follows `rule`. Only tests of the tests turn one off.
+    /// Whether the gateway follows `rule`. A rule is turned off only to show that the tests detect it.
     pub(super) fn keeps(&self, rule: GatewayRule) -> bool {
         self.broken_rule != Some(rule as u8)
     }
@@ -79,7 +79,7 @@ impl GatewaySettings {
     }
 }
 
-/// The right to keep a link for one client.
+/// The permit to keep a link for one client.
 pub(super) struct LinkPermit {
     _file: OwnedSemaphorePermit,
     settings: Arc<GatewaySettings>,
@@ -169,7 +169,7 @@ pub(super) struct Upstream {
     max_timeout: AtomicU64,
     /// Set while the shared link finds all servers full. Clients then get no new links.
     is_reserved: AtomicBool,
-    /// Since when no link could be opened for a client.
+    /// Since when opening a link for a client has failed.
     refusing_since: Mutex<Option<Deadline>>,
     /// The subjects of the gateway's certificate, as the servers spell them.
     subjects: Mutex<Option<Vec<String>>>,
@@ -270,7 +270,7 @@ impl Upstream {
         self.shared.status().phase == Phase::Enforcing
     }
 
-    /// Returns for how long the cell has been of no use to clients that need their own link.
+    /// Returns how long the cell has been unavailable to clients that need their own link.
     pub(super) fn down_for(&self) -> Duration {
         let since = [self.shared.status().down_since(), *self.refusing_since.lock()];
         since.into_iter().flatten().min().map(Deadline::elapsed).unwrap_or_default()
@@ -383,7 +383,7 @@ impl Upstream {
         if self.has_certificate() {
             *self.subjects.lock() = self.ask_subjects(deadline).await;
         }
-        // Rule 5: asking for much shows what the cell grants.
+        // Rule 5: requesting the longest timeout reveals what the cell grants.
         let mut link = self.dial(&handshake(self.settings.max_timeout, None), deadline).await?;
         let refusal = |why: &str| Refusal { why: why.into(), is_full: false };
         if link.timeout().is_zero() {
@@ -437,7 +437,7 @@ impl Upstream {
 
     /// Returns the requests that create the cell's root on an empty ensemble, the root last.
     ///
-    /// A missing chroot is not created, because it may be a typing error.
+    /// A missing chroot is not created, because it may be a typo.
     pub(super) fn root_creates(&self) -> Vec<Request> {
         let mut path = self.chroot.clone();
         let mount = self.config.mount();

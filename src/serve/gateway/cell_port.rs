@@ -20,11 +20,11 @@ use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 /// How long the servers may take for a handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to do with the reply to a request.
+/// What to do with a reply.
 enum PortPurpose {
     /// Relay it with this xid.
     Relay(i32),
-    /// The client's request could not be decoded. Another one keeps its place among the replies.
+    /// The client's request could not be decoded. A placeholder request keeps its place among the replies.
     Refuse(i32, ErrorCode),
 }
 
@@ -50,7 +50,8 @@ pub(super) async fn serve(
     let deadline = Deadline::after(DIAL_TIMEOUT);
     Box::pin(upstream.ensure_root(deadline)).await;
     if upstream.is_replicated() && request.last_zxid_seen > 0 {
-        // After a promotion, servers would refuse a client that is ahead for ever, and never say "expired".
+        // After a promotion, servers would refuse a client that is ahead forever, and never report its session as
+        // expired.
         let sync = [Request::Sync { path: "/".into() }];
         let synced = Box::pin(upstream.shared.call(&sync, deadline)).await;
         if synced.is_some_and(|synced| synced.reply.zxid < request.last_zxid_seen) {
@@ -68,7 +69,7 @@ pub(super) async fn serve(
         return socket.close().await;
     };
     *peer.session.lock() = (session.session_id, session.timeout.into());
-    // The servers close an idle link long before, unless they are frozen.
+    // The servers close an idle link much sooner, unless they are frozen.
     let idle_limit = link.timeout() * 2;
     let mut connection = CellPortConnection {
         core,

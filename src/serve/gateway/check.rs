@@ -1,6 +1,6 @@
 //! Checks whether cells can be served: their servers, the directory of the records, and their ACLs.
 //!
-//! Servers see the gateway's address and certificate, so all its clients have the permissions of those.
+//! Servers see the gateway's address and certificate, so all its clients get the permissions granted to either.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(super) async fn check(cells: &Cells) -> Vec<Error> {
     };
     let known = cells.known();
     let problems = join_all(known.iter().map(check_one)).await;
-    // An unreachable server ends the session by its timeout.
+    // If the server is unreachable, the session expires.
     let _ = conn.close().await;
     problems.into_iter().flatten().collect()
 }
@@ -60,7 +60,7 @@ async fn check_cell(
     for (replica, address) in ensembles.into_iter().enumerate() {
         let ensemble = dialer::ensemble(&CellConfig { address, replica, ..config.clone() })?;
         problems.extend(check_directory(&*ensemble, cell).await.err());
-        // An unreachable server ends the session by its timeout.
+        // If the server is unreachable, the session expires.
         let _ = ensemble.close().await;
     }
     Ok(())

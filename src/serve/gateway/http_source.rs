@@ -18,7 +18,7 @@ use crate::model::{Deadline, Error, ZkPath};
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The connection's cache takes this part of the gateway's budget: one in so many bytes.
+/// The connection's cache gets the gateway's cache budget divided by this number.
 const BUDGET_SHARE: u64 = 4;
 
 /// Opens sessions without the configured credentials.

@@ -16,7 +16,7 @@ use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
 use crate::wire::raw::{self, RawReply};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, xid};
 
-/// The size limit of a reply. A longer one breaks a client's own link, and is an error on a shared link.
+/// The size limit of a reply. A larger reply breaks a client's own link, and is an error on a shared link.
 pub(super) const MAX_REPLY: usize = 64 << 20;
 
 /// How old a survey of the servers may be for the first attempt to connect.
@@ -68,7 +68,7 @@ pub(super) fn handshake(timeout: Duration, session: Option<(i64, &[u8])>) -> Con
     }
 }
 
-/// Returns the xid for the next request for `op`. `last` counts the ordinary ones.
+/// Returns the xid for the next request for `op`. `last` counts the ordinary requests.
 pub(super) fn next_xid(last: &mut i32, op: OpCode) -> i32 {
     match op {
         OpCode::Ping => xid::PING,
@@ -119,7 +119,7 @@ impl ServerLink {
 }
 
 impl LinkDialer {
-    /// Sends `request` to one server after the other, until one replies. `on_full` learns of full servers.
+    /// Sends `request` to each server in turn, until one replies. Full servers are reported to `on_full`.
     pub(super) async fn open(
         &self,
         request: &ConnectRequest,
@@ -166,7 +166,7 @@ impl LinkDialer {
     }
 }
 
-/// Tries the servers of a recent survey, then those of a new one, and goes on while servers are silent.
+/// Tries the servers of a recent survey, then those of a fresh survey, and keeps trying while servers are silent.
 async fn open_any(
     servers: &Servers,
     request: &ConnectRequest,

@@ -63,7 +63,7 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A running gateway: a ZooKeeper proxy that shows all cells to any client as `/zk/<cell>/…`.
 ///
-/// Any number of gateways can serve the same cells, and need not know of each other. The
+/// Any number of gateways can serve the same cells, and need no coordination. The
 /// [guide](crate::gateways) lists how they differ from ZooKeeper.
 ///
 /// Dropping it closes all connections. Sessions and ephemeral nodes stay until their timeout, so clients can
@@ -79,7 +79,7 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// assert_eq!(conn.children("/zk").await?.names, ["nyc", "sjc"]);
 /// # Ok(()) }
 /// ```
-#[must_use = "dropping it ends the server"]
+#[must_use = "dropping it stops the server"]
 #[doc(alias = "zkocc")]
 #[doc(alias = "ZkReader")]
 pub struct Gateway {
@@ -147,20 +147,20 @@ impl Gateway {
         Ok(address)
     }
 
-    /// Answers HTTP requests at `address`. Returns the address.
+    /// Serves the web UI and the HTTP API at `address`. Returns the address.
     ///
     /// | request | reply |
     /// |---|---|
-    /// | `GET /` | a page that shows the cells, their nodes, and who holds each lock |
+    /// | `GET /` | the web UI, which shows the cells, their nodes, and who holds each lock |
     /// | `GET /v1/cells` | the cells, and whether they are reachable |
-    /// | `GET /v1/zk/nyc/path` | a node with its children; with `?list=100` also the stats of that many |
+    /// | `GET /v1/zk/nyc/path` | a node with its children; with `?list=100` also the stats of that many children |
     /// | `POST /v1/get` with `{"paths": […]}` | up to 1,000 nodes; status 413 if the reply would exceed 16 MiB |
     /// | `GET /v1/who/nyc/path` | holders and waiters of locks and elections, members of barriers, ranges of shard locks, in the first 1,000 nodes of the subtree |
     /// | `GET /v1/watch?pattern=/zk/*/vt/*` | the matching nodes, and then each change, as server-sent events |
     /// | `GET /v1/changes?path=/zk/nyc` | the paths that change below this one, as server-sent events |
-    /// | `GET /metrics`, `/healthz`, `/readyz` | for Prometheus and for supervisors |
+    /// | `GET /metrics`, `/healthz`, `/readyz` | for Prometheus and health checks |
     ///
-    /// Replies contain what a client without credentials may read. The `Host` of a request must be
+    /// Responses contain what an unauthenticated client may read. The `Host` of a request must be
     /// [allowed](GatewayOptions::with_allowed_host), except for `/healthz` and `/readyz`.
     ///
     /// In a reply of `/v1/get`, no node is older than a node of the same cell before it. The reply is not a
@@ -172,7 +172,7 @@ impl Gateway {
     /// `&czxid=7`, both first check that the node was not deleted and created again. That check and the write
     /// are two requests, because ZooKeeper cannot combine them.
     ///
-    /// `metrics` returns the metrics of this process for `/metrics`, in the format of Prometheus.
+    /// `metrics` returns the metrics of this process for `/metrics`, in Prometheus format.
     ///
     /// # Errors
     ///
@@ -188,11 +188,11 @@ impl Gateway {
         Ok(address)
     }
 
-    /// Reads the configuration again. Clients of cells that have changed must reconnect.
+    /// Reloads the configuration. Clients of cells that have changed must reconnect.
     ///
     /// # Errors
     ///
-    /// `Config`. The old configuration stays.
+    /// `Config`. The old configuration stays in effect.
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
         self.core.replace_cells(self.core.cells().reload()?)
@@ -201,7 +201,7 @@ impl Gateway {
     /// Stops the gateway without failing requests in flight.
     ///
     /// `/readyz` fails, and the ZooKeeper ports close. Each client is disconnected when it has no request in
-    /// flight, or after 5 s. Its session stays open, and it can resume that at another gateway.
+    /// flight, or after 5 s. Its session stays open, and it can resume the session at another gateway.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {

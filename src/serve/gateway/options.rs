@@ -63,7 +63,7 @@ impl GatewayOptions {
         &self.cells
     }
 
-    /// How much to keep in memory, and how old replies may be; by default 64 MiB for all cells together,
+    /// Sets the cache size, and how stale replies may be; by default 64 MiB for all cells together,
     /// and 10 minutes while a cell is unreachable.
     ///
     /// Only clients without a dedicated session read from the cache. `preload` applies to HTTP only.
@@ -72,26 +72,26 @@ impl GatewayOptions {
         self
     }
 
-    /// The version of ZooKeeper to report; by default 3.9.5.
+    /// Sets the ZooKeeper version to report; by default 3.9.5.
     pub fn with_version(mut self, version: [u32; 3]) -> Self {
         self.version = version;
         self
     }
 
-    /// The limits for each connection.
+    /// Sets the connection limits.
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// How many paths a client of the main port may watch; by default 1,000,000. Further requests with a watch get
+    /// Sets how many paths a client of the main port may watch; by default 1,000,000. Further requests with a watch get
     /// `ThrottledOp`.
     pub fn with_max_watches(mut self, paths: usize) -> Self {
         self.max_watches = paths;
         self
     }
 
-    /// How many connections one IP address may have, over all ports; by default 20,000.
+    /// Sets how many connections one IP address may have, over all ports; by default 20,000.
     ///
     /// Behind a load balancer, all clients may have its address.
     pub fn with_max_per_address(mut self, connections: usize) -> Self {
@@ -99,22 +99,22 @@ impl GatewayOptions {
         self
     }
 
-    /// The tick of the main port; by default 2 s. Session timeouts are between 2 and 20 ticks, and no longer
+    /// Sets the tick time of the main port; by default 2 s. Session timeouts are between 2 and 20 ticks, and no longer
     /// than any cell grants.
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.tick = tick.max(Duration::from_millis(1));
         self
     }
 
-    /// Allows writes through [HTTP](super::Gateway::http) and the web page.
+    /// Allows writes through [HTTP](super::Gateway::http) and the web UI.
     ///
-    /// Anyone who can connect may then write the nodes that clients without credentials may write.
+    /// Anyone who can connect may then write the nodes that unauthenticated clients may write.
     pub fn with_http_writes(mut self) -> Self {
         self.allows_http_writes = true;
         self
     }
 
-    /// Allows `name` as the `Host` of requests to the [HTTP port](super::Gateway::http), as behind an ingress.
+    /// Allows `name` as the `Host` of requests to the [HTTP port](super::Gateway::http), for example behind an ingress.
     ///
     /// IP addresses, `localhost` and the name of this machine are always allowed. Other names get status 403,
     /// which prevents DNS rebinding. `name` has no port.
@@ -137,15 +137,15 @@ impl GatewayOptions {
         self
     }
 
-    /// Returns the reasons why the cells cannot be served well. It changes nothing.
+    /// Checks whether the cells can be served safely, and returns the problems found. It writes nothing.
     ///
     /// | kind | reason |
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
-    /// | `Config` | The cell would refuse session records, or clients could delete them. |
+    /// | `Config` | The cell would reject session records, or clients could delete them. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
-    /// The check takes some seconds for 100,000 nodes.
+    /// The check takes a few seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
         check::check(&self.cells).await
     }

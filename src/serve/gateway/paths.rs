@@ -14,10 +14,10 @@ use crate::wire::raw::{self, RawReply};
 use crate::wire::rules::{create_flags, digest_id};
 use crate::wire::{Acl, ErrorCode, OpCode, Request, Response};
 
-/// The node with the addresses of the servers. It reads as empty, or Curator would leave the gateway for them.
+/// The node with the addresses of the servers. It reads as empty, or Curator would connect to them directly.
 pub(super) const CONFIG: &str = "/zookeeper/config";
 
-/// A path that servers refuse as invalid.
+/// A path that servers reject as invalid.
 const INVALID: &str = ".";
 
 /// Where clients see the root of a cell, and where its servers store it. `/` is written as the empty string.
@@ -63,7 +63,7 @@ impl Mount {
         }
     }
 
-    /// As [`to_server`](Self::to_server), for a path to which the servers append a sequence number.
+    /// Like [`to_server`](Self::to_server), for a path to which the servers append a sequence number.
     fn prefix_to_server(&self, path: &str) -> String {
         match self.split(path) {
             Some((_, rest)) if rest.starts_with('/') => [&self.server, rest].concat(),
@@ -94,7 +94,7 @@ pub(super) struct Translation {
     pub(super) mount: Arc<Mount>,
     /// The id of the client's dedicated session, and the id that the client knows.
     pub(super) owner: Option<(i64, i64)>,
-    /// The `digest` identities of the client. `None` once it has one that the gateway cannot name.
+    /// The `digest` identities of the client. `None` once it has an identity that the gateway cannot name.
     identities: Option<Vec<String>>,
 }
 
@@ -183,7 +183,7 @@ impl Translation {
 
     /// Keeps the gateway's certificate out of an ACL, because all clients of the gateway present it.
     ///
-    /// An ACL that cannot be stored safely becomes empty, so the servers answer `InvalidACL` in their order.
+    /// An ACL that cannot be stored safely becomes empty, so the servers reply `InvalidACL` in request order.
     fn guard(&self, acl: &mut Option<Vec<Acl>>) {
         let Some(entries) = acl.as_mut().filter(|_| self.upstream.has_certificate()) else {
             return;
@@ -230,7 +230,7 @@ impl Translation {
             (_, None) | (GetChildren | Delete | AddWatch, _) => {
                 raw::put_reply_with(to, header, |to| to.put_slice(&reply.body));
             }
-            // These end in a stat, and what comes before it need not be understood.
+            // These end in a stat, and what comes before it need not be decoded.
             (Exists | SetData | GetAcl | SetAcl | GetChildren2, Some(path)) => {
                 match reply.split_stat() {
                     Ok((before, mut stat)) => {

@@ -30,7 +30,7 @@ pub(super) struct Peer {
 
 /// A message for a client. A shared link posts its messages in the order of its frames.
 ///
-/// Their number is bounded by the client's watches and requests in flight.
+/// The number of messages is bounded by the client's watches and requests in flight.
 pub(super) enum Mail {
     /// A watch on the shared link of `route` has fired. `path` is the path on the servers.
     Event { route: usize, spelling: usize, kind: EventKind, zxid: i64, path: Arc<str> },

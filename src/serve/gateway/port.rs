@@ -24,7 +24,7 @@ struct Admission {
 }
 
 impl Admission {
-    /// Admits a connection from `address`. The error says which limit forbids that.
+    /// Admits a connection from `address`. The error names the limit that was reached.
     fn new(core: &Arc<Core>, address: IpAddr) -> Result<Admission, String> {
         let file = core.settings.files.clone().try_acquire_owned();
         let _file = file.map_err(|_| "too many open files; raise the limit (ulimit -n)")?;

@@ -1,4 +1,4 @@
-//! What lets any gateway resume a session: its id, the zxids in its replies, and its records.
+//! The state that lets any gateway resume a session: its id, the zxids in its replies, and its records.
 //!
 //! A record is an ephemeral node in `/zkcells/sessions` that names one dedicated session. Its name and its key
 //! derive from the client's password, so only a gateway that the client has connected to can find and read it.
@@ -43,7 +43,7 @@ impl Password {
         &self.0
     }
 
-    /// Returns the session id. It is positive, and never as small as those of ClickHouse Keeper.
+    /// Returns the session id. It is positive, and never as small as ClickHouse Keeper's session ids.
     pub(super) fn session_id(&self) -> i64 {
         let hash = self.derive("session", 0);
         let bits = hash.as_ref().first_chunk().map_or(0, |bytes| i64::from_be_bytes(*bytes));
@@ -190,7 +190,7 @@ mod tests {
 
     /// The Rust client resumes with the highest zxid that it has seen.
     #[test]
-    fn header_zxids_never_fall() {
+    fn header_zxids_never_decrease() {
         let (nyc, sjc) = (Tag::of("nyc", 0), Tag::of("sjc", 0));
         let mut position = ClientPosition::START;
         let mut seen = vec![position.encode()];

@@ -19,7 +19,7 @@ use crate::wire::{OpCode, Request, Response, WatchEvent};
 /// How many requests of one client may wait for replies.
 pub(super) const MAX_IN_FLIGHT: usize = 1024;
 
-/// How many bytes of requests of one client may wait for replies, one request apart.
+/// How many bytes of requests of one client may wait for replies. The last request may exceed the limit.
 pub(super) const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 
 /// A link with its requests in flight. Each request carries a `T` that tells who gets the reply.
@@ -81,7 +81,7 @@ impl<T> Relay<T> {
         self.in_flight.len() >= MAX_IN_FLIGHT || self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
     }
 
-    /// Adds `request`, which has the paths of the servers, to the link's output.
+    /// Adds `request`, which has server-side paths, to the link's output.
     pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Deadline) {
         let (op, output) = (request.op(), &mut self.link.socket.output);
         let (xid, before) = (next_xid(&mut self.last_xid, op), output.len());
@@ -96,7 +96,7 @@ impl<T> Relay<T> {
 
     /// Returns the next frame of the server.
     ///
-    /// While writes are being confirmed, nothing is read, so that a busy client's replies are not held for ever.
+    /// While writes are being confirmed, nothing is read, so that a busy client's replies are not held forever.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Incoming<T>>> {
         let payload = loop {
             if self.replication.as_ref().is_some_and(|it| it.confirming.is_some()) {
@@ -132,7 +132,7 @@ impl<T> Relay<T> {
         self.replication.as_ref().is_some_and(|it| it.written.is_some() || it.confirming.is_some())
     }
 
-    /// Writes the link's output, and has writes confirmed. Returns whether some have just been confirmed.
+    /// Writes the link's output, and drives the confirmation of writes. Returns whether any have just been confirmed.
     pub(super) fn drive(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         self.link.socket.write_all(cx)?;
         let Some(replication) = &mut self.replication else { return Ok(false) };

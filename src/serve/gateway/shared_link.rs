@@ -32,13 +32,13 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the server may send nothing while a reply is due. Then the link counts as broken.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 
-/// From this many requests in flight, nothing is fetched ahead.
+/// With this many requests in flight, nothing is prefetched.
 const MAX_AHEAD: usize = 2048;
 
-/// From this many requests in flight, watched nodes wait to be read again, so that clients go first.
+/// With this many requests in flight, refreshes of watched nodes wait, so that clients go first.
 const MAX_REFRESHING: usize = 512;
 
-/// How many watched nodes are read again in a second, so that idle watches cannot overload a server.
+/// How many watched nodes are refreshed per second, so that idle watches cannot overload a server.
 const REFRESH_RATE: u32 = 2000;
 
 /// The shortest time between two reads of a watched node, whatever the ACL bound is.
@@ -47,12 +47,12 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// The state of a shared link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The first attempt to connect has not ended.
+    /// The first attempt to connect has not finished.
     Starting,
     /// A new link sets the clients' watches again. Reads wait, because they could show changes before their events.
     Restoring,
     Up,
-    /// The cell is up, but refuses anonymous sessions.
+    /// The cell is up, but rejects anonymous sessions.
     Enforcing,
     /// The link has broken, and the cache is as it was then.
     Stale,
@@ -194,7 +194,7 @@ impl SharedLink {
         Some(reached.await.ok()?.ok()?.phase)
     }
 
-    /// Returns for how long the server has sent nothing although a reply is due.
+    /// Returns how long the server has sent nothing although a reply is due.
     pub(super) fn silence(&self) -> Duration {
         self.state.lock().asked.map(Deadline::elapsed).unwrap_or_default()
     }
@@ -323,7 +323,7 @@ impl SharedLink {
         SharedOutcome::Sent
     }
 
-    /// Sends `requests`, again if the link breaks, and returns the reply to the last one.
+    /// Sends `requests`, resends them if the link breaks, and returns the last reply.
     ///
     /// Returns `None` if the link is down at the deadline, or if the cell enforces authentication.
     pub(super) async fn call(
@@ -352,7 +352,7 @@ impl SharedLink {
         }
     }
 
-    /// Evicts the oldest entries until `is_enough`. Returns whether there was any.
+    /// Evicts the oldest entries until `is_enough`. Returns whether any entry was evicted.
     pub(super) fn evict_until(&self, is_enough: impl Fn() -> bool) -> bool {
         let (mut state, mut has_evicted) = (self.state.lock(), false);
         while let Some(path) = state.cache.oldest().filter(|_| !is_enough()) {
@@ -376,7 +376,7 @@ impl SharedLink {
         self.set_status(&state, phase, status.down_since().unwrap_or_else(Deadline::now));
     }
 
-    /// Notes that the cell refuses anonymous sessions. Clients with watches here must reconnect.
+    /// Notes that the cell rejects anonymous sessions. Clients with watches here must reconnect.
     pub(super) fn set_enforcing(&self) {
         let mut state = self.state.lock();
         if state.cache.clear().iter().next().is_some() {
@@ -478,7 +478,7 @@ impl SharedLink {
         .await
     }
 
-    /// Drops expired entries, and lists the watched nodes to read again before theirs expire.
+    /// Drops expired entries, and lists the watched nodes to refresh before their entries expire.
     fn sweep(&self, state: &mut SharedLinkState) {
         let (now, bound) = (Deadline::now(), self.settings.cache.acl_bound);
         let refresh = now.minus((bound * 7 / 10).max(MIN_REFRESH_INTERVAL));
@@ -489,7 +489,7 @@ impl SharedLink {
         }
     }
 
-    /// Reads the next watched nodes again. A new link is up once the server has all its watches.
+    /// Refreshes the next watched nodes. A new link is up once the server has all its watches.
     fn refresh(&self, state: &mut SharedLinkState) {
         let is_restoring = self.status().phase == Phase::Restoring;
         while state.in_flight.len() < MAX_REFRESHING

@@ -36,7 +36,7 @@ pub(super) struct Core {
     /// The configuration, and its cells by name.
     cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
     pub(super) clients: Mutex<Clients>,
-    /// The records that their cell has refused, by session id, and until when they are kept.
+    /// The records that their cell has rejected, by session id, and until when they are kept.
     kept: Mutex<HashMap<i64, (Vec<SessionRecord>, Deadline)>>,
     /// The first and the last time that a session could not resume because one of its cells is down.
     refused: Mutex<HashMap<i64, (Deadline, Deadline)>>,
@@ -235,7 +235,7 @@ impl Core {
         Claim(self.clone(), session, peer.key)
     }
 
-    /// Keeps a record that its cell has refused. The client can then resume only at this gateway.
+    /// Keeps a record that its cell has rejected. The client can then resume only at this gateway.
     pub(super) fn keep_record(&self, session: i64, record: SessionRecord) {
         let mut kept = self.kept.lock();
         kept.entry(session).or_insert_with(|| (Vec::new(), self.record_expiry())).0.push(record);
@@ -259,7 +259,7 @@ impl Core {
         self.kept.lock().remove(&session);
     }
 
-    /// Notes that `session` cannot resume because one of its cells is down. Returns for how long it has tried.
+    /// Notes that `session` cannot resume because one of its cells is down. Returns how long it has tried.
     pub(super) fn note_refusal(&self, session: i64) -> Duration {
         let (mut refused, now) = (self.refused.lock(), Deadline::now());
         let (first, last) = refused.entry(session).or_insert((now, now));
@@ -276,7 +276,7 @@ impl Core {
         self.kept.lock().len()
     }
 
-    /// Drops what has not been used for a while.
+    /// Drops state that has not been used for a while.
     pub(super) fn tidy(&self) {
         self.http.close_if_idle();
         self.refused.lock().retain(|_, (_, last)| last.elapsed() < self.settings.max_timeout * 2);

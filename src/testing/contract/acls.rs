@@ -42,7 +42,7 @@ async fn exists_needs_read(b: &Bench) -> bool {
     }
 }
 
-/// Whether events of unreadable nodes are hidden. Older versions have no fix of CVE-2024-23944.
+/// Whether events of unreadable nodes are hidden. Older versions lack the fix for CVE-2024-23944.
 async fn hides_events(b: &Bench) -> bool {
     version(b).await >= [3, 8, 0]
 }
@@ -290,7 +290,7 @@ pub async fn read_many_reports_a_missing_permission_per_read(b: Bench) {
     }
 }
 
-/// Servers with the fix of CVE-2024-23944 check the ACL before they send an event.
+/// Servers with the fix for CVE-2024-23944 check the ACL before they send an event.
 pub async fn a_tree_watch_does_not_report_unreadable_nodes(b: Bench) {
     let mut tree = b.ok(b.conn.watch_tree(b.at("")).await);
     let alice = alice(&b).await;

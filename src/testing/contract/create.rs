@@ -12,7 +12,7 @@ use crate::model::{
     Acl, CreateOptions, ErrorKind, EventKind, Mode, MultiOp, Op, Request, Version, ZkPath,
 };
 
-/// The longest time to live that ZooKeeper can store, in milliseconds.
+/// The longest TTL that ZooKeeper can store, in milliseconds.
 const LONGEST: u64 = (1 << 40) - 1;
 
 pub async fn create_returns_the_path_and_the_stat(b: Bench) {
@@ -175,7 +175,7 @@ pub async fn a_ttl_node_with_children_stays(b: Bench) {
     let ttl = Mode::Ttl(Duration::from_secs(2));
     b.ok(b.conn.create(b.at("/full"), "", ttl).await);
     b.make("/full/child", "").await;
-    // This node expires later. So when it is gone, the other one has been checked, too.
+    // This node expires later. So when it is gone, the first node has been checked, too.
     b.ok(b.conn.create(b.at("/empty"), "", ttl).await);
     let (_, watch) = b.ok(b.conn.get_watch(b.at("/empty")).await);
     assert_eq!(b.fires_at_the_next_check(watch).await, EventKind::Deleted, "{b}");

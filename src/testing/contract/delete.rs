@@ -53,7 +53,7 @@ pub async fn delete_with_a_wrong_version_is_refused(b: Bench) {
     assert!(b.is_there("/a").await, "{b}");
 }
 
-/// A wrong version is reported first, because it means that the caller's view is old.
+/// A wrong version is reported first, because it means that the caller's view is stale.
 pub async fn delete_checks_the_version_before_the_children(b: Bench) {
     b.make("/a", "").await;
     b.make("/a/b", "").await;

@@ -1,4 +1,4 @@
-//! Ephemeral nodes, which end with their session.
+//! Ephemeral nodes, which are deleted when their session ends.
 //!
 //! `contract_suite!` turns each public function into a test.
 

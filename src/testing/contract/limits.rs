@@ -1,4 +1,4 @@
-//! Large, long and unusual input: what works, and what is refused before it is sent.
+//! Large, long and unusual input: what works, and what is rejected before it is sent.
 //!
 //! `contract_suite!` turns each public function into a test.
 
@@ -28,7 +28,7 @@ pub async fn a_million_bytes_fit_into_a_node(b: Bench) {
     assert_eq!(b.ok(b.conn.get(b.at("/a")).await).data, third, "{b}");
 }
 
-/// Servers close the connection on a too large request, which would fail all pending calls.
+/// Servers close the connection on an oversized request, which would fail all pending calls.
 pub async fn a_too_large_request_is_refused_without_side_effects(b: Bench) {
     b.make("/a", "kept").await;
     let (_, watch) = b.ok(b.conn.get_watch(b.at("/a")).await);
@@ -109,7 +109,7 @@ pub async fn long_names_and_deep_paths_work(b: Bench) {
     assert!(b.is_there(&deep).await, "{b}");
 }
 
-/// Refused without the server, so the error comes at once.
+/// The client rejects these paths itself, so the error is immediate.
 pub async fn bad_paths_are_refused_before_sending(b: Bench) {
     let refused = |answer: Option<Result<(), crate::model::Error>>, path: &str| {
         let answer = answer.unwrap_or_else(|| panic!("{b}: asked a server about {path:?}"));

@@ -78,7 +78,7 @@ pub mod watches;
 #[doc(hidden)]
 pub mod write;
 
-/// The longest time for anything that must happen.
+/// The timeout for anything that must happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Servers check for expired nodes only once a minute.
@@ -94,7 +94,7 @@ pub trait Subject: Send + Sync + 'static {
     /// It is created if it is missing. Nodes that clauses create below it are not deleted.
     fn top(&self) -> ZkPath;
 
-    /// Advances the clock of the quorum by `by`, if tests can do that.
+    /// Advances the clock of the ensemble by `by`, if tests can do that.
     ///
     /// With real servers the suite waits instead. They check for expired container and TTL nodes
     /// once a minute, unless `znode.container.checkIntervalMs` says otherwise.

@@ -90,7 +90,7 @@ pub async fn numbers_start_again_below_a_new_parent(b: Bench) {
     assert_eq!(numbered(&b, "/q/n-").await, "n-0000000000", "{b}");
 }
 
-/// A refused create does not increase the number. Another create does.
+/// A rejected create does not advance the sequence number. A successful create does.
 pub async fn a_number_that_is_taken_is_refused(b: Bench) {
     b.make("/q", "").await;
     b.make("/q/n-0000000001", "").await;

@@ -66,7 +66,7 @@ pub async fn a_write_proves_the_session_alive(b: Bench) {
     }
 }
 
-/// A server that has lost its leader still answers reads.
+/// A server that has lost its leader still serves reads.
 pub async fn a_read_does_not_prove_the_session_alive(b: Bench) {
     b.make("/a", "").await;
     let session = b.session().await;
@@ -116,7 +116,7 @@ pub async fn a_lease_ends_with_its_node(b: Bench) {
     assert!(renewed.is_valid() && unrenewed.is_valid(), "{b}");
     let other = b.another().await;
     b.ok(other.delete(b.at("/a"), Version::Any).await);
-    // Another node of the same name is not the leased one.
+    // Another node of the same name is not the leased node.
     b.ok(other.create(b.at("/a"), "", Mode::Persistent).await);
     for lease in [renewed, unrenewed] {
         let lost = tokio::time::timeout(super::TIMEOUT, lease.lost()).await;

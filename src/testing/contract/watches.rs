@@ -25,7 +25,7 @@ pub async fn get_watch_fires_for_a_deletion(b: Bench) {
 pub async fn get_watch_needs_a_node(b: Bench) {
     let err = b.refused(b.conn.get_watch(b.at("/none")).await, ErrorKind::NoNode);
     assert_eq!((err.op(), err.path()), ("get", b.at("/none").as_str()), "{b}");
-    // The refused watch must not affect the next one.
+    // The rejected watch must not affect the next one.
     b.make("/none", "").await;
     let (_, watch) = b.ok(b.conn.get_watch(b.at("/none")).await);
     b.set("/none", "x").await;
@@ -237,7 +237,7 @@ pub async fn a_watch_is_no_later_than_the_read_that_shows_the_change(b: Bench) {
         let (_, watch) = b.ok(b.conn.get_watch(b.at("/a")).await);
         let set = other.set(b.at("/a"), "x", Version::Any);
         while b.stat("/a").await.version < n {
-            // A quorum in memory never yields; the time limit of the suite must get a turn.
+            // A `MemoryQuorum` never yields, and the suite's timeout must get a chance to fire.
             tokio::task::yield_now().await;
         }
         assert_eq!(b.has_fired(watch), EventKind::DataChanged, "{b}");

@@ -84,7 +84,7 @@ pub async fn set_acl_compares_the_acl_version(b: Bench) {
     assert_eq!(b.ok(set(1).await).aversion, 2, "{b}");
 }
 
-/// Servers take -1 as any version, so a miscalculated version would write without a condition.
+/// Servers treat -1 as any version, so a miscalculated version would write without a condition.
 pub async fn a_negative_version_is_refused(b: Bench) {
     b.make("/a", "kept").await;
     for version in [-1, -2, i32::MIN] {

@@ -13,9 +13,9 @@ use super::report::{Fault, Report, Violation};
 use super::search::{Operation, SearchResult, find_order};
 use crate::model::{ErrorKind, ZkPath};
 
-/// The longest search for an order, per node.
+/// The time limit of the search for an order, per node.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Calls on one node that the search may order, at most.
+/// The maximum number of calls on one node that the search may order.
 const MAX_CALLS: usize = 10_000;
 
 pub(super) fn check(calls: &[RecordedCall]) -> Report {
@@ -91,7 +91,7 @@ fn fresh(calls: &[RecordedCall]) -> Vec<bool> {
         .collect()
 }
 
-/// Checks that reads show written data, and that all show the same for one transaction.
+/// Checks that reads show written data, and that all reads of one transaction agree.
 fn written(calls: &[&RecordedCall], found: &mut impl FnMut(Fault, String)) {
     let mut shown: HashMap<i64, (i32, Option<&Bytes>, &RecordedCall)> = HashMap::new();
     for call in calls {

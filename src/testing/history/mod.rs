@@ -27,15 +27,15 @@
 //! Each node is treated as a register: its data with its version, or nothing.
 //!
 //! - **Writes are linearizable** ([`Fault::NotLinearizable`]). Creates, sets and deletes, both
-//!   applied and refused because of the node's state, have one order that agrees with real time and
+//!   applied and rejected because of the node's state, have one order that agrees with real time and
 //!   with every reply. After `OutcomeUnknown`, or without a reply, the write may have been applied
 //!   at any later time, or never. Any other error means that it was not applied.
 //! - **Reads right after a `sync`** of the same node on the same connection are part of that order.
-//!   Other reads may be old, as with ZooKeeper.
+//!   Other reads may be stale, as with ZooKeeper.
 //! - **Reads never go back** ([`Fault::WentBack`]) on one connection: they are never older than an
 //!   earlier read or write of that connection, across all its sessions.
 //! - **Reads show what was written** ([`Fault::NeverWritten`]): data of a write that did not fail.
-//!   All reads show the same for one transaction.
+//!   All reads of one transaction agree.
 //!
 //! The search for this order takes longer the more calls on one node overlap, writes of unknown
 //! outcome included. A history that it cannot decide is a violation ([`Fault::Undecided`]), never a

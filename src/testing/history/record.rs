@@ -197,7 +197,7 @@ impl fmt::Display for RecordedCall {
             write!(f, "version {}, made {:#x}, set {:#x}", stat.version, stat.czxid, stat.mzxid)
         };
         match &self.outcome {
-            CallOutcome::Nothing => write!(f, ": no answer"),
+            CallOutcome::Nothing => write!(f, ": no reply"),
             CallOutcome::Done(None) => write!(f, ": done"),
             CallOutcome::Done(Some(now)) => write!(f, ": done, ").and_then(|()| stat(f, now)),
             CallOutcome::Seen(None) => write!(f, ": no node"),

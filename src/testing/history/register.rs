@@ -22,7 +22,7 @@ pub(super) enum RegisterStep {
 pub(super) enum WriteResult {
     /// Success, with the new version if the reply shows it reliably.
     Done(Option<i32>),
-    /// Refused because of the node's state.
+    /// Rejected because of the node's state.
     Refused(ErrorKind),
     /// Outcome unknown. A write that was never applied can be ordered last, where no call observes it.
     Maybe,

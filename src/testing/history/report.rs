@@ -14,7 +14,7 @@ pub struct Report {
     pub writes: usize,
     /// Successful writes.
     pub done: usize,
-    /// Writes refused because of the node's state.
+    /// Writes rejected because of the node's state.
     pub refused: usize,
     /// Writes that were not applied for other reasons.
     pub failed: usize,

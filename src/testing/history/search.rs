@@ -1,6 +1,6 @@
 //! The linearizability search: finds an order of the calls on one node that explains every reply.
 //!
-//! This is the algorithm of Wing and Gong. Like Lowe's, it remembers which sets of calls led to which state.
+//! This is the algorithm of Wing and Gong. Like Lowe's variant, it remembers which sets of calls led to which state.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -72,9 +72,9 @@ pub(super) fn find_order(operations: &[Operation], limit: Duration) -> SearchRes
 /// The starts and ends of the operations that have no place in the order yet: a linked list, by time.
 struct Timeline {
     events: Vec<TimelineEvent>,
-    /// The places of each operation's start and end in `events`.
+    /// The indexes of each operation's start and end in `events`.
     places: Vec<(usize, usize)>,
-    /// The neighbours of each event. The place after the last event is both ends of the list.
+    /// The neighbours of each event. The index after the last event is both ends of the list.
     next: Vec<usize>,
     previous: Vec<usize>,
 }

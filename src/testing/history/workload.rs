@@ -14,7 +14,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Deadline, Error, ErrorKind, Mode, Version, ZkPath};
 use crate::tree;
 
-/// Writes of unknown outcome on one node, at most. More would make the search too slow.
+/// The maximum number of writes of unknown outcome on one node. More would make the search too slow.
 const MAX_UNKNOWN: usize = 6;
 
 /// Clients that write and read a few nodes at random, and record a [`History`].
@@ -71,7 +71,7 @@ impl Workload {
     ///
     /// # Errors
     ///
-    /// Those of `connect`, and of creating `root`. Errors of calls are in the history.
+    /// Fails if `connect` fails, or if `root` cannot be created. Errors of calls are recorded in the history.
     pub async fn run<T, C, F>(
         &self,
         root: &str,
@@ -184,9 +184,9 @@ struct WorkloadClient {
 impl WorkloadClient {
     async fn run(mut self, nodes: &NodesInUse, pause: Duration, over: &AtomicBool) {
         while !over.load(Ordering::Relaxed) {
-            // A quorum in memory answers at once, so other tasks would never run.
+            // A `MemoryQuorum` replies at once, so other tasks would never run.
             tokio::task::yield_now().await;
-            // Calls come in bursts of ten on average, so that those of different clients overlap.
+            // Calls come in bursts of ten on average, so that calls of different clients overlap.
             if !pause.is_zero() && self.random.u8(..10) == 0 {
                 tokio::time::sleep(pause.mul_f64(20.0 * self.random.f64())).await;
             }

@@ -21,9 +21,9 @@ use crate::wire::{Hidden, frame};
 /// How a connection is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BreakKind {
-    /// Like the end of a process.
+    /// As when a process exits.
     Close,
-    /// Like the restart of a host.
+    /// As when a host restarts.
     Reset,
 }
 
@@ -64,7 +64,7 @@ impl Live {
     }
 }
 
-/// Serves one client until either side or a fault ends the connection.
+/// Serves one client until either side or a fault closes the connection.
 pub(super) async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<ProxyState>) {
     // The sender lives as long as `shared`.
     let _ = shared.faults.subscribe().wait_for(|faults| !faults.waiting).await;

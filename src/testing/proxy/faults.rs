@@ -104,7 +104,7 @@ impl ProxyState {
         self.live.lock().1.len()
     }
 
-    /// Breaks all connections. Only those with a session are counted.
+    /// Breaks all connections. Only connections with a session are counted.
     pub(super) fn cut(&self, end: BreakKind) {
         let all = std::mem::take(&mut self.live.lock().1);
         let with_session = all.values().filter(|live| live.session().is_some()).count() as u64;

@@ -1,4 +1,4 @@
-//! Decodes the frames of one `FaultProxy` connection, and chooses an `FrameAction` for each from the faults.
+//! Decodes the frames of one `FaultProxy` connection, and chooses a `FrameAction` for each from the faults.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -218,7 +218,7 @@ impl Interceptor {
         action
     }
 
-    /// Takes an injected fault without waking the lines, which do not wait for this.
+    /// Takes an injected fault without waking the queues, which do not wait for it.
     fn change<T>(&self, change: impl FnOnce(&mut super::faults::ProxyFaults) -> T) -> T {
         let mut change = Some(change);
         let mut result = None;
@@ -241,7 +241,7 @@ fn paths(request: &Request) -> Vec<String> {
     }
 }
 
-/// The error in a reply, including that of a failed multi.
+/// The error in a reply, including the error of a failed multi.
 fn error(result: &Result<Response, ErrorCode>) -> Option<ErrorCode> {
     match result {
         Err(error) => Some(*error),

@@ -7,7 +7,7 @@ use super::faults::Direction;
 use crate::model::fault::OpKind;
 use crate::wire::{ErrorCode, OpCode};
 
-/// Frames in the log, at most.
+/// The maximum number of frames in the log.
 const CAPACITY: usize = 10_000;
 
 /// A frame that reached a [`FaultProxy`](super::FaultProxy).
@@ -27,9 +27,9 @@ pub struct LogEntry {
     pub op: Option<OpCode>,
     /// The kind of the request, or of the request that a reply belongs to.
     pub kind: Option<OpKind>,
-    /// Its paths. A multi has those of all operations; many frames have none.
+    /// Its paths. A multi has the paths of all its operations; many frames have none.
     pub paths: Vec<String>,
-    /// The error in a reply; for a multi, that of the failed operation.
+    /// The error in a reply; for a multi, the error of the failed operation.
     pub error: Option<ErrorCode>,
     /// What the proxy did with it.
     pub fate: Fate,

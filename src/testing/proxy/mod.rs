@@ -22,7 +22,7 @@
 //!
 //! | method | fault | counter |
 //! |---|---|---|
-//! | [`cut`](FaultProxy::cut), [`reset`](FaultProxy::reset) | all connections break, new ones work | [`cut`](FaultCounts::cut) |
+//! | [`cut`](FaultProxy::cut), [`reset`](FaultProxy::reset) | all connections break, new connections work | [`cut`](FaultCounts::cut) |
 //! | [`refuse`](FaultProxy::refuse) until [`join`](FaultProxy::join) | new connections break at once | [`refused`](FaultCounts::refused) |
 //! | [`down`](FaultProxy::down) until [`join`](FaultProxy::join) | both | [`cut`](FaultCounts::cut), [`refused`](FaultCounts::refused) |
 //! | [`black_hole`](FaultProxy::black_hole) until [`heal`](FaultProxy::heal) | nothing is delivered, connections stay open | [`held`](FaultCounts::held) |
@@ -33,8 +33,8 @@
 //! | [`late_event`](FaultProxy::late_event) | a watch event comes after later replies | [`late`](FaultCounts::late) |
 //! | [`duplicate_event`](FaultProxy::duplicate_event) | a watch event comes twice | [`doubled`](FaultCounts::doubled) |
 //! | [`fake_expiry`](FaultProxy::fake_expiry) | a client gets a false report that its session has expired | [`false_expirations`](FaultCounts::false_expirations) |
-//! | [`give_another_session`](FaultProxy::give_another_session) | a client asks for its session and gets a new one | [`another_session`](FaultCounts::another_session) |
-//! | [`end_sessions`](FaultProxy::end_sessions) | sessions really end | [`ended`](FaultCounts::ended) |
+//! | [`give_another_session`](FaultProxy::give_another_session) | a client asks for its session and gets a new session | [`another_session`](FaultCounts::another_session) |
+//! | [`end_sessions`](FaultProxy::end_sessions) | sessions really expire | [`ended`](FaultCounts::ended) |
 //!
 //! A [`MemoryConn`](crate::MemoryConn) has methods of the same names, for tests without servers.
 //!
@@ -79,7 +79,7 @@ pub struct FaultProxy {
 impl FaultProxy {
     /// Starts a proxy without faults in front of `server`, given as `host:port`.
     ///
-    /// The server need not run; meanwhile, connections are refused.
+    /// The server need not be running. While it is down, connections are refused.
     ///
     /// # Errors
     ///
@@ -165,8 +165,7 @@ impl FaultProxy {
         self.shared.log().clear();
     }
 
-    /// The number of connections accepted so far, including those for four-letter words, without
-    /// refused ones.
+    /// The number of connections accepted so far, including four-letter words but excluding refused connections.
     pub fn opened(&self) -> u64 {
         self.shared.opened()
     }
@@ -183,25 +182,23 @@ impl FaultProxy {
 
     // --- connections
 
-    /// Breaks all connections, possibly in the middle of a frame. New ones work.
+    /// Breaks all connections, possibly in the middle of a frame. New connections work.
     pub fn cut(&self) {
         self.shared.cut(connection::BreakKind::Close);
     }
 
-    /// Like [`cut`](Self::cut), with a TCP reset in both directions, as after the restart of a
-    /// host.
+    /// Like [`cut`](Self::cut), with a TCP reset in both directions, as after a host restart.
     pub fn reset(&self) {
         self.shared.cut(connection::BreakKind::Reset);
     }
 
-    /// Breaks new connections at once, until [`join`](Self::join). Open ones continue; see
+    /// Breaks new connections at once, until [`join`](Self::join). Open connections continue; see
     /// [`down`](Self::down).
     pub fn refuse(&self) {
         self.shared.set(|faults| faults.refusing = true);
     }
 
-    /// Breaks all connections and every new one, until [`join`](Self::join), as if the server were
-    /// gone.
+    /// Breaks all connections and refuses new connections, until [`join`](Self::join), as if the server were down.
     pub fn down(&self) {
         self.refuse();
         self.cut();
@@ -214,9 +211,9 @@ impl FaultProxy {
 
     /// Stops all bytes in one or both directions, until [`heal`](Self::heal).
     ///
-    /// Connections stay open, and new ones are accepted but get no bytes. As in a network, nothing
-    /// is lost: the bytes are delivered after `heal`, even those of a client that has closed its
-    /// connection since. [`cut`](Self::cut) discards them.
+    /// Connections stay open, and new connections are accepted but get no bytes. As in a network, nothing
+    /// is lost: the bytes are delivered after `heal`, even if the client has since closed its connection.
+    /// [`cut`](Self::cut) discards them.
     pub fn black_hole(&self, direction: Direction) {
         self.shared.set(|faults| {
             faults.to_server.hole |= direction != Direction::ToClient;
@@ -232,7 +229,7 @@ impl FaultProxy {
         });
     }
 
-    /// Delays each frame in both directions, in order. Zero ends it for new frames.
+    /// Delays each frame in both directions, in order. Zero removes the delay for new frames.
     pub fn delay(&self, delay: Duration) {
         self.shared.set(|faults| {
             faults.to_server.delay = delay;
@@ -246,7 +243,7 @@ impl FaultProxy {
         self.delay(time / 2);
     }
 
-    /// Limits the bytes per second in each direction of each connection; `None` ends it.
+    /// Limits the bytes per second in each direction of each connection; `None` removes the limit.
     pub fn throttle(&self, bytes_per_second: Option<u32>) {
         self.shared.set(|faults| faults.rate = bytes_per_second.filter(|rate| *rate > 0));
     }
@@ -296,15 +293,15 @@ impl FaultProxy {
         self.cut();
     }
 
-    /// Breaks all connections, and gives the next client that resumes its session a new one.
+    /// Breaks all connections, and gives the next client that resumes its session a new session instead.
     ///
-    /// Some servers do so after an expiry. The old session ends when it times out.
+    /// Some servers do so after an expiry. The old session expires after its timeout.
     pub fn give_another_session(&self) {
         self.shared.set(|faults| faults.another_session += 1);
         self.cut();
     }
 
-    /// Breaks all connections, and grants later ones a session timeout of at most `timeout`.
+    /// Breaks all connections, and grants later connections a session timeout of at most `timeout`.
     ///
     /// A server does so after a restart with a lower `maxSessionTimeout`.
     pub fn shorten_session_timeout(&self, timeout: Duration) {
@@ -312,14 +309,14 @@ impl FaultProxy {
         self.cut();
     }
 
-    /// Ends the sessions of all connections as if they had timed out. Returns their number.
+    /// Expires the sessions of all connections as if they had timed out. Returns their number.
     ///
-    /// Ephemeral nodes are deleted, and clients learn of the end when they reconnect. New
+    /// Ephemeral nodes are deleted, and clients learn of the expiry when they reconnect. New
     /// connections wait meanwhile.
     ///
     /// # Errors
     ///
-    /// `ConnectionLoss` if the server does not answer. Some sessions may have ended then.
+    /// `ConnectionLoss` if the server does not respond. Some sessions may have expired by then.
     pub async fn end_sessions(&self) -> Result<usize, Error> {
         end_sessions::end_sessions(&self.shared, self.server).await.map_err(|err| {
             Error::new("end_sessions", self.server.to_string(), ErrorKind::ConnectionLoss)
@@ -336,7 +333,7 @@ async fn accept(listener: std::net::TcpListener, server: SocketAddr, shared: Arc
             Ok((client, _)) => {
                 tokio::spawn(connection::serve(client, server, shared.clone()));
             }
-            // Out of file descriptors, or the client has gone. Try the next one.
+            // Out of file descriptors, or the client has disconnected. Accept the next client.
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
@@ -346,7 +343,7 @@ impl Drop for FaultProxy {
     fn drop(&mut self) {
         if let Some((end, thread)) = self.running.take() {
             drop(end);
-            // A panic of the thread must not cause another one in `drop`.
+            // A panic in the thread must not cause a second panic in `drop`.
             let _ = thread.join();
         }
     }

@@ -17,7 +17,7 @@ use super::faults::{Direction, ProxyState};
 use crate::model::fault::FaultCounts;
 use crate::wire::frame;
 
-/// Queued frames, at most. Then senders must wait.
+/// The maximum number of queued frames. Beyond it, senders wait.
 const CAPACITY: usize = 4096;
 
 /// Pieces per second that a throttled queue delivers.
@@ -27,7 +27,7 @@ const PIECES: u32 = 50;
 pub(super) enum QueueItem {
     /// Bytes to deliver, and the fault to count then.
     Frame(Bytes, Option<CountedFault>),
-    /// Bytes to deliver after a delay, overtaken by later ones.
+    /// Bytes to deliver after a delay, overtaken by later bytes.
     Late(Bytes, Duration),
     /// The sender has closed its side.
     Eof,

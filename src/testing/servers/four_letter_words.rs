@@ -7,18 +7,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long a server may take to answer.
+/// How long a server may take to reply.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The role of a server in its ensemble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Mode {
-    /// It leads.
+    /// The leader.
     Leader,
-    /// It follows the leader.
+    /// A follower.
     Follower,
-    /// It is the only server.
+    /// A standalone server.
     Standalone,
 }
 

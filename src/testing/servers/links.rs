@@ -2,7 +2,7 @@
 //!
 //! Each server connects to relays instead of the other servers' ports. During elections, a server
 //! may close an incoming connection and connect back to the address that the caller has sent. So
-//! the relay replaces that address by its own, and all traffic passes the relays.
+//! the relay replaces that address with its own, and all traffic passes the relays.
 //!
 //! The relays also work around ZOOKEEPER-4685, a race in ZooKeeper 3.8.0 that can leave two healthy
 //! servers without a leader.
@@ -37,7 +37,7 @@ pub(super) struct Ports {
     election: u16,
 }
 
-/// Reads the ports of a cell from the file written by `cells/up`. Returns none if it is missing.
+/// Reads the ports of a cell from the file written by `cells/up`. Returns an empty list if the file is missing.
 pub(super) fn ports(file: &Path) -> Vec<Ports> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     text.lines()
@@ -171,7 +171,7 @@ impl Drop for Links {
     fn drop(&mut self) {
         if let Some((end, thread)) = self.running.take() {
             drop(end);
-            // A panic of the thread must not cause another one in `drop`.
+            // A panic in the thread must not cause a second panic in `drop`.
             let _ = thread.join();
         }
     }

@@ -1,7 +1,7 @@
 //! Servers for one test, which it can stop, kill, and partition.
 //!
 //! All tests share [`LocalCells`](crate::testing::cells::LocalCells). An [`Ensemble`] is for tests
-//! that break servers. It takes some seconds to start, so tests that repair what they break may
+//! that break servers. It takes a few seconds to start, so tests that repair what they break may
 //! share one. For faults between clients and a server, use a
 //! [`FaultProxy`](crate::testing::proxy::FaultProxy).
 //!
@@ -33,7 +33,7 @@
 //! has taken effect, and panics if it cannot. [`held`](Ensemble::held) counts what a partition has
 //! stopped.
 //!
-//! The servers end with the `Ensemble`, or with the process that created it, however that ends.
+//! The servers are stopped when the `Ensemble` is dropped, or when the process that created it exits or is killed.
 
 mod four_letter_words;
 mod links;
@@ -61,12 +61,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to check meanwhile.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// One or more servers for this process only. Dropping it ends them.
+/// One or more servers for this process only. Dropping it stops them.
 ///
 /// If a test panics, the logs of the servers are kept, and their directory is printed.
-#[must_use = "dropping it ends the servers"]
+#[must_use = "dropping it stops the servers"]
 pub struct Ensemble {
-    /// Declared first, so that the servers end before the links between them.
+    /// Declared first, so that the servers stop before the links between them.
     run: EnsembleRun,
     addrs: Vec<String>,
     links: Links,
@@ -112,7 +112,7 @@ impl Ensemble {
 
     // --- addresses
 
-    /// The number of servers, stopped ones included.
+    /// The number of servers, including stopped servers.
     pub fn count(&self) -> usize {
         self.addrs.len()
     }
@@ -136,11 +136,11 @@ impl Ensemble {
 
     // --- faults
 
-    /// Suspends server `n`: it keeps its connections, accepts new ones, and never answers.
+    /// Suspends server `n`: it keeps its connections, accepts new connections, and never replies.
     ///
     /// # Panics
     ///
-    /// If it does not run.
+    /// If the server is not running.
     pub fn stop(&self, n: usize) {
         self.process(n).stop();
     }
@@ -149,7 +149,7 @@ impl Ensemble {
     ///
     /// # Panics
     ///
-    /// If it does not run.
+    /// If the server is not running.
     pub fn cont(&self, n: usize) {
         self.process(n).cont();
     }
@@ -158,7 +158,7 @@ impl Ensemble {
     ///
     /// # Panics
     ///
-    /// If it does not run.
+    /// If the server is not running.
     pub fn kill(&self, n: usize) {
         self.process(n).kill();
     }
@@ -181,7 +181,7 @@ impl Ensemble {
     ///
     /// # Panics
     ///
-    /// If it does not run, or still serves after 60 s.
+    /// If the server is not running, or still serves after 60 s.
     pub async fn fill_disk(&self, n: usize) {
         self.process(n).fill_disk();
         self.until(&format!("server {n} still serves"), || async {
@@ -194,7 +194,7 @@ impl Ensemble {
         }
     }
 
-    /// Starts server `n` again with its data and ports. Does nothing if it runs.
+    /// Starts server `n` again with its data and ports. Does nothing if it is running.
     ///
     /// It serves after a second or more: see [`until_serving`](Self::until_serving).
     ///
@@ -219,7 +219,7 @@ impl Ensemble {
         }
     }
 
-    /// Kills server `n` if it runs, deletes its data, and starts it again, like
+    /// Kills server `n` if it is running, deletes its data, and starts it again, like
     /// [`restart`](Self::restart).
     ///
     /// # Panics
@@ -268,8 +268,8 @@ impl Ensemble {
 
     /// Partitions server `n` from all other servers, while clients still reach it.
     ///
-    /// No bytes pass between them, but connections stay open, as after the failure of a switch.
-    /// Servers without a quorum notice it after `syncLimit` (5 s here), and answer reads until
+    /// No bytes pass between them, but connections stay open, as after a switch failure.
+    /// Servers without a quorum notice it after `syncLimit` (5 s here), and serve reads until
     /// then.
     ///
     /// # Panics
@@ -281,7 +281,7 @@ impl Ensemble {
     }
 
     /// Like [`cut_from_peers`](Self::cut_from_peers) for the leader `n`, but its followers notice it
-    /// at once. They elect another leader, so that two servers claim to lead for some seconds.
+    /// at once. They elect another leader, so that two servers claim to lead for a few seconds.
     ///
     /// # Panics
     ///
@@ -291,7 +291,7 @@ impl Ensemble {
         self.links.disconnect_followers();
     }
 
-    /// Ends the partition of server `n`. The bytes that were stopped are delivered.
+    /// Heals the partition of server `n`. The bytes that were stopped are delivered.
     ///
     /// # Panics
     ///
@@ -307,7 +307,7 @@ impl Ensemble {
         self.links.held()
     }
 
-    /// Undoes all faults: resumes suspended servers, starts killed ones, and ends partitions.
+    /// Undoes all faults: resumes suspended servers, restarts killed servers, and heals partitions.
     ///
     /// Returns when all servers serve.
     ///
@@ -354,9 +354,9 @@ impl Ensemble {
         self.info(n).await.is_some()
     }
 
-    /// The server that leads; a single server counts as leader.
+    /// Returns the leader; a standalone server counts as leader.
     ///
-    /// During a partition several servers may claim to lead. Then it is the one with the latest
+    /// During a partition several servers may claim to lead. Then this returns the server with the latest
     /// epoch.
     pub async fn leader(&self) -> Option<usize> {
         let all = (1..=self.count()).map(|n| async move { (self.info(n).await, n) });
@@ -434,7 +434,7 @@ impl Ensemble {
         self.until("no server leads", || self.leader()).await
     }
 
-    /// Waits until another server than `old` leads and returns its number.
+    /// Waits until a server other than `old` leads and returns its number.
     ///
     /// # Panics
     ///
@@ -446,7 +446,7 @@ impl Ensemble {
         .await
     }
 
-    /// Waits until the leader has ended session `id`. Its nodes are deleted shortly after.
+    /// Waits until the leader has expired or closed session `id`. Its nodes are deleted shortly after.
     ///
     /// To learn exactly when it ended, watch one of its ephemeral nodes on another server.
     ///
@@ -482,7 +482,7 @@ impl Ensemble {
     fn process(&self, n: usize) -> Process {
         match Process::of(&self.dir(n)) {
             Some(process) => process,
-            None => panic!("{self}: server {n} does not run"),
+            None => panic!("{self}: server {n} is not running"),
         }
     }
 }

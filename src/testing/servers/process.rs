@@ -17,7 +17,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// The server of a directory, if it runs.
+    /// The server of a directory, if it is running.
     ///
     /// The pid file may be old and the pid reused. So the process must write to the log of this
     /// directory. Its command line cannot tell: it is empty during an `exec`.
@@ -63,14 +63,14 @@ impl Process {
     pub(super) fn fill_disk(&self) {
         let none = Rlimit { current: Some(0), maximum: Some(0) };
         if let Err(err) = prlimit(Some(self.pid), Resource::Fsize, none) {
-            panic!("{}: no limit for its files: {err}", self.dir.display());
+            panic!("{}: cannot limit its file size: {err}", self.dir.display());
         }
     }
 
     /// Sends `signal` and waits for its effect.
     fn signal(&self, signal: Signal, seen: impl Fn(Option<char>) -> bool) {
         let dir = self.dir.display();
-        assert!(self.state().is_some(), "{dir}: it does not run");
+        assert!(self.state().is_some(), "{dir}: the server is not running");
         if let Err(err) = kill_process(self.pid, signal) {
             panic!("{dir}: {signal:?}: {err}");
         }

@@ -1,6 +1,6 @@
 //! `EnsembleRun`: the temporary directory and the start scripts of a test `Ensemble`.
 //!
-//! `cells/up` starts the servers. A `cells/keep` child process cleans up when the test process ends.
+//! `cells/up` starts the servers. A `cells/keep` child process cleans up when the test process exits.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::process::{Child, ChildStdin, Command, Output, Stdio};
 use crate::model::{Error, ErrorKind};
 use crate::testing::cells::fresh_root;
 
-/// The servers of one directory. Dropping it ends them and deletes the directory.
+/// The servers of one directory. Dropping it stops them and deletes the directory.
 pub(super) struct EnsembleRun {
     dir: PathBuf,
     /// Runs `cells/keep`, which cleans up when its standard input is closed.
@@ -21,13 +21,13 @@ impl EnsembleRun {
     /// Creates a new directory without servers.
     pub(super) fn begin() -> Result<EnsembleRun, Error> {
         let dir = fresh_dir();
-        std::fs::create_dir_all(&dir).map_err(|err| error(&dir, "it cannot be made", err))?;
+        std::fs::create_dir_all(&dir).map_err(|err| error(&dir, "cannot create it", err))?;
         let mut keeper = script("keep", &dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .map_err(|err| error(&dir, "cells/keep does not run", err))?;
+            .map_err(|err| error(&dir, "cannot run cells/keep", err))?;
         let open = keeper.stdin.take();
         Ok(EnsembleRun { dir, keeper, open })
     }
@@ -53,11 +53,11 @@ impl EnsembleRun {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(|err| self.error("cells/up does not run", err))?;
+            .map_err(|err| self.error("cannot run cells/up", err))?;
         if let Some(open) = &mut self.open {
-            // So that it need not wait for `cells/up` if this process ends meanwhile.
+            // So that it need not wait for `cells/up` if this process exits meanwhile.
             let written = writeln!(open, "{}", up.id());
-            written.map_err(|err| self.error("cells/keep has ended", err))?;
+            written.map_err(|err| self.error("cells/keep has exited", err))?;
         }
         let output = tokio::task::spawn_blocking(move || up.wait_with_output());
         let output = output.await.map_err(io::Error::other).and_then(|output| output);
@@ -71,12 +71,12 @@ impl EnsembleRun {
     }
 
     fn check(&self, output: io::Result<Output>) -> Result<(), Error> {
-        let output = output.map_err(|err| self.error("cells/up does not run", err))?;
+        let output = output.map_err(|err| self.error("cannot run cells/up", err))?;
         if output.status.success() {
             return Ok(());
         }
         let said = String::from_utf8_lossy(&output.stderr);
-        let last = said.trim().lines().last().unwrap_or("cells/up said nothing");
+        let last = said.trim().lines().last().unwrap_or("cells/up printed nothing");
         let dir = self.dir.to_string_lossy();
         Err(Error::new("ensemble", dir, ErrorKind::Config).with_detail(last))
     }

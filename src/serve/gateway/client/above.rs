@@ -29,7 +29,7 @@ impl MainPortClient {
         })
     }
 
-    /// Returns the result of a request for a path outside all cells, without leaving a watch.
+    /// Returns the result of a request for a path outside all cells, without setting a watch.
     pub(super) fn read_above(&self, request: &Request) -> Result<Response, ErrorCode> {
         let path = request.path().unwrap_or_default();
         let is_create = matches!(
@@ -130,7 +130,7 @@ impl MainPortClient {
         Ok(Response::Multi { results: MultiResult(results) })
     }
 
-    /// Restores a watch outside all cells. The list of cells may have changed while the client was away.
+    /// Restores a watch outside all cells. The list of cells may have changed while the client was disconnected.
     pub(super) fn restore_above(&mut self, list: List, path: &str) {
         let pzxid = i64::from(path == Cells::PREFIX);
         let stat = self.children_above(path).map(|_| Stat { pzxid, ..Stat::default() });

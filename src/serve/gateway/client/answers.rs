@@ -12,7 +12,7 @@ use crate::wire::{
     ClientInfo, ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, raw,
 };
 
-/// The limits for the credentials of one client: their number, and the bytes of each.
+/// The limits on one client's credentials: their number, and the size of each in bytes.
 const MAX_CREDENTIALS: (usize, usize) = (64, 16 << 10);
 
 impl MainPortClient {
@@ -23,7 +23,7 @@ impl MainPortClient {
         }
     }
 
-    /// Answers the first request. No other one is in flight.
+    /// Answers the first request. No other request is in flight.
     pub(super) async fn answer(&mut self) -> Result<(), ClientStop> {
         let Some(step) = self.queue.front() else { return Ok(()) };
         let (xid, bytes) = (step.xid, step.bytes);
@@ -37,7 +37,7 @@ impl MainPortClient {
         };
         let result = match request {
             Request::Auth { .. } => return self.authenticate(xid, request, bytes).await,
-            // An exchange belongs to one connection, and the client may use several cells.
+            // A SASL exchange belongs to one connection, and the client may use several cells.
             Request::Sasl { .. } => {
                 raw::put_sasl_failure(&mut self.socket.output, xid);
                 return Err(ClientStop::Finish);
@@ -84,7 +84,7 @@ impl MainPortClient {
         Ok(())
     }
 
-    /// Accepts credentials at once. A cell that refuses them later closes the connection with `AuthFailed`.
+    /// Accepts credentials at once. A cell that rejects them later closes the connection with `AuthFailed`.
     async fn authenticate(
         &mut self,
         xid: i32,
@@ -141,7 +141,7 @@ impl MainPortClient {
         Response::WhoAmI { identities: [address].into_iter().chain(users).collect() }
     }
 
-    /// Splits a `setWatches` into one step for each cell, and a last one for the reply.
+    /// Splits a `setWatches` into one step for each cell, and a final step for the reply.
     fn restore_watches(&mut self, request: Request) -> Result<(), ClientStop> {
         let Some(QueuedStep { xid, arrived, .. }) = self.pop() else { return Ok(()) };
         let Some((lists, seen)) = WatchLists::of(request) else { return Ok(()) };
@@ -214,8 +214,8 @@ impl MainPortClient {
         Ok(Ok(Response::GetEphemerals { paths: all }))
     }
 
-    /// Sends `barrier`, a request for the servers' root, to each cell that the client uses. Others catch up at
-    /// its first request there.
+    /// Sends `barrier`, a request for the servers' root, to each cell that the client uses. Other cells catch up at the
+    /// client's first request to them.
     async fn sync_all(&mut self, barrier: Request) -> Result<(), ClientStop> {
         self.has_synced_all = true;
         for index in 0..self.routes.len() {
@@ -233,7 +233,7 @@ impl MainPortClient {
         Ok(())
     }
 
-    /// Answers a multi-read by one for each cell. It is atomic only within each cell.
+    /// Splits a multi-read into one multi-read per cell. It is atomic only within each cell.
     async fn read_across_cells(
         &mut self,
         ops: MultiRequest,

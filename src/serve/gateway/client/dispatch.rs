@@ -1,4 +1,4 @@
-//! Starts a client's requests in their order, and picks the link for each.
+//! Starts a client's requests in order, and picks the link for each.
 //!
 //! Rule 2: a request starts when all earlier ones are answered, or were sent on the same link. So replies,
 //! events and writes keep their order.
@@ -21,7 +21,7 @@ use crate::wire::{ErrorCode, OpCode, Request, Response, raw};
 /// A longer request moves its client to a dedicated session, so that it does not delay other clients.
 const MAX_SHARED_REQUEST: usize = 4096;
 
-/// So does a multi-read with more reads: each of them may return 1 MiB.
+/// A multi-read with more reads moves its client to a dedicated session, because each read may return 1 MiB.
 const MAX_SHARED_READS: usize = 16;
 
 /// How many requests of one client may be in flight on a shared link. Only short replies are pipelined.
@@ -51,7 +51,7 @@ pub(super) enum StepAction {
     Watch(usize, List, String, i64),
 }
 
-/// The kinds of watches that a `checkWatches` or `removeWatches` asks about, and those that it removes.
+/// The kinds of watches that a `checkWatches` or `removeWatches` asks about, and the kinds that it removes.
 type Removal = Result<(Kinds, Kinds), ErrorCode>;
 
 /// What a request needs of its route.
@@ -90,7 +90,7 @@ pub(super) fn only_checks(request: &Request) -> bool {
     matches!(request, Request::Multi { ops } if ops.0.iter().all(|op| op.op() == OpCode::Check))
 }
 
-/// Returns what `request`, which has `bytes`, needs of its route.
+/// Returns what `request`, whose size is `bytes`, needs of its route.
 pub(super) fn need_of(request: &Request, bytes: usize) -> Need {
     match request {
         write if is_transaction(write) && !only_checks(write) => Need::Record,
@@ -154,7 +154,7 @@ impl MainPortClient {
         started.or_else(|stop| self.on_stop(stop))
     }
 
-    /// Fails the first request if its cell is down. Other reasons end the connection.
+    /// Fails the first request if its cell is down. Other reasons close the connection.
     fn on_stop(&mut self, stop: ClientStop) -> Result<bool, ClientStop> {
         if stop != ClientStop::Unavailable {
             return Err(stop);
@@ -182,7 +182,7 @@ impl MainPortClient {
 
     /// Returns the route of the next request and what it needs there; `None` if the gateway answers it.
     fn target(&mut self) -> Option<(usize, Need)> {
-        // The queue is lent out, because finding a route may add one.
+        // The queue is taken out of `self`, because finding a route may add a route.
         let queue = std::mem::take(&mut self.queue);
         let target = queue.get(self.forwarded).and_then(|step| match &step.action {
             StepAction::Request(request) => {
@@ -295,7 +295,7 @@ impl MainPortClient {
         if is_unambiguous { seen.zxid_in(upstream.tag, newest) } else { 0 }
     }
 
-    /// Replaces the first step by one step for each of its watches.
+    /// Replaces the first step with one step for each of its watches.
     fn restore_shared_watches(&mut self, index: usize) -> Result<bool, ClientStop> {
         if let Some(QueuedStep {
             xid, arrived, action: StepAction::Watches(_, lists, seen), ..
@@ -310,7 +310,7 @@ impl MainPortClient {
         Ok(true)
     }
 
-    /// Answers the first request from the cache, or has its node fetched.
+    /// Answers the first request from the cache, or starts a fetch of its node.
     fn read(&mut self, index: usize) -> Result<bool, ClientStop> {
         let read = self.queue.front().and_then(|step| step.action.cached_read());
         let Some((path, part, wanted)) = read else { return Ok(false) };
@@ -333,7 +333,7 @@ impl MainPortClient {
         }
     }
 
-    /// Has the nodes of the following reads fetched, so that pipelined misses cost one round trip.
+    /// Prefetches the nodes of the following reads, so that pipelined misses cost one round trip.
     fn prefetch(&mut self, index: usize) {
         let (route, start) = (self.route(index), self.prefetched.max(1));
         let ahead = self.queue.iter().take(MAX_PREFETCHED).skip(start).take_while(|step| {
@@ -428,7 +428,7 @@ impl MainPortClient {
     /// Returns until when the first request waits for a cell that is down.
     ///
     /// That is T/3 from its arrival or from the start of the outage. So the requests of a client wait
-    /// together, and a long outage delays none.
+    /// together, and fail at once during a long outage.
     pub(super) fn patience(&self, index: usize) -> Deadline {
         let arrived = self.queue.front().map_or(self.now, |step| step.arrived);
         let down_since = self.route(index).upstream().shared.status().down_since();
@@ -465,7 +465,7 @@ impl MainPortClient {
         }
     }
 
-    /// Answers the first request, a `checkWatches` or `removeWatches`. Both replies have no body.
+    /// Answers the first request, a `checkWatches` or `removeWatches`. Neither reply has a body.
     fn finish_removal(&mut self, xid: i32, has_watch: Result<bool, ErrorCode>) {
         let found = has_watch.and_then(|has| has.then_some(()).ok_or(ErrorCode::NO_WATCHER));
         self.pop();

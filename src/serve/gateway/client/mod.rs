@@ -42,7 +42,7 @@ use crate::wire::{
 /// How many bytes of requests are read before the handshake is answered.
 const EARLY_INPUT: usize = 64 << 10;
 
-/// Why a request, or the whole connection, cannot go on.
+/// Why a request, or the whole connection, cannot continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClientStop {
     /// The cell is down, and the request was not sent. The connection stays open.
@@ -71,7 +71,7 @@ struct MainPortClient {
     wants_close: bool,
     has_left: bool,
 
-    /// The requests that have not started, behind those in flight on a shared link.
+    /// The requests that have not started, behind the requests in flight on a shared link.
     queue: VecDeque<QueuedStep>,
     queued_bytes: usize,
     /// How many steps at the front of the queue are in flight on the shared link of the current route.
@@ -81,7 +81,7 @@ struct MainPortClient {
     pongs_due: usize,
 
     routes: Vec<CellRoute>,
-    /// The route of the last request. Rule 2: only this one may have requests in flight.
+    /// The route of the last request. Rule 2: only this route may have requests in flight.
     current: usize,
     home: Option<Home>,
     position: ClientPosition,
@@ -90,14 +90,14 @@ struct MainPortClient {
     /// Whether the client has sent a `sync` for all cells. Cells that it uses later must catch up first.
     has_synced_all: bool,
     watches_above: WatchTable,
-    /// At least the number of watched paths.
+    /// An upper bound on the number of watched paths.
     watch_estimate: usize,
 
     /// The time of the current pass.
     now: Deadline,
     last_heard: Deadline,
     last_sent: Deadline,
-    /// When the client last waited for nothing.
+    /// When the client last had nothing outstanding.
     last_quiet: Deadline,
     /// Requests that arrive until then follow a long silence, so the client may have sent them before it left.
     doubted_until: Option<Deadline>,
@@ -108,7 +108,7 @@ struct MainPortClient {
     timer: (Pin<Box<Sleep>>, Deadline),
 }
 
-/// Answers the handshake `request`, and serves the client until its connection ends.
+/// Answers the handshake `request`, and serves the client until its connection closes.
 pub(super) async fn serve(
     core: Arc<Core>,
     root: Option<CellName>,
@@ -212,7 +212,7 @@ impl MainPortClient {
         }
     }
 
-    /// Whether the client waits for nothing.
+    /// Whether the client has no outstanding requests or unsent replies.
     fn is_quiet(&self) -> bool {
         self.queue.is_empty()
             && self.is_idle()
@@ -279,10 +279,10 @@ impl MainPortClient {
         timer.as_mut().poll(cx).map(Ok)
     }
 
-    /// Fails if the client may have given this connection up. Otherwise returns when that will be the case.
+    /// Fails if the client may have abandoned this connection. Otherwise returns the time at which it may.
     ///
-    /// Clients that wait for a reply leave after 2T/3 of silence. So a gateway that wakes up from a pause acts
-    /// for none that has left.
+    /// Clients that wait for a reply leave after 2T/3 of silence. So a gateway that wakes up from a pause does not act
+    /// for a client that has left.
     fn check_time(&mut self) -> Result<Deadline, ClientStop> {
         self.now = Deadline::now();
         let mut deadline = self.last_heard.plus(self.timeout);
@@ -329,7 +329,7 @@ impl MainPortClient {
         Ok(has_news || (is_blocked && written > 0))
     }
 
-    /// Rule 3: pings a session only soon after the client was heard, and at most every T/6.
+    /// Rule 3: pings a session only soon after hearing from the client, and at most every T/6.
     fn ping_sessions(&mut self) {
         let (now, sixth) = (self.now, self.timeout / 6);
         let is_held = self.released < self.socket.output.len();
@@ -342,7 +342,7 @@ impl MainPortClient {
         }
     }
 
-    /// Rule 4: lets the output go only while each dedicated session is known to be alive.
+    /// Rule 4: releases the output only while each dedicated session is known to be alive.
     ///
     /// So a client reports "disconnected" before any cell can expire one of its sessions, and leaves a
     /// frozen server.
@@ -410,7 +410,7 @@ impl MainPortClient {
     fn enqueue(&mut self, payload: Bytes) -> Result<(), ClientStop> {
         let bytes = payload.len();
         let (xid, op, body) = raw::split_request(payload).map_err(|_| ClientStop::Disconnect)?;
-        // Current servers know `check` only inside a multi.
+        // Current servers accept `check` only inside a multi.
         let op = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let action = match op.map(|op| Request::decode_start(op, body)) {
             // Another gateway may still reach the cells.
@@ -464,8 +464,8 @@ impl MainPortClient {
         Ok(has_mail)
     }
 
-    /// Whether there is room for another frame of a route. A full output that waits for a session's proof
-    /// must not keep that proof from being read.
+    /// Whether there is room for another frame of a route. A full output that waits for a session's sign of life must
+    /// not keep that reply from being read.
     fn may_read_link(&self, index: usize) -> bool {
         let recent = self.now.minus(self.timeout / 6);
         let is_awaited =
@@ -530,7 +530,7 @@ impl MainPortClient {
                 return Err(ClientStop::Finish);
             }
             (_, code @ ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH) => {
-                // The client's oldest request gets the refusal.
+                // The client's oldest request gets the error.
                 let in_flight = session.relay.purposes().find_map(|purpose| match purpose {
                     SessionPurpose::Client(xid, _) => Some(*xid),
                     _ => None,

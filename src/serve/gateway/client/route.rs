@@ -76,7 +76,7 @@ pub(super) enum SessionPurpose {
 pub(super) enum WatchChange {
     None,
     Add(Kinds),
-    /// Adds a data watch, also if the node is missing.
+    /// Adds a data watch, even if the node is missing.
     AddOnAnyNode,
     Remove(Kinds),
 }
@@ -125,7 +125,7 @@ impl CellRoute {
         }
     }
 
-    /// Sets watches on the dedicated session. Those that have missed a change after `since` fire.
+    /// Sets watches on the dedicated session. Watches that have missed a change after `since` fire.
     pub(super) fn set_watches(&mut self, lists: WatchLists, since: i64, now: Deadline) {
         if let Some(session) = &mut self.session {
             lists.iter().for_each(|(list, path)| session.watches.add(0, path, list.kinds()));
@@ -137,7 +137,7 @@ impl CellRoute {
 }
 
 impl DedicatedSession {
-    /// Sends a request with the paths of the servers.
+    /// Sends a request with server-side paths.
     pub(super) fn send(
         &mut self,
         request: Request,
@@ -172,7 +172,7 @@ impl DedicatedSession {
         }
     }
 
-    /// Applies `change` if the request on `paths` has ended with a `code` that lets it take effect.
+    /// Applies `change` if the request on `paths` has completed with a `code` that lets it take effect.
     pub(super) fn note(&mut self, change: WatchChange, paths: &[String], code: ErrorCode) {
         let Some(path) = paths.first() else { return };
         match (change, code) {

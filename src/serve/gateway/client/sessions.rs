@@ -105,7 +105,7 @@ impl MainPortClient {
         Ok(())
     }
 
-    /// Opens a link for a new session, or for the one in `record`.
+    /// Opens a link for a new session, or for the session in `record`.
     async fn dial(
         &mut self,
         index: usize,
@@ -196,7 +196,7 @@ impl MainPortClient {
         Ok(())
     }
 
-    /// Sends a request of the gateway, with the paths of the servers, and does not wait for the reply.
+    /// Sends a request of the gateway, with server-side paths, and does not wait for the reply.
     pub(super) fn send_own(&mut self, index: usize, request: Request, purpose: SessionPurpose) {
         let now = self.now;
         if let Some(session) = &mut self.route_mut(index).session {
@@ -242,7 +242,7 @@ impl MainPortClient {
         self.check_time().map(drop)
     }
 
-    /// Creates the cell's root on an empty ensemble, where clients cannot name its ancestors.
+    /// Creates the cell's root on an empty ensemble, because clients cannot name its ancestors.
     async fn create_root(&mut self, index: usize) -> Result<(), ClientStop> {
         let route = self.route(index);
         let (mut creates, mount) =
@@ -275,7 +275,7 @@ impl MainPortClient {
             .ok_or(ClientStop::Disconnect)
     }
 
-    /// Adds the session of a route to the client's records. The first one makes its cell the client's home.
+    /// Adds the session of a route to the client's records. The first record makes its cell the client's home.
     async fn add_record(&mut self, index: usize) -> Result<(), ClientStop> {
         let record = self.record_of(index)?;
         let mut home = self.home.unwrap_or(Home { route: index, count: 0, is_stored: true });
@@ -444,8 +444,8 @@ impl MainPortClient {
 
     /// Attaches to the session in `record`, and returns its route. `None` if the session counts as expired.
     ///
-    /// With `is_bounded`, so does a session whose cell the client has tried for T. Otherwise each attempt of the client
-    /// would renew its home session, and its locks there would stay for ever.
+    /// With `is_bounded`, that includes a session whose cell the client has tried for T. Otherwise each attempt of the
+    /// client would renew its home session, and its locks there would stay forever.
     async fn attach(
         &mut self,
         record: &SessionRecord,
@@ -482,7 +482,7 @@ impl MainPortClient {
         self.core.note_refusal(self.id).min(self.route(index).upstream().down_for()) >= self.timeout
     }
 
-    /// Looks in all cells that are up for sessions of which a resumed client has never heard.
+    /// Looks in all cells that are up for sessions that a resumed client does not know about.
     pub(super) async fn adopt_unknown_sessions(&mut self) -> Result<(), ClientStop> {
         if !self.is_resumed || self.home.is_some() {
             return Ok(());
@@ -530,7 +530,7 @@ impl MainPortClient {
     }
 }
 
-/// Looks for record 0 in all `cells` at once. Returns none only if that means that the client has expired.
+/// Looks for record 0 in all `cells` at once. Returns an empty list only if the client's session has expired.
 async fn search(
     cells: &[Arc<Upstream>],
     password: &Password,
@@ -555,7 +555,7 @@ async fn search(
                 has_reply = true;
                 records.extend(found.data.and_then(|data| password.open(0, &data)));
             }
-            // One cell that stays down must not keep the clients of the others away.
+            // One cell that stays down must not lock out the clients of other cells.
             Some((Err(Unavailable), is_long_down)) => is_undecided |= !is_long_down,
             None if records.is_empty() && (is_undecided || !has_reply) => return Err(Unavailable),
             None => return Ok(records),

@@ -1,6 +1,6 @@
-//! Finds the paths that a client without credentials could not discover by listing their ancestors.
+//! Finds the paths that an unauthenticated client could not discover by listing their ancestors.
 //!
-//! ACLs are not inherited, and watch events name nodes below unreadable ones. So the streams check each path.
+//! ACLs are not inherited, and watch events name nodes below unreadable nodes. So the streams check each path.
 //! The check sees the ancestors as they are when the event is sent, up to a moment after the change.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Bounds the number and the idle time of HTTP connections, so that they cannot take the files of links.
+//! Bounds the number and the idle time of HTTP connections, so that they cannot use up the file descriptors of links.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::serve::gateway::cell::GatewaySettings;
 use crate::serve::socket;
 
-/// How long a connection may be sent nothing: longer than the usual interval of scrapes. Event
+/// How long a connection may go without output: longer than the usual scrape interval. Event
 /// streams send a comment every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 

@@ -1,7 +1,7 @@
-//! The gateway's HTTP interface: a web page, a JSON API, change streams and Prometheus metrics.
+//! The gateway's HTTP interface: a web UI, a JSON API, change streams and Prometheus metrics.
 //! `Gateway::http` lists the routes.
 //!
-//! All replies are what a client without credentials may see.
+//! Responses contain only what an unauthenticated client may see.
 
 mod listable;
 mod listener;
@@ -53,7 +53,7 @@ const MAX_STREAMS: usize = 100;
 /// The maximum number of characters of decoded data in a reply.
 const MAX_TEXT: usize = 2 << 20;
 
-/// Returns the metrics of this process in the format of Prometheus.
+/// Returns the metrics of this process in Prometheus format.
 pub(in crate::serve) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The state shared by the HTTP handlers.
@@ -76,14 +76,14 @@ struct Listing {
     /// How many children to list with their stats.
     #[serde(default)]
     list: usize,
-    /// Whether to add the data as text for people.
+    /// Whether to add the data as human-readable text.
     #[serde(default)]
     decode: bool,
 }
 
 type Reply<T> = Result<T, (StatusCode, Json<Value>)>;
 
-/// Answers requests for as long as the gateway exists.
+/// Serves HTTP for as long as the gateway exists.
 pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metrics) {
     let streams = Arc::new(Semaphore::new(MAX_STREAMS));
     let writes = if core.options.allows_http_writes {
@@ -107,22 +107,22 @@ pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metri
         .route("/v1/watch", get(streams::watch))
         .route("/metrics", get(metrics_of))
         .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
-        // Probes use any name, and these replies reveal nothing.
+        // Health checks use any host name, and these responses reveal nothing.
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readiness))
         .with_state(AppState { core, metrics, streams });
-    // `axum::serve` never returns; the gateway ends by aborting this task.
+    // `axum::serve` never returns; dropping the gateway aborts this task.
     let _ = axum::serve(listener, routes).await;
 }
 
-/// Serves a static file of the web page. Its security policy forbids external resources and framing.
+/// Serves a static file of the web UI. Its security policy forbids external resources and framing.
 fn file(kind: &str, text: &'static str) -> impl IntoResponse + use<> {
     let policy = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
     let headers = [
         (header::CONTENT_TYPE, format!("{kind}; charset=utf-8")),
         (header::CONTENT_SECURITY_POLICY, policy.into()),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff".into()),
-        // After an update, the page and its script must belong together.
+        // After an update, the HTML and its script must be of the same version.
         (header::CACHE_CONTROL, "no-cache".into()),
     ];
     (headers, text)
@@ -153,7 +153,7 @@ fn data(bytes: &Bytes) -> (&'static str, String) {
     }
 }
 
-/// Returns the `formats` and the `text` of data. Returns `None` if the runtime is ending.
+/// Returns the `formats` and the `text` of data. Returns `None` if the runtime is shutting down.
 async fn decoded(path: ZkPath, data: Bytes) -> Option<Value> {
     // Unpacked data can be large, so one node is decoded at a time, and on another thread.
     static DECODER: Semaphore = Semaphore::const_new(1);
@@ -170,7 +170,7 @@ async fn decoded(path: ZkPath, data: Bytes) -> Option<Value> {
     tokio::task::spawn_blocking(decode).await.ok()
 }
 
-/// Reads the stats of up to `limit` children. Those that may not be read have none.
+/// Reads the stats of up to `limit` children. Children without read permission have no stat.
 async fn list(
     source: &HttpSource,
     path: &ZkPath,
@@ -199,7 +199,7 @@ async fn read(source: &HttpSource, path: &str, listing: Listing) -> Result<Value
     Ok(found.to_json(&path, &listed, decoded.as_ref()))
 }
 
-/// The configured cells, and whether a server of each one answers.
+/// The configured cells, and whether each is reachable.
 async fn state_of_cells(State(app): State<AppState>) -> Json<Value> {
     let (cells, source) = (app.core.cells(), app.source());
     let local = cells.local().ok();
@@ -210,7 +210,7 @@ async fn state_of_cells(State(app): State<AppState>) -> Json<Value> {
             Ok(Ok(found)) if found.is_reachable => None,
             Ok(Err(err)) if matches!(err.kind(), ErrorKind::NoAuth) => None,
             Ok(Err(err)) => Some(err.to_string()),
-            Ok(Ok(_)) | Err(_) => Some("no server answers".to_string()),
+            Ok(Ok(_)) | Err(_) => Some("no server responds".to_string()),
         };
         json!({
             "name": cell.name.as_str(),

@@ -59,7 +59,7 @@ impl NodeWithChildren {
     }
 }
 
-/// Reads the node at `path`.
+/// Reads the node at `path` with its children.
 pub(super) async fn one(conn: &CachedConn, path: &ZkPath) -> Result<NodeWithChildren, Error> {
     let found = read_group(conn, &[path]).await.pop();
     found.unwrap_or_else(|| Err(Error::unexpected_reply("get", path)))

@@ -50,7 +50,7 @@ fn respond(events: impl Stream<Item = Event> + Send + 'static) -> Response {
     ([("x-accel-buffering", "no")], events).into_response()
 }
 
-/// Removes the nodes below private ones from the changes of a view.
+/// Removes the nodes below unreadable nodes from the changes of a view.
 struct PublicChanges {
     conn: Arc<dyn Conn>,
     pattern: wildcard::Pattern,
@@ -65,7 +65,7 @@ impl PublicChanges {
         self.pattern.extend_to_wildcard(cell)
     }
 
-    /// Returns the `changes` that the client may see; `None` if a cell does not tell which they are.
+    /// Returns the `changes` that the client may see; `None` if a cell fails during the check.
     async fn filter(&mut self, changes: Vec<Change>) -> Option<Vec<Change>> {
         let has_node =
             |change: &&Change| matches!(change, Change::Created(..) | Change::Updated(..));
@@ -105,7 +105,8 @@ impl PublicChanges {
 /// Reserves a slot for a stream. Fails with status 503 if all slots are taken.
 fn reserve_slot(app: &AppState) -> Reply<OwnedSemaphorePermit> {
     app.streams.clone().try_acquire_owned().map_err(|_| {
-        let error = json!({ "error": format!("there are {} streams already", super::MAX_STREAMS) });
+        let error =
+            json!({ "error": format!("too many streams; the limit is {}", super::MAX_STREAMS) });
         (StatusCode::SERVICE_UNAVAILABLE, Json(error))
     })
 }
@@ -128,7 +129,7 @@ pub(super) async fn watch(
         Some((stream::iter(changes), (batches, public)))
     });
     let events = batches.flatten().map(move |change| {
-        // The closure holds the slot until the client ends the stream.
+        // The closure holds the slot until the client closes the stream.
         let _ = &slot;
         let path = change.path().as_str();
         let (event, body) = match &change {
@@ -213,7 +214,7 @@ pub(super) async fn changes(
     Ok(respond(events))
 }
 
-/// Replaces each of the paths `changed` by its highest ancestor in `top` that cannot be listed, if it has one.
+/// Replaces each path in `changed` with its highest ancestor in `top` that cannot be listed, if it has one.
 async fn public_paths(conn: &dyn Conn, top: &ZkPath, changed: BTreeSet<ZkPath>) -> Vec<ZkPath> {
     let changed: Vec<_> = changed.into_iter().map(|path| (top.clone(), path)).collect();
     let unlistable = Unlistable::among(conn, &changed).await;

@@ -26,7 +26,7 @@ impl Expected {
         }
     }
 
-    /// Fails if the node at `path` was created again: its version then starts anew.
+    /// Fails if the node at `path` was created again: its version then restarts at 0.
     ///
     /// ZooKeeper cannot make a write depend on `czxid`, so one round trip remains unguarded.
     async fn check_czxid(&self, app: &AppState, path: &str) -> Result<(), Error> {

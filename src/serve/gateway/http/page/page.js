@@ -32,7 +32,7 @@ const state = {
   hasGateway: true,
 };
 
-/** The number of the last request for each key. Replies can overtake one another; older ones are ignored. */
+/** The number of the last request for each key. Replies can overtake one another; older replies are ignored. */
 const requested = new Map();
 const newest = (key) => {
   const number = (requested.get(key) ?? 0) + 1;
@@ -57,7 +57,7 @@ const url = (kind, path) => {
 /** The URL for a write that fails if `node` has changed, or was deleted and created again. */
 const urlIfUnchanged = ({ path, stat }) => `${url("zk", path)}?version=${stat.version}&czxid=${stat.czxid}`;
 
-/** The path in the address of the page. A person may have typed a % that starts no escape sequence. */
+/** The path in the page's URL. The user may have typed a % that starts no escape sequence. */
 const pathInAddress = () => {
   try {
     return decodeURIComponent(location.hash.slice(1));
@@ -133,7 +133,7 @@ const drawTree = () => {
     row.ariaSelected = String(isCurrent);
     row.tabIndex = isCurrent || (!isShown && index === 0) ? 0 : -1;
     if (hasChildren) row.ariaExpanded = String(isOpen);
-    row.ariaLabel = className === "down" ? `${nameOf(path)}, not reachable` : nameOf(path);
+    row.ariaLabel = className === "down" ? `${nameOf(path)}, unreachable` : nameOf(path);
     return row;
   }));
   if (hadFocus) tree.querySelector("[tabindex='0']")?.focus();
@@ -273,7 +273,7 @@ const drawWho = (items) => {
     ...(gap ? [make("p", { className: "faint" }, `The search for locks is incomplete: ${gap.error}`)] : []));
 };
 
-/** The line end of `data`, or `undefined` if it has several kinds. A text area turns all of them into LF. */
+/** The line ending of `data`, or `undefined` if it has several kinds. A text area turns all of them into LF. */
 const lineEndOf = (data) => {
   const kinds = new Set(data.match(/\r\n|\r|\n/g) ?? ["\n"]);
   return kinds.size === 1 ? [...kinds][0] : undefined;
@@ -289,7 +289,7 @@ const drawData = (node) => {
     const button = (text, action, obstacle = "") =>
       make("button", { type: "button", onclick: () => action(node), disabled: obstacle !== "", title: obstacle }, text);
     const isPlain = data !== undefined && formats.length === 0 && lineEndOf(data) !== undefined;
-    buttons.push(button("Edit", edit, isPlain ? "" : "Encoded data or mixed line ends: use zk edit"),
+    buttons.push(button("Edit", edit, isPlain ? "" : "Encoded data or mixed line endings: use zk edit"),
       button("New node", create), button("Delete", remove, stat.num_children > 0 ? "The node has children" : ""));
   }
   fill("data", heading, ...(size ? [make("pre", { tabIndex: 0 }, text)] : []), ...buttons);
@@ -297,11 +297,11 @@ const drawData = (node) => {
 
 const drawStat = ({ stat }) => {
   const rows = [
-    ["Set", `${time(stat.mtime)}, version ${stat.version}`],
+    ["Modified", `${time(stat.mtime)}, version ${stat.version}`],
     ["Created", time(stat.ctime)],
     ["Children", stat.num_children.toLocaleString("en")],
   ];
-  if (stat.ephemeral_owner !== "0x0") rows.push(["Ends with session", stat.ephemeral_owner]);
+  if (stat.ephemeral_owner !== "0x0") rows.push(["Ephemeral owner", stat.ephemeral_owner]);
   fill("stat", make("h2", {}, "Node"),
     make("table", {}, ...rows.map(([name, value]) => make("tr", {}, make("th", { scope: "row" }, name), make("td", {}, value)))));
 };
@@ -362,10 +362,10 @@ const read = async () => {
     if (!isNewest()) return;
     state.isLoading = false;
     drawLive();
-    note(node.reachable ? "" : `${cellOf(path)} is not reachable. This is its state of ${Math.round(node.age_ms / 1000)} s ago.`, !node.reachable);
+    note(node.reachable ? "" : `${cellOf(path)} is unreachable. Showing data from ${Math.round(node.age_ms / 1000)} s ago.`, !node.reachable);
     drawStat(node);
     if (!state.draft) drawData(node);
-    else if (state.draft.stat.mzxid !== node.stat.mzxid) note("Another client has changed the data meanwhile.", true);
+    else if (state.draft.stat.mzxid !== node.stat.mzxid) note("Another client has changed the data since you started editing.", true);
     readWho(path);
   } catch (error) {
     if (!isNewest()) return;
@@ -376,7 +376,7 @@ const read = async () => {
   }
 };
 
-/** Shows the node in the address of the page. */
+/** Shows the node in the page's URL. */
 const show = async () => {
   const asked = pathInAddress().replace(/\/+$/, "");
   const path = isIn(asked, TOP) ? asked : TOP;
@@ -459,8 +459,8 @@ const edit = (node) => {
 };
 
 const create = ({ path }) => {
-  ask(`A new node below ${path}`, "Create", true, async (name) => {
-    if (!name || name.includes("/")) throw new Error("a name without / is needed");
+  ask(`New node under ${path}`, "Create", true, async (name) => {
+    if (!name || name.includes("/")) throw new Error("enter a name without /");
     await request(url("zk", `${path}/${name}`), { method: "PUT" });
     go(`${path}/${name}`);
   });
@@ -532,7 +532,7 @@ const checkAccess = async () => {
   }
 };
 
-/** Reads the state of the cells, and, while no events arrive, all that is shown of the current cell. */
+/** Reads the state of the cells, and, while no events arrive, everything shown for the current cell. */
 const poll = async () => {
   await readCells();
   if (!state.events) return;
@@ -540,7 +540,7 @@ const poll = async () => {
     await checkAccess();
     return;
   }
-  // After an error status, a browser does not connect again by itself.
+  // After an error status, a browser does not reconnect by itself.
   if (state.events.readyState === EventSource.CLOSED) listen();
   await update([`${TOP}/${cellOf(state.path)}`]);
 };
