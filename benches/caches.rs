@@ -203,7 +203,7 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
     }
     times.sort_by(f64::total_cmp);
     println!(
-        "{CELLS} cells with {} nodes: {ready:.1?} and {} packets until all are live, {} sessions on {} quorums",
+        "{CELLS} cells with {} nodes: {ready:.1?} and {} packets until all are live, {} sessions on {} ensembles",
         nodes.len(),
         after - before,
         sessions.len(),
@@ -220,7 +220,7 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The time from the return of a server until a view is up to date.
+/// The time from the recovery of a server until a view is up to date.
 async fn restart() -> Result<(), Failure> {
     let ensemble = Ensemble::start(1).await?;
     let conn = connect(ensemble.addr(1)).await?;
@@ -238,7 +238,7 @@ async fn restart() -> Result<(), Failure> {
     let start = Instant::now();
     while !matches!(changes.next().await, Some(Change::State(_, State::Live))) {}
     println!(
-        "{NODES} nodes are up to date {:.2?} after the return of the server (goal: 1 s)",
+        "{NODES} nodes are up to date {:.2?} after the server has recovered (goal: 1 s)",
         start.elapsed()
     );
     Ok(())

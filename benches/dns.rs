@@ -1,4 +1,4 @@
-//! DNS answers of `zk serve --dns`, of PowerDNS with `zk pdns`, and of PowerDNS with the same names in a file.
+//! DNS throughput of `zk serve --dns`, of PowerDNS with `zk pdns`, and of PowerDNS with the same names in a file.
 //!
 //! `cargo bench --bench dns`
 //!
@@ -86,8 +86,8 @@ fn powerdns(directory: &Path, settings: &str) -> Result<(Program, String), Failu
     Ok((Program(child), format!("127.0.0.1:{port}")))
 }
 
-/// A question for the address of a name.
-fn question(id: u16, name: usize) -> Vec<u8> {
+/// A query for the address of a name.
+fn query(id: u16, name: usize) -> Vec<u8> {
     let mut packet = id.to_be_bytes().to_vec();
     packet.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
     for label in [&*format!("n{name}"), "zk", "example"] {
@@ -98,7 +98,7 @@ fn question(id: u16, name: usize) -> Vec<u8> {
     packet
 }
 
-/// Answers per second to two clients with a window each. A lost packet ends a window early.
+/// Responses per second to two clients with a window each. A lost packet ends a window early.
 fn rate(address: &str) -> Result<f64, Failure> {
     let client = |address: String| {
         move || -> Result<usize, Failure> {
@@ -107,16 +107,16 @@ fn rate(address: &str) -> Result<f64, Failure> {
             socket.set_read_timeout(Some(Duration::from_millis(200)))?;
             let (start, mut done, mut reply) = (Instant::now(), 0, [0; 512]);
             for n in 0..WINDOW {
-                socket.send(&question(n as u16, n))?;
+                socket.send(&query(n as u16, n))?;
             }
             while start.elapsed() < ROUND {
                 match socket.recv(&mut reply) {
-                    // One answer, without an error.
+                    // One answer record, without an error.
                     Ok(length) if length > 12 && reply[3] & 15 == 0 && reply[7] == 1 => done += 1,
                     Ok(_) => return Err("a wrong answer".into()),
                     Err(_) => {}
                 }
-                socket.send(&question(done as u16, done % NAMES))?;
+                socket.send(&query(done as u16, done % NAMES))?;
             }
             Ok(done)
         }
@@ -129,20 +129,20 @@ fn rate(address: &str) -> Result<f64, Failure> {
     Ok(done as f64 / ROUND.as_secs_f64())
 }
 
-/// Waits until a server answers.
+/// Waits until a server responds.
 fn until_ready(address: &str) -> Result<(), Failure> {
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.connect(address)?;
     socket.set_read_timeout(Some(Duration::from_millis(300)))?;
     let mut reply = [0; 512];
     for _ in 0..200 {
-        socket.send(&question(1, NAMES - 1))?;
+        socket.send(&query(1, NAMES - 1))?;
         if socket.recv(&mut reply).is_ok() && reply[7] == 1 {
             return Ok(());
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    Err(format!("{address} does not answer").into())
+    Err(format!("{address} does not respond").into())
 }
 
 fn run() -> Result<(), Failure> {
@@ -186,7 +186,7 @@ fn measure(directory: &Path) -> Result<(), Failure> {
     }
     let [dns_rate, pipe_rate, bind_rate] = rates.map(median);
     println!(
-        "answers per second: {dns_rate:.0}, PowerDNS with zk pdns {pipe_rate:.0}, with a file {bind_rate:.0}"
+        "responses per second: {dns_rate:.0}, PowerDNS with zk pdns {pipe_rate:.0}, with a file {bind_rate:.0}"
     );
     println!("ratio: {:.1} and {:.2}", dns_rate / pipe_rate, dns_rate / bind_rate);
     drop((tree, dns, pipe, bind));

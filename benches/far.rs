@@ -1,4 +1,4 @@
-//! The command `zk` on many nodes of a cell that is 300 ms away: this build and earlier ones.
+//! The `zk` command on many nodes of a cell that is 300 ms away: this build and earlier builds.
 //!
 //! `cargo bench --bench far -- path/to/earlier/zk`
 //!

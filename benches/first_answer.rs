@@ -1,4 +1,4 @@
-//! How soon a new process has its first answer: a bare session, `zk cat`, and ZooKeeper's own `zkCli.sh`.
+//! How soon a new process gets its first reply: a bare session, `zk cat`, and ZooKeeper's own `zkCli.sh`.
 //!
 //! `cargo bench --bench first_answer`
 //!
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 const ROUNDS: usize = 300;
-/// `zkCli.sh` takes part in every round of this many.
+/// `zkCli.sh` runs only once in this many rounds.
 const SELDOM: usize = 50;
 const NODE: &str = "/first-answer";
 const DATA: &str = "first answer";

@@ -2,9 +2,9 @@
 //!
 //! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates writes readers takeover`
 //!
-//! `ZKCELLS_GATEWAY` names the binary of `zk` to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names one
-//! to compare it with. The server has one core for itself, so that the gateway and the clients do not slow it
-//! down. It needs `maxClientCnxns=0`, as in `cells/zoo.cfg`, and this process needs 11,000 open files.
+//! `ZKCELLS_GATEWAY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to
+//! compare it with. The server has one core for itself, so that the gateway and the clients do not slow it down. It
+//! needs `maxClientCnxns=0`, as in `cells/zoo.cfg`, and this process needs 11,000 open files.
 
 #[path = "support/cells.rs"]
 mod cells;
@@ -42,7 +42,7 @@ fn main() {
     }
 }
 
-/// A binary of `zk`.
+/// A `zk` binary.
 struct Build {
     name: &'static str,
     binary: String,
@@ -74,7 +74,7 @@ impl Gateway {
         let mut lines = BufReader::new(child.stdout.take().ok_or("no output")?).lines();
         let mut gateway = Gateway { child, addresses: Vec::new() };
         for _ in [Port::Main, Port::Cell] {
-            let line = lines.next().ok_or("the gateway has ended")??;
+            let line = lines.next().ok_or("the gateway has exited")??;
             gateway.addresses.push(line.split_whitespace().last().ok_or("no address")?.into());
         }
         Ok(gateway)
@@ -99,7 +99,7 @@ impl Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        // Both fail only if it has ended already.
+        // Both fail only if it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

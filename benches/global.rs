@@ -1,4 +1,4 @@
-//! A replicated cell on three quorums compared with one quorum, with a round trip of 20 ms to each. Then,
+//! A replicated cell on three ensembles compared with one ensemble, with a round trip of 20 ms to each. Then,
 //! without delays, the first copy and the promotion of a large tree.
 //!
 //! `cargo bench --features testing --bench global`

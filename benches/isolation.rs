@@ -1,4 +1,4 @@
-//! The latency of calls to healthy cells while another cell has a fault, compared with that before the
+//! The latency of calls to healthy cells while another cell has a fault, compared with the latency before the
 //! fault.
 //!
 //! `cargo bench --features testing --bench isolation`
@@ -32,7 +32,7 @@ async fn main() -> Result<(), Failure> {
     cells::provide()?;
     println!("goal: at most 1.2 times the 99th percentile (median of {ROUNDS} pairs)");
     println!("fault         ratio  p99 fault    p99 ok    p50 fault     p50 ok   calls");
-    // All faults, or those that are named.
+    // All faults, or only the named faults.
     let named: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     for fault in CellFault::ALL {
         if !named.is_empty() && !named.contains(&fault.to_string()) {

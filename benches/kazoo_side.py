@@ -1,7 +1,7 @@
-"""Kazoo's side of `trees`: one command a line on standard input, one answer a line on standard output.
+"""Kazoo's side of `trees`: one command per line on standard input, one reply per line on standard output.
 
-A command is {"do": name, …}; its answer is {"result": number of nodes, "seconds": time}, the time without the pipe. Each
-is written in the style of Kazoo. Those that end in `_async` keep some thousand requests under way.
+A command is {"do": name, …}; its reply is {"result": number of nodes, "seconds": time}, the time without the pipe. Each
+is written in the style of Kazoo. Commands that end in `_async` keep a few thousand requests in flight.
 """
 
 import json

@@ -1,9 +1,9 @@
-//! The verbs of `zk` for whole trees, against zk-shell and against Kazoo with one node at a time.
+//! The `zk` subcommands for whole trees, against zk-shell and against Kazoo with one node at a time.
 //!
 //! `cargo bench --bench operators -- [start] [search] [sync] [memory] [nodes=100000] [large=1000000] [width=100]`
 //!
 //! Without a part, all parts run. `memory` uses `large` nodes, and the others use `nodes`. Each node
-//! has 100 bytes, and each directory has `width` nodes. Times are those of whole processes: the
+//! has 100 bytes, and each directory has `width` nodes. Times cover whole processes: the
 //! median of three runs for `zk`, and one run for a rival. Results are checked.
 
 #[path = "support/cells.rs"]
@@ -103,8 +103,8 @@ impl Bench {
         self.python(format!("{}/bin/zk-shell", self.packages), &["--run-once", line, &self.nyc])
     }
 
-    fn kazoo(&self, verb: &str) -> Result<Run, Failure> {
-        let args = [verb, &self.nyc, &self.source, &self.sjc, &self.copy];
+    fn kazoo(&self, subcommand: &str) -> Result<Run, Failure> {
+        let args = [subcommand, &self.nyc, &self.source, &self.sjc, &self.copy];
         self.python(format!("{RIVALS}/kazoo_trees.py"), &args)
     }
 
@@ -148,14 +148,14 @@ impl Bench {
         let source = &*self.source;
         // The server compiles its code during the first requests.
         median(ROUNDS, || zk(&["du", source]))?;
-        for (verb, args) in [("find", ["--name", "*needle"]), ("grep", ["-l", "needle"])] {
-            let ours = median(ROUNDS, || zk(&[verb, args[0], args[1], source]))?;
-            let theirs = self.zk_shell(&format!("{verb} {source} needle"))?;
+        for (subcommand, args) in [("find", ["--name", "*needle"]), ("grep", ["-l", "needle"])] {
+            let ours = median(ROUNDS, || zk(&[subcommand, args[0], args[1], source]))?;
+            let theirs = self.zk_shell(&format!("{subcommand} {source} needle"))?;
             for one in [&ours, &theirs] {
                 one.check(one.output.lines().count() == nodes.div_ceil(100))?;
             }
-            compare(verb, &ours, "zk-shell", &theirs, 30);
-            first_line(verb, &ours);
+            compare(subcommand, &ours, "zk-shell", &theirs, 30);
+            first_line(subcommand, &ours);
         }
         let ours = median(ROUNDS, || zk(&["du", source]))?;
         let all = (1 + nodes + nodes.div_ceil(self.width)).to_string();
@@ -181,10 +181,10 @@ impl Bench {
         let theirs = self.kazoo("diff")?;
         theirs.check(theirs.output.is_empty())?;
         compare("diff", &diff, "Kazoo", &theirs, 20);
-        // The flags: not asynchronous, which is the default; not verbose; no question.
+        // The flags: not asynchronous, which is the default; not verbose; no confirmation prompt.
         let mirror = format!("mirror zk://{nyc}{source} zk://{sjc}{copy} false false true");
         compare("sync", &sync, "zk-shell mirror", &copied(&|| self.zk_shell(&mirror))?, 50);
-        // The `diff` of zk-shell cannot compare two quorums.
+        // The `diff` of zk-shell cannot compare two ensembles.
         compare("diff", &diff, "zk-shell mirror of equal trees", &self.zk_shell(&mirror)?, 50);
         let mirror = mirror.replace("false false", "true false");
         let theirs = copied(&|| self.zk_shell(&mirror))?;
@@ -218,7 +218,7 @@ impl Bench {
 struct Run {
     command: String,
     output: String,
-    /// The seconds until its first line, and until its end.
+    /// The seconds until its first line, and until it exits.
     first_line: f64,
     seconds: f64,
 }
@@ -263,14 +263,14 @@ fn median(rounds: usize, run: impl Fn() -> Result<Run, Failure>) -> Result<Run, 
     Ok(Run { first_line, ..runs.swap_remove(rounds / 2) })
 }
 
-fn compare(verb: &str, ours: &Run, rival: &str, theirs: &Run, goal: u32) {
+fn compare(subcommand: &str, ours: &Run, rival: &str, theirs: &Run, goal: u32) {
     let (ours, theirs) = (ours.seconds, theirs.seconds);
     println!(
-        "{verb:4} {ours:7.3} s, {rival} {theirs:.2} s: {:.1} times (goal: {goal})",
+        "{subcommand:4} {ours:7.3} s, {rival} {theirs:.2} s: {:.1} times (goal: {goal})",
         theirs / ours
     );
 }
 
-fn first_line(verb: &str, run: &Run) {
-    println!("     first line of {verb}: {:.1} ms (goal: 50 ms)", run.first_line * 1000.0);
+fn first_line(subcommand: &str, run: &Run) {
+    println!("     first line of {subcommand}: {:.1} ms (goal: 50 ms)", run.first_line * 1000.0);
 }

@@ -3,7 +3,7 @@
 //! `cargo bench --bench routing`
 //!
 //! Short rounds of both sides alternate, because the speed of the machine may change. The result is the
-//! median ratio of the pairs. The goal is at least 0.95. The processor time of a get, on all threads,
+//! median ratio of the pairs. The goal is at least 0.95. The CPU time of a get, on all threads,
 //! shows the same on a busy machine.
 
 #[path = "support/cells.rs"]
@@ -31,7 +31,7 @@ async fn main() -> Result<(), Failure> {
     let theirs = zookeeper_client::Client::connect(&address.to_string()).await?;
 
     println!("goal: at least 0.95 of the bare rate (median of {ROUNDS} pairs)");
-    println!("window  zkcells/s   bare/s   ratio   µs of processor per get, zkcells and bare");
+    println!("window  zkcells/s   bare/s   ratio   µs of CPU per get, zkcells and bare");
     for window in [1, 64, 256] {
         let mut pairs = Vec::new();
         let mut costs = (Vec::new(), Vec::new());
@@ -63,7 +63,7 @@ fn median(mut values: Vec<f64>) -> f64 {
 struct Measured {
     /// Calls per second.
     rate: f64,
-    /// Processor time per call, in microseconds.
+    /// CPU time per call, in microseconds.
     cost: f64,
 }
 
@@ -91,7 +91,7 @@ where
     Ok(Measured { rate: done / took.as_secs_f64(), cost: cpu * 1e6 / done })
 }
 
-/// The processor time of this process, in seconds.
+/// The CPU time of this process, in seconds.
 fn processor_time() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9

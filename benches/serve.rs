@@ -1,8 +1,8 @@
-//! The server in memory and Debian's ZooKeeper, with the same clients.
+//! The in-memory server and Debian's ZooKeeper, with the same clients.
 //!
 //! `cargo bench --bench serve`
 //!
-//! The clients send prepared bytes and only count those of the replies, so they cost little. The real server writes
+//! The clients send prepared bytes and only count the reply bytes, so they cost little. The real server writes
 //! each set to its log; `cells/up` decides whether it waits for the disk (`forceSync`).
 
 #[path = "support/cells.rs"]
@@ -85,7 +85,7 @@ impl Server {
         let server = start()?;
         while connect_within(&server.address, Duration::from_millis(100)).is_err() {
             if begin.elapsed() > Duration::from_secs(60) {
-                return Err(format!("no answer from {}", server.address).into());
+                return Err(format!("no reply from {}", server.address).into());
             }
             std::thread::sleep(Duration::from_millis(1));
         }

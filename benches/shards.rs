@@ -4,7 +4,7 @@
 //!
 //! A round lasts from the first join until all ranges are assigned. Operations are counted by a proxy:
 //! each operation of a multi and each read of a batch counts. The original sends only single requests.
-//! Packets are those that the server has received, by its command `srvr`. Both include pings and
+//! Packets are counted by the server, as `srvr` reports them. Both include pings and
 //! renewals while leaders wait for others. Times and packets are from rounds without the proxy.
 //!
 //! The goal is that the total cost is linear in the number of workers. For the original it is about
@@ -27,7 +27,7 @@ use zkcells::{Cells, Conn as _, ConnExt as _, Mode, SessionOptions, ZkConn, ZkPa
 type Failure = Box<dyn Error + Send + Sync>;
 
 const ROUNDS: usize = 5;
-/// The number of workers, and the operations that the original needs for each of so many, if measured.
+/// The number of workers, and the operations that the original needs per worker, if measured.
 const WORKERS: [(usize, Option<u32>); 7] = [
     (1, Some(12)),
     (2, Some(19)),
@@ -69,7 +69,7 @@ async fn run() -> Result<(), Failure> {
 
 async fn measure(server: &str, root: &str) -> Result<(), Failure> {
     println!(
-        "medians of {ROUNDS} rounds, wait time {WAIT_TIME:?}; operations and packets are those of each worker"
+        "medians of {ROUNDS} rounds, wait time {WAIT_TIME:?}; operations and packets are per worker"
     );
     println!(
         "{:>7} {:>11} {:>15} {:>8} {:>22} {:>22}",

@@ -95,14 +95,14 @@ async fn run() -> Result<(), Failure> {
     done
 }
 
-/// The servers of `cells/up` as connect strings: single ones, and a quorum of three.
+/// The servers of `cells/up` as connect strings: standalone servers, and a three-server ensemble.
 fn servers() -> Result<Vec<String>, Failure> {
     let cells = Cells::from_env()?;
     let known = cells.known().into_iter();
     let addresses: Result<Vec<_>, _> =
         known.map(|name| cells.address_of(&Cells::path_of(&name)).map(|a| a.to_string())).collect();
     let mut addresses = addresses?;
-    // The trees are written to the single servers. A quorum of three would mostly measure itself.
+    // The trees are written to the single servers. A three-server ensemble would mostly measure itself.
     addresses.sort_by_key(|address| address.matches(',').count());
     Ok(addresses)
 }
@@ -311,7 +311,7 @@ impl Item {
 struct Kazoo {
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
-    /// The process ends when this is closed.
+    /// The process exits when this is closed.
     _process: Child,
 }
 
@@ -336,7 +336,7 @@ impl Kazoo {
         let answer = self.answer(&command).await?;
         match (answer["result"].as_u64(), answer["seconds"].as_f64()) {
             (Some(found), Some(seconds)) => Ok(Measured { found: found as usize, seconds }),
-            _ => Err(format!("Kazoo's side answered {answer} to {command}").into()),
+            _ => Err(format!("Kazoo's side replied {answer} to {command}").into()),
         }
     }
 
@@ -349,7 +349,7 @@ impl Kazoo {
         self.input.write_all(format!("{command}\n").as_bytes()).await?;
         let line = tokio::time::timeout(PATIENCE, self.output.next_line()).await;
         let line = line.map_err(|_| format!("Kazoo's side takes too long over {command}"))??;
-        Ok(serde_json::from_str(&line.ok_or("Kazoo's side has ended")?)?)
+        Ok(serde_json::from_str(&line.ok_or("Kazoo's side has exited")?)?)
     }
 }
 

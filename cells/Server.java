@@ -5,7 +5,7 @@ import org.apache.zookeeper.server.quorum.QuorumPeerMain;
  * Runs a ZooKeeper server, and works around ZOOKEEPER-4537 in 3.8.0, the version of Debian 12.
  *
  * <p>The commit processor can miss a wake-up, and then holds a request until the next one arrives.
- * An idle server may not reply for seconds, which ends the short sessions of tests. An extra wake-up
+ * An idle server may not reply for seconds, which expires the short sessions of tests. An extra wake-up
  * is harmless: the processor checks its queues, and waits again.
  */
 public final class Server {

@@ -19,7 +19,7 @@ install_packages() {
     local as_root=()
     (($# > 0)) || return 0
     command -v apt-get >/dev/null ||
-        die "needs what Debian packs as $*, and there is no apt-get here"
+        die "needs the Debian packages $*, and there is no apt-get here"
     if ((EUID != 0)); then
         sudo -n true 2>/dev/null || die "run this first: sudo apt-get install $*"
         as_root=(sudo -n)
@@ -31,7 +31,7 @@ install_packages() {
         -o DPkg::Lock::Timeout=120 "$@" >&2 9>&- </dev/null || die "cannot install $*"
 }
 
-# Prints the path of a Java program, from PATH or from the directories of Debian.
+# Prints the path of a Java binary, from PATH or from the directories of Debian.
 find_program() {
     local candidate
     command -v "$1" && return
@@ -44,7 +44,7 @@ find_program() {
 # Sets `run` and takes the lock, so that one process at a time changes the cells.
 enter_run() {
     run=${ZKCELLS_RUN:-$cells_dir/run}
-    mkdir -p "$run" || die "cannot make $run; set ZKCELLS_RUN to a directory of yours"
+    mkdir -p "$run" || die "cannot create $run; set ZKCELLS_RUN to a directory of yours"
     run=$(cd "$run" && pwd -P)
     exec 9>"$run/lock"
     flock -w 120 9 || die "another cells/up or cells/down holds $run/lock for too long"
@@ -82,7 +82,7 @@ stop_servers() {
         ((${#alive[@]} > 0)) || return 0
         sleep 0.05
     done
-    die "these servers do not end: ${alive[*]}"
+    die "these servers do not exit: ${alive[*]}"
 }
 
 # Stops servers of the state directory without a pid file: the script that started them was killed.

@@ -3,11 +3,11 @@
 //! ```text
 //! cargo run --example service                                             # cells in memory
 //! eval "$(cells/up)"; export ZK_CLIENT_LOCAL_CELL=nyc
-//! cargo run --example service                                             # real ones: start several
+//! cargo run --example service                                             # real cells: start several
 //! ```
 //!
 //! Try to stop or restart an instance, or to stop a server. The other instances continue. An instance whose
-//! cell is down continues when the cell answers again.
+//! cell is down continues when the cell recovers.
 
 use std::error::Error;
 use std::ops::ControlFlow;
@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let name = std::env::var("NAME").unwrap_or_else(|_| format!("pid-{}", std::process::id()));
     let (stop, stopping) = watch::channel(false);
 
-    // The node exists while this process runs. If an earlier process left one, this waits for its end.
+    // The node exists while this process runs. If an earlier process left one, this waits until it is deleted.
     let node = PidNode::new(conn.clone(), format!("/zk/local/service/instances/{name}"))
         .with_contents(name.clone())
         .with_policy(PidPolicy::Wait);
@@ -90,7 +90,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Does jobs, each under a lock that all instances share.
 async fn work(conn: Arc<MetaConn>, name: String, stopping: watch::Receiver<bool>) {
     let lock = Lock::new(conn.clone(), "/zk/global/service/lock");
-    // The register refuses tokens of holders that have lost the lock.
+    // The register rejects tokens of holders that have lost the lock.
     let result = FencedRegister::new(conn, "/zk/global/service/result");
     while !*stopping.borrow() {
         let done = async {
@@ -125,6 +125,6 @@ async fn report(conn: &Arc<MetaConn>) -> Result<(), zkcells::Error> {
 }
 
 async fn stopped(mut stopping: watch::Receiver<bool>) {
-    // An error means that `main` has ended.
+    // An error means that `main` has returned.
     let _ = stopping.wait_for(|stop| *stop).await;
 }

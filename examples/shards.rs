@@ -8,7 +8,7 @@
 //!
 //! A row has a position in [0, 1). A worker processes the rows in its range while it holds the range. It
 //! writes each result with the token of its range, so a worker that has lost its range without knowing
-//! it is refused. Here the table is in this process. In a database, the token would be a column, and a
+//! it is rejected. Here the table is in this process. In a database, the token would be a column, and a
 //! condition of the UPDATE.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example tells what happens")]
@@ -128,7 +128,7 @@ impl Worker {
         Ok(Worker { conn, stop: Some(stop), task })
     }
 
-    /// Ends as in a crash, without a release. The session ends first, because dropping the guard would
+    /// Simulates a crash, without a release. The session is closed first, because dropping the guard would
     /// release it.
     async fn kill(self) -> Result<(), Failure> {
         self.conn.close().await?;

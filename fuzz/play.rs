@@ -1,19 +1,19 @@
-//! Plays an input of the fuzzer, for the fuzzer and for tests.
+//! Replays a fuzz input, for the fuzzer and for tests.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// The longest time for an answer.
+/// The timeout for a reply.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Opens a session: version, zxid, timeout in ms, session, and the length of a password that is missing.
 const HELLO: &[u8] =
     b"\0\0\0\x1c\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03\xe8\0\0\0\0\0\0\0\0\xff\xff\xff\xff";
 
-/// Sends `input` to a server, and waits until that has closed the connection.
+/// Sends `input` to a server, and waits until the server has closed the connection.
 ///
-/// If the first byte is 0, the others are sent as they are. Otherwise they are requests in a session, each after a
+/// If the first byte is 0, the other bytes are sent as they are. Otherwise they are requests in a session, each after a
 /// byte with its length.
 pub(crate) fn play(server: SocketAddr, input: &[u8]) -> io::Result<()> {
     let Some((kind, mut rest)) = input.split_first() else { return Ok(()) };

@@ -59,7 +59,7 @@ public final class CuratorLocks {
     private static String servers;
     private static int sessionMs = 30000;
 
-    /** Threads that cannot be ended are still running. */
+    /** Threads that cannot be stopped are still running. */
     private static final class Stuck extends Exception {
         private static final long serialVersionUID = 1;
 
@@ -446,7 +446,7 @@ public final class CuratorLocks {
         }
     }
 
-    /** The first so many clients of this process; those that are missing connect side by side. */
+    /** Returns the requested number of this process's clients. Missing clients connect concurrently. */
     private static List<CuratorFramework> sessions(int count) throws Exception {
         List<CuratorFramework> started = new ArrayList<>();
         while (clients.size() < count) {
@@ -464,7 +464,7 @@ public final class CuratorLocks {
         return clients.subList(0, count);
     }
 
-    /** Runs each in a thread of its own, from the same moment on; answers how many seconds the last took. */
+    /** Runs each task in its own thread, all starting together. Returns the slowest task's time in seconds. */
     private static double together(List<Task> tasks) throws Exception {
         CountDownLatch gate = new CountDownLatch(1);
         LinkedBlockingQueue<String> done = new LinkedBlockingQueue<>();

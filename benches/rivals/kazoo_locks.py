@@ -9,7 +9,7 @@ input all sessions are closed.
 
 Commands do not delete the nodes of their PATH. The caller gives each command a new path, or one path to all that
 share a recipe, and deletes them later. All times exclude the pipe and the connect. The first command of a kind is slow,
-above all in a virtual machine that has not compiled it yet, so run a small one before.
+especially in a virtual machine that has not compiled it yet, so run a small one before.
 
     version
         "library", "version"
@@ -25,7 +25,7 @@ above all in a virtual machine that has not compiled it yet, so run a small one 
         "reads_per_second", "writes_per_second", "reads", "writes", "max_read_wait_us", "max_write_wait_us", "overlaps"
     barrier PATH PARTIES
         Clients pass a double barrier. "enter_us" is the time from the first call of enter to its last return, and
-        "leave_us" that of leave; "seconds"; "early" counts returns of enter before all clients had called it
+        "leave_us" is the same for leave; "seconds"; "early" counts returns of enter before all clients had called it
     meet PATH PARTIES
         One party of a double barrier with parties in other processes. Event "entered" (with "enter_us"), then leave.
         "leave_us"
@@ -48,7 +48,7 @@ above all in a virtual machine that has not compiled it yet, so run a small one 
         reports LOST, or SUSPENDED. Event "running" meanwhile, then it ends. "lines", "acquired", "lost"
 
 "overlaps" counts clients that held a lock beside others against its rules. An error has the reply {"did", "error"}. If
-threads may still be running then, the process ends, too.
+threads may still be running then, the process exits, too.
 """
 
 import json
@@ -78,7 +78,7 @@ clients = []
 
 
 class Stuck(Exception):
-    """Threads that cannot be ended are still running."""
+    """Threads that cannot be stopped are still running."""
 
 
 def say(**answer):
@@ -420,7 +420,7 @@ def pause_writer(path, file, until="lost"):
     def end():
         event("pause-writer", "running")
         over.set()
-        # Not the node of the holder, but that of a waiter.
+        # This is a waiter's node, not the holder's.
         lock.cancel()
 
     client.add_listener(listen)

@@ -1,4 +1,4 @@
-"""Copies or compares a tree with Kazoo, one node at a time: data and access lists.
+"""Copies or compares a tree with Kazoo, one node at a time: data and ACLs.
 
     kazoo_trees.py sync|diff SERVER PATH SERVER PATH
 

@@ -4,14 +4,14 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio, exit};
 
-/// Returns if `ZK_CLIENT_CONFIG` names cells. Otherwise runs this program again, on cells that
-/// `cells/up` starts for it and that end with it, and exits with its code.
+/// Returns if `ZK_CLIENT_CONFIG` names cells. Otherwise runs this binary again, on cells that
+/// `cells/up` starts for it and that stop with it, and exits with its code.
 #[allow(dead_code, reason = "a benchmark uses one of the two functions")]
 pub(crate) fn provide() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     provide_with(&[])
 }
 
-/// As [`provide`], with these variables for the servers.
+/// Like [`provide`], with these variables for the servers.
 pub(crate) fn provide_with(
     variables: &[(&str, &str)],
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -24,7 +24,7 @@ pub(crate) fn provide_with(
         script.env("ZKCELLS_RUN", &run).envs(variables.iter().copied());
         script
     };
-    // It ends the cells when its input ends, and so when this process does, in whatever way.
+    // It stops the cells when its input closes, which happens when this process exits or is killed.
     let mut keep = script("keep").stdin(Stdio::piped()).spawn()?;
     let mut input = keep.stdin.take().ok_or("cells/keep has no input")?;
     let up = script("up").stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;

@@ -1,4 +1,4 @@
-//! Clients that send prepared bytes and only count those of the replies, so they cost little.
+//! Clients that send prepared bytes and only count the reply bytes, so they cost little.
 #![allow(dead_code, reason = "each benchmark uses a part of it")]
 
 use std::io::{Read as _, Write as _};
@@ -94,13 +94,13 @@ pub(crate) fn rate(address: &str, batches: &[Vec<u8>]) -> Result<f64, Failure> {
     rate_after(address, &[], batches)
 }
 
-/// As [`rate`], for clients that begin with the requests `first`.
+/// Like [`rate`], for clients that begin with the requests `first`.
 pub(crate) fn rate_after(address: &str, first: &[u8], batches: &[Vec<u8>]) -> Result<f64, Failure> {
     let client = |address: String, batch: Vec<u8>| {
         let first = first.to_vec();
         move || -> Result<usize, Failure> {
             let requests = count(&batch);
-            // A single request stands for a window of equal ones.
+            // A single request stands for a window of identical requests.
             let (batch, requests) =
                 if requests == 1 { (batch.repeat(WINDOW), WINDOW) } else { (batch, requests) };
             let mut stream = connect(&address)?;

@@ -8,7 +8,7 @@ const { createInterface } = require("node:readline");
 const packaged = join(__dirname, "bin", "zk");
 
 /**
- * Starts a ZooKeeper server with an empty tree. It ends with this process at the latest.
+ * Starts a ZooKeeper server with an empty tree. It exits when this process does, at the latest.
  *
  * @param {...string} options options of `zk serve`, such as "--tick=100ms"
  * @returns {Promise<Server>}
@@ -25,7 +25,7 @@ async function serve(...options) {
       addresses.push(line.split(" ").pop());
       if (addresses.length === 2) return new Server(child, ...addresses);
     }
-    throw new Error("zk serve has ended; its error is above");
+    throw new Error("zk serve has exited; its error is above");
   })();
   return Promise.race([started, failed]);
 }
@@ -39,22 +39,22 @@ class Server {
     this.address = address;
     this.#child = child;
     this.#control = control;
-    // This process may end without `close`.
+    // This process may exit without `close`.
     child.unref();
     child.stdout.unref();
   }
 
-  /** Deletes all nodes, except those of --tree. Sessions go on. */
+  /** Deletes all nodes, except the nodes from --tree. Sessions stay open. */
   reset() {
     return this.#post("reset");
   }
 
-  /** Ends a session, as after its timeout. `session` is hexadecimal: `client.getSessionId().toString("hex")`. */
+  /** Expires a session, as if it had timed out. `session` is hexadecimal: `client.getSessionId().toString("hex")`. */
   expire(session) {
     return this.#post(`expire?session=${session}`);
   }
 
-  /** Closes all connections. Clients can come back at once, with their sessions. */
+  /** Closes all connections. Clients can reconnect at once, and keep their sessions. */
   drop() {
     return this.#post("drop");
   }
@@ -64,7 +64,7 @@ class Server {
     return this.#post(`delay?ms=${milliseconds}`);
   }
 
-  /** Ends the server. */
+  /** Stops the server. */
   close() {
     this.#child.kill("SIGKILL");
   }

@@ -1,4 +1,4 @@
-//! Sends what the fuzzer makes up to a server in memory, as a client.
+//! Sends the fuzzer's input to an in-memory server, as a client.
 #![no_main]
 
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use zkcells::serve::Server;
 mod play;
 
 static SERVER: LazyLock<(SocketAddr, Server, Runtime)> = LazyLock::new(|| {
-    // A panic of a task would only end its connection.
+    // A panic in a task would only close its connection.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         print(info);

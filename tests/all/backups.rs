@@ -76,7 +76,7 @@ async fn plant(conn: &dyn Conn, top: &str, random: &mut fastrand::Rng) {
     }
 }
 
-/// Reads a tree without the code under test: data, whether it is null, access list and `cversion`.
+/// Reads a tree without the code under test: data, whether it is null, ACL and `cversion`.
 async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<Acl>, i32)> {
     let mut nodes = BTreeMap::new();
     for path in tree::walk(conn, top).await.unwrap() {
@@ -235,7 +235,7 @@ async fn a_scan_has_the_order_of_a_walk() {
 }
 
 #[tokio::test]
-async fn an_interrupted_verb_says_so_and_is_finished_by_the_next() {
+async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
     let (servers, dir, mut random) = (addrs("nyc"), Workdir::new("{}"), random("signals"));
     let (conn, proxy) = (real(&servers), FaultProxy::to(&servers).await.unwrap());
     let zk = |servers: &str, args: &[&str]| dir.zk(&[&["--server", servers], args].concat());
@@ -261,7 +261,7 @@ async fn an_interrupted_verb_says_so_and_is_finished_by_the_next() {
         proxy.throttle(Some(1_000_000));
         let child = zk(&proxy.addr(), &args).stderr(Stdio::piped()).spawn().unwrap();
         let writes = random.usize(1..3);
-        // Writes of the previous verb may still pass the proxy.
+        // Writes of the previous subcommand may still pass the proxy.
         let is_own = |it: &&LogEntry| {
             it.is_request(OpKind::Write) && it.paths.iter().any(|path| path.starts_with(&target))
         };
@@ -269,14 +269,14 @@ async fn an_interrupted_verb_says_so_and_is_finished_by_the_next() {
         proxy.down();
         signal(child.id(), "-INT");
         let (code, _, errors) = outcome(child.wait_with_output().unwrap());
-        // On a busy machine the verb may be faster than this test.
+        // On a busy machine the subcommand may be faster than this test.
         assert!(
             code == Some(0) || (code == Some(130) && errors.contains("zk: stopped: ")),
             "{verb:?}: {code:?}: {errors}"
         );
         proxy.join();
 
-        // Writes of the interrupted verb may still arrive, which is a conflict.
+        // Writes of the interrupted subcommand may still arrive, which is a conflict.
         until("the end", || async { zk(&servers, &args).output().unwrap().status.success() }).await;
         let copy = if verb[0] == "unzip" { format!("{target}{source}") } else { target.clone() };
         assert_eq!(outcome(zk(&servers, &["diff", source, &copy]).output().unwrap()).0, Some(0));
@@ -315,7 +315,7 @@ async fn a_backup_can_have_an_ephemeral_root_but_not_one_that_is_lost_meanwhile(
 }
 
 #[tokio::test]
-async fn verbs_reach_quorums_by_address_without_a_configuration() {
+async fn subcommands_reach_ensembles_by_address_without_a_configuration() {
     let (dir, top, servers) =
         (Workdir::new("not read"), format!("/{}", fresh_root()), ["nyc", "sjc"].map(addrs));
     let [from, to] = servers.each_ref().map(|servers| format!("zk://{servers}{top}"));

@@ -62,6 +62,6 @@ async fn hold_while_the_log_blocks() {
     conn.delete(&path, Version::Any).await.unwrap();
     let start = Instant::now();
     soon("the end of the connection", conn.close()).await.unwrap();
-    // A process may exit after `close`. So `close` waits for the log, but not for ever.
+    // A process may exit after `close`. So `close` waits for the log, but not forever.
     assert!(start.elapsed() >= FLUSH_TIMEOUT, "{:?}", start.elapsed());
 }

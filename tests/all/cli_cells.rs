@@ -49,7 +49,7 @@ fn failed(line: &str) -> Outcome {
 }
 
 #[test]
-fn a_tree_on_two_quorums_is_created_read_copied_and_removed() {
+fn a_tree_on_two_ensembles_is_created_read_copied_and_removed() {
     let (zk, root) = (Cells::plain(), fresh_root());
     let at = |path: &str| path.replace("{}", &root);
     let (one, two) = (at("/zk/nyc/{}/tablets/nyc-1"), at("/zk/sjc/{}/tablets/sjc-2"));
@@ -232,7 +232,7 @@ fn touch_waits_only_once_for_a_dead_cell() {
 }
 
 #[test]
-fn touch_waits_only_once_for_a_dead_quorum() {
+fn touch_waits_only_once_for_a_dead_ensemble() {
     let ((_held, dead), zk) = (silent(), Cells::plain());
     let dead = dead.to_string();
     let paths: Vec<String> = (0..20).map(|n| format!("/app/{n}")).collect();
@@ -428,7 +428,7 @@ impl Drawn {
 
 /// Fails unless the command that `run` starts closes its session.
 ///
-/// A verb that only reads allows 50 ms for that. A busy machine can miss them, so there are several attempts.
+/// A subcommand that only reads allows 50 ms for that. A busy machine can miss them, so there are several attempts.
 async fn assert_closes(proxy: &FaultProxy, what: &str, run: impl AsyncFn()) {
     for _ in 0..8 {
         proxy.clear_log();

@@ -1,4 +1,4 @@
-//! The verbs of `zk` that write: the same transcripts in memory and on real servers, and faults.
+//! The `zk` subcommands that write: the same transcripts in memory and on real servers, and faults.
 
 use std::io::{self, Read as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -107,7 +107,7 @@ fn a_stopped_rm_reports_its_deletes_and_a_second_one_deletes_the_rest() {
     let paths: Vec<String> = (0..6).flat_map(level).collect();
     let creates: String = paths.iter().map(|path| format!("create /zk/nyc{path}\n")).collect();
     std::fs::write(zk.dir.join("tree"), creates).unwrap();
-    // About the size of all listings, and a little less than that of all deletes.
+    // About the size of all listings, and a little less than the size of all deletes.
     let size: usize = paths.iter().map(|path| root.len() + path.len() + 15).sum();
     for round in 0..rounds(4, 50) {
         assert_eq!(zk.run(&["touch", "-p", "/zk/nyc/a/top", "/zk/nyc/a/top-not"]), done(""));

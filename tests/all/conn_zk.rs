@@ -60,7 +60,7 @@ async fn unreachable_hosts_are_skipped() {
 }
 
 #[tokio::test]
-async fn an_unreachable_quorum_can_be_reported_early() {
+async fn an_unreachable_ensemble_can_be_reported_early() {
     let hasty = SessionOptions::default().with_give_up_after(Duration::ZERO);
     let err = soon("the refusal", ZkConn::connect("127.0.0.1:1", hasty)).await.unwrap_err();
     assert_eq!(
@@ -138,7 +138,7 @@ async fn an_invalid_session_timeout_is_refused() {
 }
 
 #[tokio::test]
-async fn a_call_to_a_silent_quorum_ends_at_its_deadline() {
+async fn a_call_to_a_silent_ensemble_ends_at_its_deadline() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = silent.local_addr().unwrap().to_string();
     let conn = ZkConn::new(&addr, SessionOptions::default()).unwrap();

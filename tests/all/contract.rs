@@ -36,7 +36,7 @@ async fn share(conn: &dyn Conn, path: &str) -> Result<(), Error> {
     }
 }
 
-/// A quorum in memory.
+/// An in-memory ensemble.
 struct Memory(MemoryQuorum);
 
 impl Memory {
@@ -59,7 +59,7 @@ impl Subject for Memory {
     }
 }
 
-/// A quorum of real servers, with or without a chroot.
+/// An ensemble of real servers, with or without a chroot.
 struct Zk {
     servers: String,
     chroot: &'static str,
@@ -94,7 +94,7 @@ impl Subject for Zk {
     }
 }
 
-/// A server for a quorum in memory.
+/// A server for an in-memory ensemble.
 #[derive(Default)]
 struct Served(Arc<tokio::sync::OnceCell<Server>>);
 
@@ -129,7 +129,7 @@ impl Subject for ThroughGateway {
         Pending::new(async move {
             let config = format!(r#"{{"nyc": {{"addrs": "{}", "root": "/"}}}}"#, servers("sjc"));
             let cells = Cells::builder().config_json(config).local_cell("nyc").build()?;
-            // The version of the real servers, because rights differ.
+            // The version of the real servers, because permissions differ.
             let start = || Gateway::to(cells).with_version([3, 8, 0]).bind("127.0.0.1:0");
             let servers = gateway.get_or_try_init(start).await?.address().to_string();
             Zk { servers, chroot: "/zk/nyc" }.connect(auth).await
@@ -145,7 +145,7 @@ impl Subject for ThroughGateway {
     }
 }
 
-/// Connects to any cell with the credentials of a clause. All memory cells are one quorum, so all
+/// Connects to any cell with the credentials of a clause. All memory cells are one ensemble, so all
 /// connections see the same tree.
 #[derive(Debug)]
 struct Dials {
@@ -210,11 +210,11 @@ impl Subject for Meta {
     }
 }
 
-/// A new replicated cell on three quorums, with a replicator that has all rights.
+/// A new replicated cell on three ensembles, with a replicator that has all permissions.
 #[derive(Clone)]
 struct Global {
     memory: [MemoryQuorum; 3],
-    /// Real quorums instead, each with a chroot.
+    /// Real ensembles instead, each with a chroot.
     servers: Option<[String; 3]>,
     /// Whether it is the cell `nyc` of the tree over all cells.
     is_listed: bool,

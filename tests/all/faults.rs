@@ -434,7 +434,7 @@ mod real_time {
     }
 
     #[tokio::test]
-    async fn a_killed_leader_comes_back_as_a_follower() {
+    async fn a_killed_leader_rejoins_as_a_follower() {
         let ensemble = ensemble().await;
         let conn = ZkConn::connect(&ensemble.addrs(), SessionOptions::default()).await.unwrap();
         let root = format!("/{}", fresh_root());

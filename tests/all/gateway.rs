@@ -113,7 +113,7 @@ async fn readers_share_sessions_and_reads() {
 }
 
 #[tokio::test]
-async fn readers_continue_while_a_cell_is_away() {
+async fn readers_continue_while_a_cell_is_down() {
     let (gateway, proxy, direct, root) = rig().await;
     let path = format!("/zk/nyc{root}");
     let conn = client(&gateway).await;
@@ -134,7 +134,7 @@ async fn readers_continue_while_a_cell_is_away() {
     assert!(data == "2" || is_late_write, "{data:?} after {failed}");
 }
 
-/// A client behind a proxy, whose requests for a cell that is away fail after two seconds.
+/// A client behind a proxy, whose requests for a cell that is down fail after two seconds.
 async fn impatient_client(gateway: &Gateway) -> (ZkConn, FaultProxy) {
     let front = FaultProxy::to(&gateway.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(6));
@@ -258,11 +258,11 @@ async fn ephemeral_nodes_are_gone_when_a_client_has_closed_its_session() {
     assert_eq!(direct.exists(format!("{root}/a")).await.unwrap(), None);
 }
 
-/// How long a changed access list may have no effect.
+/// How long a changed ACL may have no effect.
 const BOUND: Duration = Duration::from_millis(500);
 
 #[tokio::test]
-async fn nodes_are_not_served_if_their_access_lists_may_have_changed_before_an_outage() {
+async fn nodes_are_not_served_if_their_acls_may_have_changed_before_an_outage() {
     let (gateway, proxy, direct, root) = rig_with(BOUND).await;
     let (conn, path) = (client(&gateway).await, format!("/zk/nyc{root}"));
     conn.get(&path).await.unwrap();
@@ -297,7 +297,7 @@ async fn rights(conn: &ZkConn, path: &str) -> String {
 }
 
 #[tokio::test]
-async fn clients_have_the_rights_of_a_direct_connection() {
+async fn clients_have_the_permissions_of_a_direct_connection() {
     let alice = |perms| Acl::digest(perms, "alice", "secret");
     let shapes = [
         Acl::open(),
@@ -309,7 +309,7 @@ async fn clients_have_the_rights_of_a_direct_connection() {
     join_all(shapes.map(compare_rights)).await;
 }
 
-/// Gives a node the access list `shape`, and compares what several users may do with and without a gateway.
+/// Gives a node the ACL `shape`, and compares what several users may do with and without a gateway.
 async fn compare_rights(shape: Vec<Acl>) {
     let (gateway, proxy, direct, root) = rig_with(BOUND).await;
     let users = [vec![], vec!["alice"], vec!["bob"], vec!["alice", "bob"]];
@@ -324,7 +324,7 @@ async fn compare_rights(shape: Vec<Acl>) {
     }
     let (node, open) = (format!("{root}/node"), Acl::open());
     direct.create(&node, "1", Mode::Persistent).await.unwrap();
-    // First with all rights, so that everything is in memory.
+    // First with all permissions, so that everything is in memory.
     for acl in [&open, &shape] {
         direct.set_acl(&node, acl.clone(), Version::Any).await.unwrap();
         tokio::time::sleep(BOUND * 2).await;
@@ -379,7 +379,7 @@ async fn requests_of_a_client_take_effect_in_their_order() {
 }
 
 #[tokio::test]
-async fn access_lists_for_the_address_of_the_gateway_are_found() {
+async fn acls_for_the_address_of_the_gateway_are_found() {
     let (_gateway, _proxy, direct, root) = rig().await;
     let below = format!("{}{root}", nyc());
     let config = json!({ "nyc": { "addrs": below, "root": "/" } });
@@ -494,7 +494,7 @@ async fn nodes_can_be_read_by_http() {
 }
 
 #[tokio::test]
-async fn the_program_has_the_metrics_of_its_connections() {
+async fn the_binary_has_the_metrics_of_its_connections() {
     let mut program = Command::new(env!("CARGO_BIN_EXE_zk"))
         .args(["--server", &nyc(), "serve", "--port", "0", "--http", "127.0.0.1:0"])
         // Another test may have such a list at this moment.

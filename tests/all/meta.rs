@@ -18,7 +18,7 @@ use zkcells::{
 
 use crate::support::soon;
 
-/// Connects to quorums in memory, one for each cell, and logs all requests.
+/// Connects to in-memory ensembles, one for each cell, and logs all requests.
 #[derive(Debug, Default)]
 struct Memories {
     quorums: Mutex<Vec<(CellName, MemoryQuorum)>>,
@@ -253,7 +253,7 @@ async fn read_many_returns_the_nodes_of_reachable_cells() {
 }
 
 #[tokio::test]
-async fn create_works_on_an_empty_quorum() {
+async fn create_works_on_an_empty_ensemble() {
     for root in [None, Some("/"), Some("/apps/zkcells")] {
         let fresh = || root.map_or_else(meta, mounted).1;
         let create = |at: &'static str, mode: Mode| async move {
@@ -445,7 +445,7 @@ async fn the_size_limit_of_each_cell_applies() {
 }
 
 #[tokio::test]
-async fn a_quorum_can_be_mounted_below_a_chroot() {
+async fn an_ensemble_can_be_mounted_below_a_chroot() {
     let sjc = LocalCells::up().unwrap().addrs("sjc").unwrap();
     let top = fresh_root();
     let plain = Cells::builder()

@@ -145,7 +145,7 @@ async fn bad_entries_are_errors_and_hide_no_good_ones() {
 }
 
 #[tokio::test]
-async fn the_last_answers_of_a_cell_stay_while_it_is_away() {
+async fn the_last_answers_of_a_cell_stay_while_it_is_down() {
     let proxy = FaultProxy::to(&nyc()).await.unwrap();
     let root = fresh_root();
     let cells = Cells::builder().cell("nyc", proxy.addr()).cell("sjc", addrs("sjc"));
@@ -164,7 +164,7 @@ async fn the_last_answers_of_a_cell_stay_while_it_is_away() {
     until("the outage", || async { strict.answer("a.zk", Kind::A) == Answer::Unknown }).await;
     assert_eq!(data(&patient, "a.zk", Kind::A).len(), 1);
     assert_eq!(data(&strict, "b.zk", Kind::A).len(), 1);
-    // It may be in the cell that is away.
+    // It may be in the cell that is down.
     assert_eq!(strict.answer("c.zk", Kind::A), Answer::Unknown);
     proxy.join();
     until("its return", || async { strict.answer("c.zk", Kind::A) == Answer::NoName }).await;
@@ -294,7 +294,7 @@ async fn powerdns_gets_its_answers_through_a_pipe() {
     assert!(soon("its end", pipe.program.wait()).await.unwrap().success());
 }
 
-/// The nodes and questions of the tests of Vitess's `zkns2pdns`.
+/// The nodes and queries of the tests of Vitess's `zkns2pdns`.
 #[tokio::test]
 async fn names_of_vitess_have_its_answers() {
     let root = format!("/{}", fresh_root());

@@ -347,7 +347,7 @@ impl Round {
             Kind::DeleteExact | Kind::DeleteAny => {
                 history.count(&self.path, EventKind::Deleted) - did.deleted
             }
-            // No event reports an access list, and a new node starts its version again.
+            // No event reports an ACL change, and a new node starts its version again.
             Kind::AclExact | Kind::AclAny => {
                 let Some(stat) = witness.exists(&self.path).await.unwrap() else { return 0 };
                 let before = self.before.map_or(0, |stat| stat.aversion);
@@ -448,7 +448,7 @@ impl Round {
         answer: &Result<Reply, Error>,
     ) -> Option<&'static str> {
         let is_acl = matches!(self.kind, Kind::AclExact | Kind::AclAny);
-        // The version of the access list counts from the creation, and a new node starts again.
+        // The ACL version counts from the creation, and a new node starts again.
         let remade = matches!(rival, Rival::Recreate | Rival::Delete);
         let times = if is_acl && !remade { again } else { applied + again };
         // If another client deleted the node, the create may be applied again.
@@ -494,7 +494,7 @@ impl Round {
                 else {
                     return Some("it is the reply to another multi");
                 };
-                // The first set of the node is that of the write, or follows that of the rival.
+                // The first set of the node is the write's, or follows the rival's.
                 let theirs = usize::from(matches!(rival, Rival::Equal | Rival::Different));
                 let ours = if applied == 1 { 1 } else { 1 + theirs };
                 if set.version != i32::try_from(ours).unwrap() {

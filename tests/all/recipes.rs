@@ -1,4 +1,4 @@
-//! Promises of all recipes with a guard, in memory, on one quorum and over all cells.
+//! Promises of all recipes with a guard, in memory, on one ensemble and over all cells.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -184,7 +184,7 @@ async fn a_register_accepts_holders_that_spell_the_address_differently() {
 mod real_time {
     use super::*;
 
-    /// Names come back when a directory is created again.
+    /// Names are reused when a directory is created again.
     #[tokio::test]
     async fn a_late_event_for_an_earlier_node_of_the_same_name_leaves_no_node() {
         let proxy = FaultProxy::to(&nyc()).await.unwrap();

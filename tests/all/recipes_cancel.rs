@@ -22,7 +22,7 @@ use crate::support::until;
 const PATH: &str = "/app/it";
 /// The time limit for the next contender.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Longer than any test, even by the clock of a quorum in memory. So no node is deleted by the end of
+/// Longer than any test, even by the clock of an in-memory ensemble. So no node is deleted by the end of
 /// its session.
 const SESSION: Duration = Duration::from_secs(20 * 24 * 3600);
 /// More polls than any future needs without other events.

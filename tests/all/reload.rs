@@ -78,7 +78,7 @@ async fn cells_can_be_added_and_removed() {
 }
 
 #[tokio::test]
-async fn another_address_of_the_same_quorum_keeps_session_and_leases() {
+async fn another_address_of_the_same_ensemble_keeps_session_and_leases() {
     let nyc = addrs("nyc");
     let (first, second) =
         (FaultProxy::to(&nyc).await.unwrap(), FaultProxy::to(&nyc).await.unwrap());
@@ -110,7 +110,7 @@ async fn another_address_of_the_same_quorum_keeps_session_and_leases() {
 }
 
 #[tokio::test]
-async fn an_address_of_another_quorum_starts_a_new_session() {
+async fn an_address_of_another_ensemble_starts_a_new_session() {
     let config = Config::new(&format!(r#"{{"nyc": "{}"}}"#, addrs("nyc")));
     let tree = config.tree();
     let path = format!("/zk/nyc/{}", fresh_root());

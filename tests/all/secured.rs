@@ -16,7 +16,7 @@ use crate::support::command::zk;
 use crate::support::own_process::in_own_process;
 use crate::support::secured::{PASSWORD, Secured};
 
-/// A quorum that is reached through TLS.
+/// An ensemble that is reached through TLS.
 struct Encrypted;
 
 impl Subject for Encrypted {
@@ -129,7 +129,7 @@ async fn replaced_certificates_are_used_by_new_connections() {
 }
 
 #[tokio::test]
-async fn sasl_proves_an_identity_and_a_wrong_password_fails_at_once() {
+async fn sasl_authenticates_and_a_wrong_password_fails_at_once() {
     let server = Secured::shared().await;
     let auth = |password| Auth::new("sasl", Secret::new(format!("alice:{password}")));
     let options = |password| SessionOptions::default().with_auth(auth(password));
@@ -326,7 +326,7 @@ fn servers_of_other_protocols_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn command_uses_one_quorum_without_a_file() {
+async fn command_uses_one_ensemble_without_a_file() {
     let server = Secured::shared().await;
     let file = |name: &str| server.file(name).display().to_string();
     let plain = server.ensemble.addrs();

@@ -195,7 +195,7 @@ async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
 }
 
 #[tokio::test]
-async fn users_sign_in_by_sasl() {
+async fn users_authenticate_with_sasl() {
     let auth = |password: &str| Secret::new(format!("alice:{password}"));
     let server = Server::memory().with_sasl_user(auth("wonderland")).bind("127.0.0.1:0").await;
     let address = server.as_ref().unwrap().address().to_string();

@@ -213,7 +213,7 @@ async fn compare(count: usize, rng: &mut Rng) {
         let mut requests = Requests { rng, root: &root, is_persistent: client == CLIENTS - 1 };
         let requests: Vec<Request> = match round % 25 {
             // These are alone: servers authenticate before they answer earlier requests, and check later
-            // requests by the old access list until they have answered the one that sets it.
+            // requests by the old ACL until they have answered the one that sets it.
             23 => vec![requests.auth()],
             _ if round % 5 == 4 => vec![requests.set_acl()],
             _ => (0..BATCH).map(|_| requests.any()).collect(),

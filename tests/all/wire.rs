@@ -18,7 +18,7 @@ use zkcells::{Auth, ConnExt as _, Mode, Multi, Read, SessionOptions, Version, Zk
 use crate::support::servers::nyc;
 use crate::support::soon;
 
-/// The bytes of one connection: those of the client, and those of the server.
+/// The bytes of one connection: the client's and the server's.
 type Recording = Arc<[Mutex<Vec<u8>>; 2]>;
 
 /// Starts a proxy for `server` that records all bytes.
@@ -58,7 +58,7 @@ async fn record(
     let _ = to.shutdown().await;
 }
 
-/// Sends all operations of `ZkConn`, and those of a reconnect.
+/// Sends all operations of `ZkConn`, and the requests of a reconnect.
 async fn use_everything(recorded: &str) {
     let options = SessionOptions::default().with_auth(Auth::digest("app", "secret"));
     let conn = ZkConn::connect(recorded, options).await.unwrap();

@@ -14,16 +14,16 @@ from pathlib import Path
 
 
 def program() -> str:
-    """The path of the command `zk`."""
+    """The path of the `zk` binary."""
     # The second one is for `pip install --target`. The last one is PATH.
     for directory in (sysconfig.get_path("scripts"), str(Path(__file__).parents[1] / "bin"), None):
         if found := shutil.which("zk", path=directory):
             return found
-    raise FileNotFoundError("the command zk is missing; install the package zkcells again")
+    raise FileNotFoundError("the zk binary is missing; install the package zkcells again")
 
 
 class Server:
-    """A server with an empty tree. It ends with this process at the latest.
+    """A server with an empty tree. It exits when this process does, at the latest.
 
     Arguments are options of `zk serve`, such as "--tick=100ms".
     """
@@ -34,20 +34,20 @@ class Server:
         lines = [self._process.stdout.readline() for _ in range(2)]
         if not lines[1]:
             self.close()
-            raise RuntimeError("zk serve has ended; its error is above")
+            raise RuntimeError("zk serve has exited; its error is above")
         #: Where clients connect, such as "127.0.0.1:41234".
         self.address, self._control = (line.split()[-1] for line in lines)
 
     def reset(self) -> None:
-        """Deletes all nodes, except those of --tree. Sessions go on."""
+        """Deletes all nodes, except the nodes from --tree. Sessions stay open."""
         self._post("reset")
 
     def expire(self, session: int) -> None:
-        """Ends a session, as after its timeout. With Kazoo: `client.client_id[0]`."""
+        """Expires a session, as if it had timed out. With Kazoo: `client.client_id[0]`."""
         self._post(f"expire?session={session:#x}")
 
     def drop(self) -> None:
-        """Closes all connections. Clients can come back at once, with their sessions."""
+        """Closes all connections. Clients can reconnect at once, and keep their sessions."""
         self._post("drop")
 
     def delay(self, milliseconds: int) -> None:
@@ -55,7 +55,7 @@ class Server:
         self._post(f"delay?ms={milliseconds}")
 
     def close(self) -> None:
-        """Ends the server."""
+        """Stops the server."""
         self._process.kill()
         self._process.wait()
         self._process.stdout.close()

@@ -14,7 +14,7 @@ def zookeeper_server():
 
 @pytest.fixture
 def zookeeper(zookeeper_server):
-    """A server with an empty tree: an object of zkcells.Server."""
+    """A server with an empty tree: an instance of zkcells.Server."""
     yield zookeeper_server
     zookeeper_server.delay(0)
     zookeeper_server.reset()

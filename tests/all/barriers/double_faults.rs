@@ -74,7 +74,7 @@ async fn unknown_outcomes_for_ready_are_resolved() {
     for applied in [true, false] {
         let inner = connect(&MemoryQuorum::new(), MINUTE);
         inner.create("/step", "", Mode::Persistent).await.unwrap();
-        // The first outcome is that of the start of a round, the second one that of its end.
+        // The first outcome is for the start of a round, and the second for its end.
         let (conn, left) = forget_outcomes(inner.clone(), 1, applied);
         let party = DoubleBarrier::new(conn, "/step", "a", 1);
         let inside = soon("the entry", party.enter()).await.unwrap();

@@ -72,7 +72,7 @@ async fn mixed_rounds(library: &str) {
     let path = format!("{root}/step");
     let meet = format!("meet {path} 4");
     for round in 0..ROUNDS {
-        // By name before those of the other library, or after them.
+        // By name before the other library's nodes, or after them.
         let mut ours: Vec<Entering> = Vec::new();
         let enter = |id: &str| {
             let party = DoubleBarrier::new(conn.clone(), &path, id, 4);

@@ -73,7 +73,7 @@ impl Side {
         }
     }
 
-    /// Returns the events of a client up to the markers. Those of different cells have no order.
+    /// Returns the events of a client up to the markers. Events of different cells have no order.
     async fn catch_up(&mut self, client: usize) -> Vec<WatchEvent> {
         let mut events = Vec::new();
         for (path, _) in &self.markers {

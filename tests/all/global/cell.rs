@@ -22,7 +22,7 @@ async fn replicas_in_the_configuration_make_a_replicated_cell() {
 }
 
 #[tokio::test]
-async fn connections_by_one_configuration_find_the_same_quorums_in_memory() {
+async fn connections_by_one_configuration_find_the_same_ensembles_in_memory() {
     let text = r#"{"global": {"replicas": ["memory:", "memory:"]}, "nyc": "memory:"}"#;
     let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
     let (one, other) = (MetaConn::new(cells.clone()), MetaConn::new(cells.reload().unwrap()));
@@ -58,7 +58,7 @@ async fn without_a_quorum_every_call_says_so() {
 }
 
 #[tokio::test]
-async fn a_session_timeout_of_the_cell_is_that_of_its_quorums() {
+async fn a_cells_session_timeout_applies_to_its_ensembles() {
     let text = r#"{"nyc": {"replicas": ["memory:", "memory:"], "session_timeout": "7s"}}"#;
     let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
     let session = MetaConn::new(cells).session("/zk/nyc").await.unwrap();

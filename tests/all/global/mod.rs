@@ -1,4 +1,4 @@
-//! Replicated cells: a model of the protocol, quorums in memory, and real servers under faults.
+//! Replicated cells: a model of the protocol, in-memory ensembles, and real servers under faults.
 
 mod cell;
 mod model;
@@ -31,7 +31,7 @@ fn requiring(replicas: usize) -> GlobalOptions {
     options
 }
 
-/// A client of three quorums in memory.
+/// A client of three in-memory ensembles.
 struct Client {
     conn: Arc<GlobalConn>,
     lines: [Arc<Intercept<MemoryConn>>; 3],
@@ -61,12 +61,12 @@ impl Client {
         self.lines[index].inner()
     }
 
-    /// Connects to one quorum, as other tools do.
+    /// Connects to one ensemble, as other tools do.
     fn direct(&self, index: usize) -> MemoryConn {
         self.line(index).quorum().connect()
     }
 
-    /// Puts another quorum at the address of `index`.
+    /// Puts another ensemble at the address of `index`.
     fn replace(&self, index: usize, by: MemoryConn) {
         self.lines[index].replace(Arc::new(by)).expire();
     }

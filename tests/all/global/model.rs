@@ -1,6 +1,6 @@
 //! A model of the protocol, checked in all orders of its steps. Without any one of its rules, a write is lost.
 //!
-//! Three quorums hold one node, whose value is the set of its writes. One replica confirms a write. Two
+//! Three ensembles hold one node, whose value is the set of its writes. One replica confirms a write. Two
 //! replicators and two operators can stop at any step for any time.
 
 use rustc_hash::FxHashSet;
@@ -61,13 +61,13 @@ struct State {
     /// For the terms 1 and 2: the positions that their promotion has read.
     promotions: [[Option<(u8, u8)>; 3]; 2],
     backup: Option<Quorum>,
-    /// The writes that a quorum has lost.
+    /// The writes that an ensemble has lost.
     lost: u8,
     left: Budget,
 }
 
 impl State {
-    /// A confirmed write is on two quorums unless one has lost it, and on the newest promoted primary.
+    /// A confirmed write is on two ensembles unless one has lost it, and on the newest promoted primary.
     fn is_safe(&self) -> bool {
         let newest = self.quorums.iter().map(|it| it.term).max().unwrap();
         let promoted =

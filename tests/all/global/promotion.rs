@@ -183,7 +183,7 @@ fn create_private(tool: &MemoryConn) -> Pending<(ZkPath, Stat)> {
     tool.create("/p", "x", CreateOptions::default().with_acl(acl))
 }
 
-/// Runs `change` as another tool whenever `operator` is about to seal or unseal the first quorum.
+/// Runs `change` as another tool whenever `operator` is about to seal or unseal the first ensemble.
 fn at_the_seal(operator: &Client, change: impl Fn(&MemoryConn) + Send + Sync + 'static) {
     let (tool, home) = (operator.direct(0), GlobalOptions::default().home);
     operator.lines[0].on(move |request| {

@@ -73,7 +73,7 @@ async fn all_recipes(conn: Arc<dyn Conn>, top: &str, primary: &MemoryQuorum) {
 }
 
 #[tokio::test]
-async fn all_recipes_work_on_a_new_connection_while_all_replicas_are_away() {
+async fn all_recipes_work_on_a_new_connection_while_all_replicas_are_down() {
     let first = Client::new(requiring(2)).await;
     first.conn.close().await.unwrap();
     let client = first.another(requiring(2));

@@ -40,7 +40,7 @@ async fn a_new_replicator_copies_what_changed_while_none_was_running() {
 }
 
 #[tokio::test]
-async fn a_replica_that_is_away_shows_its_lag_and_catches_up_by_itself() {
+async fn a_replica_that_is_down_shows_its_lag_and_catches_up_by_itself() {
     let client = Client::new(requiring(1)).await;
     client.line(2).lose_connection();
     let nodes = (0..1000).map(|n| (format!("/a/{}/{n}", n % 3), ""));
@@ -120,7 +120,7 @@ async fn a_node_that_is_deleted_during_a_scan_is_copied_in_the_same_round() {
     assert_eq!(position().await, before);
 }
 
-/// Holds back the batches of `client` that change `/a` on the quorum `index`.
+/// Holds back the batches of `client` that change `/a` on the ensemble `index`.
 pub(super) fn hold_batches(
     client: &Client,
     index: usize,
@@ -154,7 +154,7 @@ async fn a_silent_replicator_is_replaced_and_its_late_batch_is_refused() {
 }
 
 #[tokio::test]
-async fn an_empty_or_foreign_replica_takes_no_write_until_it_is_added() {
+async fn an_empty_or_foreign_replica_rejects_writes_until_it_is_added() {
     let foreign = Client::new(requiring(1)).await;
     foreign.conn.close().await.unwrap();
     for (quorum, advice) in [
@@ -215,7 +215,7 @@ async fn a_new_cell_needs_init_which_overwrites_nothing_by_itself() {
 }
 
 #[tokio::test]
-async fn a_quorum_that_is_listed_twice_confirms_once() {
+async fn an_ensemble_that_is_listed_twice_confirms_once() {
     let client = Client::new(requiring(2)).await;
     let twice = Client::of([0, 1, 1].map(|index| client.direct(index)), requiring(2));
     assert_fails(
@@ -290,7 +290,7 @@ async fn compared_reads_and_diff_show_a_changed_replica_and_repair_corrects_it()
 
 /// `init` changes the identity of the primary whenever it replaces a replica.
 #[tokio::test]
-async fn an_access_list_is_confirmed_while_the_identity_of_the_primary_changes() {
+async fn an_acl_is_confirmed_while_the_identity_of_the_primary_changes() {
     let client = Client::new(requiring(2)).await;
     let (operator, home) = (client.direct(0), GlobalOptions::default().home);
     let identity = operator.get(&home).await.unwrap().data;

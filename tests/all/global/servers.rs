@@ -1,4 +1,4 @@
-//! A replicated cell keeps its confirmed writes while real quorums and replicators are killed, stopped,
+//! A replicated cell keeps its confirmed writes while real ensembles and replicators are killed, stopped,
 //! emptied and restored.
 //!
 //! `ZKCELLS_SECONDS` makes the random faults last longer.
@@ -182,7 +182,7 @@ mod real_time {
     use super::*;
 
     #[tokio::test]
-    async fn no_confirmed_write_is_lost_with_the_data_of_any_quorum() {
+    async fn no_confirmed_write_is_lost_with_the_data_of_any_ensemble() {
         let (sites, mut primary) = (Sites::new().await, 0);
         let conn = sites.client(Replicate::IfNeeded);
         for lost in [2, 1, 0].into_iter().cycle().take(rounds(3, 30)) {
@@ -229,7 +229,7 @@ mod real_time {
     }
 
     #[tokio::test]
-    async fn a_restored_quorum_takes_no_write() {
+    async fn a_restored_ensemble_rejects_writes() {
         for restored in [0, 2] {
             let sites = Sites::new().await;
             let (conn, server) = (sites.client(Replicate::IfNeeded), &sites.servers[restored]);

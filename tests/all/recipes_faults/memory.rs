@@ -1,4 +1,4 @@
-//! Each recipe under the faults of a quorum in memory. Sessions expire only when a test advances its clock.
+//! Each recipe under the faults of an in-memory ensemble. Sessions expire only when a test advances its clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl Rig {
         let path = format!("/app/{}", recipe.name());
         let rig = Rig { dir: recipe.dir(&path), recipe, quorum, faulty, healthy, path };
         rig.recipe.prepare(rig.healthy.clone(), &rig.path).await;
-        // Later requests are those of contenders, and create no directories.
+        // Later requests come from contenders, and create no directories.
         tree::ensure_path(&rig.healthy, &rig.dir).await.unwrap();
         assert_eq!(rig.acquire(&rig.healthy).await.release().await, Released::Released);
         rig

@@ -37,7 +37,7 @@ pub struct Clients {
 }
 
 impl Drop for Clients {
-    /// A contender or a deletion can outlive its case. It would dial the port of the proxy for ever, and open
+    /// A contender or a deletion can outlive its case. It would dial the port of the proxy forever, and open
     /// a session through a later proxy that gets this port.
     fn drop(&mut self) {
         drop(self.faulty.close());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use zkcells::{MemoryConn, MemoryQuorum};
 
-/// The delay of replies, by the clock of the quorum.
+/// The delay of replies, by the clock of the ensemble.
 pub const LATE: Duration = Duration::from_secs(1);
 
 /// Polls `future` so many times, and drops it. Returns its result if it ended.

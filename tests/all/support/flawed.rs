@@ -31,7 +31,7 @@ pub enum Flaw {
     Herd,
     /// Readers do not wait for writers.
     HastyReader,
-    /// A downgrade deletes the node of the writer before it creates that of the reader.
+    /// A downgrade deletes the writer's node before it creates the reader's.
     DowngradeInTwo,
 }
 
@@ -138,7 +138,7 @@ impl Drop for FlawedGuard {
     }
 }
 
-/// Returns whether the name is that of a reader, and its number.
+/// Returns whether the name is a reader's, and its number.
 fn parse(name: &str) -> Option<(bool, &str)> {
     let (kind, number) = name.split_once('-')?;
     Some((kind == "read", number))

@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry, OpKind};
 use zkcells::{ConnExt as _, Session, SessionState, ZkConn};
 
-/// The time limit for everything that tests do not delay. A busy machine needs some seconds.
+/// The time limit foreverything that tests do not delay. A busy machine needs some seconds.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// Fails the test if `future` takes longer than a minute.

@@ -24,7 +24,7 @@ const POLL: Duration = Duration::from_millis(10);
 const BETWEEN: Duration = Duration::from_millis(5);
 /// The pause between two writes of a worker. The others continue while one is stopped.
 const BETWEEN_WORK: Duration = Duration::from_millis(15);
-/// The variable with the role of a process that this program starts.
+/// The variable with the role of a process that this binary starts.
 const ROLE: &str = "ZKCELLS_TEST_WRITER";
 /// How long a worker waits for others to join.
 const WAIT_TIME: Duration = Duration::from_millis(50);
@@ -176,7 +176,7 @@ impl Writer {
         Writer::start_self(["worker", servers, path], file)
     }
 
-    /// Starts this program again, with [`be_a_writer`] as its only test.
+    /// Starts this binary again, with [`be_a_writer`] as its only test.
     fn start_self(args: [&str; 3], file: &Path) -> Writer {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "support::pauses::be_a_writer"]);

@@ -37,7 +37,7 @@ impl Deref for Rig {
 impl Rig {
     /// Connects the clients, and creates everything that the recipe needs.
     ///
-    /// So all later requests are those of contenders.
+    /// So all later requests come from contenders.
     pub async fn new(
         recipe: Arc<dyn Recipe>,
         server: &str,

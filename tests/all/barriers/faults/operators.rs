@@ -7,7 +7,7 @@ use super::rig::{BarrierRig, FAULTY, Kind, PARTIES, Passed, error_of, failed, pa
 
 use crate::support::soon;
 
-/// The node of a party is deleted: that of the party behind the proxy, or of another one.
+/// A party's node is deleted: either the node of the party behind the proxy, or another party's.
 pub async fn deleted(rig: BarrierRig, own: bool) {
     let (faulty, mut others) = rig.wait_after(1).await;
     let node = match rig.kind {

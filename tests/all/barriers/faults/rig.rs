@@ -16,7 +16,7 @@ use crate::support::clients::Clients;
 use crate::support::{all_answered, soon, until, within};
 
 pub const PARTIES: usize = 3;
-/// The id of the party behind the proxy. It sorts between those of the others.
+/// The id of the party behind the proxy. It sorts between the ids of the other parties.
 pub const FAULTY: &str = "m";
 
 /// A barrier at which parties wait for each other.
@@ -77,7 +77,7 @@ impl Deref for BarrierRig {
 impl BarrierRig {
     /// Connects the clients, and creates the node of the barrier.
     ///
-    /// So all later requests are those of parties.
+    /// So all later requests come from parties.
     pub async fn new(kind: Kind, server: &str, healthy: &str, session_timeout: Duration) -> Self {
         let name = format!("{kind:?}");
         let clients = Clients::new(&name, server, healthy, session_timeout).await;

@@ -116,7 +116,7 @@ impl Batches<'_> {
         }
         match &mut request {
             Request::GetChildren { path, .. } if self.rng.u8(..3) == 0 => *path = root,
-            // To count descendants, a server visits all its nodes, also those of other tests.
+            // To count descendants, a server visits all its nodes, including other tests' nodes.
             Request::GetAllChildrenNumber { .. } if self.rng.u8(..4) > 0 => return self.any(area),
             // A client has a position in its main cell only.
             Request::SetWatches { relative_zxid, .. } if self.cells.len() > 1 => *relative_zxid = 0,

@@ -74,7 +74,7 @@ impl Prize {
         self.holds.lock().unwrap().push(Hold { client: client.into(), start, end });
     }
 
-    /// Contends for ever on `conn`.
+    /// Contends forever on `conn`.
     pub(super) async fn contend(self: Arc<Self>, client: String, conn: Arc<ZkConn>, mut rng: Rng) {
         self.contenders.lock().unwrap().insert(client.clone());
         loop {
@@ -132,7 +132,7 @@ impl Client {
         self.seen[aspect as usize].send_replace(version);
     }
 
-    /// Reads the watched node on `conn` after each event, for ever.
+    /// Reads the watched node on `conn` after each event, forever.
     pub(super) async fn watch(self: Arc<Self>, conn: Arc<ZkConn>, aspect: Aspect) {
         loop {
             if self.watch_once(&conn, aspect).await.is_err() {
@@ -154,7 +154,7 @@ impl Client {
         Ok(())
     }
 
-    /// Runs the client as a process that `command` starts, and records its reports for ever.
+    /// Runs the client as a process that `command` starts, and records its reports forever.
     pub(super) async fn run(
         self: Arc<Self>,
         command: String,
