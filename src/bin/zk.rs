@@ -1,4 +1,4 @@
-//! The command `zk`.
+//! The `zk` binary.
 
 use std::process::ExitCode;
 

@@ -11,7 +11,7 @@ use crate::conn::meta::pool::ConnCache;
 use crate::conn::meta::{MetaConn, dialer};
 use crate::model::{CellName, Error, Hosts, UNNAMED_CELL};
 
-/// How long a session that only read may take to close. The request has been sent by then, and waiting for
+/// How long a read-only session may take to close. The request has been sent by then, and waiting for
 /// a distant cell would double the time of a short command.
 pub(super) const CLOSE_TIMEOUT_AFTER_READS: Duration = Duration::from_millis(50);
 
@@ -22,9 +22,10 @@ pub(super) fn open(
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
     let dialers = dialer::defaults(give_up_after);
-    match is_single_ensemble {
-        false => Ok(Arc::new(MetaConn::with_dialers(cells, dialers))),
-        true => ConnCache::with_dialers(cells, dialers).conn(&CellName::local()),
+    if is_single_ensemble {
+        ConnCache::with_dialers(cells, dialers).conn(&CellName::local())
+    } else {
+        Ok(Arc::new(MetaConn::with_dialers(cells, dialers)))
     }
 }
 

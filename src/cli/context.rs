@@ -1,4 +1,4 @@
-//! The context of a verb (subcommand): connection, cells, output, and counters for the exit code.
+//! The context of a subcommand: connection, cells, output, and counters for the exit code.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -44,24 +44,24 @@ pub(super) struct RunMode {
     pub(super) waits: bool,
 }
 
-/// The state that is passed to every verb.
+/// The state that is passed to every subcommand.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) conn: Arc<dyn Conn>,
     pub(super) cells: Cells,
     pub(super) out: Output,
-    /// The time limit of one operation.
+    /// The timeout for one operation.
     pub(super) timeout: Duration,
-    /// How long a cell that has never answered may refuse connections.
+    /// How long a cell that has never responded may refuse connections.
     pub(super) give_up_after: Option<Duration>,
     pub(super) signal_owner: SignalOwner,
     /// The path of the first error about a missing node or cell.
     pub(super) first_missing: OnceLock<ZkPath>,
-    /// Whether there is only one quorum, and no configuration.
+    /// Whether there is only one ensemble, and no configuration.
     pub(super) is_single_ensemble: bool,
-    /// The verb, for errors.
+    /// The name of the subcommand, for errors.
     subcommand: &'static str,
-    /// Whether the verb waits, as for a lock. A timeout then gives the exit code `NOT_ACQUIRED`.
+    /// Whether the subcommand waits, for example for a lock. A timeout then gives the exit code `NOT_ACQUIRED`.
     waits: bool,
     tally: Tally,
     /// The connections to close at the end besides `conn`, keyed by server list or replicated cell.
@@ -131,13 +131,13 @@ impl Context {
         extra_conns.entry(name.into()).or_insert(conn).clone()
     }
 
-    /// Sets the name of the verb in errors.
+    /// Sets the name of the subcommand in errors.
     pub(super) fn named(&mut self, subcommand: &'static str) -> &mut Self {
         self.subcommand = subcommand;
         self
     }
 
-    /// The name of the verb.
+    /// Returns the name of the subcommand.
     pub(super) fn subcommand(&self) -> &'static str {
         self.subcommand
     }
@@ -164,7 +164,7 @@ impl Context {
         self.tally.differences += 1;
     }
 
-    /// Prints an error of the verb without counting it.
+    /// Prints an error of the subcommand without counting it.
     pub(super) fn print(&self, err: Error) {
         self.note_missing(&err);
         print_error(&err.with_op(self.subcommand));
@@ -178,7 +178,7 @@ impl Context {
         }
     }
 
-    /// Prints and counts an error of one path. The verb continues with other paths.
+    /// Prints and counts an error of one path. The subcommand continues with other paths.
     pub(super) fn report(&mut self, err: Error) {
         let err = match err.kind() {
             ErrorKind::NoNode if is_cell(err.path()) && err.detail().is_none() => {
@@ -186,21 +186,22 @@ impl Context {
             }
             _ => err,
         };
-        match err.is_unavailable() {
-            true => self.tally.unavailable += 1,
-            false => self.tally.failed += 1,
+        if err.is_unavailable() {
+            self.tally.unavailable += 1
+        } else {
+            self.tally.failed += 1
         }
         self.print(err);
     }
 
-    /// As [`report`](Self::report), for an error with text from the command line in place of a path.
+    /// Like [`report`](Self::report), for an error with text from the command line in place of a path.
     pub(super) fn report_as_typed(&mut self, err: Error) {
         self.tally.failed += 1;
         self.note_missing(&err);
         print_error_as_typed(&err.with_op(self.subcommand));
     }
 
-    /// As [`report`](Self::report), but a missing node counts as a success if `missing` ignores it.
+    /// Like [`report`](Self::report), but a missing node counts as a success if `missing` ignores it.
     pub(super) fn report_unless(&mut self, missing: Missing, err: Error) {
         if missing == Missing::Report || err.kind() != ErrorKind::NoNode {
             self.report(err);
@@ -223,7 +224,7 @@ impl Context {
         }
     }
 
-    /// Returns the exit code of a verb that was not ended by an error.
+    /// Returns the exit code of a subcommand that was not stopped by an error.
     pub(super) fn exit_code(&self) -> u8 {
         if let Some(code) = self.code {
             return code;
@@ -237,7 +238,7 @@ impl Context {
         }
     }
 
-    /// Completes the output, prints the error that has ended the verb, and returns the exit code.
+    /// Completes the output, prints the error that stopped the subcommand, and returns the exit code.
     pub(super) fn finish(&mut self, done: Result<(), Stop>) -> u8 {
         let done = match done {
             Err(Stop::Usage(_)) => done,
@@ -266,16 +267,16 @@ impl Context {
         }
     }
 
-    /// The size limit of nodes in bytes, in the cell with the highest limit.
+    /// Returns the highest node size limit of all cells, in bytes.
     pub(super) fn max_node_size(&self) -> usize {
         let cells = self.cells.known();
         let cells = cells.iter().filter_map(|name| self.cells.cell(name).ok());
         cells.map(|cell| largest_request(cell.max_request)).max().unwrap_or(MAX_REQUEST)
     }
 
-    /// Performs many small reads in a few round trips. `extract` extracts the value from each reply.
+    /// Performs many small reads in a few round trips. `extract` takes the value from each reply.
     ///
-    /// For the data of nodes use [`ReadAhead`](super::input::read_ahead::ReadAhead).
+    /// For node data, use [`ReadAhead`](super::input::read_ahead::ReadAhead).
     pub(super) async fn read_all<T>(
         &self,
         reads: Vec<Read>,

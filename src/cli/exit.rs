@@ -1,4 +1,4 @@
-//! How a subcommand ends: the exit codes, and `Stop` for an early end.
+//! How a subcommand ends: the exit codes, and `Stop` for stopping early.
 
 use std::io;
 
@@ -6,23 +6,23 @@ use crate::model::{Error, ErrorKind, Loss, ZkPath};
 
 /// The exit code after an error.
 pub(crate) const FAILED: u8 = 1;
-/// The exit code after wrong usage.
+/// The exit code after a usage error.
 pub(crate) const USAGE: u8 = 2;
-/// The exit code after a partial answer.
+/// The exit code after a partial result.
 pub(crate) const PARTIAL: u8 = 3;
-/// The exit code after a lock, a leadership or a node was lost.
+/// The exit code after a lock, leadership or node was lost.
 pub(crate) const LOST: u8 = 4;
-/// The exit code if a lock, a leadership or a node was not acquired in time.
+/// The exit code if a lock, leadership or node was not acquired in time.
 pub(crate) const NOT_ACQUIRED: u8 = 5;
 /// The exit code if a command cannot be run, as in shells.
 pub(crate) const NOT_EXECUTABLE: u8 = 126;
 /// The exit code if a command was not found, as in shells.
 pub(crate) const NOT_FOUND: u8 = 127;
 
-/// Why a command ends early.
+/// Why a subcommand stops early.
 #[derive(Debug)]
 pub(crate) enum Stop {
-    /// Standard output cannot be written, for example because its reader has ended.
+    /// Standard output cannot be written, for example because its reader has exited.
     Output(io::Error),
     /// The command line is wrong.
     Usage(Error),

@@ -1,6 +1,6 @@
 //! The life cycle of one `zk` run, from the parsed arguments to the exit code.
 //!
-//! `run` reads the configuration, connects, runs the verb (subcommand), handles signals and closes all
+//! `run` reads the configuration, connects, runs the subcommand, handles signals and closes all
 //! sessions.
 
 use std::io::IsTerminal as _;
@@ -22,12 +22,12 @@ use super::term::{names, prompt, suggest};
 use crate::cells::Cells;
 use crate::conn::Conn;
 use crate::conn::timeout::WithTimeout;
-use crate::model::{CellName, Deadline, Error, ErrorKind};
+use crate::model::{Deadline, Error, ErrorKind};
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
 
-/// How long a verb may still print after a signal.
+/// How long a subcommand may still print after a signal.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the command line, and returns the exit code.
@@ -45,7 +45,7 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     if let Subcommand::Serve(serve) = &args.subcommand {
         let cells = if serve.is_gateway() { Some(args.cells()?) } else { None };
         warnings::install(WarningFilter::All);
-        let root = args.options.only_server().map(|_| CellName::local());
+        let root = args.options.only_server().map(|_| crate::model::CellName::local());
         if let Subcommand::Serve(serve) = args.subcommand {
             return runtime.block_on(super::commands::serve::run(*serve, cells, root));
         }
@@ -73,7 +73,7 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
     });
     let tree = connect::open(cells.clone(), is_single_ensemble, give_up_after)?;
     let (conn, timeout): (Arc<dyn Conn>, Duration) = match args.options.timeout {
-        // The verb applies `--timeout` itself, to its whole wait.
+        // The subcommand applies `--timeout` itself, to its whole wait.
         _ if waits => (tree, Deadline::DEFAULT),
         timeout => {
             let timeout = timeout.unwrap_or(Deadline::DEFAULT);
@@ -85,7 +85,7 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
     let close_timeout =
         if args.subcommand.only_reads() { CLOSE_TIMEOUT_AFTER_READS } else { timeout };
     let extra_conns = context.extra_conns.clone();
-    // In a task of its own, because a verb may block on a full pipe, and signals must still work.
+    // In a task of its own, because a subcommand may block on a full pipe, and signals must still work.
     let mut task = tokio::spawn(async move {
         let done = args.subcommand.run(&mut context).await;
         let code = context.finish(done);
@@ -107,24 +107,24 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
         },
         signal = signal_for_process(&mut signals, &owner) => {
             task.abort();
-            // Lets the verb print what its destructors have to report, unless it blocks.
+            // Lets the subcommand print what its destructors have to report, unless it blocks.
             let _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut task).await;
             (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }
     };
-    // Forgets signals that the verb has handled.
+    // Forgets signals that the subcommand has handled.
     let fresh = if owner.claim(SignalHandler::Process) { None } else { Signals::new().ok() };
     let mut signals = fresh.unwrap_or(signals);
     let extra_conns = std::mem::take(&mut *extra_conns.lock());
     let closed = futures::future::join_all(extra_conns.values().chain([&conn]).map(Conn::close));
     tokio::select! {
-        // If a session cannot be closed, the servers end it. The exit code does not change.
+        // If a session cannot be closed, it expires. The exit code does not change.
         _ = tokio::time::timeout(close_timeout, closed) => Ok(code),
         signal = signals.recv() => Ok(signals::exit_code(signal)),
     }
 }
 
-/// Waits for a signal that the verb does not handle itself.
+/// Waits for a signal that the subcommand does not handle itself.
 async fn signal_for_process(signals: &mut Signals, owner: &SignalOwner) -> Signal {
     loop {
         let signal = signals.recv().await;
@@ -168,20 +168,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_vanishes_after_a_pattern_has_found_it_is_no_error() {
-        for verb in [
+    async fn a_node_deleted_after_a_pattern_matched_it_is_not_an_error() {
+        for subcommand in [
             "cat", "stat", "ls", "ls -l", "ls -d", "ls -ld", "ls -R", "rm", "rm -r", "who",
             "shards",
         ] {
-            assert_eq!(code(&format!("zk {verb} /zk/nyc/d/*")).await, 0, "{verb}");
+            assert_eq!(code(&format!("zk {subcommand} /zk/nyc/d/*")).await, 0, "{subcommand}");
         }
         assert_eq!(code("zk cp /zk/nyc/d/* /zk/nyc/copies/").await, 0);
     }
 
     #[tokio::test]
-    async fn a_node_that_was_named_and_is_missing_is_an_error() {
-        for verb in ["cat", "stat", "ls", "ls -d", "ls -R", "rm", "rm -r", "who", "shards"] {
-            assert_eq!(code(&format!("zk {verb} /zk/nyc/d/a /zk/nyc/d/none")).await, 1, "{verb}");
+    async fn a_missing_node_named_on_the_command_line_is_an_error() {
+        for subcommand in ["cat", "stat", "ls", "ls -d", "ls -R", "rm", "rm -r", "who", "shards"] {
+            assert_eq!(
+                code(&format!("zk {subcommand} /zk/nyc/d/a /zk/nyc/d/none")).await,
+                1,
+                "{subcommand}"
+            );
         }
     }
 }

@@ -8,14 +8,18 @@
 //!
 //! | code | meaning |
 //! |---|---|
-//! | 0 | done; also if the reader of the output ended early, as in `zk ls … \| head -1` |
-//! | 1 | an error, which stderr names; everything else was done |
-//! | 2 | wrong usage; nothing was done |
-//! | 3 | a partial answer: some cells did not answer, and the rest is complete. stderr names these cells, `zk cells` marks them. Also: a subtree could not be read, compared trees differ, or a quorum of a replicated cell has a problem |
-//! | 4 | a lock, a leadership or a node was lost |
-//! | 5 | a lock, a leadership or a node was not acquired in time |
-//! | 126, 127 | the command for `zk lock` or `zk elect` cannot be run, or was not found; all other codes of that command are passed on |
-//! | 129, 130, 143 | ended by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |
+//! | 0 | success; also if the reader of the output exited early, as in `zk ls … \| head -1` |
+//! | 1 | an error, which is printed on stderr; everything else was done |
+//! | 2 | usage error; nothing was done |
+//! | 3 | a partial result: some cells or subtrees could not be read, and the rest is complete |
+//! | 3 | also: compared trees differ, or an ensemble of a replicated cell has a problem |
+//! | 4 | a lock, leadership or node was lost |
+//! | 5 | a lock, leadership or node was not acquired in time |
+//! | 126, 127 | the command of `zk lock` or `zk elect` cannot be run, or was not found |
+//! | 129, 130, 143 | stopped by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |
+//!
+//! Unreachable cells are named on stderr, and marked in `zk cells`. `zk lock` and `zk elect` pass on the exit
+//! code of their command.
 
 mod child;
 mod commands;
@@ -30,7 +34,7 @@ mod term;
 
 use std::process::ExitCode;
 
-/// Runs the command with the arguments of this process.
+/// Runs `zk` with the arguments of this process.
 ///
 /// Errors are printed on stderr.
 pub fn main() -> ExitCode {

@@ -14,20 +14,20 @@ use crate::model::{Auth, Error, ErrorKind, Secret, Tls};
 #[derive(Debug, clap::Parser)]
 #[command(next_help_heading = "Global options")]
 pub(super) struct GlobalOptions {
-    /// Use only this quorum, without a configuration. Paths have no /zk/CELL prefix
+    /// Connect to this ensemble only, without a configuration. Paths have no /zk/CELL prefix
     /// [env: ZK_SERVER]
     #[arg(long, global = true, value_name = "HOST:PORT[/CHROOT]")]
     server: Option<String>,
 
-    /// The file that lists the cells [env: ZK_CLIENT_CONFIG]
+    /// The configuration file that lists the cells [env: ZK_CLIENT_CONFIG]
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// The cell that `local` stands for [env: ZK_CLIENT_LOCAL_CELL]
+    /// The cell that `local` refers to [env: ZK_CLIENT_LOCAL_CELL]
     #[arg(long, global = true, value_name = "CELL")]
     local_cell: Option<String>,
 
-    /// The servers of the cell `global`
+    /// The servers of the `global` cell
     #[arg(long, global = true, value_name = "ADDRS")]
     #[arg(env = "ZK_GLOBAL_ADDRS", hide_env_values = true)]
     global_addrs: Option<String>,
@@ -37,7 +37,7 @@ pub(super) struct GlobalOptions {
     #[arg(env = "ZK_SESSION_TIMEOUT", hide_env_values = true)]
     session_timeout: Option<Duration>,
 
-    /// Time limit of each operation [default: 10s]
+    /// The timeout for each operation [default: 10s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     #[arg(env = "ZK_TIMEOUT", hide_env_values = true)]
     pub(super) timeout: Option<Duration>,
@@ -61,7 +61,7 @@ pub(super) struct GlobalOptions {
     pub(super) path_servers: Option<String>,
 
     #[command(flatten)]
-    access: Access,
+    security: SecurityOptions,
 }
 
 /// What a subcommand needs from the configuration.
@@ -115,23 +115,23 @@ impl GlobalOptions {
         if needs.null_data {
             builder = builder.null_data();
         }
-        if let Some(tls) = self.access.tls() {
+        if let Some(tls) = self.security.tls() {
             builder = builder.tls(tls);
         }
-        self.access.credentials()?.into_iter().fold(builder, CellsBuilder::auth).build()
+        self.security.credentials()?.into_iter().fold(builder, CellsBuilder::auth).build()
     }
 }
 
 /// The options for TLS and authentication.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Access to secured servers")]
-struct Access {
-    /// Encrypt the connections to all cells; the other --tls options imply it
+#[command(next_help_heading = "TLS and authentication")]
+struct SecurityOptions {
+    /// Connect to all cells over TLS; implied by the other --tls options
     #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
     #[arg(env = "ZK_TLS", hide_env_values = true)]
     tls: bool,
 
-    /// The certificates of the trusted authorities, in PEM [default: those of this system]
+    /// The trusted CA certificates, in PEM [default: the system trust store]
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "ZK_TLS_CA", hide_env_values = true)]
     tls_ca: Option<PathBuf>,
@@ -141,12 +141,12 @@ struct Access {
     #[arg(env = "ZK_TLS_CERT", hide_env_values = true)]
     tls_cert: Option<PathBuf>,
 
-    /// The private key of --tls-cert, in PEM
+    /// The private key for --tls-cert, in PEM
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "ZK_TLS_KEY", hide_env_values = true)]
     tls_key: Option<PathBuf>,
 
-    /// The name in the certificates of the servers, if it is not their host name
+    /// The name to verify in server certificates, if it differs from the host name
     #[arg(long, global = true, value_name = "NAME")]
     #[arg(env = "ZK_TLS_SERVER_NAME", hide_env_values = true)]
     tls_server_name: Option<String>,
@@ -157,7 +157,7 @@ struct Access {
     auth: Vec<String>,
 }
 
-impl Access {
+impl SecurityOptions {
     fn tls(&self) -> Option<Tls> {
         let mut tls = Tls::default();
         tls.ca.clone_from(&self.tls_ca);
@@ -188,7 +188,7 @@ pub(super) fn ignore_empty_variables(command: clap::Command) -> clap::Command {
     })
 }
 
-/// The name under which this program was started: `zk` or `zkcells`.
+/// Returns the name under which this binary was started: `zk` or `zkcells`.
 pub(super) fn program() -> &'static str {
     let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     if path.ends_with("zkcells") { "zkcells" } else { "zk" }

@@ -1,4 +1,4 @@
-//! Parses the command line, groups the verbs in `--help`, and recognizes flags and verbs of other tools.
+//! Parses the command line, groups the subcommands in `--help`, and recognizes other tools' flags and commands.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -17,37 +17,37 @@ use crate::model::Error;
 const AFTER_HELP: &str = "\
 Paths:
   /zk/nyc/app         the node `app` in the cell `nyc`
-  /zk/local/app       the same node in the cell of this host
+  /zk/local/app       the same node in this host's cell
   /zk/global/app      the same node in the cell that spans all sites
-  '/zk/*/app'         the same node in all cells
-  zk://host:2181/app  the node `app` on these servers, without a configuration
+  '/zk/*/app'         the same node in every cell
+  zk://host:2181/app  the node `app` on these servers; needs no configuration
 
 Commands that read, and `rm`, accept the wildcards * ? [a-z] {a,b}. Quote them
-for the shell.
+so that the shell does not expand them.
 
-Printed names can be given back to zk: special characters are escaped, such as
+Printed names can be passed back to zk: special characters are escaped, such as
 [*] for a star. With --literal or --json, names are plain text.
 
-Cells are listed in the file that $ZK_CLIENT_CONFIG names, or in
-/etc/zookeeper/zk_client.json. With --server, no file is needed:
+A cell is a named ZooKeeper ensemble. Cells are listed in $ZK_CLIENT_CONFIG, or
+in /etc/zookeeper/zk_client.json. With --server, no file is needed:
 
   zk --server localhost:2181 ls /
 
 Exit codes:
-  0  done
-  1  an error; stderr says which
-  2  wrong usage; nothing was done
-  3  some cells or subtrees could not be read, and the rest is complete; or
-     compared trees differ
-  4  a lock, a leadership or a node was lost
-  5  a lock, a leadership or a node was not acquired within --timeout";
+  0  success
+  1  error, explained on stderr
+  2  usage error; nothing was done
+  3  partial result: some cells or subtrees could not be read; or the compared
+     trees differ
+  4  a lock, leadership or node was lost
+  5  a lock, leadership or node was not acquired within --timeout";
 
-/// The titles and verbs of `zk --help`. All other verbs come last.
+/// The headings and subcommands of `zk --help`. All other subcommands come last.
 const GROUPS: [(&str, &str); 6] = [
     ("Read and search", "ls cat stat tree find grep du sessions orphans watch wait"),
     ("Write", "create touch set edit rm multi"),
     ("Copy, compare and back up", "cp diff sync backup restore zip unzip"),
-    ("Access and limits", "acl chmod quota"),
+    ("ACLs and quotas", "acl chmod quota"),
     ("Locks, leaders and barriers", "lock elect who barrier shards elock qlock"),
     ("Cells and servers", "cells global serve dns pdns load"),
 ];
@@ -64,8 +64,8 @@ const VITESS_FLAGS: [(&str, &str); 8] = [
     ("-lock-wait-timeout", "--timeout"),
 ];
 
-/// Hints for users who type a command of zkCli or of a shell.
-const FOREIGN_VERBS: [(&str, &str); 11] = [
+/// Hints for users who type a zkCli or shell command.
+const FOREIGN_COMMANDS: [(&str, &str); 11] = [
     ("addauth", "--auth"),
     ("delete", "rm"),
     ("deleteall", "rm -r"),
@@ -83,7 +83,7 @@ const FOREIGN_VERBS: [(&str, &str); 11] = [
 /// starting server, yet a wrong address fails fast.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
 
-/// Read and write one tree over many ZooKeeper quorums.
+/// Read and write many ZooKeeper ensembles as one tree.
 #[derive(Debug, clap::Parser)]
 #[command(name = "zk", version, after_help = AFTER_HELP, arg_required_else_help = true)]
 pub(super) struct Args {
@@ -142,20 +142,20 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     Ok(args)
 }
 
-/// Replaces the list of verbs in the help by `GROUPS`.
+/// Replaces the list of subcommands in the help by `GROUPS`.
 fn grouped(command: Command) -> Command {
     let (title, bold) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
     let order =
-        GROUPS.iter().flat_map(|(group, verbs)| verbs.split(' ').map(|verb| (*group, verb)));
-    let mut verbs: Vec<_> = order.collect();
-    let visible = command.get_subcommands().filter(|verb| !verb.is_hide_set());
+        GROUPS.iter().flat_map(|(group, names)| names.split(' ').map(|name| (*group, name)));
+    let mut subcommands: Vec<_> = order.collect();
+    let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
     for name in visible.map(Command::get_name) {
-        if !verbs.iter().any(|(_, verb)| *verb == name) {
-            verbs.push(("Other", name));
+        if !subcommands.iter().any(|(_, subcommand)| *subcommand == name) {
+            subcommands.push(("Other", name));
         }
     }
     let (mut list, mut last) = (String::new(), "");
-    for (group, name) in verbs {
+    for (group, name) in subcommands {
         let Some(about) = command.find_subcommand(name).and_then(Command::get_about) else {
             continue;
         };
@@ -168,15 +168,17 @@ fn grouped(command: Command) -> Command {
     command
         .override_usage(format!("{bold}{}{bold:#} [OPTIONS] <COMMAND>", program()))
         .help_template(template.concat())
-        .mut_subcommands(|verb| verb.hide(true))
+        .mut_subcommands(|subcommand| subcommand.hide(true))
 }
 
-/// Adds a tip to `err` if the unknown verb is in `FOREIGN_VERBS`.
+/// Adds a tip to `err` if the unknown subcommand is in `FOREIGN_COMMANDS`.
 fn suggest(mut err: clap::Error) -> clap::Error {
     let text = |kind| err.get(kind).map(ToString::to_string).unwrap_or_default();
-    let is_verb = text(ContextKind::Usage).contains(&format!("{} [OPTIONS]", program()));
+    let is_top_level = text(ContextKind::Usage).contains(&format!("{} [OPTIONS]", program()));
     let typed = text(ContextKind::InvalidSubcommand).to_lowercase();
-    if let Some((_, ours)) = FOREIGN_VERBS.iter().find(|(verb, _)| is_verb && *verb == typed) {
+    if let Some((_, ours)) =
+        FOREIGN_COMMANDS.iter().find(|(subcommand, _)| is_top_level && *subcommand == typed)
+    {
         err.remove(ContextKind::SuggestedSubcommand);
         let tip = format!("use '{} {ours}'", program());
         err.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));

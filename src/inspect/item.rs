@@ -14,7 +14,7 @@ pub(crate) fn session(stat: &Stat) -> String {
     format!("{:#x}", stat.ephemeral_owner)
 }
 
-/// A JSON object with its fields in this order. Fields without a value are left out.
+/// A JSON object with its fields in this order. Fields without a value are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct Item(String);
 
@@ -67,9 +67,10 @@ impl Item {
         self.0.push_str(&format!("{before}\"{name}\":"));
         // JSON allows some control characters, but a terminal would interpret them.
         for c in json.chars() {
-            match c.is_control() {
-                true => self.0.push_str(&format!("\\u{:04x}", u32::from(c))),
-                false => self.0.push(c),
+            if c.is_control() {
+                self.0.push_str(&format!("\\u{:04x}", u32::from(c)))
+            } else {
+                self.0.push(c)
             }
         }
         self
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_keep_their_order_and_those_without_a_value_are_left_out() {
+    fn fields_keep_their_order_and_are_omitted_without_a_value() {
         let list = [Item::default().with("n", 1), Item::default()].into_iter();
         let item = Item::default().with("z", "\u{9b}\"\n").with("b", None::<u8>).with("a", true);
         let text = r#"{"z":"\u009b\"\n","a":true,"list":[{"n":1},{}]}"#;

@@ -1,4 +1,4 @@
-//! Describes nodes and recipes from the outside, for both the command and the HTTP interface.
+//! Describes nodes and recipes from the outside, for both `zk` and the HTTP API.
 
 pub(crate) mod item;
 pub(crate) mod who;

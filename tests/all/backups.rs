@@ -249,14 +249,14 @@ async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
     .unwrap();
     assert!(zk(&servers, &["backup", source, "-o", "saved"]).output().unwrap().status.success());
     assert!(zk(&servers, &["zip", source, "saved.zip"]).output().unwrap().status.success());
-    for verb in [
+    for subcommand in [
         &["sync", "--yes", source][..],
         &["restore", "--yes", "saved"],
         &["cp", "-r", source],
         &["unzip", "saved.zip"],
     ] {
         let target = format!("/{}", fresh_root());
-        let args = [verb, &[&target]].concat();
+        let args = [subcommand, &[&target]].concat();
         proxy.clear_log();
         proxy.throttle(Some(1_000_000));
         let child = zk(&proxy.addr(), &args).stderr(Stdio::piped()).spawn().unwrap();
@@ -272,13 +272,14 @@ async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
         // On a busy machine the subcommand may be faster than this test.
         assert!(
             code == Some(0) || (code == Some(130) && errors.contains("zk: stopped: ")),
-            "{verb:?}: {code:?}: {errors}"
+            "{subcommand:?}: {code:?}: {errors}"
         );
         proxy.join();
 
         // Writes of the interrupted subcommand may still arrive, which is a conflict.
         until("the end", || async { zk(&servers, &args).output().unwrap().status.success() }).await;
-        let copy = if verb[0] == "unzip" { format!("{target}{source}") } else { target.clone() };
+        let copy =
+            if subcommand[0] == "unzip" { format!("{target}{source}") } else { target.clone() };
         assert_eq!(outcome(zk(&servers, &["diff", source, &copy]).output().unwrap()).0, Some(0));
         tree::remove_all(&conn, &target).await.unwrap();
     }
@@ -322,8 +323,8 @@ async fn subcommands_reach_ensembles_by_address_without_a_configuration() {
     let [source, target] = servers.map(|servers| real(&servers));
     tree::create_all(&source, format!("{top}/null"), null::data(), Mode::Persistent).await.unwrap();
     assert_eq!(dir.run(&["backup", &from, "-o", "saved"]).0, Some(0));
-    for verb in [["restore", "saved"], ["sync", &from]] {
-        assert_eq!(dir.run(&[verb[0], "--yes", verb[1], &to]).0, Some(0));
+    for subcommand in [["restore", "saved"], ["sync", &from]] {
+        assert_eq!(dir.run(&[subcommand[0], "--yes", subcommand[1], &to]).0, Some(0));
         assert_eq!(dump(&target, &top).await, dump(&source, &top).await);
         tree::remove_all(&target, &top).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! The command `zk`: transcripts on the demo cells, signals and broken pipes.
+//! The `zk` CLI: transcripts on the demo cells, signals and broken pipes.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
@@ -58,7 +58,7 @@ transcripts! {
     wait watch who
 }
 
-/// A cell `dead` that accepts connections and never answers.
+/// A cell `dead` that accepts connections and never responds.
 struct Dead {
     listener: TcpListener,
     workdir: Workdir,
@@ -72,7 +72,7 @@ impl Dead {
     }
 }
 
-/// Returns the exit code; `None` if the command did not end within 20 s.
+/// Returns the exit code; `None` if the command did not exit within 20 s.
 fn code(mut child: Child) -> Option<i32> {
     let process = child.id();
     let (running, has_ended) = mpsc::channel::<()>();
@@ -88,7 +88,7 @@ fn code(mut child: Child) -> Option<i32> {
 }
 
 #[test]
-fn signals_end_a_command_that_waits_for_a_cell() {
+fn signals_stop_a_command_that_waits_for_a_cell() {
     for (name, expected) in [("-INT", 130), ("-TERM", 143), ("-HUP", 129)] {
         let dead = Dead::new();
         let child = dead.workdir.zk(&["--timeout", "1h", "cat", "/zk/dead/x"]).spawn().unwrap();
@@ -100,7 +100,7 @@ fn signals_end_a_command_that_waits_for_a_cell() {
 }
 
 #[test]
-fn signals_end_a_command_that_reads_standard_input() {
+fn signals_stop_a_command_that_reads_standard_input() {
     let sandbox = demo("stdin");
     let mut command = zk();
     prepare(&mut command);
@@ -115,7 +115,7 @@ fn signals_end_a_command_that_reads_standard_input() {
 }
 
 #[test]
-fn a_cell_that_does_not_answer_costs_one_timeout() {
+fn a_cell_that_does_not_respond_costs_one_timeout() {
     let dead = Dead::new();
     let start = Instant::now();
     let output = dead.workdir.zk(&["--timeout", "1s", "cat", "/zk/dead/x"]).output().unwrap();
@@ -128,7 +128,7 @@ fn a_cell_that_does_not_answer_costs_one_timeout() {
 }
 
 #[test]
-fn a_closed_pipe_is_no_failure() {
+fn a_closed_pipe_is_not_a_failure() {
     let sandbox = demo("pipe");
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
@@ -151,7 +151,7 @@ fn a_barrier_in_a_silent_cell_is_not_reported_as_closed() {
 }
 
 #[test]
-fn shards_watch_ends_when_its_reader_ends() {
+fn shards_watch_exits_when_its_reader_exits() {
     let sandbox = demo("unread");
     let mut command = zk();
     prepare(&mut command);
@@ -192,12 +192,12 @@ fn on_terminal(command: &str, keys: &[(&str, &str)]) -> String {
 #[test]
 fn a_typed_password_is_not_shown_and_the_terminal_is_restored() {
     let add = "trap : INT; zk acl add -n digest:super:r /zk/nyc/vt; stty -a";
-    let first = "Password of super: ";
+    let first = "Password for super: ";
     let shown = on_terminal(add, &[(first, "test\n"), ("Again: ", "test\n")]);
     assert!(shown.contains(",digest:super:D/InIHSb7yEEbrWz8b9l71RjZJU=:r\r\n"), "{shown}");
     assert!(!shown.contains("test") && shown.contains(" echo "), "{shown}");
     let shown = on_terminal(add, &[(first, "test\n"), ("Again: ", "tset\n")]);
-    assert!(shown.contains("the two are not equal"), "{shown}");
+    assert!(shown.contains("the passwords do not match"), "{shown}");
     let interrupted = on_terminal(add, &[(first, "\x03")]);
     assert!(interrupted.contains(" echo "), "{interrupted}");
 }
@@ -210,10 +210,10 @@ fn rm_asks_on_a_terminal_before_more_than_100_deletes() {
         let serve = "zk serve --memory --port 0 --exit-with-parent >out & read a b ZK_SERVER <out";
         on_terminal(&format!("mkfifo out; {serve}; export ZK_SERVER; {script}; kill $!"), keys)
     };
-    let question = "delete 101 nodes? [y/N] ";
-    let refused = rm(100, "-r", &[(question, "\n")]);
+    let prompt = "delete 101 nodes? [y/N] ";
+    let refused = rm(100, "-r", &[(prompt, "\n")]);
     assert!(refused.contains("nothing was deleted\r\n/a/b\r\n"), "{refused}");
-    for shown in [rm(100, "-r", &[(question, "y\n")]), rm(100, "-ry", &[]), rm(99, "-r", &[])] {
+    for shown in [rm(100, "-r", &[(prompt, "y\n")]), rm(100, "-ry", &[]), rm(99, "-r", &[])] {
         assert!(shown.contains("ls /a/b: no such node"), "{shown}");
     }
 }
@@ -245,7 +245,7 @@ fn a_terminal_gets_similar_names_of_nodes_and_cells() {
 }
 
 #[test]
-fn load_on_a_cell_that_answers_at_once_ends() {
+fn load_on_a_cell_that_replies_immediately_finishes() {
     let mut command = zk();
     command.args(["load", "--duration", "100ms", "/zk/lax/vt/tablets"]);
     let config = concat!(env!("CARGO_MANIFEST_DIR"), "/etc/demo.json");

@@ -1,4 +1,4 @@
-//! The command `zk` on real servers.
+//! The `zk` CLI on real servers.
 
 use std::io::{BufRead as _, BufReader};
 use std::ops::Deref;
@@ -104,9 +104,9 @@ fn errors_of_wrong_digests_do_not_contain_the_secret() {
         assert_eq!(zk.run(&["cat", &format!("/zk/nyc/{root}/private")]), done("mine"));
         let other = format!("/zk/other/{root}/private");
         let why = "permission denied: this session authenticated by digest only";
-        for verb in [&["cat"][..], &["ls"], &["ls", "-R"]] {
-            let line = format!("{} {other}: {why}", verb[0]);
-            assert_eq!(zk.run(&[verb, &[&other]].concat()), failed(&line));
+        for subcommand in [&["cat"][..], &["ls"], &["ls", "-R"]] {
+            let line = format!("{} {other}: {why}", subcommand[0]);
+            assert_eq!(zk.run(&[subcommand, &[&other]].concat()), failed(&line));
         }
         let set = zk.run(&["set", &other, "x"]);
         assert_eq!(set, failed(&format!("set {other}: {why}")));
@@ -114,8 +114,10 @@ fn errors_of_wrong_digests_do_not_contain_the_secret() {
         let why = "this session has not authenticated; see \"auth\" of the cell";
         let cat = zk.run(&["cat", &plain]);
         assert_eq!(cat, failed(&format!("cat {plain}: permission denied: {why}")));
-        for verb in [&["cells"][..], &["cells", "--json"], &["stat", &format!("/zk/nyc/{root}")]] {
-            let (_, output, errors) = zk.run(verb);
+        for subcommand in
+            [&["cells"][..], &["cells", "--json"], &["stat", &format!("/zk/nyc/{root}")]]
+        {
+            let (_, output, errors) = zk.run(subcommand);
             assert!(!output.contains("canary") && !errors.contains("canary"), "{output}{errors}");
         }
         owner.delete(format!("/zk/nyc/{root}/private"), Version::Any).await.unwrap();
@@ -125,7 +127,7 @@ fn errors_of_wrong_digests_do_not_contain_the_secret() {
 }
 
 #[test]
-fn refused_credentials_count_as_an_unavailable_cell() {
+fn rejected_credentials_count_as_an_unavailable_cell() {
     let zk = Cells::new(|nyc, _| {
         format!(
             r#"{{"odd": {{"addrs": "{nyc}", "auth": [{{"scheme": "nosuch", "file": "it"}}]}},
@@ -133,13 +135,14 @@ fn refused_credentials_count_as_an_unavailable_cell() {
         )
     });
     std::fs::write(zk.dir.join("it"), "canary").unwrap();
-    let line =
-        |verb: &str| format!("{verb}: authentication failed: {} rejected the credentials", zk.nyc);
+    let line = |subcommand: &str| {
+        format!("{subcommand}: authentication failed: {} rejected the credentials", zk.nyc)
+    };
     assert_eq!(zk.run(&["cat", "/zk/odd/x"]), failed(&line("cat /zk/odd/x")));
     assert_eq!(zk.run(&["watch", "/zk/odd/x"]).0, Some(1));
     let (code, _, errors) = zk.run(&["ls", "-d", "/zk/nyc", "/zk/odd/*"]);
     assert_eq!(errors, format!("zk: {}\n", line("ls /zk/odd")));
-    // 1 if nyc has no data yet: then there is no partial answer.
+    // 1 if nyc has no data yet: then there is no partial result.
     assert!(matches!(code, Some(1 | 3)), "{code:?}");
 }
 
@@ -149,9 +152,9 @@ fn a_missing_chroot_is_reported_and_created_with_the_cells_own_node_only() {
     let zk = Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}/{root}/a/b"}}"#));
     let why =
         format!("no such node: the chroot /{root}/a/b is not on its servers; check the address");
-    for verb in ["cat", "ls"] {
-        let line = format!("{verb} /zk/nyc/x: {why}");
-        assert_eq!(zk.run(&[verb, "/zk/nyc/x"]), failed(&line));
+    for subcommand in ["cat", "ls"] {
+        let line = format!("{subcommand} /zk/nyc/x: {why}");
+        assert_eq!(zk.run(&[subcommand, "/zk/nyc/x"]), failed(&line));
     }
     let (code, _, errors) = zk.run(&["touch", "/zk/nyc/x"]);
     assert!(code == Some(1) && errors.contains(": the chroot "), "{errors}");
@@ -258,7 +261,7 @@ fn several_dead_cells_cost_one_timeout() {
         ended
     };
     let first = probe(3);
-    // On a busy machine, a living cell may be late with its session or its version.
+    // On a busy machine, a healthy cell may be late with its session or its version.
     let is_late = first.1.lines().skip(4).any(|line| line.split_whitespace().nth(5) == Some("-"));
     let (code, output, errors) = if is_late { probe(8) } else { first };
     assert_eq!((code, errors.as_str()), (Some(3), ""), "{output}");
@@ -286,7 +289,7 @@ fn several_dead_cells_cost_one_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_are_closed_however_the_command_ends() {
+async fn sessions_are_closed_however_the_command_exits() {
     let ((_held, dead), root) = (silent(), fresh_root());
     let proxy = FaultProxy::to(&nyc()).await.unwrap();
     let zk = Cells::new(|_, _| format!(r#"{{"nyc": "{}", "dead": "{dead}"}}"#, proxy.addr()));
@@ -321,7 +324,7 @@ async fn sessions_are_closed_however_the_command_ends() {
         })
         .await;
     }
-    assert_closes(&proxy, "a reader that went away", async || {
+    assert_closes(&proxy, "a reader that exited", async || {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         assert!(command(&["ls", "-d", &path]).stdout(writer).status().unwrap().success());
@@ -349,7 +352,7 @@ async fn shards_watch_prints_each_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shards_watch_ends_each_json_object_with_a_line_end() {
+async fn shards_watch_ends_each_json_object_with_a_newline() {
     let zk = Cells::plain();
     let drawn = Drawn::of(&zk, &["--json", "shards", "--watch"]).await;
     drawn.as_held_and_free([r#""workers":[]}"#, r#""holds":true,"index":0"#]).await;
@@ -418,7 +421,7 @@ impl Drawn {
         self.until(free);
     }
 
-    /// Ends the command, and returns its standard error.
+    /// Stops the command, and returns its standard error.
     fn end(mut self) -> String {
         self.child.kill().unwrap();
         let output = tokio::task::block_in_place(|| self.child.wait_with_output()).unwrap();
@@ -443,7 +446,7 @@ async fn assert_closes(proxy: &FaultProxy, what: &str, run: impl AsyncFn()) {
 
 fn ended(mut child: Child) -> Option<i32> {
     let mut errors = BufReader::new(child.stderr.take().unwrap());
-    // Returns when the process ends.
+    // Returns when the process exits.
     let mut line = String::new();
     errors.read_line(&mut line).unwrap();
     child.wait().unwrap().code()

@@ -72,7 +72,7 @@ impl Site {
         output.lines().map(String::from).collect()
     }
 
-    /// Returns the living processes of a group at the moment at which the holder's node of `l` is deleted.
+    /// Returns the running processes of a group at the moment when the holder's node of `l` is deleted.
     fn end_of_holder(&self, group: u32) -> Receiver<Vec<String>> {
         let (send, processes) = mpsc::channel();
         let (started, ready) = mpsc::channel();
@@ -95,7 +95,7 @@ impl Site {
     }
 }
 
-/// Returns the living processes of a group.
+/// Returns the running processes of a group.
 fn living(group: u32) -> Vec<String> {
     let processes = std::fs::read_dir("/proc").unwrap().filter_map(Result::ok);
     let stats = processes.filter_map(|one| std::fs::read_to_string(one.path().join("stat")).ok());
@@ -124,13 +124,13 @@ impl Drop for Site {
 struct Running {
     child: Child,
     lines: Receiver<String>,
-    /// Gets a message when the last process with the pipe has ended.
+    /// Gets a message when the last process with the pipe has exited.
     silent: Receiver<()>,
 }
 
 impl Running {
     /// Starts `command` with the script as its last argument. Only the script's processes write to the
-    /// pipe, so the pipe is closed when all of them have ended.
+    /// pipe, so the pipe is closed when all of them have exited.
     fn of(mut command: Command, dir: &Path, script: &str) -> Running {
         let pipe = dir.join(fresh_root());
         assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
@@ -158,7 +158,7 @@ impl Running {
         line.strip_prefix("up ").expect("up and the group").parse().unwrap()
     }
 
-    /// Waits until all processes of the script have ended.
+    /// Waits until all processes of the script have exited.
     fn silent(&self) {
         self.silent.recv_timeout(PATIENCE).expect("all of the group dead")
     }
@@ -276,14 +276,14 @@ fn readers_run_together_and_writers_alone() {
 }
 
 #[test]
-fn deleting_the_node_ends_the_whole_group() {
+fn deleting_the_node_kills_the_whole_group() {
     let zk = Site::new();
     let running = zk.start(&[], STUBBORN);
     running.up();
     assert_eq!(zk.run(&["rm", &format!("{}/*", zk.path("l"))]), done(""));
     assert_eq!(running.line(), "TERM");
     let (code, errors) = running.ended();
-    let why = "revoked: another client deleted its node: ending the command";
+    let why = "revoked: another client deleted its node: terminating the command";
     assert_eq!((code, errors), (Some(4), format!("zk: lock {}: {why}\n", zk.path("l"))));
 }
 
@@ -313,7 +313,7 @@ fn the_command_ends_with_zk() {
 }
 
 #[test]
-fn signals_are_passed_on_to_the_command() {
+fn signals_are_forwarded_to_the_command() {
     let zk = Site::new();
     for (name, code) in [("INT", 11), ("TERM", 12), ("HUP", 13)] {
         let script =
@@ -354,7 +354,7 @@ fn a_command_that_ignores_a_signal_is_killed() {
 }
 
 #[test]
-fn remaining_child_processes_end_before_the_release() {
+fn remaining_child_processes_exit_before_the_release() {
     let zk = Site::new();
     let left = "(trap 'echo TERM' TERM; echo up $PPID; sleep 1000 & while :; do wait; done) &
         while [ ! -e done ]; do sleep 0.01; done; exit 3";
@@ -369,7 +369,7 @@ fn remaining_child_processes_end_before_the_release() {
 }
 
 #[test]
-fn killing_the_supervisor_ends_the_group() {
+fn killing_the_supervisor_kills_the_group() {
     let zk = Site::new();
     let running = zk.start(&[], "echo $PPID; sleep 1000 & wait");
     signal(running.line().parse().unwrap(), "-KILL");
@@ -542,9 +542,9 @@ fn a_stopped_supervisor_does_not_keep_the_group_alive() {
 }
 
 #[test]
-fn daemons_that_left_the_group_end_only_if_the_lock_is_lost() {
+fn daemons_that_left_the_group_are_killed_only_if_the_lock_is_lost() {
     let zk = Site::new();
-    // The script ends by TERM, so the daemon is the last process.
+    // The script is killed by TERM, so the daemon is the last process.
     let stray = zk.start(&[], "setsid sleep 1000 & echo up $PPID; exec sleep 1000");
     stray.up();
     assert_eq!(zk.run(&["rm", &format!("{}/*", zk.path("l"))]), done(""));
@@ -574,7 +574,7 @@ fn barriers_show_present_and_missing_parties() {
         let lines: Vec<String> = output.lines().map(String::from).collect();
         (lines, json[0].clone())
     };
-    // Closed by a command that has ended.
+    // Closed by a command that has exited.
     assert_eq!(zk.run(&["barrier", "set", &gate]), done(""));
     let (lines, json) = who(&gate);
     assert!(lines[0].starts_with("a closed barrier, by ") && lines.len() == 1, "{lines:?}");
@@ -588,13 +588,13 @@ fn barriers_show_present_and_missing_parties() {
     let conn = runtime.block_on(ZkConn::connect(&zk.nyc, Default::default())).unwrap();
     let conn = std::sync::Arc::new(conn);
     let session = format!("{:#x}", runtime.block_on(conn.session("/")).unwrap().id());
-    // Closed by a living session.
+    // Closed by a live session.
     let bound = Barrier::new(conn.clone(), &gate).with_mode(Mode::Ephemeral);
     runtime.block_on(bound.set()).unwrap();
     let (lines, json) = who(&gate);
     assert!(lines[0].contains(&format!("pid {us}")) && lines[0].contains(&session), "{lines:?}");
     assert_eq!(json["session"], session.as_str(), "{json}");
-    // On a busy machine, the limit can end before the session is open.
+    // On a busy machine, the timeout can expire before the session is open.
     let wait = |limit| zk.run(&["barrier", "wait", "--timeout", limit, &gate]);
     let mut waits = ["100ms", "1s", "10s"].into_iter().map(wait);
     let (code, _, errors) = waits.find(|(.., errors)| !errors.contains("not sent")).unwrap();
@@ -689,7 +689,7 @@ mod real_time {
     use super::*;
 
     #[test]
-    fn after_a_partition_the_command_ends_before_the_lock_is_free() {
+    fn after_a_partition_the_command_exits_before_the_lock_is_free() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
         let proxy = runtime.block_on(FaultProxy::to(&nyc)).unwrap();
@@ -729,7 +729,7 @@ mod real_time {
     }
 
     #[test]
-    fn killing_zk_ends_the_command() {
+    fn killing_zk_kills_the_command() {
         let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "4s");
         let mut running = zk.start(&[], STUBBORN);
         let group = running.up();
@@ -742,7 +742,7 @@ mod real_time {
     }
 
     #[test]
-    fn stopping_zk_ends_the_command() {
+    fn stopping_zk_kills_the_command() {
         let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "4s");
         let running = zk.start(&[], STUBBORN);
         let group = running.up();
@@ -756,9 +756,9 @@ mod real_time {
     }
 
     #[test]
-    fn child_processes_may_end_shortly_after_the_command() {
+    fn child_processes_may_exit_shortly_after_the_command() {
         let zk = Site::new();
-        // This process prints after the command has ended.
+        // This process prints after the command has exited.
         let late = "(while kill -0 $$; do sleep 0.01; done; echo late) & exit 3";
         let running = zk.start(&[], late);
         assert_eq!(running.line(), "late");

@@ -74,7 +74,7 @@ fn servers_delete_containers_and_nodes_with_a_ttl() {
     assert_eq!(zk.run(&["wait", "--gone", "--timeout=60s", "/zk/nyc/a"]), done(""));
 }
 
-/// Runs `command` until `server` has got `bytes` from it. Then interrupts it, or cuts it off.
+/// Runs `command` until `server` has received `bytes` from it. Then interrupts it, or cuts it off.
 fn stop_after(
     mut command: Command,
     server: &str,

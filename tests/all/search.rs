@@ -68,7 +68,7 @@ fn searches_find_the_nodes_that_meet_their_conditions() {
         (ONE, "/app/workers/b", ""),
         (ONE, "/app/workers/c", ""),
     ];
-    check("verbs", "", &nodes);
+    check("subcommands", "", &nodes);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Starts a command in its own process group, which ends together with this process.
+//! Starts a command in its own process group, which is killed when this process exits.
 //!
 //! ```text
 //! zk ──── pipe: deadline ────▶ zk supervise ──▶ the command ──▶ its child processes
@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The first process of the group is `zk supervise`. It gets the deadline of the group through a pipe, and
-//! kills the group at that time, or when the pipe is closed. So no process works without the lock if
+//! kills the group at that time, or when the pipe is closed. So no process keeps running without the lock if
 //! this process is killed or stopped. This process also signals the group directly, in case the
 //! supervisor does not respond.
 
@@ -29,7 +29,7 @@ use tokio::time::sleep;
 use crate::cli::exit::FAILED;
 use crate::model::Deadline;
 
-/// How long to wait for processes to end after KILL. One that hangs in the kernel may take longer.
+/// How long to wait for processes to exit after KILL. A process that hangs in the kernel may take longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A process group. Dropping it kills all its processes.
@@ -48,16 +48,16 @@ pub(crate) struct ProcessGroup {
     earlier_children: Vec<Pid>,
 }
 
-/// Which processes to end.
+/// Which processes to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KillScope {
     /// The processes in the group.
     Group,
-    /// All descendants of the command, also those that left the group.
+    /// All descendants of the command, including any that left the group.
     AllDescendants,
 }
 
-/// Returns the exit code of a process, as shells do: 128 plus the number of the signal that has ended it.
+/// Returns the exit code of a process, as shells do: 128 plus the number of the signal that killed it.
 pub(crate) fn exit_code(status: WaitStatus) -> Option<u8> {
     let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
     u8::try_from(code?).ok()
@@ -74,7 +74,7 @@ impl ProcessGroup {
         until: Deadline,
         kill_after: Duration,
     ) -> io::Result<ProcessGroup> {
-        // If the supervisor is killed, its descendants become our children, so that we can end them.
+        // If the supervisor is killed, its descendants become our children, so that we can kill them.
         set_child_subreaper(Some(getpid()))?;
         let children = signal(SignalKind::child())?;
         let earlier_children = self::children();
@@ -122,7 +122,7 @@ impl ProcessGroup {
     /// Sends a signal to all processes of the group, and resumes stopped ones.
     pub(crate) fn signal(&self, signal: Signal) {
         for signal in [signal, Signal::CONT] {
-            // Fails if the group has ended.
+            // Fails if the group has exited.
             let _ = kill_process_group(self.leader, signal);
         }
     }
@@ -130,35 +130,35 @@ impl ProcessGroup {
     /// Kills the group.
     pub(crate) fn kill(&self) {
         if !self.reaped {
-            // Fails if the group has ended.
+            // Fails if the group has exited.
             let _ = kill_process_group(self.leader, Signal::KILL);
         }
     }
 
-    /// Waits until the supervisor has ended.
+    /// Waits until the supervisor has exited.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future has no effect. Another call continues to wait.
-    pub(crate) async fn ended(&mut self) {
-        while !self.has_ended() {
+    pub(crate) async fn exited(&mut self) {
+        while !self.has_exited() {
             if self.children.recv().await.is_none() {
                 sleep(Duration::from_millis(100)).await;
             }
         }
     }
 
-    fn has_ended(&self) -> bool {
+    fn has_exited(&self) -> bool {
         // Without NOWAIT, the pid would be free, and another group could get it.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         !matches!(waitid(WaitId::Pid(self.leader), options), Ok(None))
     }
 
-    /// Kills the remaining processes, waits until they have ended, and returns the exit code.
+    /// Kills the remaining processes, waits until they have exited, and returns the exit code.
     ///
-    /// The second value is `false` if some processes could not be ended. Call this after
-    /// [`ended`](Self::ended).
-    pub(crate) async fn end(mut self, scope: KillScope) -> (u8, bool) {
+    /// The second value is `false` if some processes could not be killed. Call this after
+    /// [`exited`](Self::exited).
+    pub(crate) async fn finish(mut self, scope: KillScope) -> (u8, bool) {
         self.kill();
         let mut code = None;
         let deadline = Deadline::after(KILL_TIMEOUT);
@@ -170,9 +170,9 @@ impl ProcessGroup {
                 }
             }
             let escaped = if scope == KillScope::AllDescendants { self.kill_escaped() } else { 0 };
-            let has_ended = escaped == 0 && test_kill_process_group(self.leader).is_err();
-            if has_ended || deadline.is_past() {
-                return (code.unwrap_or(FAILED), has_ended);
+            let has_exited = escaped == 0 && test_kill_process_group(self.leader).is_err();
+            if has_exited || deadline.is_past() {
+                return (code.unwrap_or(FAILED), has_exited);
             }
             sleep(Duration::from_millis(5)).await;
         }
@@ -180,7 +180,7 @@ impl ProcessGroup {
 
     /// Kills descendants that left the group, and returns their number.
     ///
-    /// They became our children when the supervisor ended.
+    /// They became our children when the supervisor exited.
     fn kill_escaped(&self) -> usize {
         let children = self::children().into_iter();
         let escaped = children.filter(|child| !self.earlier_children.contains(child));
@@ -199,7 +199,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The process group of `zk`, if it may give the terminal to the command.
+/// Returns the process group of `zk`, if it may give the terminal to the command.
 ///
 /// It may if it is in the foreground, and standard input and output are both a terminal. In a pipeline,
 /// another program such as `less` may need the terminal.
@@ -212,7 +212,7 @@ fn foreground() -> Option<Pid> {
     (tcgetpgrp(&terminal).ok()? == own).then_some(own)
 }
 
-/// The children of this process.
+/// Returns the children of this process.
 pub(crate) fn children() -> Vec<Pid> {
     let mut children = Vec::new();
     let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();

@@ -1,7 +1,7 @@
 //! Runs the child command of `zk lock` and `zk elect` while the lock or leadership is held.
 //!
-//! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The module
-//! `group` starts and signals the processes.
+//! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The
+//! `group` module starts and signals the processes.
 
 use std::io::IsTerminal as _;
 use std::pin::pin;
@@ -24,7 +24,7 @@ use crate::inspect::who::{self, Finding};
 use crate::model::{Deadline, Error, ErrorKind, Loss, ZkPath};
 use crate::recipes::{Guard, Released};
 
-/// How long before the end of an unrenewed lease the command gets TERM, unless the session timeout is short.
+/// How long before an unrenewed lease expires the command gets TERM, unless the session timeout is short.
 const MAX_GRACE: Duration = Duration::from_secs(2);
 
 /// How long a command may continue after servers have reported the loss.
@@ -43,7 +43,7 @@ const SHOW_HOLDER_AFTER: Duration = Duration::from_millis(500);
 
 /// Waits for `acquire`, the lock or leadership at `path`, and runs the command of `args` while it is held.
 ///
-/// The guard is released when the whole process group has ended.
+/// The guard is released when the whole process group has exited.
 pub(crate) async fn run(
     context: &mut Context,
     path: &ZkPath,
@@ -64,7 +64,7 @@ pub(crate) async fn run(
     };
     let mut signals = Signals::new().map_err(start_error)?;
     if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already ending, and drops this future.
+        // The process is already exiting, and drops this future.
         std::future::pending().await
     }
     let environment = [
@@ -79,17 +79,17 @@ pub(crate) async fn run(
     let mut monitor =
         Monitor { context, path, guard: &guard, group, lease_end, kill_at, lost: None };
     monitor.supervise(&mut signals, args.kill_after).await;
-    // The lock may have been lost at the moment at which the command ended.
+    // The lock may have been lost just as the command exited.
     if monitor.lost.is_none() && !guard.is_valid() {
         monitor.handle_loss(guard.lost().await);
     }
     let Monitor { group, lost, .. } = monitor;
     // Daemons that left the group may continue, unless the lock is lost.
     let scope = if lost.is_some() { KillScope::AllDescendants } else { KillScope::Group };
-    let (code, has_ended) = group.end(scope).await;
-    if !has_ended {
+    let (code, has_exited) = group.finish(scope).await;
+    if !has_exited {
         let err = Error::new("", path, ErrorKind::Unexpected);
-        context.print(err.with_detail("not all processes of the command could be ended"));
+        context.print(err.with_detail("some of the command's processes could not be killed"));
     }
     let session = guard.session().clone();
     let released = guard.release().await;
@@ -99,14 +99,15 @@ pub(crate) async fn run(
         context.exit_with(code);
     } else if released == Released::Unconfirmed {
         print_message(format_args!(
-            "{} {}: warning: no server confirmed the release; others wait until the session expires",
+            "{} {}: warning: no server confirmed the release; \
+             others wait until the session expires",
             context.subcommand(),
             display_name(path)
         ));
         context.exit_with(code);
     } else {
         let loss = if session.state().is_over() { Loss::SessionEnded } else { Loss::Deleted };
-        context.print(lost_error(path, loss, "the command had already ended"));
+        context.print(lost_error(path, loss, "the command had already exited"));
         context.exit_with(LOST);
     }
     Ok(())
@@ -120,9 +121,10 @@ async fn wait_showing_holder<T>(
 ) -> T {
     let mut acquire = pin!(acquire);
     let holder = async {
-        match std::io::stderr().is_terminal() {
-            true => sleep(SHOW_HOLDER_AFTER).await,
-            false => std::future::pending().await,
+        if std::io::stderr().is_terminal() {
+            sleep(SHOW_HOLDER_AFTER).await
+        } else {
+            std::future::pending().await
         }
         describe_holder(&*context.conn, path).await
     };
@@ -130,7 +132,8 @@ async fn wait_showing_holder<T>(
         biased;
         acquired = &mut acquire => return acquired,
         holder = holder => if let Some(holder) = holder {
-            print_message(format_args!("{} {}: waiting, {holder}", context.subcommand(), display_name(path)));
+            let (name, path) = (context.subcommand(), display_name(path));
+            print_message(format_args!("{name} {path}: waiting, {holder}"));
         }
     }
     acquire.await
@@ -160,7 +163,7 @@ struct Monitor<'a> {
 }
 
 impl Monitor<'_> {
-    /// Waits until the group has ended, and ends it if the lock is lost or a signal arrives.
+    /// Waits until the group has exited, and terminates it if the lock is lost or a signal arrives.
     async fn supervise(&mut self, signals: &mut Signals, kill_after: Duration) {
         // If servers do not confirm the lease, the loss is assumed. Servers may still report its real cause.
         let mut is_reported = false;
@@ -186,7 +189,7 @@ impl Monitor<'_> {
             };
             tokio::select! {
                 biased;
-                () = self.group.ended() => return,
+                () = self.group.exited() => return,
                 loss = self.guard.lost(), if !is_reported => {
                     is_reported = true;
                     self.handle_loss(loss);
@@ -211,7 +214,7 @@ impl Monitor<'_> {
         if self.lost.is_none() {
             self.lost = Some(loss);
             self.group.signal(Signal::TERM);
-            self.context.print(lost_error(self.path, loss, "ending the command"));
+            self.context.print(lost_error(self.path, loss, "terminating the command"));
         }
     }
 }

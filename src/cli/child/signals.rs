@@ -1,6 +1,6 @@
 //! Receives HUP, INT and TERM for `zk`.
 //!
-//! By default these signals end the process. A verb (subcommand) such as `zk lock` can claim them through
+//! By default these signals stop the process. A subcommand such as `zk lock` can claim them through
 //! `SignalOwner` and handle them itself.
 
 use std::sync::{Arc, OnceLock};
@@ -10,7 +10,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::cli::exit::FAILED;
 
-/// The exit code after `signal`, as in shells: 128 plus its number.
+/// Returns the exit code after `signal`, as in shells: 128 plus its number.
 pub(crate) fn exit_code(signal: Signal) -> u8 {
     (128 + signal.as_raw()).try_into().unwrap_or(FAILED)
 }
@@ -66,7 +66,7 @@ fn is_ignored(kind: SignalKind) -> bool {
     mask >> (kind.as_raw_value() - 1) & 1 == 1
 }
 
-/// Records whether the verb handles signals or the process exits on them. The first claim wins.
+/// Records whether the subcommand handles signals or the process exits on them. The first claim wins.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SignalOwner(Arc<OnceLock<SignalHandler>>);
 

@@ -1,6 +1,6 @@
 //! `zk supervise`: the first process in the group of a command that `zk lock` or `zk elect` runs.
 //!
-//! The supervisor starts the command. It kills the group when its parent, which holds the lock, has ended or
+//! The supervisor starts the command. It kills the group when its parent, which holds the lock, has exited or
 //! has not extended the deadline in time.
 
 use std::ffi::{OsStr, OsString};
@@ -27,7 +27,7 @@ use crate::model::{Deadline, Error, ErrorKind};
 /// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
 const MAX_TICK: Duration = Duration::from_millis(250);
 
-/// How long child processes may continue after the command has ended, before they get TERM. The last
+/// How long child processes may continue after the command has exited, before they get TERM. The last
 /// process of a pipeline may still write, and a daemon needs time to leave the group.
 const CHILDREN_GRACE: Duration = Duration::from_millis(500);
 
@@ -66,7 +66,7 @@ pub(crate) fn run(args: SuperviseArgs) -> u8 {
 }
 
 async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
-    // Signals to the group are for the command. This process ignores them and ends last.
+    // Signals to the group are for the command. This process ignores them and exits last.
     let mut ignored = vec![listen_unless_ignored(SignalKind::hangup())?];
     for kind in [
         SignalKind::interrupt(),
@@ -80,14 +80,14 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
     }
     let mut stops = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     let children = signal(SignalKind::child())?;
-    // Processes whose parent has ended become our children, so that we can end them.
+    // Processes whose parent has exited become our children, so that we can kill them.
     set_child_subreaper(Some(getpid()))?;
     let feed = format!("/proc/{}/fd/{}", args.parent, args.feed);
     let feed = pipe::OpenOptions::new().open_receiver(feed)?;
     let is_parent_alive = getppid().map(Pid::as_raw_pid) == Some(args.parent);
     let until = if is_parent_alive { next_deadline(&feed).await } else { None };
     let until =
-        until.ok_or_else(|| io::Error::other("the process that holds the lock has ended"))?;
+        until.ok_or_else(|| io::Error::other("the process that holds the lock has exited"))?;
     let code = match start(&args.command) {
         Ok(command) => {
             let mut supervisor = Supervisor { feed, until, children, command, status: None };
@@ -137,7 +137,7 @@ fn return_terminal(terminal: Option<i32>) {
 
 /// Waits for the next deadline of the group, as a time since boot.
 ///
-/// Returns `None` if the pipe is closed: the process that holds the lock has ended.
+/// Returns `None` if the pipe is closed: the process that holds the lock has exited.
 ///
 /// # Cancel safety
 ///
@@ -149,7 +149,7 @@ async fn next_deadline(feed: &pipe::Receiver) -> Option<Duration> {
         match feed.try_read(&mut messages) {
             Ok(0) => return None,
             Ok(length) => {
-                // Messages of 8 bytes are written atomically, so there are only complete ones.
+                // Messages of 8 bytes are written atomically, so none is incomplete.
                 let last = messages.get(..length)?.chunks_exact(8).last()?;
                 return Some(Duration::from_nanos(u64::from_le_bytes(last.try_into().ok()?)));
             }
@@ -166,14 +166,14 @@ struct Supervisor {
     until: Duration,
     children: unix::Signal,
     command: Pid,
-    /// The exit status of the command, once it has ended.
+    /// The exit status of the command, once it has exited.
     status: Option<WaitStatus>,
 }
 
 impl Supervisor {
-    /// Waits until all other processes of the group have ended.
+    /// Waits until all other processes of the group have exited.
     ///
-    /// Returns which processes to kill if a deadline passes or the parent ends first.
+    /// Returns which processes to kill if a deadline passes or the parent exits first.
     async fn monitor(
         &mut self,
         stops: &mut unix::Signal,
@@ -213,7 +213,7 @@ impl Supervisor {
         None
     }
 
-    /// Kills our children until none is left. A process whose ancestors have ended becomes our child.
+    /// Kills our children until none is left. A process whose ancestors have exited becomes our child.
     async fn kill(&mut self, scope: KillScope) {
         for _ in 0..KILL_ROUNDS {
             if !self.has_processes(scope) {
@@ -231,7 +231,7 @@ impl Supervisor {
         signal_group(Signal::KILL);
     }
 
-    /// Whether other processes are running. Reaps those that have ended.
+    /// Whether other processes are running. Reaps any that have exited.
     fn has_processes(&mut self, scope: KillScope) -> bool {
         loop {
             match wait(WaitOptions::NOHANG) {
@@ -243,7 +243,7 @@ impl Supervisor {
                 Err(_) => return false,
             }
         }
-        // A process that ends right now is reaped by the next call.
+        // A process that exits right now is reaped by the next call.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pgid(None), options).is_ok()
     }

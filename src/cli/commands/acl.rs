@@ -18,24 +18,24 @@ use crate::inspect::item::Item;
 use crate::model::{Acl, Error, ErrorKind, Perms, Version, ZkPath};
 use crate::tree;
 
-/// How many lists are read or written at the same time.
+/// How many ACLs are read or written at the same time.
 const MAX_CONCURRENT_UPDATES: usize = 256;
-/// How often a change is tried if other clients change the same list at the same time.
+/// How many times a change is tried if other clients change the same ACL at the same time.
 const MAX_ATTEMPTS: usize = 10;
 
 /// The arguments of `zk acl`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-An access list has entries SCHEME:ID:PERMISSIONS, separated by commas:
-  world:anyone:r          all clients may read
-  auth::cdrwa             all users of this session (--auth) may do everything
-  digest:alice:cdrwa      the user alice; zk asks for her password
+An ACL is a comma-separated list of SCHEME:ID:PERMISSIONS entries:
+  world:anyone:r          anyone may read
+  auth::cdrwa             the users of this session (--auth) may do everything
+  digest:alice:cdrwa      the user alice; zk prompts for the password
   x509:CN=a,O=b:r         the client with this certificate
-  ip:10.0.0.0/8:r         all clients with such an address
-Permissions: c create and d delete children, r read, w write, a change this list.
+  ip:10.0.0.0/8:r         any client in this address range
+Permissions: c create and d delete children, r read, w write, a admin (set ACL).
 
-Servers store `auth` as entries of the session's users. So `add auth::r` does not
-replace older entries of these users: remove them by name.
+Servers expand `auth` into one entry per authenticated user. So `add auth::r` does
+not replace these users' existing entries: remove them by name.
 
 Examples:
   zk acl get /zk/nyc/app
@@ -46,45 +46,45 @@ pub(crate) struct AclArgs {
     action: AclCommand,
 }
 
-/// The actions of `zk acl`.
+/// The subcommands of `zk acl`.
 #[derive(Debug, clap::Subcommand)]
 enum AclCommand {
-    /// Print access lists
+    /// Print ACLs
     Get(AclPathArgs),
-    /// Replace access lists
+    /// Replace ACLs
     Set(AclChangeArgs),
-    /// Add entries, or replace those with the same scheme and id
+    /// Add entries, replacing any with the same scheme and ID
     Add(AclChangeArgs),
-    /// Remove the entries of users, such as digest:alice or world:anyone
+    /// Remove the entries for these IDs, such as digest:alice or world:anyone
     Remove(AclChangeArgs),
 }
 
 /// The nodes of `zk acl`.
 #[derive(Debug, clap::Args)]
 struct AclPathArgs {
-    /// Also all descendants
+    /// Include all descendants
     #[arg(short = 'R', visible_short_alias = 'r', long)]
     recursive: bool,
     #[command(flatten)]
     nodes: PathArgs,
 }
 
-/// The arguments of a change of access lists.
+/// The arguments of `zk acl set`, `add` and `remove`.
 #[derive(Debug, clap::Args)]
 struct AclChangeArgs {
-    /// Print the new lists, and change nothing
+    /// Print the new ACLs without changing anything
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Allow lists without the permission `a`, which no client can change again
+    /// Allow an ACL without the admin permission, which no client can change afterwards
     #[arg(long)]
     no_admin: bool,
-    /// With -R: allow whole cells
+    /// With -R: allow changing whole cells
     #[arg(long, requires = "recursive")]
     force_top: bool,
     /// Read the password for a digest entry from this file instead of the terminal
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Entries, separated by commas; a hash that is not SHA-1 is digest:USER:hash=BASE64:PERMISSIONS
+    /// Comma-separated entries; write a hash other than SHA-1 as digest:USER:hash=BASE64:PERMISSIONS
     #[arg(value_name = "ENTRIES")]
     entries: String,
     #[command(flatten)]
@@ -95,8 +95,8 @@ struct AclChangeArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 MODE is an entry, one of + - =, and permissions. The entry is SCHEME:ID, or n for
-the first entry of each list. `zk acl` adds and removes entries.
-Permissions: c create and d delete children, r read, w write, a change this list.
+the first entry of each ACL. Use `zk acl` to add and remove entries.
+Permissions: c create and d delete children, r read, w write, a admin (set ACL).
 -R lists the subtree before any change, so it cannot reach below unreadable nodes.
 If MODE makes them readable, repeat the command until it succeeds.
 
@@ -104,13 +104,13 @@ Examples:
   zk chmod n-w /zk/nyc/app/config
   zk chmod -R digest:alice+cd /zk/nyc/app")]
 pub(crate) struct ChmodArgs {
-    /// Print the new lists, and change nothing
+    /// Print the new ACLs without changing anything
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Allow lists without the permission `a`, which no client can change again
+    /// Allow an ACL without the admin permission, which no client can change afterwards
     #[arg(long)]
     no_admin: bool,
-    /// With -R: allow whole cells
+    /// With -R: allow changing whole cells
     #[arg(long, requires = "recursive")]
     force_top: bool,
     /// The change, such as world:anyone=r, or n+rw for the first entry
@@ -133,7 +133,7 @@ enum AclEdit {
 struct AclUpdate {
     change: AclEdit,
     dry_run: bool,
-    /// Whether the new list may lack the permission `a`, so that no client can change it again.
+    /// Whether the new ACL may lack the admin permission, so that no client can change it again.
     no_admin: bool,
 }
 
@@ -182,7 +182,7 @@ async fn update_all(
             (target, list)
         }
     });
-    let progress = Progress::new("access lists");
+    let progress = Progress::new("ACLs");
     progress.add_total(lists.len());
     let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_UPDATES);
     while let Some((target, list)) = lists.next().await {
@@ -193,16 +193,17 @@ async fn update_all(
             let list: Vec<String> = list.iter().map(Acl::notation).collect();
             // Servers may allow control characters in user names.
             let list = list.join(",").replace(char::is_control, "\u{fffd}");
-            match shows_paths {
-                true => context.out.line(format_args!("{}  {list}", display_name(&target.path)))?,
-                false => context.out.line(list)?,
+            if shows_paths {
+                context.out.line(format_args!("{}  {list}", display_name(&target.path)))?
+            } else {
+                context.out.line(list)?
             }
         }
     }
     Ok(())
 }
 
-/// Returns why a change is refused, if it is for all nodes of a cell.
+/// Returns why a change is refused, if it applies to a whole cell.
 fn refused_top(args: &AclPathArgs) -> Option<Error> {
     if !args.recursive {
         return None;
@@ -217,7 +218,7 @@ fn update(change: AclEdit, args: AclChangeArgs) -> (AclPathArgs, AclUpdate) {
     (args.nodes, AclUpdate { change, dry_run: args.dry_run, no_admin: args.no_admin })
 }
 
-/// Returns the nodes that `args` names, with their descendants if wanted.
+/// Returns the nodes that `args` names, with their descendants if `-R` is given.
 async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> Vec<NodeTarget> {
     let mut nodes = Vec::new();
     let conn = ObservedConn::listing(context.conn.clone());
@@ -241,11 +242,11 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> Vec<NodeTar
 }
 
 impl AclUpdate {
-    /// Changes the list of one node, and returns the new list. With `dry_run`, writes nothing.
+    /// Changes the ACL of one node, and returns the new ACL. With `dry_run`, writes nothing.
     async fn apply(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>, Error> {
         for _ in 0..MAX_ATTEMPTS {
             let (list, version) = match &self.change {
-                // Works without the permission to read the old list.
+                // Works without permission to read the old ACL.
                 AclEdit::Set(list) if !self.dry_run => (list.clone(), Version::Any),
                 change => {
                     let (list, stat) = conn.acl(path).await?;
@@ -254,8 +255,8 @@ impl AclUpdate {
             };
             if !self.no_admin && !list.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
                 return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
-                    "no entry would have the permission `a`, so no client could change the list \
-                     again; --no-admin allows that",
+                    "no entry would have the admin permission, so no client could change the ACL \
+                     again; use --no-admin to allow it",
                 ));
             }
             if self.dry_run {
@@ -266,7 +267,8 @@ impl AclUpdate {
                 set => return set.map(|_| list),
             }
         }
-        Err(Error::new("", path, ErrorKind::BadVersion).with_detail("other clients change it, too"))
+        Err(Error::new("", path, ErrorKind::BadVersion)
+            .with_detail("other clients keep changing its ACL"))
     }
 }
 
@@ -281,8 +283,8 @@ impl AclEdit {
         // Writing back an entry without its hash would lock that user out.
         if let Some(hidden) = list.iter().find(|entry| entry.is_hidden()) {
             return Err(Error::new("", path, ErrorKind::NoAuth).with_detail(format!(
-                "the permission `a` is missing, so the server hides the password hash of {}; give \
-                 the credentials of a user who has it with --auth",
+                "the server hides the password hash of {} from clients without the admin permission; \
+                 use --auth with the credentials of a user who has it",
                 hidden.notation()
             )));
         }
@@ -300,14 +302,16 @@ impl AclEdit {
                 });
                 if list.len() == before {
                     let err = Error::new("", path, ErrorKind::BadArguments);
-                    return Err(err.with_detail("no entry is of these users"));
+                    return Err(err.with_detail("the ACL has no entry for these users"));
                 }
             }
             AclEdit::Perms(change) => {
                 let is_found = change.apply(&mut list);
                 if !is_found {
                     let err = Error::new("", path, ErrorKind::BadArguments);
-                    return Err(err.with_detail("no entry is of this user; zk acl add adds one"));
+                    return Err(
+                        err.with_detail("the ACL has no entry for this user; use zk acl add")
+                    );
                 }
             }
             _ => {}
@@ -327,7 +331,7 @@ fn is_for_user(entry: &Acl, user: &str) -> bool {
     user == format!("{}:{id}", entry.scheme)
 }
 
-/// A change of the permissions of one user: the new ones are `(old & keep) | add`.
+/// A change to one user's permissions. The result is `(old & keep) | add`.
 #[derive(Clone, Debug)]
 struct PermsChange {
     /// `None` for the first entry.
@@ -357,7 +361,7 @@ impl FromStr for PermsChange {
 }
 
 impl PermsChange {
-    /// Changes `list`. Returns `false` if it has no entry of the user.
+    /// Changes `list`. Returns `false` if it has no entry for the user.
     fn apply(&self, list: &mut [Acl]) -> bool {
         let mut is_found = false;
         for (index, entry) in list.iter_mut().enumerate() {

@@ -23,30 +23,30 @@ Examples:
   zk backup '/zk/*/app' -o all.zst
   zk backup zk://old:2181/ --format jsonl -o - | less
 
-A backup has data, access lists and sequence counters. Versions and times are
-lost. ZooKeeper shows containers and nodes with a time to live as persistent
-nodes; see zk restore --container.
+A backup contains data, ACLs and sequence counters, but not versions or times.
+ZooKeeper reports container and TTL nodes as persistent nodes; see
+zk restore --container.
 
 An existing file is replaced only by a complete backup. If a subtree cannot be
-read, it is named on stderr, and the exit code is 3. If FILE exists, such a
-partial backup is written to FILE.partial.")]
+read, it is reported on stderr and the exit code is 3. If FILE already exists,
+such a partial backup is written to FILE.partial.")]
 pub(crate) struct BackupArgs {
     /// The file to write, or - for standard output
     #[arg(short, long, value_name = "FILE")]
     output: PathBuf,
-    /// The encoding
+    /// The file format
     #[arg(long, value_enum, default_value_t)]
     format: Format,
-    /// Also list ephemeral nodes; they are never restored
+    /// Also record ephemeral nodes; they are never restored
     #[arg(long)]
     ephemerals: bool,
-    /// Leave out access lists
+    /// Do not save ACLs
     #[arg(long)]
     no_acl: bool,
-    /// Leave out this subtree; a path relative to each PATH, without wildcards
+    /// Skip this subtree; a path relative to each PATH, without wildcards
     #[arg(long, value_name = "SUBPATH")]
     exclude: Vec<String>,
-    /// Paths of nodes, or zk://HOST:PORT/PATH; wildcards are allowed
+    /// Node paths, or zk://HOST:PORT/PATH; wildcards are allowed
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
 }

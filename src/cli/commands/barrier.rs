@@ -12,22 +12,22 @@ use crate::recipes;
 /// The arguments of `zk barrier`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A barrier is closed while its node exists. It stays closed after zk has ended.
-Any client may create or delete the node, and its data does not matter.
+A barrier is closed while its node exists. It stays closed after zk exits.
+Any client may create or delete the node, and its data is ignored.
 
 Exit codes of `wait`: 0 the barrier is open; 5 it was not open within --timeout;
-1 no server answered, or another error.")]
+1 no server responded, or another error.")]
 pub(crate) struct BarrierArgs {
     #[command(subcommand)]
     action: BarrierCommand,
 }
 
-/// The verbs of `zk barrier`.
+/// The subcommands of `zk barrier`.
 #[derive(Debug, clap::Subcommand)]
 enum BarrierCommand {
-    /// Close the barrier; it is an error if it is already closed
+    /// Close the barrier; fails if it is already closed
     Set(BarrierPath),
-    /// Open the barrier; it is an error if it is already open
+    /// Open the barrier; fails if it is already open
     Unset(BarrierPath),
     /// Wait until the barrier is open, or was open for a moment
     Wait {
@@ -40,7 +40,7 @@ enum BarrierCommand {
 }
 
 impl BarrierCommand {
-    /// The name in errors.
+    /// Returns the name for errors.
     fn name(&self) -> &'static str {
         match self {
             BarrierCommand::Set(_) => "barrier set",
@@ -52,7 +52,7 @@ impl BarrierCommand {
 
 #[derive(Debug, clap::Args)]
 struct BarrierPath {
-    /// The node of the barrier, without wildcards
+    /// The barrier node, without wildcards
     #[arg(value_name = "PATH")]
     path: String,
 }

@@ -12,9 +12,10 @@ use crate::inspect::item::Item;
 /// The arguments of `zk cat`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Pipes and files get the exact bytes. A terminal gets text: gzip, zlib and zstd
-are unpacked, JSON is indented, and the binary data of Java, HBase, Hadoop,
-Flink, NiFi, Pulsar and Vitess is decoded. Other binary data is hexadecimal.
+Output is raw when piped or redirected. On a terminal it is human-readable: gzip,
+zlib and zstd are decompressed, JSON is indented, and the binary formats of Java,
+HBase, Hadoop, Flink, NiFi, Pulsar and Vitess are decoded. Other binary data is
+shown in hexadecimal.
 
 Examples:
   zk cat /zk/nyc/hbase/master
@@ -23,7 +24,7 @@ pub(crate) struct CatArgs {
     /// Decode the data even if the output is not a terminal; with --json, add the field `text`
     #[arg(short = 'p', long, conflicts_with = "raw")]
     decode: bool,
-    /// Do not decode the data for a terminal; only escape control characters
+    /// Do not decode the data on a terminal; only escape control characters
     #[arg(long)]
     raw: bool,
     /// Print each path before its data

@@ -12,7 +12,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{CellName, Error, ErrorKind, Session};
 
-/// The result of a check of a reachable cell.
+/// The result of probing a reachable cell.
 struct Probe {
     session: Session,
     latency: Duration,
@@ -22,11 +22,11 @@ struct Probe {
 /// The arguments of `zk cells`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Columns: name, state, time of a `sync`, session, session timeout, version of the
-server, address. For a cell that is down, the reason follows.
+Columns: name, state, `sync` latency, session, session timeout, server version,
+address. If a cell is down, the reason follows.
 
-All cells are asked at the same time. If servers are still starting, --timeout
-60s waits for them.")]
+All cells are checked concurrently. To wait for servers that are still starting,
+use --timeout 60s.")]
 pub(crate) struct CellsArgs {
     /// Print names and addresses only, without connecting
     #[arg(short = 'n', long)]
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     let states: Vec<Option<Result<Probe, Error>>> = if args.offline {
         known.iter().map(|_| None).collect()
     } else {
-        // At the same time, so that several dead cells cost one timeout together.
+        // Concurrently, so that several dead cells cost only one timeout.
         let checks = known.iter().map(|cell| probe_cell(&*context.conn, cell, context.timeout));
         join_all(checks).await.into_iter().map(Some).collect()
     };
@@ -78,7 +78,7 @@ async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Resul
     let (left, sent) = (wait.saturating_sub(start.elapsed()), Instant::now());
     let Ok(synced) = tokio::time::timeout(left, conn.sync(&path)).await else {
         let err = Error::new("sync", &path, ErrorKind::Timeout);
-        return Err(err.with_detail("a server opened a session, but the quorum did not answer"));
+        return Err(err.with_detail("a server opened a session, but the ensemble did not respond"));
     };
     synced?;
     let latency = sent.elapsed();

@@ -1,4 +1,6 @@
-//! `zk cp`: copies data between nodes and files, also between cells.
+//! `zk cp`: copies data between nodes and files, or between cells.
+//!
+//! A copy never grants more permissions than its source.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -28,7 +30,7 @@ const MAX_BATCH_NODES: usize = 4000;
 const MAX_BATCH_BYTES: usize = 8 << 20;
 /// How many copies are written at the same time if they cannot be batched.
 const MAX_CONCURRENT_WRITES: usize = 64;
-/// How many ACLs are read at the same time. ZooKeeper has no request for several.
+/// How many ACLs are read at the same time. ZooKeeper cannot batch these reads.
 const MAX_CONCURRENT_READS: usize = 1024;
 
 /// The arguments of `zk cp`.
@@ -43,15 +45,16 @@ Examples:
 Names that begin with /zk/ or zk:// are nodes, - is standard input or output,
 and all others are files. With --server, all names that begin with / are nodes;
 write file:/tmp/x for the file /tmp/x. If there are several sources, or the
-destination ends with a slash, each copy keeps its name and goes into the
-destination. Existing data is overwritten. Use zk sync for an exact copy.
+destination ends with a slash, each source is copied into the destination under
+its own name. Existing data is overwritten. Use zk sync for an exact copy.
 
-A copy of a protected node is never more open than that node. A new node gets
-the same ACL. An existing node that allows more is refused. With -r it gets the
-same ACL, if no client gains a permission and it keeps an administrator.
+A copy of a protected node never grants more permissions than the original. A new
+node gets the same ACL, and an existing node with a more permissive ACL is refused.
+With -r, its ACL is replaced instead, provided that no client gains a permission
+and the node keeps an administrator.
 
-Files are written in place. Unless all clients may read the node, the file is
-first restricted to its owner; that does not stop a process that has it open.")]
+Files are overwritten in place. Unless the node is world-readable, the file is
+first made private to its owner; a process that has it open can still read it.")]
 pub(crate) struct CpArgs {
     /// Also copy all descendants and sequence counters, from nodes to nodes
     #[arg(short, visible_short_alias = 'R', long)]
@@ -59,10 +62,10 @@ pub(crate) struct CpArgs {
     /// Only show what would be copied
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Ignore the ACLs of the sources, which is faster; new nodes get the default ACL of their cell
+    /// Ignore source ACLs, which is faster; new nodes get their cell's default ACL
     #[arg(long)]
     no_acl: bool,
-    /// With -r and without credentials: let protected nodes be open to all clients while they are written
+    /// With -r and no credentials: leave protected nodes open to all clients while they are written
     #[arg(long, requires = "recursive")]
     open_temporarily: bool,
     /// Nodes or files, or - for standard input; wildcards are allowed
@@ -245,7 +248,7 @@ struct CopyWriter<'a> {
 }
 
 impl CopyWriter<'_> {
-    /// Writes the copies. Those of open nodes are written in one batch if possible.
+    /// Writes the copies. Copies of open nodes are written in one batch if possible.
     async fn write(&self, context: &mut Context, mut batch: Vec<PendingCopy>) -> Result<(), Stop> {
         let reads: Vec<_> = batch.iter_mut().map(|copy| self.protection(copy)).collect();
         let acls: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).collect().await;
@@ -283,7 +286,7 @@ impl CopyWriter<'_> {
 
     /// Returns the ACL of the source of `copy`, if the copy must not be fully open.
     ///
-    /// If the ACL has changed since the data was read, it may be too open for that data, which is replaced.
+    /// If the ACL has changed since the data was read, it may be too open for that data, so both are read again.
     async fn protection(&self, copy: &mut PendingCopy) -> Result<Option<Vec<Acl>>, Error> {
         let (Some(conn), Endpoint::Node(path)) = (self.acls_from, &copy.from) else {
             return Ok(None);
@@ -336,7 +339,7 @@ impl CopyWriter<'_> {
             ),
             Some(_) => self.conn.set(path, data, Version::Any).await.map(drop),
             None if acl.iter().any(Acl::is_hidden) => refused(
-                "only clients with the permission `a` see the whole ACL of the source; use such \
+                "only clients with the admin permission see the whole ACL of the source; use such \
                  credentials, or --no-acl",
             ),
             None => self.create(path, data, CreateOptions::default().with_acl(acl.to_vec())).await,

@@ -42,9 +42,10 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
         Some("-") => Endpoint::Stream.read(context.max_node_size()).await?,
         _ => node.data.read(context.max_node_size()).await?,
     };
-    let created = match parents {
-        true => tree::create_all(&*context.conn, &path, data, options).await,
-        false => context.conn.create(&path, data, options).await,
+    let created = if parents {
+        tree::create_all(&*context.conn, &path, data, options).await
+    } else {
+        context.conn.create(&path, data, options).await
     };
     let (path, stat) = created.map_err(|err| match err.kind() {
         ErrorKind::NodeExists => err.with_detail("zk set changes its data"),
@@ -56,7 +57,7 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
     if let Some(lease) = lease {
         context.out.flush()?;
         if context.out.is_terminal() {
-            print_message("create: the node exists until this process ends; press Ctrl-C");
+            print_message("create: the node exists until this process exits; press Ctrl-C");
         }
         let loss = lease.lost().await;
         context.print(lost_error(&path, loss, "the node is no longer held"));

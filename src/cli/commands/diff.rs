@@ -26,17 +26,17 @@ Examples:
 
   - PATH    only in A
   + PATH    only in B
-  ~ PATH    different data or access list, or a lower sequence counter in B
+  ~ PATH    different data or ACL, or a lower sequence counter in B
 
 Ephemeral nodes, versions and times are not compared. The exit code is 0 if the
 trees are equal, and 3 if they differ or a subtree cannot be read.")]
 pub(crate) struct DiffArgs {
-    /// Print only one line for each node
+    /// Print only one line per node
     #[arg(short = 'q', long)]
     brief: bool,
     #[command(flatten)]
     filter: FilterArgs,
-    /// A node, zk://HOST:PORT/PATH, or a backup; with --server, the file /PATH is file:/PATH
+    /// A node, zk://HOST:PORT/PATH, or a backup; with --server, write file:/PATH for a file
     #[arg(value_name = "A")]
     pub(super) source: String,
     /// A node, zk://HOST:PORT/PATH, or a backup
@@ -98,7 +98,7 @@ fn print_details(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), 
             _ => format!("next sequence number {}\n", entry.stat.next_sequence()),
         });
         if old == new {
-            out.line("    the same content in another encoding")?;
+            out.line("    the same content, encoded differently")?;
         }
         let lines = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
         let lines = lines.unified_diff().missing_newline_hint(false).to_string();

@@ -1,4 +1,4 @@
-//! `zk dns`: lists, edits, resolves and registers the service names of the module `naming`.
+//! `zk dns`: lists, edits, resolves and registers service records; see `naming`.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
@@ -19,13 +19,14 @@ use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Version, ZkPath};
 use crate::naming::{self, Entry, Service};
 
-/// The verbs of `zk dns`.
+/// The subcommands of `zk dns`.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
-Each DNS name is a node, whose data lists its entries. In a zone at /zk/nyc/zkns,
+Each DNS name is a node whose data lists its entries. In a zone at /zk/nyc/zkns,
 the name api.web is the node /zk/nyc/zkns/web/api.
 
-An ENTRY is a host or an address, with ports and other properties after commas:
+An ENTRY is a host name or IP address, followed by comma-separated ports and other
+properties:
 
   10.0.0.1
   web1.example,_http=8080,_admin=9090
@@ -33,13 +34,13 @@ An ENTRY is a host or an address, with ports and other properties after commas:
 
 `zk serve --dns` and `zk pdns` answer DNS queries for these names.")]
 pub(crate) enum DnsCommand {
-    /// Print the names below nodes, with their entries
+    /// List the names below nodes, with their entries
     Ls(PathArgs),
     /// Print the entries of names
     Get(PathArgs),
-    /// Replace the entries of a name; it is created if it is missing
+    /// Replace the entries of a name, creating it if necessary
     Set {
-        /// The node of the name
+        /// The name's node
         #[arg(value_name = "PATH")]
         path: String,
         /// The new entries
@@ -50,20 +51,20 @@ pub(crate) enum DnsCommand {
     Rm(PathArgs),
     /// Print the addresses of a service, in the order in which a client tries them
     Lookup {
-        /// The node of the name, and after a colon the name of a port: /zk/nyc/zkns/api:_http
+        /// The name's node, optionally followed by a colon and a port name: /zk/nyc/zkns/api:_http
         #[arg(value_name = "PATH[:_PORT]")]
         path: String,
     },
-    /// Add an entry to a name while a command runs
+    /// Register an entry under a name while a command runs
     Register(RegisterArgs),
 }
 
 /// The arguments of `zk dns register`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RegisterArgs {
-    /// The node of the name
+    /// The name's node
     path: String,
-    /// The entry
+    /// The entry to register
     #[arg(value_parser = parse_entry)]
     entry: Entry,
     /// The command and its arguments
@@ -97,8 +98,8 @@ fn parse_entry(text: &str) -> Result<Entry, String> {
     Ok(entry)
 }
 
-pub(super) async fn run(context: &mut Context, verb: DnsCommand) -> Result<(), Stop> {
-    match verb {
+pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result<(), Stop> {
+    match subcommand {
         DnsCommand::Ls(nodes) => {
             for target in target::resolve(context, &nodes).await {
                 let below = crate::tree::walk(&*context.conn, &target.path).await;
@@ -192,7 +193,7 @@ async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop>
     let failed = |err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err);
     let mut signals = Signals::new().map_err(failed)?;
     if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already ending, and drops this future.
+        // The process is already exiting, and drops this future.
         std::future::pending::<()>().await;
     }
     // Invariant: clap requires at least one value.
@@ -208,7 +209,7 @@ async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop>
                     break code.map_or(FAILED, |code| code as u8);
                 }
                 signal = signals.recv() => if let Some(id) = id {
-                    // Fails if the command has just ended.
+                    // Fails if the command has just exited.
                     let _ = kill_process(id, signal);
                 }
             }

@@ -17,25 +17,25 @@ use crate::model::ZkPath;
 /// The arguments of `zk du`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Columns: bytes of data in the subtree, nodes in the subtree, direct children, path.
+Columns: data size of the subtree, nodes in the subtree, direct children, path.
 
-Unreadable subtrees are named on stderr, their ancestors are marked as partial,
+Unreadable subtrees are reported on stderr, their ancestors are marked as partial,
 and the exit code is 3.
 
 Examples:
   zk du /zk                               the sizes of all cells
-  zk du -a -n 10 --sort children /zk/nyc  the ten longest lists of children")]
+  zk du -a -n 10 --sort children /zk/nyc  the ten nodes with the most children")]
 pub(crate) struct DuArgs {
     /// Print subtrees down to N levels below PATH; deeper nodes are still counted
     #[arg(short = 'd', long, value_name = "N", default_value_t = 1)]
     max_depth: usize,
-    /// Print the subtrees of all levels
+    /// Print subtrees at every depth
     #[arg(short, long, conflicts_with = "max_depth")]
     all: bool,
     /// Print only the first N lines
     #[arg(short = 'n', long, value_name = "N")]
     top: Option<usize>,
-    /// The column that decides the order; `none` prints each subtree as soon as it is counted
+    /// The column to sort by; `none` prints each subtree as soon as it is counted
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "bytes")]
     sort: SortColumn,
     #[command(flatten)]
@@ -50,7 +50,7 @@ enum SortColumn {
     None,
 }
 
-/// The sums of a subtree.
+/// The totals of a subtree.
 struct Usage {
     bytes: u64,
     nodes: u64,
@@ -61,7 +61,7 @@ struct Usage {
 /// The running totals of `zk du` during its depth-first scan.
 struct Sums<'a> {
     args: &'a DuArgs,
-    /// The last node and its ancestors, whose sums still grow.
+    /// The last node and its ancestors, whose totals still grow.
     open: Vec<(ZkPath, Usage)>,
     sorted: BTreeMap<(Reverse<u64>, ZkPath), Usage>,
     /// How many lines may still be printed.

@@ -21,7 +21,7 @@ use crate::decode::{self, Compression, MAX_UNPACKED};
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Node, Stat, Version, ZkPath};
 
-/// How often the write is tried if other clients change the version but not the data.
+/// How many times the write is tried if other clients change the version but not the data.
 const MAX_ATTEMPTS: usize = 10;
 
 /// The arguments of `zk edit`.
@@ -29,12 +29,12 @@ const MAX_ATTEMPTS: usize = 10;
 #[command(
     args_override_self = true,
     after_help = "\
-zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. Data in gzip,
-zlib or zstd is unpacked for the editor and packed again. If text had no final
-line end, the one that the editor adds is removed.
+zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. gzip, zlib and
+zstd data is decompressed for editing, and compressed again. If the text had no
+trailing newline, any that the editor adds is removed.
 
-If another client changes the data meanwhile, nothing is written. zk shows that
-change, keeps your edits in a file, and says how to continue with them.
+If another client changes the data in the meantime, nothing is written. zk shows
+that change, keeps your edits in a file, and tells you how to resume.
 
 Examples:
   zk edit /zk/nyc/app/config
@@ -44,13 +44,13 @@ pub(crate) struct EditArgs {
     /// Ignore a missing node
     #[arg(short)]
     force: bool,
-    /// Allow data that is not text
+    /// Allow binary data
     #[arg(long)]
     binary: bool,
     /// Start with the content of this file instead of the node's data
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
-    /// Start only if the node has this version
+    /// Edit only if the node has this version
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     version: Option<i32>,
     /// An existing node, without wildcards
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     let mut draft = Draft::open(path, node, &args).await?;
     let mut signals = Signals::new().map_err(|err| file_error(&draft.file, err))?;
     if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already ending.
+        // The process is already exiting.
         return Ok(());
     }
     let ended = match run_editor(&draft.file, &mut signals).await {
@@ -123,7 +123,7 @@ struct Draft {
     /// The node at the start, with the `stat` of the last change that the user has seen.
     node: Node,
     compression: Option<Compression>,
-    /// The unpacked data at the start.
+    /// The decompressed data at the start.
     content: Vec<u8>,
     is_binary: bool,
     is_saved: bool,
@@ -169,9 +169,10 @@ impl Draft {
     /// Writes the file to the node. Returns `None` if there is nothing to change.
     async fn save(&mut self, conn: &dyn Conn) -> Result<Option<Stat>, Error> {
         let edited = Endpoint::File(self.file.clone()).read(MAX_UNPACKED).await?;
-        let edited = match self.is_binary || self.content.ends_with(b"\n") {
-            true => &edited,
-            false => edited.strip_suffix(b"\r\n").or(edited.strip_suffix(b"\n")).unwrap_or(&edited),
+        let edited = if self.is_binary || self.content.ends_with(b"\n") {
+            &edited
+        } else {
+            edited.strip_suffix(b"\r\n").or(edited.strip_suffix(b"\n")).unwrap_or(&edited)
         };
         if edited == self.content {
             return Ok(None);
@@ -181,7 +182,7 @@ impl Draft {
             None => edited.to_vec(),
         };
         for _ in 0..MAX_ATTEMPTS {
-            // Versions are not enough: a node that was created again may have the same one.
+            // Versions are not enough: a re-created node may have the same version.
             conn.sync(&self.path).await?;
             let current = conn.get(&self.path).await?;
             if current.data != self.node.data {
@@ -195,13 +196,13 @@ impl Draft {
         Err(Error::new("", &self.path, ErrorKind::Contended))
     }
 
-    /// Shows the change of another client, and returns the error for it.
+    /// Shows another client's change, and returns the error for it.
     fn report_conflict(&mut self, current: &Node) -> Error {
         let [old, new] = [&self.node, current].map(|node| decode::text(&self.path, &node.data));
         let [from, to] = [&self.node, current].map(|node| format!("version {}", node.stat.version));
         let diff = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
         let diff = diff.unified_diff().missing_newline_hint(false).header(&from, &to).to_string();
-        // If stderr is closed, there is no place for the change.
+        // If stderr is closed, the change cannot be shown.
         let _ = io::stderr().write_all(diff.as_bytes());
         self.node.stat = current.stat;
         let why = "another client has changed the data, so nothing was written";

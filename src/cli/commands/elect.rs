@@ -15,24 +15,24 @@ use crate::recipes::{Election, LockNames};
 Example:
   zk elect --info 10.0.0.7:8080 /zk/global/scheduler -- ./scheduler
 
-The command runs once, as with `zk lock`: same environment, same signals, same
-exit codes. If the leadership is lost, the command is ended and the exit code is
-4. Let a service manager restart zk to take part again.
+The command runs once, with the same environment, signals and exit codes as under
+`zk lock`. If leadership is lost, the command is terminated and the exit code is
+4. To rejoin the election, have a service manager restart zk.
 
-PATH/leader describes the leader as JSON, with the text of --info. With --names
+PATH/leader describes the leader as JSON, including the --info text. With --names
 other than vitess there is no such node: the children of PATH are the candidates.
-zk refuses to lead beside candidates in the other layout. It cannot detect those
-that come later, so always give --names for a path that other libraries share.")]
+zk refuses to lead if it finds candidates in the other layout. It cannot detect any
+that join later, so always pass --names for a path shared with other libraries.")]
 pub(crate) struct ElectArgs {
     #[command(flatten)]
     run: RunArgs,
-    /// How long to wait for the leadership; 0s tries once [default: no limit]
+    /// How long to wait for leadership; 0s tries once [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<Duration>,
-    /// Text to publish while this process leads, such as its address
+    /// Text to publish while this process is the leader, such as its address
     #[arg(long, value_name = "TEXT")]
     info: Option<String>,
-    /// Name the nodes as SYSTEM does, to take part in elections with its clients [default: vitess]
+    /// Name the nodes as SYSTEM does, to share the election with its clients [default: vitess]
     #[arg(long, value_enum, value_name = "SYSTEM")]
     names: Option<LockNames>,
 }

@@ -1,4 +1,4 @@
-//! `zk elock`: holds an ephemeral node until this process gets a signal.
+//! `zk elock`: holds an ephemeral node until interrupted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +19,16 @@ use crate::runtime::background::sleep;
 /// The arguments of `zk elock`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-zk creates the node and keeps it. On HUP, INT or TERM it deletes the node and
-exits with 0.
+zk creates the node and keeps running. On SIGHUP, SIGINT or SIGTERM it deletes the
+node and exits with 0.
 
-If the node belongs to a process on this host that has ended, zk waits for the
-servers to delete it, for up to two session timeouts and regardless of --timeout.
+If the node belongs to a dead process on this host, zk waits for that session to
+expire, for up to two session timeouts and regardless of --timeout.
 
 Exit codes: 4 if the node or the session was lost; 5 if another process still
 held the node after --timeout.")]
 pub(crate) struct ElockArgs {
-    /// How long to wait while another process has the node [default: 0s]
+    /// How long to wait while another process holds the node [default: 0s]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<Duration>,
     /// The node to create, without wildcards; its parent must exist
@@ -41,7 +41,7 @@ pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), St
     let mut signals = Signals::new()
         .map_err(|err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err))?;
     if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already ending, and drops this future.
+        // The process is already exiting, and drops this future.
         std::future::pending::<()>().await;
     }
     context.out.line(format_args!("elock: locked {}", display_name(&path)))?;
@@ -64,7 +64,7 @@ pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), St
 
 /// Creates the node. If another process holds it, waits up to `wait`.
 ///
-/// If that process ran on this host and has ended, waits up to two session timeouts instead. Servers delete
+/// If that process ran on this host and has exited, waits up to two session timeouts instead. Servers delete
 /// the node when the old session expires, so a restarted service succeeds.
 ///
 /// # Errors
@@ -96,15 +96,13 @@ async fn create(
             found => found?,
         };
         let owner = Owner::parse(&node.data);
-        let has_ended =
+        let has_exited =
             node.stat.is_ephemeral() && owner.as_ref().and_then(Owner::is_running) == Some(false);
-        let (deadline, what) = match has_ended {
-            true => {
-                let end =
-                    old_session_deadline.get_or_insert(Deadline::after(session.timeout() * 2));
-                (*end, "servers end the session of an old process")
-            }
-            false => (deadline, "the node is deleted"),
+        let (deadline, what) = if has_exited {
+            let end = old_session_deadline.get_or_insert(Deadline::after(session.timeout() * 2));
+            (*end, "the session of a dead process expires")
+        } else {
+            (deadline, "the node is deleted")
         };
         if deadline.is_past() {
             return Err(match owner {

@@ -20,24 +20,24 @@ use crate::wildcard::Pattern;
 /// The arguments of `zk find`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A node must meet all conditions. Ages compare the clock of this host with that
-of the server. Unreadable subtrees are named on stderr, and the exit code is 3.
+A node must meet all conditions. Ages compare this host's clock with the server's.
+Unreadable subtrees are reported on stderr, and the exit code is 3.
 
 Examples:
   zk find /zk --size +500k -l
   zk find '/zk/*/app' --name 'lock-*' --ephemeral
   zk find '/zk/nyc/jobs/*' --persistent --leaf --older 30d -0 | xargs -0r zk rm")]
 pub(crate) struct FindArgs {
-    /// The name matches these wildcards
+    /// The name matches this wildcard pattern
     #[arg(long, value_name = "PATTERN")]
     name: Option<String>,
-    /// The data size is above (+10k), below (-1M) or exactly (0) this; may be repeated
+    /// The data size is more than (+10k), less than (-1M) or exactly (0) SIZE; may be repeated
     #[arg(long, allow_hyphen_values = true, value_parser = parse_size)]
     size: Vec<(Ordering, i64)>,
-    /// The data was last written longer ago than this
+    /// The data was last modified more than DURATION ago
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     older: Option<Duration>,
-    /// The data was written within this time
+    /// The data was modified within the last DURATION
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     newer: Option<Duration>,
     /// The node is ephemeral
@@ -46,7 +46,7 @@ pub(crate) struct FindArgs {
     /// The node is not ephemeral
     #[arg(long, conflicts_with_all = ["ephemeral", "owner"])]
     persistent: bool,
-    /// The node belongs to this session, as `zk sessions` prints it
+    /// The node is owned by this session, as printed by `zk sessions`
     #[arg(long, value_name = "SESSION", value_parser = parse_session)]
     owner: Option<i64>,
     /// The decoded data matches this regular expression
@@ -58,7 +58,7 @@ pub(crate) struct FindArgs {
     /// The node is at least N levels below PATH
     #[arg(long, value_name = "N", default_value_t = 0)]
     min_depth: usize,
-    /// Go at most N levels down
+    /// Descend at most N levels
     #[arg(short = 'd', long, value_name = "N")]
     max_depth: Option<usize>,
     /// Also print kind, size and modification time

@@ -16,62 +16,63 @@ use crate::inspect::item::Item;
 use crate::model::{CellName, Error, Rebase};
 use crate::tree::{Aspects, Pair};
 
-/// The verbs of `zk global`.
+/// The subcommands of `zk global`.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
-A replicated cell has `replicas` in the configuration: several quorums with the
-same tree. One is the primary, and the others follow it.
+A replicated cell has `replicas` in its configuration: several ensembles that hold
+the same tree. One is the primary, and the others follow it.
 
-Run `init` first, and again after a change of `replicas` or `require` (how many
-replicas must confirm a write).")]
+Run `init` first, and again after changing `replicas` or `require` (the number of
+replicas that must confirm a write).")]
 pub(crate) enum GlobalCommand {
-    /// Set up a replicated cell, or apply changes of its configuration
-    #[command(
-        after_help = "In a new cell, the first quorum is the primary. Its tree is copied to the others."
-    )]
+    /// Set up a replicated cell, or apply changes to its configuration
+    #[command(after_help = "\
+In a new cell, the first ensemble is the primary. Its tree is copied to the others.")]
     Init {
         #[command(flatten)]
         cell: CellArg,
-        /// Overwrite replicas that have other nodes, were restored, or were the primary
+        /// Overwrite replicas that hold other nodes, were restored, or used to be the primary
         #[arg(long)]
         take_over: bool,
     },
-    /// Show the role, the lag and the problems of each quorum
+    /// Show the role, lag and problems of each ensemble
     #[command(after_help = "\
-Each replica is compared with the primary, which reads both trees and needs
-permission to read all nodes. If nodes differ, CHANGES is at least their number.
-The exit code is 3 if a quorum has a problem.")]
+Each replica is compared with the primary. This reads both trees, so it needs read
+permission on all nodes. CHANGES is at least the number of nodes that differ.
+The exit code is 3 if an ensemble has a problem.")]
     Status(CellArg),
-    /// Copy changes to the replicas until this process gets a signal
+    /// Replicate changes until interrupted
     #[command(after_help = "\
-Without this command, one of the running zkcells clients copies the changes. Run
-it if only other tools write, or with --auth if clients lack access to some nodes.")]
+Without this command, one of the running zkcells clients replicates changes. Run it
+if only other tools write, or with --auth if the clients cannot access some nodes.")]
     Follow(CellArg),
     /// Make a replica the primary
     #[command(after_help = "\
-Clients switch automatically, in new sessions: locks and elections start again.
-A working primary becomes a replica. After an interruption, repeat the command.
+Clients switch over automatically, with new sessions: locks and elections restart.
+A healthy primary becomes a replica. If the command is interrupted, run it again.
 
-If the primary works, both trees are compared and repaired, ACLs included. That
-needs permission to read all nodes. Writes are refused during the last comparison.
+If the primary is healthy, both trees are compared and repaired, including ACLs.
+This needs read permission on all nodes. Writes are rejected during the final
+comparison.
 
-If the primary is lost, the replica has the writes of other tools only as far as
-a replicator has copied them. If none is running, --accept-loss is needed.")]
+If the primary is lost, the replica has other tools' writes only as far as a
+replicator has copied them. If no replicator is running, --accept-loss is required.")]
     Promote {
         /// The cell, such as global or /zk/global
         cell: String,
         /// The new primary, by its number in `zk global status` [default: the replica with the newest writes]
+        #[arg(value_name = "ENSEMBLE")]
         quorum: Option<usize>,
-        /// Confirm that no client reaches the old primary, if it does not answer
+        /// If the old primary is unreachable: confirm that no client can reach it either
         #[arg(long, alias = "old-first-is-gone")]
         old_primary_is_off: bool,
-        /// Continue although writes may be lost
+        /// Continue even if writes may be lost
         #[arg(long)]
         accept_loss: bool,
     },
-    /// List the nodes at which replicas differ from the primary; exit code 3 if there are any
+    /// List the nodes that differ between the primary and a replica; exit code 3 if there are any
     Diff(SubtreeArgs),
-    /// Correct replicas now; replicators also do that from time to time
+    /// Repair replicas now; replicators also do this periodically
     Repair {
         /// Write to the replicas, instead of listing the differences
         #[arg(long, visible_alias = "yes")]
@@ -95,8 +96,8 @@ pub(crate) struct SubtreeArgs {
     paths: Vec<String>,
 }
 
-pub(super) async fn run(context: &mut Context, verb: GlobalCommand) -> Result<(), Stop> {
-    match verb {
+pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Result<(), Stop> {
+    match subcommand {
         GlobalCommand::Init { cell: CellArg { cell }, take_over } => {
             let (conn, config) = connect(context.named("global init"), &cell, Replicate::IfNeeded)?;
             conn.init_with(if take_over { Existing::Overwrite } else { Existing::Refuse }).await?;
@@ -108,7 +109,7 @@ pub(super) async fn run(context: &mut Context, verb: GlobalCommand) -> Result<()
         }
         GlobalCommand::Follow(CellArg { cell }) => {
             let (conn, _) = connect(context.named("global follow"), &cell, Replicate::Preferred)?;
-            // The first call starts replication in the background, which retries unreachable quorums.
+            // The first call starts replication in the background, which retries unreachable ensembles.
             drop(conn.session("/"));
             let mut last_problems = None;
             loop {
@@ -120,7 +121,7 @@ pub(super) async fn run(context: &mut Context, verb: GlobalCommand) -> Result<()
                     .collect();
                 if last_problems.replace(problems.clone()).as_ref() != Some(&problems) {
                     print_message(if problems.is_empty() {
-                        "all quorums are ok".into()
+                        "all ensembles are ok".into()
                     } else {
                         problems.join("; ")
                     });
@@ -133,7 +134,7 @@ pub(super) async fn run(context: &mut Context, verb: GlobalCommand) -> Result<()
             let number =
                 conn.promote(Promotion { quorum, old_primary_is_off, accept_loss }).await?;
             context.out.item(|| Item::default().with("primary", number))?;
-            context.out.line(format!("quorum {number} is the primary"))
+            context.out.line(format!("ensemble {number} is the primary"))
         }
         GlobalCommand::Diff(trees) => {
             compare(context.named("global diff"), trees, Replicate::Never).await
@@ -176,7 +177,7 @@ async fn print_status(
 ) -> Result<(), Stop> {
     let Address::Replicated(replicas) = &config.address else { return Ok(()) };
     let mut rows = vec![
-        ["QUORUM", "ADDRESS", "ROLE", "EPOCH", "LAG", "CHANGES", "REPLICATOR", "STATE"]
+        ["ENSEMBLE", "ADDRESS", "ROLE", "EPOCH", "LAG", "CHANGES", "REPLICATOR", "STATE"]
             .map(String::from)
             .to_vec(),
     ];
@@ -185,7 +186,7 @@ async fn print_status(
         == Some(false)
     {
         print_message(format!(
-            "no primary answers; if it is lost, run zk global promote {}",
+            "no primary is reachable; if it is lost, run zk global promote {}",
             config.name
         ));
     }
@@ -272,9 +273,10 @@ async fn compare(
             if context.check(Missing::Report, compared).is_some() && count > 0 {
                 print_message(match replicate {
                     Replicate::Never => format!(
-                        "quorum {number}: {count} different; zk global repair --apply corrects them"
+                        "ensemble {number}: {count} different; \
+                         zk global repair --apply corrects them"
                     ),
-                    _ => format!("quorum {number}: {count} corrected"),
+                    _ => format!("ensemble {number}: {count} corrected"),
                 });
             }
         }

@@ -20,20 +20,20 @@ const CONTEXT_CHARS: usize = 60;
 /// The arguments of `zk grep`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-All descendants are searched. Data is decoded as by `zk cat --decode`, but JSON
-is not indented. A terminal shows only the text around the matches of long lines.
+All descendants are searched. Data is decoded as in `zk cat --decode`, but JSON is
+not indented. On a terminal, long lines are trimmed to the text around each match.
 
-The exit code is 0 also without a match. Unreadable subtrees are named on stderr,
-and the exit code is 3.
+The exit code is 0 even if nothing matches. Unreadable subtrees are reported on
+stderr, and the exit code is 3.
 
 Examples:
   zk grep -F db1.example.com /zk
   zk grep -il 'offline|error' /zk/nyc/pinot/EXTERNALVIEW")]
 pub(crate) struct GrepArgs {
-    /// Ignore the case of letters
+    /// Ignore case
     #[arg(short, long)]
     ignore_case: bool,
-    /// REGEX is plain text
+    /// Treat REGEX as plain text
     #[arg(short = 'F', long)]
     fixed_strings: bool,
     /// Print only the paths
@@ -42,7 +42,7 @@ pub(crate) struct GrepArgs {
     /// Search the stored bytes, without decoding; (?-u)\xff matches a byte
     #[arg(long)]
     raw: bool,
-    /// Go at most N levels down
+    /// Descend at most N levels
     #[arg(short = 'd', long, value_name = "N")]
     max_depth: Option<usize>,
     #[command(flatten)]
@@ -61,9 +61,10 @@ pub(super) async fn run(context: &mut Context, args: GrepArgs) -> Result<(), Sto
     let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, args.max_depth).await;
     while let Some(Visit { path, entry, .. }) = search.next(context).await? {
         let Some(entry) = entry else { continue };
-        let decoded = match args.raw {
-            true => Decoded { formats: Vec::new(), content: Cow::Borrowed(&entry.data) },
-            false => Decoded::new(&path, &entry.data),
+        let decoded = if args.raw {
+            Decoded { formats: Vec::new(), content: Cow::Borrowed(&entry.data) }
+        } else {
+            Decoded::new(&path, &entry.data)
         };
         show(&mut context.out, &args, &regex, &path, &decoded)?;
     }

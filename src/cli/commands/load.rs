@@ -32,19 +32,23 @@ Examples:
   zk --server gateway:2181 load --sets 10 '/zk/*/vt/*'        through a gateway, 10 % writes")]
 pub(crate) struct LoadArgs {
     /// The number of sessions
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 8)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
     /// Concurrent requests per session
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     window: u16,
     /// How long to send requests
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s")]
+    #[arg(value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// The percentage of requests that are writes. They go to new nodes load-… below the first path,
+    /// The percentage of requests that are writes. They go to new nodes load-… under the first path,
     /// which are deleted at the end unless zk is interrupted
-    #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=100))]
+    #[arg(long, value_name = "PERCENT", default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u8).range(..=100))]
     sets: u8,
-    /// The data size of each write
+    /// The size of each write
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     size: usize,
     #[command(flatten)]
@@ -102,7 +106,7 @@ async fn run_client(
     let data = vec![b'x'; args.size];
     let requests = (0..args.window).map(async |_| {
         while !is_over.load(Ordering::Relaxed) {
-            // A cell in memory answers at once. Without a yield, this loop would starve the timer.
+            // An in-memory cell replies immediately. Without a yield, this loop would starve the timer.
             tokio::task::yield_now().await;
             let number = number.fetch_add(1, Ordering::Relaxed);
             let start = Instant::now();
@@ -178,7 +182,7 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
         })?;
         let errors = match stats.errors.iter().max_by_key(|(_, count)| **count) {
             None => "0 errors".to_string(),
-            Some((error, _)) => format!("{failed} errors, most: {error}"),
+            Some((error, _)) => format!("{failed} errors, most often: {error}"),
         };
         rows.push(vec![
             op.to_string(),

@@ -18,34 +18,34 @@ use crate::recipes::{Guard, Lock, LockNames, RwLock};
 Example:
   zk lock --timeout 1m /zk/nyc/jobs/backup -- ./backup.sh
 
-Environment of the command:
+The command's environment:
   ZK_LOCK_PATH     the path of the lock
   ZK_TOKEN         the fencing token of this grant
-  ZK_TOKEN_ZXID    the zxid in that token. It grows with each grant, but may go
-                   back when a replica is promoted or the quorum is restored
+  ZK_TOKEN_ZXID    the zxid in that token. It increases with each grant, but may
+                   decrease when a replica is promoted or the ensemble is restored
 
-If the lock is lost, zk ends the command and all its child processes:
-  no server answers           TERM 2s (at most 1/6 of the session timeout) before
+If the lock is lost, zk terminates the command and all its child processes:
+  no server responds          TERM 2s (at most 1/6 of the session timeout) before
                               another client can get the lock; KILL by that time
-  node or session is deleted  TERM at once, and KILL within a second
+  node or session is deleted  TERM immediately, and KILL within a second
   zk is killed or stopped     KILL, before another client can get the lock
 
-When the command has ended, child processes that still run get TERM after half a
-second, and KILL after --kill-after. Then the lock is released. A daemon that
-leaves the process group is not affected, unless the lock is lost. If no server
-confirms the release, zk warns, and still exits with the code of the command.
+When the command exits, any remaining child processes get TERM after half a second,
+and KILL after --kill-after. Then the lock is released. A daemon that leaves the
+process group is not affected, unless the lock is lost. If no server confirms the
+release, zk prints a warning, but still exits with the command's exit code.
 
-HUP, INT and TERM are passed on to the command, and KILL follows after
+HUP, INT and TERM are forwarded to the command, followed by KILL after
 --kill-after. If standard input and output are a terminal, the command can use
 it; Ctrl-Z has no effect.
 
-Kazoo and Curator ignore nodes whose names they do not know, and then hold the
-lock at the same time. Without --names, zk adopts the names of the contenders
-that it finds, or refuses if no name suits all of them. A free lock does not show
-who else uses it, so always give --names for a path that other libraries share.
+Kazoo and Curator ignore nodes whose names they do not recognize, and would hold
+the lock at the same time as zk. Without --names, zk adopts the naming of the
+contenders it finds, or fails if no naming suits them all. A free lock does not show
+who else uses it, so always pass --names for a path shared with other libraries.
 
 Exit codes:
-  the command's own, or 128 plus the number of the signal that ended it
+  the command's own, or 128 plus the number of the signal that killed it
   4    the lock was lost
   5    the lock was not acquired within --timeout
   126  the command cannot be run
@@ -56,14 +56,14 @@ pub(crate) struct LockArgs {
     /// How long to wait for the lock; 0s tries once [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<Duration>,
-    /// Take the read side of a read-write lock, which several clients can hold together
+    /// Take the read lock of a read-write lock, which several clients can hold at once
     #[arg(long, conflicts_with = "write")]
     shared: bool,
-    /// Take the write side of a read-write lock
+    /// Take the write lock of a read-write lock
     #[arg(long)]
     write: bool,
-    /// Name the nodes as SYSTEM does, to share the lock with its clients [default: the names of
-    /// the other contenders, or else vitess; for read-write locks zksync]
+    /// Name the nodes as SYSTEM does, to share the lock with its clients [default: as the other
+    /// contenders do, or else vitess; zksync for read-write locks]
     #[arg(long, value_enum, value_name = "SYSTEM")]
     names: Option<LockNames>,
 }
@@ -80,8 +80,9 @@ async fn acquire(conn: Arc<dyn Conn>, path: &ZkPath, args: &LockArgs) -> Result<
         return with_timeout(lock.acquire(), args.timeout).await;
     }
     let lock = args.names.into_iter().fold(RwLock::new(conn, path), RwLock::with_names);
-    match args.shared {
-        true => with_timeout(lock.read(), args.timeout).await,
-        false => with_timeout(lock.write(), args.timeout).await.map(Guard::from),
+    if args.shared {
+        with_timeout(lock.read(), args.timeout).await
+    } else {
+        with_timeout(lock.write(), args.timeout).await.map(Guard::from)
     }
 }

@@ -15,7 +15,7 @@ use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 use crate::tree::{self, Walked};
 
-/// How many subtrees are listed at the same time. Several dead cells then cost one timeout together.
+/// How many subtrees are listed at the same time. Several dead cells then cost only one timeout.
 const MAX_CONCURRENT_WALKS: usize = 16;
 
 /// Nodes that are printed together.
@@ -28,18 +28,18 @@ struct Listing {
 /// The arguments of `zk ls`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Kinds in -l: - data only, d children only, n both, e ephemeral. For permissions,
-see zk acl get.
+Node kinds in -l: - data only, d children only, n both, e ephemeral. For
+permissions, see zk acl get.
 
 Examples:
   zk ls /zk/nyc/vt                  names of the children
   zk ls -l /zk/nyc/vt               with kind, size and modification time
   zk ls -d '/zk/*/vt/tablets/*'     full paths of the tablets in all cells")]
 pub(crate) struct LsArgs {
-    /// Also print kind, size and modification time; on a terminal, the start of the data too
+    /// Also print kind, size and modification time; on a terminal, a data preview too
     #[arg(short)]
     long: bool,
-    /// With -l: print the start of the decoded data even if the output is not a terminal
+    /// With -l: print the data preview even if the output is not a terminal
     #[arg(long, requires = "long")]
     decode: bool,
     /// List the nodes themselves instead of their children, one full path per line
@@ -106,7 +106,7 @@ fn needs_stat(args: &LsArgs, node: &NodeTarget) -> bool {
     args.long || !node.is_found
 }
 
-/// Lists the children of each node. With several nodes, those without children are listed themselves.
+/// Lists the children of each node. With several nodes, a childless node is listed itself.
 async fn children(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Listing> {
     let several = targets.len() > 1;
     let reads = targets.iter().map(|target| Read::Children(target.path.clone())).collect();
@@ -129,7 +129,7 @@ async fn children(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Listin
 
 /// Lists all descendants of the nodes.
 async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<NodeTarget> {
-    // Each cell is listed on its own, so that one that fails does not affect the others.
+    // Each cell is listed on its own, so that a failing cell does not affect the others.
     let mut tops = Vec::new();
     for target in targets {
         if is_cell_list(&target.path) {
@@ -175,7 +175,7 @@ fn show(
             let missing = || Error::new("", path, ErrorKind::NoNode);
             let stat = reply.and_then(|stat| stat.ok_or_else(missing));
             let stat = context.check(node.missing, stat);
-            // Cells come from the configuration. They are listed even if they do not answer or are empty.
+            // Cells come from the configuration. They are listed even if they are unreachable or empty.
             let is_cell = path.parent().is_some_and(|above| is_cell_list(&above));
             if stat.is_none() && !(is_cell && node.is_found) {
                 return Ok(());

@@ -1,4 +1,4 @@
-//! `zk man`: writes the help texts as manual pages.
+//! `zk man`: writes the help texts as man pages.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::model::{Error, ErrorKind};
 Example:
   zk man ~/.local/share/man/man1 && man zk-ls")]
 pub(crate) struct ManArgs {
-    /// Where to write the pages; it is created if it is missing
+    /// The directory to write the pages to; created if missing
     directory: PathBuf,
 }
 
@@ -26,12 +26,13 @@ pub(crate) fn run(ManArgs { directory }: &ManArgs, command: Command) -> Result<(
     })
 }
 
-/// Writes the pages of `command` and of its verbs.
+/// Writes the pages of `command` and of its subcommands.
 fn write(command: &Command, directory: &Path) -> io::Result<()> {
     let program = options::program();
-    let is_verb = command.get_name() != program;
+    let is_subcommand = command.get_name() != program;
     let own = command.clone().after_help(None::<&str>);
-    let own = own.mut_args(|arg| if is_verb && arg.is_global_set() { arg.hide(true) } else { arg });
+    let own =
+        own.mut_args(|arg| if is_subcommand && arg.is_global_set() { arg.hide(true) } else { arg });
     let man = clap_mangen::Man::new(own).source(concat!("zkcells ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
     man.render(&mut page)?;
@@ -44,11 +45,11 @@ fn write(command: &Command, directory: &Path) -> io::Result<()> {
         }
         writeln!(page, ".fi")?;
     }
-    if is_verb {
-        writeln!(page, ".SH SEE ALSO\n.BR {program} (1)\nhas the global options and exit codes.")?;
+    if is_subcommand {
+        writeln!(page, ".SH SEE ALSO\n.BR {program} (1)\nfor global options and exit codes.")?;
     }
     let name = directory.join(man.get_filename());
     std::fs::write(name, page)?;
-    let mut verbs = command.get_subcommands().filter(|verb| !verb.is_hide_set());
-    verbs.try_for_each(|verb| write(verb, directory))
+    let mut subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    subcommands.try_for_each(|subcommand| write(subcommand, directory))
 }

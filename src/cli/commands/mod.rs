@@ -53,43 +53,43 @@ use super::options::GlobalOptions;
 use super::term::names::is_node;
 use super::term::output::OutputFormat;
 
-/// The verbs.
+/// The subcommands. Their doc comments are the summaries in `zk --help`.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Subcommand {
     /// Show all cells: state, latency, server version and address
     Cells(cells::CellsArgs),
     /// List the children of nodes
     Ls(ls::LsArgs),
-    /// Print the data of nodes
+    /// Print node data
     Cat(cat::CatArgs),
-    /// Print the metadata and access lists of nodes
+    /// Print node metadata and ACLs
     Stat(stat::StatArgs),
-    /// Draw subtrees
+    /// Print subtrees as a tree
     Tree(tree::TreeArgs),
     /// Find nodes by name, size, age, session or data
     Find(find::FindArgs),
-    /// Print the lines of data that match a regular expression
+    /// Search node data for a regular expression
     Grep(grep::GrepArgs),
-    /// Count the bytes and nodes of subtrees, the biggest first
+    /// Show the size and node count of subtrees, largest first
     Du(du::DuArgs),
     /// List the sessions that own ephemeral nodes
     Sessions(sessions::SessionsArgs),
-    /// Find nodes that Kafka, Pulsar, ClickHouse, Helix, Flink or locks have left over
+    /// Find nodes left behind by Kafka, Pulsar, ClickHouse, Helix, Flink or locks
     Orphans(orphans::OrphansArgs),
-    /// Create empty nodes, or update the modification time of nodes
+    /// Create empty nodes, or update their modification time
     Touch(touch::TouchArgs),
-    /// Show and change access lists
+    /// Show and change ACLs
     Acl(acl::AclArgs),
-    /// Add and remove permissions in access lists
+    /// Change the permissions of an ACL entry
     Chmod(acl::ChmodArgs),
-    /// Show and change the limits of subtrees
+    /// Show and change subtree quotas
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
-    /// Create a node: plain, sequential, ephemeral, container or with TTL
+    /// Create a node: plain, sequential, ephemeral, container or TTL
     Create(create::CreateArgs),
-    /// Change the data of a node in an editor
+    /// Edit node data in a text editor
     Edit(edit::EditArgs),
-    /// Apply several writes together or not at all
+    /// Apply several writes as one atomic transaction
     Multi(multi::MultiArgs),
     /// Write data to an existing node
     Set(set::SetArgs),
@@ -97,31 +97,31 @@ pub(super) enum Subcommand {
     Cp(cp::CpArgs),
     /// Delete nodes
     Rm(rm::RmArgs),
-    /// Save subtrees to a file
+    /// Back up subtrees to a file
     Backup(backup::BackupArgs),
-    /// Make a subtree equal to a backup
+    /// Restore a subtree from a backup
     Restore(sync::RestoreArgs),
-    /// Make a subtree equal to another one, also in another quorum
+    /// Make one subtree match another, even across ensembles
     Sync(sync::SyncArgs),
     /// Compare subtrees and backups
     Diff(diff::DiffArgs),
-    /// Save the data of subtrees to a zip archive, as Vitess does
+    /// Save node data to a zip archive, in the format of Vitess
     Zip(zip::ZipArgs),
-    /// Write the files of a zip archive to nodes
+    /// Extract a zip archive into nodes
     Unzip(zip::UnzipArgs),
     /// Run a command while holding a lock
     Lock(lock::LockArgs),
     /// Run a command while this process is the leader
     Elect(elect::ElectArgs),
-    /// Show who holds a lock, who leads, and who waits
+    /// Show who holds a lock, who is the leader, and who is waiting
     Who(who::WhoArgs),
-    /// Hold an ephemeral node until this process gets a signal
+    /// Hold an ephemeral node until interrupted
     Elock(elock::ElockArgs),
-    /// Wait until a node is the first in its queue
+    /// Wait until a node is first in its queue
     Qlock(qlock::QlockArgs),
-    /// Print nodes and their changes, or run a command after changes
+    /// Print nodes as they change, or run a command on changes
     Watch(watch::WatchArgs),
-    /// Wait until a node exists, is gone, has a value, or changes
+    /// Wait until a node exists, is deleted, has a value, or changes
     Wait(wait::WaitArgs),
     /// Close a barrier, open it, or wait until it is open
     Barrier(barrier::BarrierArgs),
@@ -133,24 +133,24 @@ pub(super) enum Subcommand {
     /// Show and change the DNS records of services
     #[command(subcommand)]
     Dns(dns::DnsCommand),
-    /// Answer PowerDNS queries for the names of services
+    /// Run a PowerDNS pipe backend for service records
     Pdns(pdns::PdnsArgs),
-    /// Print the script that completes verbs, flags and paths in a shell
+    /// Print a shell completion script for subcommands, flags and paths
     Completion(completion::CompletionArgs),
-    /// Write manual pages
+    /// Generate man pages
     Man(man::ManArgs),
     /// Supervise the command of `lock` or `elect` (internal)
     #[command(hide = true)]
     Supervise(supervisor::SuperviseArgs),
     /// Show the ranges of a shard lock and their holders
     Shards(shards::ShardsArgs),
-    /// Set up, check and repair a cell replicated on several quorums
+    /// Set up, check and repair a cell replicated across ensembles
     #[command(subcommand)]
     Global(global::GlobalCommand),
 }
 
 impl Subcommand {
-    /// Whether `--timeout` limits the wait for a lock, a leadership, a node, a turn or a barrier.
+    /// Whether `--timeout` limits the wait for a lock, leadership, node, turn or barrier.
     pub(super) fn waits(&self) -> bool {
         match self {
             Self::Lock(_) | Self::Elect(_) | Self::Elock(_) | Self::Qlock(_) | Self::Wait(_) => {
@@ -161,7 +161,7 @@ impl Subcommand {
         }
     }
 
-    /// Whether the verb only reads, so that closing its session has no ephemeral nodes or writes to wait for.
+    /// Whether the subcommand only reads, so that its session has no ephemeral nodes or writes to wait for.
     pub(super) fn only_reads(&self) -> bool {
         matches!(
             self,
@@ -180,7 +180,7 @@ impl Subcommand {
         )
     }
 
-    /// Whether the verb needs no configuration, because each of its trees is a file or a `zk://` address.
+    /// Whether the subcommand needs no configuration, because each of its trees is a file or a `zk://` address.
     pub(super) fn needs_no_cells(&self) -> bool {
         let trees = match self {
             Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),
@@ -192,7 +192,7 @@ impl Subcommand {
         !trees.is_empty() && !trees.iter().any(|text| is_node(text) || *text == "/")
     }
 
-    /// Whether the verb must distinguish null data from empty data.
+    /// Whether the subcommand must distinguish null data from empty data.
     pub(super) fn needs_null_data(&self, options: &GlobalOptions) -> bool {
         match self {
             Self::Cp(_)
@@ -206,18 +206,18 @@ impl Subcommand {
         }
     }
 
-    /// Returns the output format of the verb under `--json`.
+    /// Returns the output format of the subcommand under `--json`.
     pub(super) fn json_format(&self) -> OutputFormat {
         match self {
             Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
             Self::Barrier(_) => OutputFormat::Text,
-            verb if verb.waits() => OutputFormat::Text,
+            subcommand if subcommand.waits() => OutputFormat::Text,
             _ => OutputFormat::Array,
         }
     }
 
-    /// Runs the verb. An error ends the run; errors of single paths are reported to `context` instead.
+    /// Runs the subcommand. An error ends the run; errors of single paths are reported to `context` instead.
     ///
     /// Each future is boxed, because one future for all subcommands is large and slow to compile.
     pub(super) fn run(self, context: &mut Context) -> BoxFuture<'_, Result<(), Stop>> {

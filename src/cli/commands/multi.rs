@@ -19,8 +19,8 @@ use crate::model::{Error, ErrorKind, MultiOp, MultiReply, Version};
 /// The arguments of `zk multi`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each line is one operation. All paths lie in one cell and have no wildcards.
-Quotes and # comments are those of a shell.
+Each line is one operation. All paths must be in one cell, without wildcards.
+Quoting and # comments work as in a shell.
   create [-s] [-c] [--ttl DURATION] [--acl ENTRIES] PATH [VALUE | --file FILE]
   set    [--version N] PATH (VALUE | --file FILE)
   rm     [--version N] PATH
@@ -33,13 +33,13 @@ Example:
   rm /zk/nyc/app/jobs/7
   END")]
 pub(crate) struct MultiArgs {
-    /// Read the file and print its operations, but send nothing
+    /// Parse the file and print its operations without sending them
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Do not ask before more than 100 deletes
+    /// Do not ask before deleting more than 100 nodes
     #[arg(short, long)]
     yes: bool,
-    /// The operations; - reads them from standard input
+    /// The file of operations, or - for standard input
     file: PathBuf,
 }
 

@@ -13,7 +13,7 @@ use crate::recipes::ContenderName;
 /// The number of nodes to visit between two checks of the collected suspects.
 const CHECK_EVERY: usize = 1000;
 
-/// The rules for orphans, each as `[system, pattern, proof, needed]`.
+/// The rules for orphans, each as `[system, pattern, marker, referent]`.
 ///
 /// A node whose path ends in `pattern` is an orphan if `marker` exists and `referent` does not.
 /// `marker` confirms that the tree belongs to `system`; `referent` is the node that the orphan refers to.
@@ -41,16 +41,16 @@ const EXCEPTIONS: &[(&str, (&str, &str))] = &[("pulsar", ("$t", "pulsar"))];
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 These nodes are listed:
-  kafka       settings, offsets and delete requests of topics that do not exist
+  kafka       configs, offsets and delete requests of topics that do not exist
   pulsar      nodes of tenants and namespaces that do not exist
-  clickhouse  replicas that are not active
+  clickhouse  inactive replicas
   helix       instances that are not live; views without an ideal state
   flink       jobs without an execution plan
   lock        contenders that are not ephemeral, and block a lock until deleted
 
-Nothing is deleted. Check each node before you delete it: a process that restarts
-looks like one that is gone. With -0, only paths are printed. Unreadable subtrees
-are named on stderr, and the exit code is 3.
+Nothing is deleted. Check each node before you delete it: a restarting process
+looks the same as a dead one. With -0, only paths are printed. Unreadable subtrees
+are reported on stderr, and the exit code is 3.
 
 Example:
   zk orphans /zk/nyc/kafka")]

@@ -21,9 +21,9 @@ PowerDNS starts this command as its pipe backend. In pdns.conf:
   pipe-command=/usr/local/bin/zk pdns --zone zk.example=/zk/*/zkns
   zone-cache-refresh-interval=0
 
-etc/pdns.conf has all settings. `zk serve --dns` needs no PowerDNS.")]
+etc/pdns.conf lists all settings. `zk serve --dns` works without PowerDNS.")]
 pub(crate) struct PdnsArgs {
-    /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
+    /// A domain and the path that holds its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
     #[arg(long, value_name = "DOMAIN=PATH", required = true, value_parser = parse_zone)]
     zone: Vec<(String, String)>,
 }
@@ -144,7 +144,7 @@ mod tests {
     use crate::conn::meta::MetaConn;
     use crate::model::Mode;
 
-    /// Pieces of contents and questions: what can be in them, and what could break a line.
+    /// Pieces of node data and queries: ordinary text, and text that could break a line.
     const PIECES: [&str; 24] = [
         "{\"entries\":[{",
         "\"host\":\"",
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_content_and_no_question_breaks_a_reply() {
+    async fn no_node_data_or_query_breaks_a_reply() {
         let seed = fastrand::u64(..);
         println!("seed {seed}");
         let mut random = Rng::with_seed(seed);
@@ -185,14 +185,13 @@ mod tests {
         let conn = Arc::new(MetaConn::new(cells.clone()));
         conn.create("/zk/nyc/ns", "", Mode::Persistent).await.unwrap();
         for n in 0..300 {
-            let content = match random.bool() {
-                true => some(&mut random, 9),
-                false => {
-                    let text = some(&mut random, 3).replace(['"', '\\', '\n', '\t', '\0'], "");
-                    format!(
-                        "{{\"entries\":[{{\"host\":\"h\",\"txt\":\"{text}\"}},{{\"host\":\"{text}\"}}]}}"
-                    )
-                }
+            let content = if random.bool() {
+                some(&mut random, 9)
+            } else {
+                let text = some(&mut random, 3).replace(['"', '\\', '\n', '\t', '\0'], "");
+                format!(
+                    "{{\"entries\":[{{\"host\":\"h\",\"txt\":\"{text}\"}},{{\"host\":\"{text}\"}}]}}"
+                )
             };
             conn.create(format!("/zk/nyc/ns/n{n}"), content, Mode::Persistent).await.unwrap();
         }

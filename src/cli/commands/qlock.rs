@@ -12,11 +12,11 @@ use crate::recipes::QueueLock;
 /// The arguments of `zk qlock`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The nodes of a queue take turns in the order of their names. zk waits and exits;
-it does not create or delete the node. The turn ends when the node is deleted.
+The nodes of a queue take turns in name order. zk only waits and exits; it does not
+create or delete the node. A turn ends when its node is deleted.
 
-The queue's parent node stores whose turn it is. A node that is added later
-waits, even if its name sorts first. Vitess clients go by the names alone.
+The queue's parent node records whose turn it is, so a node that is added later
+waits even if its name sorts first. Vitess clients go by name order alone.
 
 Exit codes: 0 it is the node's turn; 5 its turn did not come within --timeout.")]
 pub(crate) struct QlockArgs {

@@ -1,4 +1,4 @@
-//! `zk quota`: shows and changes the limits of subtrees.
+//! `zk quota`: shows and changes subtree quotas.
 //!
 //! The quota of `/app` is two nodes below `/zookeeper/quota/app`, outside every chroot. Clients
 //! write `zookeeper_limits`. Servers count the subtree when `zookeeper_stats` is created, and
@@ -31,22 +31,22 @@ const NO_LIMIT: i64 = -1;
 /// How many quotas are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
 
-/// The actions of `zk quota`.
+/// The subcommands of `zk quota`.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
-A quota counts a node and its descendants, and the bytes of their data. Quotas
-cannot be nested. Servers refuse writes only from ZooKeeper 3.7 on, and only with
-enforceQuota=true. One transaction can exceed a limit. Cells in memory store
-limits, but count nothing.
+A quota limits the number of nodes in a subtree, and the size of their data. Quotas
+cannot be nested. Servers reject writes only in ZooKeeper 3.7 and later, and only
+with enforceQuota=true. A single transaction can exceed a limit. In-memory cells
+store limits, but do not track usage.
 
 Examples:
   zk quota set --nodes 10000 --warn-bytes 50M /zk/nyc/app
   zk quota set --nodes none /zk/nyc/app
   zk quota get '/zk/*'")]
 pub(crate) enum QuotaCommand {
-    /// Print usage and limits of the quotas at, above and below nodes
+    /// Print the usage and limits of quotas at, above and below nodes
     Get(PathArgs),
-    /// Change limits; the other limits stay
+    /// Set limits; any that are not given stay unchanged
     Set {
         #[command(flatten)]
         limits: LimitArgs,
@@ -61,16 +61,16 @@ pub(crate) enum QuotaCommand {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct LimitArgs {
-    /// The hard limit of nodes: a number, or none
+    /// The hard limit on the node count: a number, or none
     #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
     nodes: Option<i64>,
-    /// The hard limit of data: bytes, with K, M or G for powers of 1024, or none
+    /// The hard limit on the data size: bytes, with K, M or G for powers of 1024, or none
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
     bytes: Option<i64>,
-    /// The number of nodes above which servers log a warning
+    /// The node count above which servers log a warning
     #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
     warn_nodes: Option<i64>,
-    /// The size of data above which servers log a warning
+    /// The data size above which servers log a warning
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
     warn_bytes: Option<i64>,
 }
@@ -247,7 +247,7 @@ impl QuotaTree {
         let is_reserved =
             quota_dir.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));
         if is_reserved || matches!(quota_dir.components().nth(2), None | Some("zookeeper")) {
-            return refused("servers allow no quota on their root and their own nodes");
+            return refused("ZooKeeper allows no quota on its root or its internal nodes");
         }
         let limits = quota_dir.child(LIMITS_NODE);
         if let Some(old) = if_exists(self.conn.get(&limits).await)? {
@@ -256,7 +256,7 @@ impl QuotaTree {
         }
         if let Some(other) = self.related(quota_dir).await?.first() {
             let other = display_name(self.node(other));
-            return refused(&format!("quotas cannot be nested; remove that of {other} first"));
+            return refused(&format!("quotas cannot be nested; remove the quota on {other} first"));
         }
         match tree::create_all(&self.conn, quota_dir, "", Mode::Persistent).await {
             Err(err) if err.kind() != ErrorKind::NodeExists => return Err(err),

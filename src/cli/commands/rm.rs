@@ -28,18 +28,18 @@ const RECURSIVE_HINT: &str = "use -r to delete them, too";
 /// The arguments of `zk rm`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-To prevent accidents, -r refuses a whole cell (/zk/nyc) and the nodes directly
-below it (/zk/nyc/vt), also if a wildcard matches them. Nothing is deleted then.
---force-top allows it. With --server, this protects the nodes directly below /,
-and / itself is never deleted.
+To prevent accidents, -r refuses to delete a whole cell (/zk/nyc) or a node directly
+below it (/zk/nyc/vt), even through a wildcard. In that case nothing is deleted.
+--force-top overrides this. With --server, the nodes directly below / are protected
+in the same way, and / itself is never deleted.
 
-On a terminal, rm asks before it deletes more than 100 nodes.
+On a terminal, rm asks for confirmation before deleting more than 100 nodes.
 
 Examples:
   zk rm -rn /zk/nyc/app/jobs        list what would be deleted
   zk rm -rf '/zk/*/app/jobs'        delete it in all cells")]
 pub(crate) struct RmArgs {
-    /// Print the nodes, and delete nothing
+    /// Print the nodes without deleting them
     #[arg(short = 'n', long)]
     dry_run: bool,
     /// Do not ask for confirmation
@@ -48,7 +48,7 @@ pub(crate) struct RmArgs {
     /// Also delete all descendants
     #[arg(short, visible_short_alias = 'R', long)]
     recursive: bool,
-    /// With -r: allow whole cells and the nodes directly below them
+    /// With -r: allow deleting whole cells and the nodes directly below them
     #[arg(long, requires = "recursive")]
     force_top: bool,
     #[command(flatten)]
@@ -78,7 +78,7 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
     delete(context, &args, targets).await
 }
 
-/// Counts the nodes of subtrees. Reports and leaves out subtrees whose size is not known.
+/// Counts the nodes of subtrees. Reports and skips subtrees whose size is unknown.
 async fn count_trees(context: &mut Context, targets: Vec<NodeTarget>) -> (Vec<NodeTarget>, usize) {
     let (mut kept, mut nodes) = (Vec::new(), HashSet::new());
     for (target, walked) in walk(context, targets).await {
@@ -162,9 +162,10 @@ async fn delete(
     let mut notice = InterruptNotice(Some(progress.clone()));
     let conn = &ObservedConn { inner: context.conn.clone(), progress, count: count_reply };
     let deletes = targets.into_iter().map(|target| async move {
-        let done = match args.recursive {
-            true => tree::remove_all(conn, &target.path).await.map(drop),
-            false => conn.delete(&target.path, Version::Any).await,
+        let done = if args.recursive {
+            tree::remove_all(conn, &target.path).await.map(drop)
+        } else {
+            conn.delete(&target.path, Version::Any).await
         };
         (target, done)
     });

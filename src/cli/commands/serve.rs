@@ -1,4 +1,4 @@
-//! `zk serve`: a ZooKeeper server in memory, or a gateway to all cells.
+//! `zk serve`: an in-memory ZooKeeper server, or a gateway to all cells.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write as _};
@@ -41,9 +41,9 @@ const LIMITS_HEADING: &str = "Limits";
 /// The arguments of `zk serve`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Without --memory, any ZooKeeper client at this address sees all cells: /zk/nyc/…, /zk/sjc/…
-Clients that only read share one session with each cell, and a cache. A client that writes,
-authenticates or sets a persistent watch gets its own session there, so raise maxClientCnxns.
+Without --memory, any ZooKeeper client that connects sees all cells: /zk/nyc/…, /zk/sjc/…
+Read-only clients share a cache and one session per cell. A client that writes, authenticates
+or sets a persistent watch gets its own session in that cell, so raise maxClientCnxns.
 A port given as CELL=PORT relays each client's session unchanged, without the cache.
 
 Run any number of gateways, and list several in the connect string. If one is killed or updated,
@@ -51,23 +51,23 @@ its clients resume their sessions at another, or at its replacement. On SIGTERM,
 disconnects each client when it has no request in flight, or after 5 s. On SIGHUP, it reloads
 the configuration. etc/docs/gateway.md lists the differences from ZooKeeper.
 
-The first line of the output ends in the address: `listening on 127.0.0.1:2181`.
-With --control, the second line ends in the address of the control API:
+The first line of output ends with the address: `listening on 127.0.0.1:2181`.
+With --control, the second line ends with the address of the control API:
 
-  curl -X POST http://127.0.0.1:PORT/reset            restore the initial tree
+  curl -X POST http://127.0.0.1:PORT/reset            reset the tree
   curl -X POST http://127.0.0.1:PORT/expire?session=0x1234
   curl -X POST http://127.0.0.1:PORT/drop             close all connections once
   curl -X POST http://127.0.0.1:PORT/delay?ms=100     delay each reply
 
 With a COMMAND, zk starts the server, runs the command, and stops the server when the command
-exits. The command gets the address in $ZK_SERVER, and that of --control in $ZK_CONTROL.
+exits. The command gets the address in $ZK_SERVER, and the control address in $ZK_CONTROL.
 
 Examples:
   zk serve --port 2181 --port nyc=2182      all cells, and nyc alone with / as its root
   zk serve --memory --port 0 --exit-with-parent --tree tree.json
   zk serve --memory -- make test")]
 pub(crate) struct ServeArgs {
-    /// Serve a tree in memory instead of the cells. The tree is lost on exit
+    /// Serve an in-memory tree instead of the cells. The tree is lost on exit
     #[arg(long, help_heading = MEMORY_HEADING)]
     memory: bool,
     /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
@@ -82,26 +82,27 @@ pub(crate) struct ServeArgs {
     /// Serve the control API for tests at this address; see below
     #[arg(long, help_heading = MEMORY_HEADING, value_name = "IP:PORT", requires = "memory")]
     control: Option<SocketAddr>,
-    /// Answer --http and --control under this host name too, as behind an ingress; may be repeated.
+    /// Also accept this host name for --http and --control, such as behind an ingress; may be repeated.
     /// IP addresses, localhost and this machine's name are always allowed
     #[arg(long, value_name = "NAME", value_parser = parse_host_name)]
     allow_host: Vec<String>,
     /// Exit when the parent process exits
     #[arg(long)]
     exit_with_parent: bool,
-    /// The tickTime of ZooKeeper: session timeouts are between 2 and 20 ticks
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
+    /// ZooKeeper's tickTime: session timeouts are between 2 and 20 ticks
+    #[arg(long, value_name = "DURATION", default_value = "2s")]
+    #[arg(value_parser = humantime::parse_duration)]
     tick: Duration,
-    /// The version of ZooKeeper to report, and with --memory to imitate
+    /// The ZooKeeper version to report, and with --memory to imitate
     #[arg(long, value_name = "VERSION", default_value = "3.9.5", value_parser = parse_version)]
     version_as: [u32; 3],
     /// The digest identity of the superuser, such as super:D/InIHSb7yEEbrWz8b9l71RjZJU=
     #[arg(long, help_heading = MEMORY_HEADING, value_name = "USER:HASH", requires = "memory")]
     super_digest: Option<String>,
-    /// Users who may sign in by SASL with DIGEST-MD5: a file with lines such as alice:password
+    /// Users for SASL DIGEST-MD5 authentication: a file with lines such as alice:password
     #[arg(long, help_heading = MEMORY_HEADING, value_name = "FILE", requires = "memory")]
     sasl_users: Option<PathBuf>,
-    /// Serve HTTP at this address: a web page, nodes as JSON (/v1/zk/nyc/path), and /metrics
+    /// Serve HTTP at this address: the web UI, nodes as JSON (/v1/zk/nyc/path), and /metrics
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", conflicts_with = "memory")]
     http: Option<SocketAddr>,
     /// Allow writes through --http, for anyone who can connect to it
@@ -109,14 +110,15 @@ pub(crate) struct ServeArgs {
     write: bool,
     /// Answer DNS queries at this address, over UDP and TCP
     #[cfg(feature = "dns")]
-    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", requires = "dns_zone", conflicts_with = "memory")]
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", requires = "dns_zone")]
+    #[arg(conflicts_with = "memory")]
     dns: Option<SocketAddr>,
-    /// A domain and the path of its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
+    /// A domain and the path that holds its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
     #[cfg(feature = "dns")]
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DOMAIN=PATH", requires = "dns",
           value_parser = parse_zone)]
     dns_zone: Vec<(String, String)>,
-    /// How long reads are answered from the cache while a cell is unreachable
+    /// How long reads are served from the cache while a cell is unreachable
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "10m",
           conflicts_with = "memory", value_parser = humantime::parse_duration)]
     max_stale: Duration,
@@ -128,7 +130,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "BYTES", default_value_t = 64 << 20,
           conflicts_with = "memory")]
     cache_bytes: u64,
-    /// Do not run --check in the background after the start. Its findings are logged as warnings
+    /// Do not run --check in the background at startup. Its findings are logged as warnings
     #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     no_acl_check: bool,
     /// The maximum size of a request, like jute.maxbuffer [default: 1048575; 1024 more for a gateway]
@@ -151,7 +153,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 4 << 30,
           requires = "memory")]
     max_bytes: usize,
-    /// Check the configuration, the servers and the directory of session records; list the nodes that
+    /// Check the configuration, the servers and the session record directory; list the nodes that
     /// grant permissions to this machine's address or certificate, and so to all clients; and exit
     #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     check: bool,
@@ -207,9 +209,10 @@ fn parse_version(text: &str) -> Result<[u32; 3], String> {
 fn read_sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
     let text = Secret::from_file(file)?;
     let lines = text.expose().lines().enumerate();
-    let users = lines.map(|(index, line)| match line.contains(':') && line.is_ascii() {
-        true => Ok(Secret::new(line)),
-        false => {
+    let users = lines.map(|(index, line)| {
+        if line.contains(':') && line.is_ascii() {
+            Ok(Secret::new(line))
+        } else {
             Err(format!("{}, line {}: expected user:password in ASCII", file.display(), index + 1))
         }
     });
@@ -239,7 +242,7 @@ fn exec_with_server(program: &OsString, args: &ServeArgs) -> io::Result<u8> {
     Ok(report_spawn_error(program, command.exec()))
 }
 
-/// Serves until a signal ends this process. Without `cells`, it serves a tree in memory.
+/// Serves until a signal stops this process. Without `cells`, it serves an in-memory tree.
 ///
 /// `root` is the only cell, if there is no configuration.
 pub(crate) async fn run(
@@ -251,17 +254,18 @@ pub(crate) async fn run(
         return exec_with_server(program, &args)
             .map_err(|err| Error::new("serve", "", ErrorKind::Unexpected).with_cause(err));
     }
-    // Before anything else: the parent may end at any time.
+    // Before anything else: the parent may exit at any time.
     let parent = getppid();
     let parent_exited = async {
         while !args.exit_with_parent || getppid() == parent {
             tokio::time::sleep(PARENT_POLL_INTERVAL).await;
         }
     };
-    // Process 1 of a container ignores signals that have no handler.
+    // PID 1 in a container ignores signals that have no handler.
     let mut stop =
         StopSignals(listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
-    // Each client is a file, and the soft limit is often 1,024. If it stays, the gateway says so when it is hit.
+    // Each client needs a file descriptor, and the soft limit is often 1,024. If it cannot be raised, the
+    // gateway reports when it is reached.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let served = async {
@@ -335,9 +339,9 @@ async fn run_gateway(
     let main_port = main_ports.next().map_or(2181, |port| port.number);
     if main_ports.next().is_some() {
         let err = Error::new("serve", "--port", ErrorKind::Input);
-        return Err(
-            err.with_detail("there is one port for all cells; others need a cell: nyc=2182")
-        );
+        return Err(err.with_detail(
+            "only one port can serve all cells; name a cell for the others: nyc=2182",
+        ));
     }
     let mut gateway = options.clone().bind((args.address, main_port)).await?;
     let mut lines = format!("listening on {}\n", gateway.address());
@@ -417,7 +421,7 @@ async fn run_memory(args: &ServeArgs, stop: &mut StopSignals) -> Result<u8, Erro
         [PortArg { cell: None, number }] => *number,
         _ => {
             let err = Error::new("serve", "--port", ErrorKind::Input);
-            return Err(err.with_detail("a tree in memory has one port, and no cells"));
+            return Err(err.with_detail("an in-memory server has one port, and no cells"));
         }
     };
     let options = users.into_iter().flatten().fold(options, ServerOptions::with_sasl_user);

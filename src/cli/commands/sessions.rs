@@ -1,4 +1,4 @@
-//! `zk sessions`: groups ephemeral nodes by their sessions.
+//! `zk sessions`: groups ephemeral nodes by session.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -16,10 +16,9 @@ use crate::model::ZkPath;
 /// The arguments of `zk sessions`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Columns: session, number of its ephemeral nodes, creation time of the oldest one,
-first path. The session with the most nodes comes first. Sessions without nodes
-below PATH are not listed. Unreadable subtrees are named on stderr, and the exit
-code is 3.
+Columns: session, number of ephemeral nodes, creation time of the oldest node, first
+path. The session with the most nodes comes first. Sessions without nodes below PATH
+are not listed. Unreadable subtrees are reported on stderr, and the exit code is 3.
 
 Examples:
   zk sessions /zk

@@ -1,4 +1,4 @@
-//! `zk stat`: prints the metadata and access lists of nodes.
+//! `zk stat`: prints the metadata and ACLs of nodes.
 
 use futures::stream::{self, StreamExt as _};
 
@@ -12,7 +12,7 @@ use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
 use crate::model::{Acl, Stat, ZkPath};
 
-/// How many access lists are read at the same time. ZooKeeper has no request for several.
+/// How many ACLs are read at the same time. ZooKeeper cannot batch these reads.
 const MAX_CONCURRENT_READS: usize = 1024;
 
 /// The arguments of `zk stat`.
@@ -43,7 +43,7 @@ pub(super) async fn run(context: &mut Context, args: StatArgs) -> Result<(), Sto
 /// Formats a node: the fields of Vitess's `zk stat`, the rest of the `Stat`, and the ACL.
 fn text(path: &ZkPath, stat: &Stat, acl: &[Acl]) -> String {
     let format_time = |millis| time(millis, "%F %T%.6f");
-    // In hexadecimal, as in the logs of servers and in the JSON output.
+    // In hexadecimal, as in server logs and in the JSON output.
     let owner = match stat.ephemeral_owner {
         0 => "0".to_string(),
         owner => format!("{owner:#x}"),

@@ -1,4 +1,4 @@
-//! `zk sync` and `zk restore`: make a subtree equal to another tree.
+//! `zk sync` and `zk restore`: make a subtree match another tree.
 
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
@@ -15,22 +15,22 @@ use crate::tree::{Source as _, SyncOptions};
 #[command(after_help = "\
 Examples:
   zk sync /zk/nyc/app /zk/sjc/app               show the plan
-  zk sync /zk/nyc/app /zk/sjc/app --yes         do it
-  zk sync zk://old:2181/ zk://new:2181/ --yes   copy a whole quorum
+  zk sync /zk/nyc/app /zk/sjc/app --yes         apply it
+  zk sync zk://old:2181/ zk://new:2181/ --yes   copy a whole ensemble
 
-Copies data, access lists and sequence counters, and leaves ephemeral nodes
-alone. Nodes that only the target has are deleted at the end. If a subtree
-cannot be read, nothing is deleted, and the exit code is 3. With --no-acl, new
-nodes get the default access list of their cell.
+Copies data, ACLs and sequence counters, and leaves ephemeral nodes alone. Nodes
+that exist only in the target are deleted at the end. If a subtree cannot be read,
+nothing is deleted, and the exit code is 3. With --no-acl, new nodes get their
+cell's default ACL.
 
-A copy is never more open than its source. To write below protected nodes, zk
-may need credentials of any user (--auth), or else --open-temporarily.
+A copy never grants more permissions than its source. To write below protected
+nodes, zk may need to authenticate as any user (--auth), or else --open-temporarily.
 
-After an interruption, run the same command again.")]
+If the command is interrupted, run it again.")]
 pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
-    /// A node, zk://HOST:PORT/PATH, or a backup; with --server, the file /PATH is file:/PATH
+    /// A node, zk://HOST:PORT/PATH, or a backup; with --server, write file:/PATH for a file
     pub(super) source: String,
     /// The node or zk://HOST:PORT/PATH to change
     pub(super) target: String,
@@ -41,26 +41,26 @@ pub(crate) struct SyncArgs {
 #[command(after_help = "\
 Examples:
   zk restore app.zst /zk/nyc/app          show the plan
-  zk restore app.zst /zk/nyc/app --yes    do it
+  zk restore app.zst /zk/nyc/app --yes    apply it
   zk restore all.zst --only /zk/nyc/app/config --yes
 
-If the backup has one subtree, its top becomes PATH. If it has several, their
-whole paths go below PATH. Nodes in these subtrees that the backup lacks are
-deleted, unless the backup is partial. With --no-acl, new nodes get the default
-access list of their cell.
+If the backup contains one subtree, it is restored at PATH. If it contains several,
+they are restored under PATH with their full paths. Nodes in these subtrees that are
+not in the backup are deleted, unless the backup is partial. With --no-acl, new nodes
+get their cell's default ACL.
 
-A restored node is never more open than the saved one. To write below protected
-nodes, zk may need credentials of any user (--auth), or else --open-temporarily.
+A restored node never grants more permissions than the original. To write below
+protected nodes, zk may need to authenticate as any user (--auth), or else
+--open-temporarily.
 
-The whole file is checked first. After an interruption, run the same command
-again.")]
+The whole file is verified first. If the command is interrupted, run it again.")]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     flags: SyncFlags,
     /// Restore only this subtree of the backup
     #[arg(long, value_name = "SAVED_PATH")]
     only: Option<String>,
-    /// A file of zk backup, or - for standard input
+    /// A file written by zk backup, or - for standard input
     file: String,
     /// A node or zk://HOST:PORT/PATH [default: the saved paths]
     #[arg(value_name = "PATH")]
@@ -70,19 +70,19 @@ pub(crate) struct RestoreArgs {
 /// The options that `zk sync` and `zk restore` have in common.
 #[derive(Debug, clap::Args)]
 struct SyncFlags {
-    /// Make the changes, instead of showing them
+    /// Apply the changes instead of showing them
     #[arg(short, long)]
     yes: bool,
-    /// Keep nodes that only the target has
+    /// Keep nodes that exist only in the target
     #[arg(long)]
     keep: bool,
     /// Create nodes as containers if their new path matches, such as '**/locks/*'
     #[arg(long, value_name = "GLOB")]
     container: Vec<glob::Pattern>,
-    /// Allow a subtree to replace a whole cell or quorum
+    /// Allow a subtree to replace a whole cell or ensemble
     #[arg(long)]
     force_top: bool,
-    /// Without credentials: let protected nodes be open to all clients while they are written
+    /// Without credentials: leave protected nodes open to all clients while they are written
     #[arg(long)]
     open_temporarily: bool,
     #[command(flatten)]
@@ -105,9 +105,10 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
 }
 
 fn open_target(context: &mut Context, text: &str) -> Result<Location, Stop> {
-    match is_node(text) || text == "/" || address::is_address(text) {
-        true => Ok(Location::open(context, text)?),
-        false => Err(not_a_node(text)),
+    if is_node(text) || text == "/" || address::is_address(text) {
+        Ok(Location::open(context, text)?)
+    } else {
+        Err(not_a_node(text))
     }
 }
 
@@ -135,12 +136,12 @@ async fn check_and_apply(
         ..SyncOptions::default()
     };
     if sync_report::run(context, &source, &target, &options).await? > 0 && !flags.yes {
-        print_message("nothing was changed; add --yes to do it");
+        print_message("nothing was changed; add --yes to apply the plan");
     }
     Ok(())
 }
 
-/// Whether `path` is a whole quorum, all cells, or one cell.
+/// Whether `path` is a whole ensemble, all cells, or one cell.
 fn is_top(path: &ZkPath) -> bool {
     matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
 }

@@ -1,4 +1,4 @@
-//! `zk touch`: creates nodes, or updates the modification time of existing ones.
+//! `zk touch`: creates nodes, or updates the modification time of existing nodes.
 
 use std::collections::HashMap;
 
@@ -20,7 +20,7 @@ pub(crate) struct TouchArgs {
     /// Do not create nodes; a missing node is an error
     #[arg(short = 'c')]
     only_existing: bool,
-    /// Paths of nodes, without wildcards
+    /// Node paths, without wildcards
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
 }
@@ -56,7 +56,7 @@ pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), St
 
 async fn touch(conn: &dyn Conn, path: &ZkPath, args: &TouchArgs) -> Result<Stat, Error> {
     let written = match conn.get(path).await {
-        // The version check protects what another client has written meanwhile.
+        // The version check protects another client's concurrent write.
         Ok(node) => conn.set(path, node.data, Version::Exact(node.stat.version)).await,
         Err(err) => Err(err),
     };
@@ -76,9 +76,10 @@ async fn touch(conn: &dyn Conn, path: &ZkPath, args: &TouchArgs) -> Result<Stat,
 }
 
 async fn create(conn: &dyn Conn, path: &ZkPath, parents: bool) -> Result<Stat, Error> {
-    let created = match parents {
-        true => tree::create_all(conn, path, "", Mode::Persistent).await,
-        false => conn.create(path, "", Mode::Persistent).await,
+    let created = if parents {
+        tree::create_all(conn, path, "", Mode::Persistent).await
+    } else {
+        conn.create(path, "", Mode::Persistent).await
     };
     created.map(|(_, stat)| stat).map_err(|err| with_parent_hint(err, path))
 }

@@ -1,4 +1,4 @@
-//! `zk tree`: draws subtrees.
+//! `zk tree`: prints subtrees as a tree.
 
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
@@ -13,17 +13,17 @@ use crate::tree::Entry;
 /// The arguments of `zk tree`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-With -0, full paths take the place of the drawing. Unreadable subtrees are named
-on stderr, and the exit code is 3.
+With -0, full paths are printed instead of the tree. Unreadable subtrees are
+reported on stderr, and the exit code is 3.
 
 Examples:
-  zk tree -d 2 /zk                  all cells and their top nodes
+  zk tree -d 2 /zk                  all cells and their top-level nodes
   zk tree -l '/zk/*/app'            with data")]
 pub(crate) struct TreeArgs {
-    /// Go at most N levels down; +3 marks a node with 3 hidden children
+    /// Descend at most N levels; +3 marks a node with 3 hidden children
     #[arg(short = 'd', short_alias = 'L', long, value_name = "N")]
     max_depth: Option<usize>,
-    /// Also print the start of the decoded data
+    /// Also print a preview of the decoded data
     #[arg(short)]
     long: bool,
     #[command(flatten)]

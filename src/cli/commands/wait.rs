@@ -1,4 +1,4 @@
-//! `zk wait`: waits until a node exists, is gone, has a value, or changes.
+//! `zk wait`: waits until a node exists, is deleted, has a value, or changes.
 
 use std::time::Duration;
 
@@ -21,19 +21,19 @@ Examples:
   zk wait --children /zk/local/app/jobs
   zk wait --timeout 60s /zk/local/app/ready && ./start")]
 pub(crate) struct WaitArgs {
-    /// Until the node exists; this is the default
+    /// Wait until the node exists (default)
     #[arg(short, long, group = "state")]
     exists: bool,
-    /// Until the node does not exist
+    /// Wait until the node does not exist
     #[arg(long, group = "state")]
     gone: bool,
-    /// Until the data of the node is exactly VALUE
+    /// Wait until the node's data is exactly VALUE
     #[arg(long, group = "state", value_name = "VALUE")]
     value: Option<String>,
-    /// Until the node is next created, written or deleted; prints the change
+    /// Wait until the node is next created, written or deleted, and print the change
     #[arg(long, group = "state")]
     change: bool,
-    /// Until the node or one of its children is next created or deleted; prints the change
+    /// Wait until the node or one of its children is next created or deleted, and print the change
     #[arg(long, group = "state")]
     children: bool,
     /// How long to wait; 0s checks once [default: no limit]

@@ -1,8 +1,7 @@
-//! `zk watch`: prints nodes and each change of them, or runs a command after changes.
+//! `zk watch`: prints nodes as they change, or runs a command on changes.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::fmt::Write as _;
 use std::future::ready;
 use std::pin::pin;
 use std::process::Stdio;
@@ -31,18 +30,18 @@ const MAX_DEBOUNCE_FACTOR: u32 = 10;
 /// The arguments of `zk watch`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each line has a change and a path:
-  exists    the node was there at the start
+Each line shows an event and a path:
+  exists    the node existed at the start
   created, updated, deleted
-  live      all nodes at and below this path are printed; changes follow
-  away      no server of this cell answers; its nodes may have changed. After 2 s,
-            the reason goes to standard error
-  reset     forget the nodes at and below this path; those that exist follow
-With --json, each line is an object, with the data of the node.
+  live      all nodes at and below this path have been printed; changes follow
+  away      the cell is unreachable, so its nodes may have changed. After 2 s, the
+            reason is printed on stderr
+  reset     forget the nodes at and below this path; the existing nodes follow
+With --json, each line is an object that includes the node's data.
 
-With a COMMAND, zk prints nothing. It runs the command when the nodes of a cell are
-read, and again after changes. $ZK_CHANGE and $ZK_PATH contain the last change, and
-standard input contains all lines since the last run.
+With a COMMAND, zk prints nothing. It runs the command once a cell's nodes have been
+read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change, and
+standard input receives all lines since the previous run.
 
 Examples:
   zk watch '/zk/*/vt/tablets/*'
@@ -74,18 +73,19 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
         let each = view::watch(context.conn.clone(), pattern, ViewOptions::default())?;
-        let each = if is_one_cell { until_refused(each).boxed() } else { each.boxed() };
+        let each = if is_one_cell { until_rejected(each).boxed() } else { each.boxed() };
         changes.push(each.filter_map(move |change| ready(line(&mut subtrees, change))).boxed());
     }
     let changes = select_all(changes).boxed();
-    match args.command.is_empty() {
-        true => print(context, changes, &args).await,
-        false => run_after_changes(context, changes, &args).await,
+    if args.command.is_empty() {
+        print(context, changes, &args).await
+    } else {
+        run_after_changes(context, changes, &args).await
     }
 }
 
-/// Ends `changes` if the cell refuses the credentials before it was ever read. Later refusals may pass.
-fn until_refused(changes: impl Stream<Item = Change> + Unpin) -> impl Stream<Item = Change> {
+/// Ends `changes` if the cell rejects the credentials before its first read. Later failures may be transient.
+fn until_rejected(changes: impl Stream<Item = Change> + Unpin) -> impl Stream<Item = Change> {
     futures::stream::unfold(Some((changes, false)), |state| async move {
         let (mut changes, was_live) = state?;
         let change = changes.next().await?;
@@ -96,7 +96,7 @@ fn until_refused(changes: impl Stream<Item = Change> + Unpin) -> impl Stream<Ite
     })
 }
 
-/// The stream of output lines. An error means that one subtree is not watched, for now or for good.
+/// The stream of output lines. An error means that one subtree is not watched, temporarily or permanently.
 type ChangeLines = BoxStream<'static, Result<ChangeLine, Error>>;
 
 /// One change, as `zk watch` prints it or passes it to the command.
@@ -215,11 +215,8 @@ async fn run_after_changes(
                 None if last.is_some() => break,
                 None => return Ok(()),
             };
-            match context.out.is_json() {
-                true => writeln!(input, "{}", line.item()),
-                false => writeln!(input, "{}", line.text()),
-            }
-            .map_err(|_| Stop::Output(std::io::ErrorKind::OutOfMemory.into()))?;
+            input += &if context.out.is_json() { line.item().to_string() } else { line.text() };
+            input.push('\n');
             if line.triggers_command {
                 let now = Instant::now();
                 let deadline = *deadline.get_or_insert(now + args.debounce * MAX_DEBOUNCE_FACTOR);
@@ -260,7 +257,7 @@ mod tests {
     use crate::conn::{ConnExt as _, MemoryConn};
 
     #[tokio::test]
-    async fn the_command_does_not_run_for_a_part_of_the_first_state() {
+    async fn the_command_does_not_run_for_a_partial_initial_state() {
         let (root, node) = (ZkPath::root(), MemoryConn::new().get("/").await.unwrap());
         let mut subtrees = HashMap::from([(root.clone(), true)]);
         let created = Change::Created(root.child("a"), node);

@@ -24,28 +24,27 @@ const MAX_CONCURRENT_READS: usize = 128;
 /// The arguments of `zk who`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-PATH may be a lock, an election or a barrier, also one of another library:
+PATH may be a lock, election or barrier, including ones created by other libraries:
   locks        Vitess, Curator, Kazoo, zksync
-  elections    these libraries, Spark, Flink, Zuul and Tooz
-  leaders      the top node of Kafka, HBase, Solr or Mesos; a cluster of Patroni,
-               HDFS, YARN or Helix; a collection of Solr; a table of ClickHouse;
-               the jobs of TaskFlow
+  elections    the same libraries, Spark, Flink, Zuul and Tooz
+  leaders      the root node of Kafka, HBase, Solr or Mesos; a Patroni, HDFS, YARN
+               or Helix cluster; a Solr collection; a ClickHouse table; TaskFlow jobs
 
-The whole subtree is read, and each lock, election and barrier in use is listed.
-If PATH itself is none of the above, other ephemeral nodes are listed too, such
-as the brokers of Kafka. Locks that consist of persistent nodes, as in Salt, are
-not recognized. Unreadable subtrees are named on stderr, and the exit code is 3.
+The whole subtree is searched, and each lock, election and barrier in use is listed.
+If PATH itself is none of the above, other ephemeral nodes are listed too, such as
+Kafka brokers. Locks made of persistent nodes, as in Salt, are not recognized.
+Unreadable subtrees are reported on stderr, and the exit code is 3.
 
-Holders come first, then waiters in the order of their turns. Columns: state,
-host, process, creation time (clock of the server), fencing token, library,
-node. If the host is unknown, its column shows the node's data or session.
+Holders come first, then waiters in queue order. Columns: state, host, process,
+creation time (by the server's clock), fencing token, library, node. If the host is
+unknown, that column shows the node's data or session.
 
 For a barrier, the first line shows its state, and its members follow.
 
 `no session` marks a node that is not ephemeral: it outlives its client, and
 blocks the waiters behind it until it is deleted.")]
 pub(crate) struct WhoArgs {
-    /// Look only at PATH itself, and do not search its subtree
+    /// Inspect only PATH itself, not its subtree
     #[arg(short)]
     directory: bool,
     /// Accepted as in other subcommands; the subtree is searched by default
@@ -151,9 +150,10 @@ impl ContenderList {
         let is_ephemeral = contender.stat.is_ephemeral();
         let [mut host, pid] = owner_columns(contender.owner.as_ref());
         if contender.owner.is_none() {
-            host = match contender.data.is_empty() && is_ephemeral {
-                true => format!("session {}", session(&contender.stat)),
-                false => short_text(&String::from_utf8_lossy(&contender.data)),
+            host = if contender.data.is_empty() && is_ephemeral {
+                format!("session {}", session(&contender.stat))
+            } else {
+                short_text(&String::from_utf8_lossy(&contender.data))
             };
         }
         let mut row = vec![
@@ -188,9 +188,10 @@ impl BarrierState {
         match self {
             BarrierState::Closed(owner, stat) => {
                 let (host, since) = (short_text(&owner.hostname), since(stat));
-                let until = match stat.is_ephemeral() {
-                    true => format!("; it opens if session {} ends", session(stat)),
-                    false => String::new(),
+                let until = if stat.is_ephemeral() {
+                    format!("; it opens when session {} ends", session(stat))
+                } else {
+                    String::new()
                 };
                 format!("a closed barrier, by {host} pid {} since {since}{until}", owner.pid)
             }

@@ -1,4 +1,4 @@
-//! `zk zip` and `zk unzip`: the archives of Vitess, with one file for each node, named by its path.
+//! `zk zip` and `zk unzip`: Vitess-compatible archives, with one file per node, named by its path.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
@@ -30,7 +30,7 @@ use crate::tree::{
 /// `unzip` writes when it has read this many bytes of paths and data.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
-/// The Unix modes of the files of open and of protected nodes.
+/// The Unix file modes for open and protected nodes.
 const OPEN_MODE: u32 = 0o644;
 const PROTECTED_MODE: u32 = 0o600;
 /// The comment that marks the file of a protected node. Other programs use the mode 600 for any file.
@@ -42,19 +42,19 @@ const PROTECTED_COMMENT: &str = "zkcells: protected node";
 Example:
   zk zip /zk/nyc/vt vt.zip
 
-Saves the data of all persistent nodes below each PATH. Access lists, sequence
-counters, null data and the data of PATH itself are lost; zk backup keeps them.
-Protected nodes get the mode 600, and a comment that zk unzip checks.
+Saves the data of all persistent nodes below each PATH. ACLs, sequence counters, null
+data and the data of PATH itself are not saved; zk backup keeps them. Protected nodes
+get file mode 600, and a comment that zk unzip checks.
 
-An existing file is replaced only by a complete archive. If a subtree cannot be
-read, the exit code is 3, and if FILE exists, the rest goes to FILE.partial.")]
+An existing file is replaced only by a complete archive. If a subtree cannot be read,
+the exit code is 3; if FILE already exists, the rest is written to FILE.partial.")]
 pub(crate) struct ZipArgs {
     #[command(flatten)]
     _recursive: AlwaysRecursive,
-    /// Paths of nodes; wildcards are allowed
+    /// Node paths; wildcards are allowed
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
-    /// The file to write; its name ends with .zip
+    /// The file to write; its name must end with .zip
     #[arg(value_parser = parse_zip_name)]
     file: PathBuf,
 }
@@ -66,13 +66,13 @@ Examples:
   zk unzip vt.zip /               write to the original paths
   zk unzip vt.zip /zk/sjc/old     write /zk/nyc/vt/a to /zk/sjc/old/zk/nyc/vt/a
 
-Existing data is overwritten, and nothing is deleted. An archive has no ACLs, so
-one in which zk zip has marked protected nodes is refused without --no-acl.")]
+Existing data is overwritten, and nothing is deleted. Archives have no ACLs, so an
+archive in which zk zip has marked protected nodes is refused without --no-acl.")]
 pub(crate) struct UnzipArgs {
     /// Only show which nodes would be written
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Also write protected nodes; new ones get the default ACL of their cell
+    /// Also write protected nodes; new nodes get their cell's default ACL
     #[arg(long)]
     no_acl: bool,
     /// A zip archive

@@ -22,7 +22,7 @@ pub(crate) fn split_entries(entries: &str) -> Vec<String> {
     list
 }
 
-/// Parses entries. Reads a password for each digest entry without a hash.
+/// Parses ACL entries. Asks for a password for each digest entry without a hash.
 pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<Vec<Acl>, Stop> {
     let list: Result<Vec<Acl>, Error> =
         split_entries(entries).iter().map(|entry| entry.parse()).collect();
@@ -38,7 +38,7 @@ pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<V
         }
         let password = match password_file {
             Some(_) if has_read_file => {
-                return Err(failed("--password-file has the password of one user only".into()));
+                return Err(failed("--password-file holds the password of only one user".into()));
             }
             Some(file) => Secret::from_file(file).map_err(failed)?,
             None => prompt::password(&entry.id).map_err(|err| {

@@ -1,7 +1,7 @@
-//! Addresses of nodes, `zk://SERVERS/PATH`, which need no configuration.
+//! Node addresses of the form `zk://SERVERS/PATH`, which need no configuration.
 //!
-//! Verbs with PATH arguments work on one ensemble, so the servers of these addresses replace `--server`,
-//! and the verbs get plain paths. `cp`, `sync`, `diff` and `restore` connect to each side themselves.
+//! Subcommands with PATH arguments work on one ensemble, so the servers of these addresses replace `--server`,
+//! and the subcommands get plain paths. `cp`, `sync`, `diff` and `restore` connect to each side themselves.
 
 use std::convert::Infallible;
 
@@ -9,7 +9,7 @@ use clap::{ArgMatches, Command};
 
 use crate::model::{Error, ErrorKind, Hosts, without_credentials};
 
-/// The ids of the PATH arguments of all verbs.
+/// The ids of the PATH arguments of all subcommands.
 const PATH_IDS: [&str; 2] = ["path", "paths"];
 
 pub(crate) fn is_address(text: &str) -> bool {
@@ -59,7 +59,7 @@ pub(crate) fn common_servers<'a>(
     }
 }
 
-/// Lets the PATH arguments of `command` and its verbs accept addresses, of which they keep the paths.
+/// Lets the PATH arguments of `command` and its subcommands accept addresses, keeping only the path.
 pub(crate) fn accept_in_paths(command: Command) -> Command {
     command.mut_subcommands(accept_in_paths).mut_args(|arg| {
         if !PATH_IDS.contains(&arg.get_id().as_str()) {
@@ -71,8 +71,8 @@ pub(crate) fn accept_in_paths(command: Command) -> Command {
 
 /// Returns the servers of the PATH arguments in `matches`, if they are addresses.
 pub(crate) fn servers_of_paths(matches: &ArgMatches) -> Result<Option<String>, Error> {
-    if let Some((_, verb)) = matches.subcommand() {
-        return servers_of_paths(verb);
+    if let Some((_, subcommand)) = matches.subcommand() {
+        return servers_of_paths(subcommand);
     }
     let typed = PATH_IDS.iter().filter_map(|id| matches.try_get_raw(id).ok()?).flatten();
     Ok(common_servers(typed.filter_map(|text| text.to_str()))?.map(String::from))

@@ -8,18 +8,18 @@ use clap::builder::PossibleValue;
 
 use crate::recipes::{LockNames, Wait};
 
-/// The nodes that a verb reads or deletes.
+/// The nodes that a subcommand reads or deletes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PathArgs {
     /// Ignore missing nodes
     #[arg(short = 'f')]
     pub(crate) force: bool,
-    /// Paths of nodes; wildcards are allowed
+    /// Node paths; wildcards are allowed
     #[arg(required = true, value_name = "PATH")]
     pub(crate) paths: Vec<String>,
 }
 
-/// Accepts `-r` and `-R` for verbs that always work on whole subtrees, as the tools of that name do.
+/// Accepts `-r` and `-R` in subcommands that are always recursive, since their Unix namesakes take them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AlwaysRecursive {
     #[arg(short = 'r', short_alias = 'R', long = "recursive", hide = true)]
@@ -29,11 +29,11 @@ pub(crate) struct AlwaysRecursive {
 /// The arguments that `zk lock` and `zk elect` have in common.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
-    /// The node to use, without wildcards; it is created if it is missing
+    /// The node to use, without wildcards; created if missing
     #[arg(value_name = "PATH")]
     pub(crate) path: String,
-    /// How long the command may take to end after a signal, before it is killed. The same holds for
-    /// child processes that it leaves behind. A lost lock or leadership ends them sooner
+    /// How long the command has to exit after a signal, before it is killed. Also applies to child
+    /// processes that it leaves behind. If the lock or leadership is lost, they are killed sooner
     #[arg(
         long, value_name = "DURATION", default_value = "10s",
         value_parser = humantime::parse_duration
@@ -60,7 +60,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, humantime::DurationE
     if text == "0" { Ok(Duration::ZERO) } else { humantime::parse_duration(text) }
 }
 
-/// Limits `wait` to the time of `--timeout`, if it was given.
+/// Limits `wait` to `--timeout`, if it was given.
 pub(crate) fn with_timeout<'a, T: Send + 'a>(
     wait: Wait<'a, T>,
     limit: Option<Duration>,

@@ -31,17 +31,17 @@ impl Endpoint {
         Ok(match text {
             "-" => Endpoint::Stream,
             text if is_node(text) => Endpoint::Node(target::literal(text)?),
-            // With --server, a name with a slash at its start is a node.
+            // With --server, a name with a leading slash is a node.
             text => Endpoint::File(text.strip_prefix("file:").unwrap_or(text).into()),
         })
     }
 
-    /// The path of a node; `None` for files and streams.
+    /// Returns the path of a node; `None` for files and streams.
     pub(crate) fn path(&self) -> Option<&ZkPath> {
         if let Endpoint::Node(path) = self { Some(path) } else { None }
     }
 
-    /// The name in messages.
+    /// Returns the name for messages.
     pub(crate) fn display_name(&self) -> String {
         self.path().map_or_else(|| self.to_string(), display_name)
     }

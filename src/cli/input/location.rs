@@ -15,13 +15,13 @@ use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::{Aspects, Entries, ScanOptions, Scope, Source, Subtree, scan_all};
 
-/// The options that leave subtrees or properties out of a comparison.
+/// The options that exclude subtrees or properties from a comparison.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FilterArgs {
-    /// Leave out this subtree on both sides; a relative path, without wildcards
+    /// Skip this subtree on both sides; a relative path, without wildcards
     #[arg(long, value_name = "SUBPATH")]
     exclude: Vec<String>,
-    /// Ignore access lists, which is faster
+    /// Ignore ACLs, which is faster
     #[arg(long)]
     no_acl: bool,
     /// Ignore sequence counters
@@ -39,7 +39,7 @@ impl FilterArgs {
     }
 }
 
-/// A source or destination: subtrees in a cell, in a quorum given by address, or in a backup file.
+/// A source or destination: subtrees in a cell, in an ensemble given by address, or in a backup file.
 pub(crate) struct Location {
     scope: Scope,
     store: Store,
@@ -57,9 +57,10 @@ impl Location {
         if let Some((servers, path)) = address::split(text)? {
             return Location::on_servers(context, servers, target::literal(path)?);
         }
-        match names::is_node(text) || text == "/" {
-            true => Ok(Location::nodes(context, vec![target::literal(text)?])),
-            false => Location::file(text, None),
+        if names::is_node(text) || text == "/" {
+            Ok(Location::nodes(context, vec![target::literal(text)?]))
+        } else {
+            Location::file(text, None)
         }
     }
 
@@ -76,7 +77,7 @@ impl Location {
     /// Selects the live subtrees at `roots`, on the connection of `context`.
     pub(crate) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Location {
         let mut scope = Scope::new(roots);
-        // A cell with the root `/` exposes the quorum's reserved nodes, which must be left out.
+        // A cell with the root `/` exposes the ensemble's reserved nodes, which must be left out.
         for name in context.cells.known().into_iter().chain([crate::model::CellName::local()]) {
             let top = Cells::path_of(&name);
             let is_whole = context.cells.cell(&name).is_ok_and(|cell| cell.mount().to().is_root());
@@ -103,7 +104,7 @@ impl Location {
         Ok(Location { scope: archive.scope().clone(), store: Store::File(archive) })
     }
 
-    /// Leaves out the relative `paths` below each root.
+    /// Excludes the relative `paths` below each root.
     pub(crate) fn exclude(&mut self, paths: &[String]) -> Result<(), Stop> {
         for path in paths {
             let is_plain = target::pattern(target::trimmed(&format!("/{path}")))

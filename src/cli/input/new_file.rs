@@ -20,7 +20,7 @@ pub(crate) const STDOUT: &str = "/dev/stdout";
 pub(crate) enum Readers {
     /// Only its owner.
     Owner,
-    /// The readers of the existing file, or else those that the umask allows.
+    /// The readers of the existing file, or else all users that the umask allows.
     Usual,
 }
 
@@ -65,7 +65,7 @@ impl NewFile {
         self.persist().map_err(|err| self.error(err))
     }
 
-    /// As [`finish`](Self::finish), but an existing file stays, and this one gets the suffix `.partial`.
+    /// Like [`finish`](Self::finish), but an existing file is kept, and the new file gets the suffix `.partial`.
     pub(crate) fn finish_partial(mut self, noun: &str) -> Result<(), Error> {
         if self.temporary.is_some()
             && let Ok(old) = self.name.canonicalize()
@@ -73,7 +73,7 @@ impl NewFile {
             self.name = old;
             self.name.as_mut_os_string().push(".partial");
             print_message(format!(
-                "the existing file stays; this {noun} is {}",
+                "the existing file is kept; this {noun} is {}",
                 self.name.display()
             ));
         }

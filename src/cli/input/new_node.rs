@@ -11,19 +11,19 @@ use super::target;
 use crate::cli::exit::Stop;
 use crate::model::{CreateOptions, Error, Mode, ZkPath};
 
-/// The arguments of a new node that `zk create` and `zk multi` have in common.
+/// The path, mode, ACL and data of a new node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct NewNode {
     /// Append the parent's next sequence number to the name
     #[arg(short, long)]
     pub(crate) sequential: bool,
-    /// Servers delete the node after its last child is deleted
+    /// Create a container node, which is deleted once its last child is gone
     #[arg(short, long, conflicts_with_all = ["sequential", "ttl"])]
     container: bool,
-    /// Servers delete the node if it has no children and is not written for this long
+    /// Create a TTL node, which expires if it has no children and is not modified for this long
     #[arg(short, long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
-    /// The access list, as for `zk acl set` [default: that of the cell]
+    /// The ACL, in the format of `zk acl set` [default: the cell's default ACL]
     #[arg(long, value_name = "ENTRIES")]
     acl: Option<String>,
     /// Read the password for a digest entry from this file instead of the terminal
@@ -57,12 +57,13 @@ impl Data {
 }
 
 impl NewNode {
-    /// Returns the path. After a final slash, the number of a sequential node is its whole name.
+    /// Returns the path. After a trailing slash, the sequence number is the whole name.
     pub(crate) fn path(&self) -> Result<ZkPath, Error> {
         let path = target::literal(&self.path)?;
-        match self.sequential && self.path.ends_with('/') && !path.is_root() {
-            true => ZkPath::sequence_prefix(format!("{path}/")),
-            false => Ok(path),
+        if self.sequential && self.path.ends_with('/') && !path.is_root() {
+            ZkPath::sequence_prefix(format!("{path}/"))
+        } else {
+            Ok(path)
         }
     }
 

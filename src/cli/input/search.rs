@@ -1,4 +1,4 @@
-//! Shared code of `zk tree`, `find`, `grep`, `du`, `sessions` and `orphans`.
+//! The subtree scan behind `zk tree`, `find`, `grep`, `du`, `sessions` and `orphans`.
 //!
 //! `SubtreeSearch` scans the subtrees named on the command line and yields one `Visit` per node.
 
@@ -123,7 +123,7 @@ pub(crate) fn usage_error(text: &str, why: impl Into<String>) -> Stop {
 /// Builds the regular expression that was typed as `text`.
 pub(crate) fn compile_regex(text: &str, builder: &mut RegexBuilder) -> Result<Regex, Stop> {
     builder.multi_line(true).crlf(true).build().map_err(|err| {
-        // The lines before the last one draw the place of the error.
+        // The lines before the last one only point to the error.
         let lines = err.to_string();
         let why = lines.lines().last().unwrap_or_default().trim_start_matches("error: ");
         usage_error(text, format!("{why}; put \\ before special characters that are plain text"))

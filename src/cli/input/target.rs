@@ -25,13 +25,13 @@ pub(crate) struct NodeTarget {
 }
 
 impl NodeTarget {
-    /// A node that a request has just found. If it is deleted meanwhile, that is no error.
+    /// A node that a request has just found. It is not an error if it is deleted in the meantime.
     pub(crate) fn found(path: ZkPath) -> Self {
         NodeTarget { path, is_found: true, missing: Missing::Ignore }
     }
 }
 
-/// Removes slashes at the end of a path.
+/// Removes trailing slashes from a path.
 pub(crate) fn trimmed(text: &str) -> &str {
     match text.trim_end_matches('/') {
         "" if !text.is_empty() => "/",
@@ -39,19 +39,20 @@ pub(crate) fn trimmed(text: &str) -> &str {
     }
 }
 
-/// The number of names in a path or pattern. Wildcards never match a `/`, so all matches have this depth.
+/// Returns the number of components in a path or pattern. Wildcards never match a `/`, so all matches have this depth.
 pub(crate) fn depth(text: &str) -> usize {
     text.split('/').filter(|component| !component.is_empty()).count()
 }
 
-/// Returns the path that `text` names, for verbs without wildcards. The node need not exist.
+/// Returns the path that `text` names, for subcommands without wildcards. The node need not exist.
 ///
 /// Escapes are accepted as `zk` prints them. All other characters stand for themselves.
 pub(crate) fn literal(text: &str) -> Result<ZkPath, Error> {
     let text = trimmed(text);
-    let unescaped = match names::are_literal() || escapes_a_letter(text) {
-        true => None,
-        false => Pattern::new(text).ok().and_then(|pattern| pattern.literal_path()),
+    let unescaped = if names::are_literal() || escapes_a_letter(text) {
+        None
+    } else {
+        Pattern::new(text).ok().and_then(|pattern| pattern.literal_path())
     };
     match unescaped {
         Some(path) => Ok(path),
@@ -75,21 +76,24 @@ pub(crate) fn pattern(text: &str) -> Result<Pattern, Error> {
     if names::are_literal() {
         return ZkPath::new(text)?.into_pattern();
     }
-    Pattern::new(text).map_err(|err| match text.contains(['*', '?', '[', '{', '\\']) {
-        true => err,
-        false => ZkPath::new(text).err().unwrap_or(err),
+    Pattern::new(text).map_err(|err| {
+        if text.contains(['*', '?', '[', '{', '\\']) {
+            err
+        } else {
+            ZkPath::new(text).err().unwrap_or(err)
+        }
     })
 }
 
 /// Returns the nodes that `nodes` name or match, in that order.
 ///
-/// Reports bad paths, patterns without a match, and cells that did not answer.
+/// Reports bad paths, patterns without a match, and cells that did not respond.
 pub(crate) async fn resolve(context: &mut Context, nodes: &PathArgs) -> Vec<NodeTarget> {
     let conn = context.conn.clone();
     resolve_on(context, &*conn, nodes).await
 }
 
-/// As [`resolve`], on another connection than the usual one.
+/// Like [`resolve`], but on `conn` instead of the connection of `context`.
 pub(crate) async fn resolve_on(
     context: &mut Context,
     conn: &dyn Conn,
@@ -130,19 +134,23 @@ pub(crate) async fn resolve_on(
                 context.report(failed.error.at(&failed.prefix));
             }
         }
-        targets.extend(found.paths.into_iter().map(|path| match pattern.is_literal() {
-            true => NodeTarget { path, is_found: false, missing },
-            false => NodeTarget::found(path),
+        targets.extend(found.paths.into_iter().map(|path| {
+            if pattern.is_literal() {
+                NodeTarget { path, is_found: false, missing }
+            } else {
+                NodeTarget::found(path)
+            }
         }));
     }
     targets
 }
 
-/// The message for a pattern without a match. Brackets and braces may have been meant as plain text.
+/// Returns the message for a pattern without a match. Brackets and braces may have been meant as plain text.
 fn nothing_matches(pattern: &Pattern) -> &'static str {
-    match pattern.as_str().contains(['[', '{', '\\']) {
-        true => "nothing matches; use --literal if [ { \\ are part of the name",
-        false => "nothing matches",
+    if pattern.as_str().contains(['[', '{', '\\']) {
+        "nothing matches; use --literal if [ { \\ are part of the name"
+    } else {
+        "nothing matches"
     }
 }
 
@@ -151,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slashes_at_the_end_are_ignored() {
+    fn trailing_slashes_are_ignored() {
         for (given, expected) in
             [("/zk/nyc/", "/zk/nyc"), ("/zk//", "/zk"), ("/", "/"), ("//", "/"), ("", "")]
         {

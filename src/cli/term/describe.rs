@@ -37,9 +37,10 @@ pub(crate) fn coloured(out: &Output, stat: &Stat, name: &str) -> String {
 /// Returns the formats and the start of the decoded data in one line.
 pub(crate) fn preview(path: &ZkPath, data: &[u8]) -> String {
     let decoded = Decoded::new(path, data);
-    match decoded.formats.is_empty() {
-        true => decoded.line(MAX_TEXT_CHARS),
-        false => format!("({}) {}", decoded.formats.join(", "), decoded.line(MAX_TEXT_CHARS)),
+    if decoded.formats.is_empty() {
+        decoded.line(MAX_TEXT_CHARS)
+    } else {
+        format!("({}) {}", decoded.formats.join(", "), decoded.line(MAX_TEXT_CHARS))
     }
 }
 
@@ -57,7 +58,7 @@ pub(crate) fn time(millis: i64, format: &str) -> String {
     }
 }
 
-/// Formats when a node was created, by the clock of the server. An age would be wrong if the clocks of the
+/// Formats when a node was created, by the server's clock. An age would be wrong if the clocks of the
 /// server and this machine differ.
 pub(crate) fn since(stat: &Stat) -> String {
     time(stat.ctime, "%F %T")
@@ -76,7 +77,7 @@ pub(crate) fn owner_columns(owner: Option<&Owner>) -> [String; 2] {
     }
 }
 
-/// Shortens text of other clients and replaces control characters. Returns `-` if there is none.
+/// Shortens text from other clients and replaces control characters. Returns `-` if there is none.
 pub(crate) fn short_text(text: &str) -> String {
     let text = printable(text.trim());
     let mut short: String = text.chars().take(MAX_TEXT_CHARS).collect();
@@ -86,7 +87,7 @@ pub(crate) fn short_text(text: &str) -> String {
     if short.is_empty() { "-".into() } else { short }
 }
 
-/// Replaces control characters in text of other clients, which could change the terminal.
+/// Replaces control characters in text from other clients, which a terminal would interpret.
 pub(crate) fn printable(text: &str) -> String {
     let is_unprintable = |c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER;
     text.replace(is_unprintable, "?")
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn text_of_other_clients_has_no_control_characters() {
+    fn text_from_other_clients_has_no_control_characters() {
         assert_eq!(short_text("web-7\n"), "web-7");
         assert_eq!(short_text("a\x1b[31mb\u{9b}c"), "a?[31mb?c");
         assert_eq!(short_text(&String::from_utf8_lossy(&[b'x', 0xff, 0])), "x??");

@@ -35,7 +35,7 @@ pub(crate) fn are_literal() -> bool {
     style().literal
 }
 
-/// The depth of the top node of a cell: 2 for `/zk/nyc`, 0 if the tree is one quorum.
+/// The depth of the top node of a cell: 2 for `/zk/nyc`, 0 if the tree is one ensemble.
 pub(crate) fn cell_depth() -> usize {
     if style().is_single_ensemble { 0 } else { 2 }
 }
@@ -47,22 +47,23 @@ pub(crate) fn is_cell_list(path: &ZkPath) -> bool {
 
 /// Whether `text` names a node and not a file.
 ///
-/// Nodes begin with `/zk/`, or with `/` if the tree is one quorum.
+/// Nodes begin with `/zk/`, or with `/` if the tree is one ensemble.
 pub(crate) fn is_node(text: &str) -> bool {
-    match style().is_single_ensemble {
-        true => text.starts_with('/'),
-        false => text
-            .strip_prefix(Cells::PREFIX)
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+    if style().is_single_ensemble {
+        text.starts_with('/')
+    } else {
+        text.strip_prefix(Cells::PREFIX)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 }
 
 /// Returns a path or a name as the command line accepts it.
 pub(crate) fn display_name(name: impl AsRef<str>) -> String {
-    let text = match are_literal() {
-        // Valid names have no control characters. A line end would break the output.
-        true => name.as_ref().replace(char::is_control, "\u{fffd}"),
-        false => wildcard::escape(name),
+    let text = if are_literal() {
+        // Valid names have no control characters. A newline would break the output.
+        name.as_ref().replace(char::is_control, "\u{fffd}")
+    } else {
+        wildcard::escape(name)
     };
     match &style().servers {
         Some(servers) if text.starts_with('/') => format!("{}{servers}{text}", Hosts::SCHEME),
@@ -74,10 +75,7 @@ pub(crate) fn display_name(name: impl AsRef<str>) -> String {
 pub(crate) fn shell_quoted(path: impl AsRef<str>) -> String {
     let text = display_name(path);
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.,:@%+=".contains(c);
-    match text.chars().all(is_plain) {
-        true => text,
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+    if text.chars().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// Adds a `zk touch -p` hint to `err` if creating `path` failed because its parent is missing.

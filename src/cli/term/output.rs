@@ -1,6 +1,6 @@
 //! The output of `zk`: results on stdout, and one line per error on stderr.
 //!
-//! Subcommands print through `Output`, which selects text or JSON. They return `Stop` to end early.
+//! Subcommands print through `Output`, which selects text or JSON.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -30,7 +30,7 @@ pub(crate) enum OutputFormat {
     Objects,
 }
 
-/// A colour of text on a terminal.
+/// A text colour on a terminal.
 pub(crate) type Colour = AnsiColor;
 
 /// The kind of standard output. Writes through it keep the progress line from overwriting them.
@@ -74,7 +74,7 @@ impl Write for Stdout {
 
 /// Standard output: text or JSON.
 ///
-/// A verb calls both `line` and `item` for each result. Only the selected format is printed.
+/// A subcommand calls both `line` and `item` for each result. Only the selected format is printed.
 #[derive(Debug)]
 pub(crate) struct Output {
     writer: BufWriter<Stdout>,
@@ -163,12 +163,15 @@ impl Output {
 
     /// Prints the data of a node as text. On a terminal, control characters are escaped.
     pub(crate) fn data(&mut self, data: &[u8]) -> Result<(), Stop> {
-        match self.is_terminal() {
-            _ if self.is_json() => Ok(()),
-            true => self.writer.write_all(escape_controls(data).as_bytes()),
-            false => self.writer.write_all(data),
+        if self.is_json() {
+            return Ok(());
         }
-        .map_err(Stop::Output)
+        let written = if self.is_terminal() {
+            self.writer.write_all(escape_controls(data).as_bytes())
+        } else {
+            self.writer.write_all(data)
+        };
+        written.map_err(Stop::Output)
     }
 
     /// Clears the screen if standard output is a terminal with text.
@@ -185,7 +188,7 @@ impl Output {
         self.writer.flush().map_err(Stop::Output)
     }
 
-    /// As `flush`, but first ends the open line of a JSON array.
+    /// Like `flush`, but first ends the open line of a JSON array.
     pub(crate) fn flush_line(&mut self) -> Result<(), Stop> {
         let end = if self.format == OutputFormat::Array { "\n" } else { "" };
         write!(self.writer, "{end}").map_err(Stop::Output)?;
@@ -204,7 +207,7 @@ impl Output {
     }
 }
 
-/// Returns `data` as text with escaped control characters, except line ends and tabs.
+/// Returns `data` as text with escaped control characters, except newlines and tabs.
 fn escape_controls(data: &[u8]) -> String {
     let mut text = String::new();
     for chunk in data.utf8_chunks() {
@@ -222,7 +225,7 @@ fn escape_controls(data: &[u8]) -> String {
     text
 }
 
-/// Waits until the reader of standard output has ended. Never returns if stdout is not a pipe.
+/// Waits until the reader of standard output has exited. Never returns if stdout is not a pipe.
 pub(crate) async fn reader_gone() {
     // Nothing is written through this copy, so it may stay in blocking mode.
     let watched = io::stdout().as_fd().try_clone_to_owned();
@@ -249,7 +252,7 @@ pub(crate) fn table(out: &mut Output, rows: &[Vec<String>]) -> Result<(), Stop> 
     Ok(())
 }
 
-/// As [`table`], with `header` as the first row on a terminal.
+/// Like [`table`], with `header` as the first row on a terminal.
 pub(crate) fn table_with_header(
     out: &mut Output,
     header: &[&str],
@@ -266,13 +269,14 @@ pub(crate) fn table_with_header(
 pub(crate) fn print_error(err: &Error) {
     // Errors about bad paths contain the text from the command line, which is not escaped.
     let is_path = !matches!(err.kind(), ErrorKind::BadPath | ErrorKind::BadPattern);
-    match is_path && is_node(err.path()) {
-        true => print_error_as_typed(&err.clone().at(display_name(err.path()))),
-        false => print_error_as_typed(err),
+    if is_path && is_node(err.path()) {
+        print_error_as_typed(&err.clone().at(display_name(err.path())))
+    } else {
+        print_error_as_typed(err)
     }
 }
 
-/// As [`print_error`], for an error with text from the command line in place of a path.
+/// Like [`print_error`], for an error with text from the command line in place of a path.
 pub(crate) fn print_error_as_typed(err: &Error) {
     print_message(with_causes(err));
 }
@@ -286,7 +290,7 @@ pub(crate) fn with_causes(err: &Error) -> String {
 pub(crate) fn print_message(line: impl Display) {
     let line = line.to_string().replace(char::is_control, " ");
     let _hidden = progress::hide();
-    // If stderr is closed, there is no place for the message.
+    // If stderr is closed, the message cannot be shown.
     let _ = writeln!(io::stderr(), "zk: {line}");
 }
 

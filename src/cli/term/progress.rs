@@ -1,4 +1,4 @@
-//! Shows the progress of long work in one line on stderr, if that is a terminal.
+//! Shows the progress of long operations in one line on stderr, if that is a terminal.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::atomic::AtomicU64;
@@ -43,7 +43,7 @@ impl Progress {
         self.0.done.fetch_add(count as u64, Relaxed);
     }
 
-    /// Raises the total. With a total, the line also has the time left.
+    /// Raises the total. With a total, the line also shows the time left.
     pub(crate) fn add_total(&self, count: usize) {
         self.0.total.fetch_add(count as u64, Relaxed);
     }
@@ -89,7 +89,7 @@ pub(crate) fn hide() -> MutexGuard<'static, Screen> {
     screen
 }
 
-/// Updates the line until the work has ended.
+/// Updates the line until the work is finished.
 fn draw(counts: &Weak<ProgressCounts>, unit: &str) {
     let Ok(style) = ProgressStyle::with_template("{wide_msg}") else { return };
     // Only this thread draws, under the lock. The hidden bar estimates the rate.
@@ -100,7 +100,7 @@ fn draw(counts: &Weak<ProgressCounts>, unit: &str) {
     while let Some((done, total)) = counts.upgrade().map(read) {
         estimate.set_length(total);
         estimate.set_position(done);
-        // The time before the first result, such as that of a listing, would lower the rate.
+        // The time before the first result, such as for a listing, would lower the rate.
         if done == 0 {
             estimate.reset_eta();
         }

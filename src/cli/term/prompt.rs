@@ -47,7 +47,7 @@ pub(crate) async fn ask(question: &str) -> bool {
     matches!(&*answer.trim().to_lowercase(), "y" | "yes")
 }
 
-/// Reads a password twice from the terminal, without showing it.
+/// Reads a password twice from the terminal, without echo.
 pub(crate) fn password(user: &str) -> io::Result<Secret> {
     let mut terminal = File::options().read(true).write(true).open("/dev/tty")?;
     let before = tcgetattr(&terminal)?;
@@ -66,11 +66,11 @@ pub(crate) fn password(user: &str) -> io::Result<Secret> {
         Ok::<_, io::Error>(line)
     };
     let typed =
-        read(format!("Password of {user}")).and_then(|one| Ok((one, read("Again".into())?)));
+        read(format!("Password for {user}")).and_then(|one| Ok((one, read("Again".into())?)));
     restore_terminal();
     match typed? {
         (one, _) if one.is_empty() => Err(io::Error::other("it is empty")),
-        (one, two) if one != two => Err(io::Error::other("the two are not equal")),
+        (one, two) if one != two => Err(io::Error::other("the passwords do not match")),
         (one, _) => Ok(Secret::new(one)),
     }
 }

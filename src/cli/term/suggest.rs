@@ -1,4 +1,4 @@
-//! Spelling hints of `zk`: after an error about a missing node or cell, suggests similar names.
+//! "Did you mean" hints: after an error about a missing node or cell, suggests similar names.
 
 use std::time::Duration;
 

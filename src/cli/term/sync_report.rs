@@ -105,7 +105,7 @@ impl Drop for Summary {
         let counts = [
             ("created", created),
             ("set", set),
-            ("with a new access list", acls),
+            ("with a new ACL", acls),
             ("with a raised counter", counters),
             ("deleted", deleted),
             ("ephemeral left out", ephemerals),

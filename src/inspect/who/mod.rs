@@ -37,7 +37,7 @@ pub(crate) enum Finding {
     /// The workers of a shard lock.
     Shards(Vec<ShardContender>),
     Barrier(BarrierState),
-    /// None of these, but perhaps something of another library.
+    /// None of these, but perhaps another library's nodes.
     Other(Foreign),
 }
 
@@ -46,7 +46,7 @@ pub(crate) enum Finding {
 pub(crate) struct ContenderList {
     pub(crate) is_election: bool,
     pub(crate) contenders: Vec<Contender>,
-    /// Set if one contender cannot see another one, so that `holds` may be wrong.
+    /// Set if some contenders cannot see each other, so that `holds` may be wrong.
     pub(crate) warning: Option<String>,
     /// Descriptions of processes by session id, for contenders whose nodes have no data (Flink, Zuul).
     processes: HashMap<i64, String>,
@@ -92,7 +92,7 @@ impl ContenderList {
     }
 }
 
-/// Returns a warning if an exclusive contender of Kazoo is behind readers only. Its name does not show whether
+/// Returns a warning if an exclusive Kazoo contender is behind readers only. Its name does not show whether
 /// it waits for them.
 fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
     let next = contenders.iter().position(|one| one.mode == LockMode::Exclusive)?;
@@ -102,7 +102,7 @@ fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
     })
 }
 
-/// The ranges of the shard lock at `path`, and its workers.
+/// Describes the ranges of the shard lock at `path`, and its workers.
 pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
     let item = |one: &ShardContender| {
         Item::default()
@@ -126,12 +126,12 @@ pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
 ///
 /// # Errors
 ///
-/// As [`contenders`].
+/// The same as for [`contenders`].
 pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
     find_with(conn, path, &CANDIDATE_DIRS).await
 }
 
-/// As [`find`], but leaves candidates in subdirectories to the caller.
+/// Like [`find`], but leaves candidates in subdirectories to the caller.
 async fn find_exactly(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
     find_with(conn, path, &[]).await
 }
@@ -142,7 +142,7 @@ async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Find
         return Ok(Finding::Queue(ContenderList::new(conn, found).await));
     }
     let elections: Vec<_> = dirs.iter().map(|name| candidates(conn, path, name)).collect();
-    // At the same time, to save round trips. Each of them reads little.
+    // Concurrently, to save round trips. Each of them reads little.
     let (barrier, workers, elections) = tokio::join!(
         BarrierState::find(conn, path),
         shard_contenders(conn, path),

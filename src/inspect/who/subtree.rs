@@ -29,23 +29,23 @@ pub(crate) struct WhoReport {
 }
 
 impl WhoReport {
-    /// The report about `top` alone.
+    /// Returns the report for `top` alone.
     ///
     /// # Errors
     ///
-    /// As [`find`].
+    /// The same as for [`find`].
     #[cfg(feature = "cli")]
     pub(crate) async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<WhoReport, Error> {
         Ok(WhoReport { places: vec![(top.clone(), find(conn, top).await?)], failed: Vec::new() })
     }
 
-    /// The report about the first `max_nodes` nodes of the subtree `top`.
+    /// Returns the report for the first `max_nodes` nodes of the subtree `top`.
     ///
     /// If `top` itself is a recipe or has a known leader, only recipes are added from below.
     ///
     /// # Errors
     ///
-    /// As [`find`], for `top` itself.
+    /// The same as for [`find`], for `top` itself.
     pub(crate) async fn below(
         conn: &dyn Conn,
         top: &ZkPath,

@@ -28,7 +28,7 @@ const LEADERS: &[(&str, LeaderRule)] = &[
     ("controller", LeaderRule::Member("brokers/ids/*")), // Kafka
     ("CONTROLLER/LEADER", LeaderRule::All),        // Helix, Pinot
     ("overseer_elect/leader", LeaderRule::All),    // Solr
-    ("leaders/*/leader", LeaderRule::All),         // a collection of Solr
+    ("leaders/*/leader", LeaderRule::All),         // a Solr collection
     ("json.info_*", LeaderRule::Oldest),           // Mesos
     ("leader_election/leader_election-*", LeaderRule::Oldest), // ClickHouse before 20.6
     ("replicas/*/is_active", LeaderRule::All),     // ClickHouse, where all replicas lead
@@ -114,7 +114,7 @@ async fn describe_by_session(
     path: &ZkPath,
     pattern: &str,
 ) -> HashMap<i64, String> {
-    // Without these details, the answer still has the session.
+    // Without these details, the report still has the session.
     let found = ephemerals(conn, path, pattern).await.unwrap_or_default();
     found.into_iter().filter_map(|one| Some((one.node.stat.ephemeral_owner, one.who?))).collect()
 }

@@ -220,7 +220,7 @@ mod real_time {
                 let promote = zk.zk(&["global", "promote", &sites.name, "--old-primary-is-off"]);
                 let output = tokio::process::Command::from(promote).output().await.unwrap();
                 assert!(output.status.success(), "{output:?}");
-                usize::from(output.stdout["quorum ".len()] - b'1')
+                usize::from(output.stdout["ensemble ".len()] - b'1')
             };
             primary = keeps_confirmed_writes(&sites, &conn, fault).await;
             conn.init_with(Existing::Overwrite).await.unwrap();

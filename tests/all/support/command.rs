@@ -1,4 +1,4 @@
-//! The command `zk`, started as from a terminal.
+//! The `zk` binary, started as from a terminal.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -68,7 +68,7 @@ pub(crate) fn signal(process: u32, name: &str) {
     assert!(sent.success());
 }
 
-/// Returns a server that accepts connections and never answers, and its address.
+/// Returns a server that accepts connections and never responds, and its address.
 pub(crate) fn silent() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,7 +1,7 @@
-//! `zk completion`: completes verbs, flags, files and the paths of nodes in shells.
+//! `zk completion`: shell completion for subcommands, flags, files and node paths.
 //!
-//! The scripts pass the line up to the cursor to `zk completion SHELL --line`. The script of
-//! `clap_complete` for bash is not enough: it splits `host:2181`, and does not quote names.
+//! The scripts pass the line up to the cursor to `zk completion SHELL --line`. The bash script
+//! from `clap_complete` is not enough: it splits `host:2181`, and does not quote names.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write as _;
@@ -29,15 +29,15 @@ const MAX_MARKED_MATCHES: usize = 200;
 /// The arguments of `zk completion`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Paths of nodes come from the servers, also with a --server on the same line. A
-cell that does not answer within a second, or --timeout, completes nothing.
+Node paths are fetched from the servers, honouring a --server on the same line. A
+cell that does not respond within a second (or --timeout) offers no completions.
 
 Examples:
   source <(zk completion bash)      in ~/.bashrc
   source <(zk completion zsh)       in ~/.zshrc, after compinit
   zk completion fish | source       in ~/.config/fish/config.fish")]
 pub(crate) struct CompletionArgs {
-    /// The shell that reads the script
+    /// The shell to generate the script for
     shell: Shell,
     /// Print the completions of this line instead of the script
     #[arg(long, hide = true)]
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &CompletionArgs, command: Command) -> Result<(), Error> 
     written.map_err(|err| Error::new("write", "standard output", ErrorKind::Input).with_cause(err))
 }
 
-/// Returns the completions of the last word of `line`, one on each line.
+/// Returns the completions of the last word of `line`, one per line.
 fn complete_line(args: &CompletionArgs, command: Command, line: &str) -> Option<String> {
     let (words, _) = split(line)?;
     let kept = split(line.strip_suffix(&args.replaced)?)?;
@@ -145,7 +145,7 @@ fn global_options(command: &Command, words: &[String]) -> Vec<OsString> {
 
 /// Lets arguments named PATH complete nodes, and other free text both nodes and files.
 fn with_node_completers(command: Command, options: &[OsString]) -> Command {
-    command.mut_subcommands(|verb| with_node_completers(verb, options)).mut_args(|arg| {
+    command.mut_subcommands(|inner| with_node_completers(inner, options)).mut_args(|arg| {
         let is_text =
             arg.get_value_hint() == ValueHint::Unknown && arg.get_possible_values().is_empty();
         if !arg.is_positional() || !is_text {
@@ -181,7 +181,7 @@ fn complete_nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
         return Some(paths.filter(|path| path.starts_with(start)).collect());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    // For verbs that wait, `--timeout` may be hours.
+    // For subcommands that wait, `--timeout` may be hours.
     let limit = args.timeout.unwrap_or(DEFAULT_TIMEOUT).min(10 * DEFAULT_TIMEOUT);
     let found = runtime.block_on(async {
         let conn = connect::open(cells, is_single_ensemble, None).ok()?;

@@ -33,8 +33,8 @@ A shard lock divides the range from 0 to 1 among its workers. The bar shows it:
   .  free
   +  both, if there are too many ranges to show each one
 
-Columns: number, range, host, process and node of the holder. A free range is
-assigned again when all others have been released. Waiting workers come last.")]
+Columns: shard number, range, and the holder's host, process and node. A free range
+is reassigned once all other ranges have been released. Waiting workers come last.")]
 pub(crate) struct ShardsArgs {
     /// Print the state again after each change, until interrupted
     #[arg(short, long)]
@@ -59,9 +59,10 @@ pub(super) async fn run(context: &mut Context, args: ShardsArgs) -> Result<(), S
 /// Returns the workers at `path`, or `NoNode` if `path` does not exist.
 async fn read_workers(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<ShardContender>, Error> {
     let workers = shard_contenders(conn, path).await?;
-    match workers.is_empty() && conn.exists(path).await?.is_none() {
-        true => Err(Error::new("", path, ErrorKind::NoNode)),
-        false => Ok(workers),
+    if workers.is_empty() && conn.exists(path).await?.is_none() {
+        Err(Error::new("", path, ErrorKind::NoNode))
+    } else {
+        Ok(workers)
     }
 }
 
@@ -71,11 +72,11 @@ async fn read_workers(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<ShardContend
 async fn watch(context: &mut Context, targets: &[NodeTarget]) -> Result<(), Stop> {
     let conn = context.conn.clone();
     let each = targets.iter().enumerate().map(|(number, target)| {
-        changes(conn.clone(), target.path.clone()).map(move |answer| (number, answer)).boxed()
+        changes(conn.clone(), target.path.clone()).map(move |state| (number, state)).boxed()
     });
     let mut changes = select_all(each);
-    // The newest state of each target's watch; `None` until its cell answers or fails.
-    let mut answers: Vec<Option<Result<(), Error>>> = vec![None; targets.len()];
+    // The newest state of each target's watch; `None` until its cell responds or fails.
+    let mut states: Vec<Option<Result<(), Error>>> = vec![None; targets.len()];
     let mut is_first = true;
     let mut reader_gone = pin!(reader_gone());
     loop {
@@ -97,20 +98,20 @@ async fn watch(context: &mut Context, targets: &[NodeTarget]) -> Result<(), Stop
             }
         }
         let mut is_changed = false;
-        for (number, answer) in batch {
-            // Invariant: `number` is an index of `targets`, and so of `answers`.
-            let before = answers[number].replace(answer);
+        for (number, state) in batch {
+            // Invariant: `number` is an index of `targets`, and so of `states`.
+            let before = states[number].replace(state);
             // A second failure changes nothing.
-            is_changed |= !matches!((before, &answers[number]), (Some(Err(_)), Some(Err(_))));
+            is_changed |= !matches!((before, &states[number]), (Some(Err(_)), Some(Err(_))));
         }
-        let all_failed = answers.iter().all(|answer| matches!(answer, Some(Err(_))));
-        let none_works = !answers.iter().any(|answer| matches!(answer, Some(Ok(()))));
+        let all_failed = states.iter().all(|state| matches!(state, Some(Err(_))));
+        let none_works = !states.iter().any(|state| matches!(state, Some(Ok(()))));
         if !is_changed || (is_first && none_works && !all_failed) {
             continue;
         }
         context.out.clear()?;
-        for (target, answer) in targets.iter().zip(&answers) {
-            let workers = match answer {
+        for (target, state) in targets.iter().zip(&states) {
+            let workers = match state {
                 Some(Ok(())) => shard_contenders(&*conn, &target.path).await,
                 Some(Err(err)) => Err(err.clone()),
                 None => continue,
