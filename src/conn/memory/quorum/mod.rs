@@ -16,7 +16,7 @@ pub(super) mod session_params;
 pub(super) mod state;
 pub(super) mod transaction;
 pub(super) mod tree;
-pub(super) mod watches;
+mod watches;
 
 use std::fmt;
 use std::path::Path;

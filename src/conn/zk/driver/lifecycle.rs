@@ -1,6 +1,6 @@
 //! The session life cycle in the `ZkConn` driver: connect, disconnect, reconnect with backoff, and expiry.
 //!
-//! `ServerLink` is the state of the network connection. `LiveSession` is the session, which can outlive a `ServerLink`.
+//! `DriverLink` is the state of the network connection. `LiveSession` is the session, which can outlive a `DriverLink`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const MAX_DIAL_DELAY: Duration = Duration::from_millis(500);
 
 /// The connection to a server.
 #[derive(Default)]
-pub(super) enum ServerLink {
+pub(super) enum DriverLink {
     /// Not connected, and not trying.
     #[default]
     Idle,
@@ -50,13 +50,13 @@ impl LiveSession {
     }
 }
 
-impl ServerLink {
+impl DriverLink {
     /// Waits until a dial finishes or the connection breaks. Never returns while idle. Cancel-safe.
     pub(super) async fn next(&mut self) -> Signal {
         match self {
-            ServerLink::Idle => std::future::pending().await,
-            ServerLink::Dialling(dialling) => dialling.await,
-            ServerLink::Up(transport) => {
+            DriverLink::Idle => std::future::pending().await,
+            DriverLink::Dialling(dialling) => dialling.await,
+            DriverLink::Up(transport) => {
                 let cause = transport.broken().await;
                 callback(move |driver| driver.on_link_down(cause))
             }
@@ -66,7 +66,7 @@ impl ServerLink {
     /// Returns the client while it is connected.
     pub(super) fn client(&self) -> Option<&ClientHandle> {
         match self {
-            ServerLink::Up(Transport { client, .. }) if client.is_connected() => Some(client),
+            DriverLink::Up(Transport { client, .. }) if client.is_connected() => Some(client),
             _ => None,
         }
     }
@@ -76,7 +76,7 @@ impl Driver {
     /// Abandons the session, and closes it on the server if one is connected.
     pub(super) fn end_session(&mut self) {
         self.drain();
-        if let ServerLink::Up(transport) = std::mem::take(&mut self.link) {
+        if let DriverLink::Up(transport) = std::mem::take(&mut self.link) {
             tokio::spawn(tokio::time::timeout(Deadline::DEFAULT, transport.close()));
         }
         self.disconnected();
@@ -108,7 +108,7 @@ impl Driver {
                 Err(err) => driver.dial_failed(err),
             })
         };
-        self.link = ServerLink::Dialling(dialling.boxed());
+        self.link = DriverLink::Dialling(dialling.boxed());
     }
 
     fn dialled(&mut self, dialled: Dialled) {
@@ -154,7 +154,7 @@ impl Driver {
             let (resolver, options) = (self.resolver.clone(), self.options.clone());
             sender.on_version_request(move || version(resolver.clone(), options.clone()));
         }
-        self.link = ServerLink::Up(transport);
+        self.link = DriverLink::Up(transport);
         self.renew();
         self.restore_watches();
     }
@@ -176,9 +176,9 @@ impl Driver {
         self.unreachable_since = None;
         self.failed_dials = 0;
         match self.link {
-            ServerLink::Idle => {}
-            ServerLink::Up(..) => self.is_move_pending = true,
-            ServerLink::Dialling(_) => self.dial(),
+            DriverLink::Idle => {}
+            DriverLink::Up(..) => self.is_move_pending = true,
+            DriverLink::Dialling(_) => self.dial(),
         }
     }
 
@@ -188,7 +188,7 @@ impl Driver {
             return false;
         }
         self.is_move_pending = false;
-        if matches!(self.link, ServerLink::Up(..)) {
+        if matches!(self.link, DriverLink::Up(..)) {
             self.disconnected();
             self.dial();
         }
@@ -208,13 +208,13 @@ impl Driver {
     fn dial_after(&mut self, delay: Duration) {
         let pause = sleep(delay.mul_f64(0.5 + fastrand::f64() / 2.0));
         let paused = |driver: &mut Driver| {
-            driver.link = ServerLink::Idle;
+            driver.link = DriverLink::Idle;
             // An existing session needs a connection even if there are no calls.
             if driver.live_session.is_some() {
                 driver.dial();
             }
         };
-        self.link = ServerLink::Dialling(pause.map(move |()| callback(paused)).boxed());
+        self.link = DriverLink::Dialling(pause.map(move |()| callback(paused)).boxed());
     }
 
     /// Schedules the next dial.
@@ -254,7 +254,7 @@ impl Driver {
         self.drain();
         // Polling the client crate's watchers after its task has ended would panic.
         self.running = FuturesUnordered::new();
-        self.link = ServerLink::Idle;
+        self.link = DriverLink::Idle;
         self.is_move_pending = false;
         self.needs_reconnect = false;
         self.silence = None;
@@ -277,7 +277,7 @@ impl Driver {
 
     /// Handles the end of the session. Its watches and leases are dropped, which reports the end to callers.
     fn on_session_end(&mut self) {
-        self.link = ServerLink::Idle;
+        self.link = DriverLink::Idle;
         self.watches.clear();
         self.ephemerals = Ephemerals::default();
         let leases = std::mem::take(&mut self.leases);

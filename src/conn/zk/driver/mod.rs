@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep_until};
 
 use self::ephemerals::Ephemerals;
 use self::leases::Leases;
-use self::lifecycle::{LiveSession, ServerLink};
+use self::lifecycle::{DriverLink, LiveSession};
 use self::shutdown::Closing;
 use self::silence::Silence;
 use super::client::{ClientHandle, ServerReply, Transport};
@@ -92,7 +92,7 @@ pub(super) struct Driver {
     next_seq: u64,
     /// Pending replies and active watches.
     running: FuturesUnordered<BoxFuture<'static, Signal>>,
-    link: ServerLink,
+    link: DriverLink,
     /// The features of the last server, if it is ClickHouse Keeper.
     keeper: Option<Keeper>,
     /// Whether to move to other servers when no request is pending.
@@ -147,7 +147,7 @@ impl Driver {
             last_zxid: 0,
             next_seq: 0,
             running: FuturesUnordered::new(),
-            link: ServerLink::Idle,
+            link: DriverLink::Idle,
             keeper: None,
             is_move_pending: false,
             live_session: None,
@@ -258,7 +258,7 @@ impl Driver {
             return;
         }
         // Only a server can resolve lost replies, and everything else waits for that.
-        if !self.unresolved.is_empty() && matches!(self.link, ServerLink::Idle) {
+        if !self.unresolved.is_empty() && matches!(self.link, DriverLink::Idle) {
             return self.dial();
         }
         self.restore_one_shots();
@@ -270,7 +270,7 @@ impl Driver {
             && !self.needs_reconnect
         {
             let Some(client) = self.link.client().cloned() else {
-                if matches!(self.link, ServerLink::Idle) {
+                if matches!(self.link, DriverLink::Idle) {
                     self.dial();
                 }
                 return;
@@ -375,9 +375,9 @@ impl Driver {
         path: ZkPath,
         handler: impl FnOnce(&mut Driver, Result<ServerReply, Error>) + Send + 'static,
     ) {
-        // `ServerLink::client` is not used here: a client that has just lost its connection must give `handler`
+        // `DriverLink::client` is not used here: a client that has just lost its connection must give `handler`
         // an error.
-        let ServerLink::Up(Transport { client, .. }) = &self.link else { return };
+        let DriverLink::Up(Transport { client, .. }) = &self.link else { return };
         let (watched, request) = (op.watch_kind().is_some(), Arc::new(Request::new(op, path)));
         let on_reply = move |result| {
             callback(move |driver| {

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Driver;
 use super::leases::Leases;
-use super::lifecycle::{LiveSession, ServerLink};
+use super::lifecycle::{DriverLink, LiveSession};
 use crate::conn::zk::queue::Job;
 use crate::conn::{CLOSE_TIMEOUT, Responder};
 use crate::model::{Deadline, ErrorKind, SessionState};
@@ -74,7 +74,7 @@ impl Driver {
         }
         self.give_up_unresolved();
         let closed = match std::mem::take(&mut self.link) {
-            ServerLink::Up(transport) => Some(transport.close()),
+            DriverLink::Up(transport) => Some(transport.close()),
             _ => None,
         };
         // Watches are dropped before the session, so that they report its end.

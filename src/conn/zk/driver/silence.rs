@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 
-use super::lifecycle::ServerLink;
+use super::lifecycle::DriverLink;
 use super::{Driver, callback};
 use crate::conn::zk::client::TrafficMark;
 use crate::conn::zk::dial::{Diagnosis, diagnose};
@@ -49,7 +49,7 @@ impl Driver {
     /// Starts to measure silence, unless it is already being measured. Call it when a request is sent.
     pub(super) fn expect_reply(&mut self) {
         if self.silence.is_none()
-            && let ServerLink::Up(transport) = &self.link
+            && let DriverLink::Up(transport) = &self.link
         {
             let (start, next_check) = (transport.traffic.mark(), Deadline::after(CHECK_INTERVAL));
             self.silence = Some(Silence {
@@ -100,7 +100,7 @@ impl Driver {
     }
 
     fn is_silent(&self) -> bool {
-        let (Some(silence), ServerLink::Up(transport)) = (&self.silence, &self.link) else {
+        let (Some(silence), DriverLink::Up(transport)) = (&self.silence, &self.link) else {
             return false;
         };
         let timeout = transport.client.session_timeout();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::{FutureExt as _, TryFutureExt as _};
 
-use super::lifecycle::ServerLink;
+use super::lifecycle::DriverLink;
 use super::{Driver, callback};
 use crate::conn::Pending;
 use crate::conn::engine::outcome::{self, WriteOutcome};
@@ -32,7 +32,7 @@ impl Driver {
     /// Checks on the current server which unresolved writes were applied.
     pub(super) fn resolve_outcomes(&mut self) {
         self.unresolved.retain(|_, job| job.is_needed());
-        let ServerLink::Up(Transport { client, .. }) = &self.link else { return };
+        let DriverLink::Up(Transport { client, .. }) = &self.link else { return };
         let client = client.clone();
         let unresolved: Vec<_> = self
             .unresolved
