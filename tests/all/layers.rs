@@ -1,170 +1,212 @@
-//! Modules import only from the layers above, in the order of the table in the crate documentation.
+//! The shape of the source, as etc/docs/architecture.md describes it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// All modules with their layers. Within a layer, a module may import from earlier ones.
-const LAYERS: &[&[&str]] = &[
-    &[
-        "error",
-        "path",
-        "hosts",
-        "auth",
-        "tls",
-        "deadline",
-        "node",
-        "null",
-        "watch",
-        "session",
-        "lease",
-        "request",
-        "background",
-        "reports",
-        "backoff",
-        "fault",
-        "wire",
-        "decode",
-    ],
-    &["conn", "cells", "tree"],
-    &[
-        "conn::options",
-        "conn::outcome",
-        "conn::rebase",
-        "conn::timeout",
-        "conn::bound",
-        "conn::owned_node",
-        "conn::meters",
-        "conn::job",
-        "conn::zk",
-        "conn::memory",
-        "conn::global",
-        "conn::dialer",
-        "conn::cache",
-        "conn::meta",
-        "conn::cached",
-    ],
-    &["change", "wildcard", "view", "archive"],
-    &["recipes", "naming", "item", "who"],
-    &["serve"],
-    &["cli"],
-    &["testing"],
+use regex::Regex;
+
+/// All modules, from the bottom up. A module may import only from those before it.
+const LAYERS: &[&str] = &[
+    "model",
+    "runtime",
+    "wire",
+    "decode",
+    "conn",
+    "cells",
+    "tree",
+    "conn::engine",
+    "conn::zk",
+    "conn::memory",
+    "conn::global",
+    "conn::meta",
+    "conn::cached",
+    "change",
+    "wildcard",
+    "view",
+    "archive",
+    "recipes",
+    "naming",
+    "inspect",
+    "serve",
+    "cli",
+    "testing",
 ];
 
-/// The position of a module in the order, or `None` if it is not in the table.
-fn place(module: &str) -> Option<usize> {
-    LAYERS.iter().flat_map(|layer| layer.iter()).position(|known| *known == module)
+/// A path of the crate without `crate::`, such as `["conn", "zk", "ZkConn"]`.
+type ItemPath = Vec<String>;
+
+/// One file of `src`, without its comments and unit tests.
+struct Module {
+    file: PathBuf,
+    code: String,
+    /// The items that the file names.
+    imports: Vec<ItemPath>,
+    /// The items that it passes on with `pub use`.
+    exports: Vec<ItemPath>,
 }
 
-/// The module in the table for a file.
-fn module_of(file: &Path) -> String {
-    let text = file.with_extension("").to_string_lossy().replace(['/', '\\'], "::");
-    let mut parts = text.split("::");
-    match (parts.next().unwrap(), parts.next()) {
-        ("conn", Some(part)) if place(&format!("conn::{part}")).is_some() => {
-            format!("conn::{part}")
+struct Source(BTreeMap<ItemPath, Module>);
+
+impl Source {
+    fn of_this_crate() -> Self {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+        let files =
+            glob::glob(&format!("{}/**/*.rs", glob::Pattern::escape(root.to_str().unwrap())));
+        let files = files.unwrap().map(|file| {
+            let file = file.unwrap();
+            (file.strip_prefix(&root).unwrap().to_owned(), fs::read_to_string(&file).unwrap())
+        });
+        let source = Self::new(files);
+        assert!(source.0.len() > 100, "found only {} files", source.0.len());
+        source
+    }
+
+    fn new(files: impl IntoIterator<Item = (impl Into<PathBuf>, impl AsRef<str>)>) -> Self {
+        let statement = Regex::new(r"(?m)^ *(pub(?:\([^)]*\))? )?use ([^;]*);").unwrap();
+        let in_code = Regex::new(r"\b(?:crate|super)(?:::\w+)+").unwrap();
+        let mut modules = BTreeMap::new();
+        for (file, text) in files {
+            let file: PathBuf = file.into();
+            let stem = file.with_extension("");
+            let mut name: ItemPath =
+                stem.iter().map(|part| part.to_str().unwrap().into()).collect();
+            name.retain(|part| part != "mod" && part != "lib");
+            if name.iter().any(|part| part == "tests" || part == "bin") {
+                continue;
+            }
+            let lines = text.as_ref().lines().take_while(|line| *line != "mod tests {");
+            let lines = lines.filter(|line| !line.trim_start().starts_with("//"));
+            let code = lines.collect::<Vec<_>>().join("\n");
+            let (mut imports, mut exports) = (Vec::new(), Vec::new());
+            for found in statement.captures_iter(&code) {
+                let list = if found.get(1).is_some() { &mut exports } else { &mut imports };
+                list.extend(expand(&found[2]).iter().map(|path| absolute(&name, path)));
+            }
+            let rest = statement.replace_all(&code, "").replace("pub(in crate::", "");
+            imports.extend(in_code.find_iter(&rest).map(|path| absolute(&name, path.as_str())));
+            modules.insert(name, Module { file, code, imports, exports });
         }
-        (module, _) => module.to_string(),
+        Source(modules)
+    }
+
+    /// Returns the module that defines `item`. Re-exports by name are followed.
+    fn origin(&self, item: &[String]) -> &ItemPath {
+        let mut prefixes = (0..=item.len()).rev().map(|length| &item[..length]);
+        let (name, module) = prefixes.find_map(|prefix| self.0.get_key_value(prefix)).unwrap();
+        let Some(wanted) = item.get(name.len()) else { return name };
+        let export = module.exports.iter().find(|path| path.last() == Some(wanted));
+        export.filter(|path| !item.starts_with(path)).map_or(name, |path| self.origin(path))
+    }
+
+    /// Returns the modules from which `name` imports. Items of other crates resolve to `name` itself.
+    fn used_by(&self, name: &ItemPath) -> BTreeSet<&ItemPath> {
+        let origins = self.0[name].imports.iter().map(|item| self.origin(item));
+        origins.filter(|origin| *origin != name && !origin.is_empty()).collect()
+    }
+
+    fn upward_imports(&self) -> Vec<String> {
+        let layer = |name: &ItemPath| {
+            let path = name.join("::") + "::";
+            let layer = LAYERS.iter().rposition(|layer| path.starts_with(&format!("{layer}::")));
+            layer.unwrap_or_else(|| panic!("{path} is not in the table of layers"))
+        };
+        let mut wrong = Vec::new();
+        for name in self.0.keys().filter(|name| !name.is_empty()) {
+            for used in self.used_by(name).into_iter().filter(|used| layer(used) > layer(name)) {
+                wrong.push(format!("{} uses {}", name.join("::"), used.join("::")));
+            }
+        }
+        wrong
+    }
+
+    /// Returns the imports that leave a folder and are part of a cycle.
+    fn cycles_across_folders(&self) -> Vec<String> {
+        let graph: BTreeMap<_, _> = self.0.keys().map(|name| (name, self.used_by(name))).collect();
+        let reaches = |from: &ItemPath, to: &ItemPath| {
+            let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
+            while let Some(name) = next.pop() {
+                next.extend(graph[name].iter().copied().filter(|used| seen.insert(*used)));
+            }
+            seen.contains(to)
+        };
+        let mut wrong = Vec::new();
+        for (&name, all_used) in &graph {
+            for &used in all_used {
+                let (from, to) = (&self.0[name].file, &self.0[used].file);
+                if from.parent() != to.parent() && reaches(used, name) {
+                    wrong.push(format!("{} -> {}", from.display(), to.display()));
+                }
+            }
+        }
+        wrong
     }
 }
 
-/// The modules in the table that an import names after `crate::`.
-fn named(line: &str) -> Vec<String> {
-    let uses = line.match_indices("crate::").map(|(at, _)| &line[at + "crate::".len()..]);
-    uses.flat_map(|rest| {
-        let name = |text: &str| -> String {
-            text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
-        };
-        let module = name(rest);
-        let below = rest.strip_prefix("conn::").unwrap_or_default();
-        let parts: Vec<String> = match below.strip_prefix('{') {
-            Some(list) => list.split(',').map(|part| name(part.trim())).collect(),
-            None => vec![name(below)],
-        };
-        let inner: Vec<String> = parts
-            .iter()
-            .map(|part| format!("conn::{part}"))
-            .filter(|inner| module == "conn" && place(inner).is_some())
-            .collect();
-        if inner.is_empty() { vec![module] } else { inner }
-    })
-    .collect()
-}
-
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            sources(&path, found);
-        } else if path.extension().is_some_and(|ext| ext == "rs") {
-            found.push(path);
+/// Expands the braces of a `use` statement, and drops its `as` clauses.
+fn expand(tree: &str) -> Vec<String> {
+    let (mut paths, mut prefixes) = (Vec::new(), vec![String::new()]);
+    for piece in tree.split_inclusive(['{', '}', ',']) {
+        let name = piece.trim_end_matches(['{', '}', ',']).split_whitespace().next();
+        let path = name.map(|name| format!("{}{name}", prefixes.last().unwrap()));
+        if piece.ends_with('{') {
+            prefixes.push(path.unwrap_or_default());
+            continue;
+        }
+        paths.extend(path);
+        if piece.ends_with('}') {
+            prefixes.pop();
         }
     }
+    paths
 }
 
-fn each_source(mut check: impl FnMut(&Path, &str)) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut files = Vec::new();
-    sources(&root, &mut files);
-    assert!(files.len() > 30, "found only {} files", files.len());
-    for file in files {
-        let text = fs::read_to_string(&file).unwrap();
-        check(file.strip_prefix(&root).unwrap(), &text);
+/// Resolves `path` as it is written in `module`.
+fn absolute(module: &[String], path: &str) -> ItemPath {
+    let mut resolved = module.to_vec();
+    for part in path.split("::") {
+        match part {
+            "crate" | "$crate" => resolved.clear(),
+            "super" => drop(resolved.pop()),
+            "self" => {}
+            name => resolved.push(name.into()),
+        }
     }
+    resolved
 }
 
 #[test]
 fn imports_point_down() {
-    let mut wrong = Vec::new();
-    each_source(|file, text| {
-        let module = module_of(file);
-        if module == "lib" || module == "bin" {
-            return;
-        }
-        let Some(own) = place(&module) else {
-            wrong.push(format!("{}: not in the table of layers", file.display()));
-            return;
-        };
-        // Tests may import anything, and examples show code of users.
-        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-        if file.ends_with("tests.rs") {
-            return;
-        }
-        for line in code.lines().filter(|line| !line.trim_start().starts_with("//")) {
-            for used in named(line) {
-                match place(&used) {
-                    Some(place) if place <= own => {}
-                    Some(_) => wrong.push(format!("{}: {module} uses {used}", file.display())),
-                    // Exported macros are in the root of the crate.
-                    None if line.contains(&format!("{used}!")) => {}
-                    None => wrong.push(format!(
-                        "{}: `{}`: import it from its module",
-                        file.display(),
-                        line.trim()
-                    )),
-                }
-            }
-        }
-    });
+    let wrong = Source::of_this_crate().upward_imports();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
-fn only_conn_zk_names_the_client_crate() {
-    each_source(|file, text| {
-        let allowed = file.starts_with("conn/zk");
-        let names = text
-            .lines()
-            .any(|line| line.contains("zookeeper_client") && !line.trim_start().starts_with("//"));
-        assert!(allowed || !names, "{} names zookeeper_client", file.display());
-    });
+fn no_import_cycle_spans_two_folders() {
+    let wrong = Source::of_this_crate().cycles_across_folders();
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
-fn imports_are_parsed() {
-    assert_eq!(named("use crate::conn::{Conn, rebase};"), ["conn::rebase"]);
-    assert_eq!(named("use crate::conn::{Conn, Pending};"), ["conn"]);
-    assert_eq!(named("use crate::conn::zk::ZkConn;"), ["conn::zk"]);
-    assert_eq!(named("    x: crate::watch::EventKind,"), ["watch"]);
-    assert_eq!(module_of(Path::new("conn/zk/driver.rs")), "conn::zk");
-    assert_eq!(module_of(Path::new("conn/ext.rs")), "conn");
+fn only_conn_zk_client_names_the_client_crate() {
+    let name = Regex::new(r"\bzookeeper_client\b[^=]").unwrap();
+    for Module { file, code, .. } in Source::of_this_crate().0.values() {
+        let is_allowed = file.starts_with("conn/zk/client");
+        assert!(is_allowed || !name.is_match(code), "{} names zookeeper_client", file.display());
+    }
+}
+
+#[test]
+fn a_cycle_through_a_reexport_is_caught() {
+    let source = Source::new([
+        ("lib.rs", ""),
+        ("tree/mod.rs", "mod walk;\npub use walk::walk;"),
+        ("tree/walk.rs", "use std::fmt;\nfn walk() { crate::view::read() }"),
+        ("view/mod.rs", "use crate::{\n    tree::{self, walk as list},\n};"),
+    ]);
+    assert_eq!(source.upward_imports(), ["tree::walk uses view"]);
+    assert_eq!(
+        source.cycles_across_folders(),
+        ["tree/walk.rs -> view/mod.rs", "view/mod.rs -> tree/walk.rs"]
+    );
 }
