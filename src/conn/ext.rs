@@ -372,7 +372,7 @@ fn send<C: Conn + ?Sized, T: Send + 'static>(
     conn: &C,
     op: Op,
     path: Result<ZkPath, Error>,
-    extract: impl FnOnce(Reply) -> Option<T> + Send + 'static,
+    extract: fn(Reply) -> Option<T>,
 ) -> Pending<T> {
     let name = op.name();
     let path = match path {
@@ -380,8 +380,19 @@ fn send<C: Conn + ?Sized, T: Send + 'static>(
         Err(err) => return Pending::ready(Err(err.with_op(name))),
     };
     let shown = path.clone();
-    conn.call(Request::new(op, path))
-        .and_then(move |reply| extract(reply).ok_or_else(|| Error::unexpected_reply(name, &shown)))
+    typed(conn.call(Request::new(op, path)), name, shown, extract)
+}
+
+/// Converts a reply to the result of an operation.
+///
+/// It is apart from `send` so that it is compiled once per result type, not for each type of connection and path.
+fn typed<T: Send + 'static>(
+    reply: Pending<Reply>,
+    op: &'static str,
+    path: ZkPath,
+    extract: fn(Reply) -> Option<T>,
+) -> Pending<T> {
+    reply.and_then(move |reply| extract(reply).ok_or_else(|| Error::unexpected_reply(op, &path)))
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ impl Source {
     }
 
     fn new(files: impl IntoIterator<Item = (impl Into<PathBuf>, impl AsRef<str>)>) -> Self {
-        let statement = Regex::new(r"(?m)^ *(pub(?:\([^)]*\))? )?use ([^;]*);").unwrap();
+        let statement = Regex::new(r"(?m)^ *(pub(?:\([^)]*\))? )?use ([\w\s:{},*$]*);").unwrap();
         let in_code = Regex::new(r"\b(?:crate|super)(?:::\w+)+").unwrap();
         let mut modules = BTreeMap::new();
         for (file, text) in files {
