@@ -13,7 +13,7 @@ use crate::model::{Auth, Error, ErrorKind, Secret, Tls};
 /// The options that all subcommands accept.
 #[derive(Debug, clap::Parser)]
 #[command(next_help_heading = "Global options")]
-pub(super) struct GlobalOptions {
+pub(super) struct CommonOptions {
     /// Connect to this ensemble only, without a configuration. Paths have no /zk/CELL prefix
     /// [env: ZK_SERVER]
     #[arg(long, global = true, value_name = "HOST:PORT[/CHROOT]")]
@@ -73,7 +73,7 @@ pub(super) struct CellNeeds {
     pub(super) null_data: bool,
 }
 
-impl GlobalOptions {
+impl CommonOptions {
     /// Returns the address of the only ensemble, or `None` if cells are configured.
     ///
     /// `zk://` paths come first, then `--server`, `--config` and `$ZK_SERVER`.

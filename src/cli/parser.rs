@@ -9,7 +9,7 @@ use clap::{Command, CommandFactory as _, FromArgMatches as _};
 use super::commands::Subcommand;
 use super::context::RunMode;
 use super::input::address;
-use super::options::{CellNeeds, GlobalOptions, ignore_empty_variables, program};
+use super::options::{CellNeeds, CommonOptions, ignore_empty_variables, program};
 use super::term::output::OutputFormat;
 use crate::cells::Cells;
 use crate::model::Error;
@@ -88,7 +88,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
 #[command(name = "zk", version, after_help = AFTER_HELP, arg_required_else_help = true)]
 pub(super) struct Args {
     #[command(flatten)]
-    pub(super) options: GlobalOptions,
+    pub(super) options: CommonOptions,
     #[command(subcommand)]
     pub(super) subcommand: Subcommand,
 }

@@ -15,7 +15,7 @@ use super::changes::{Change, State};
 use super::filter::NodeFilter;
 use super::nodes::{NodeStore, has};
 use super::options::ViewOptions;
-use super::read::{ReadResult, check_size, read_all, read_some};
+use super::read::{FetchedNodes, check_size, read_all, read_some};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -177,7 +177,7 @@ impl Mirror {
     }
 
     /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
-    fn update(&self, found: ReadResult, is_full_read: bool) -> Result<(), Error> {
+    fn update(&self, found: FetchedNodes, is_full_read: bool) -> Result<(), Error> {
         let mut nodes = self.nodes.write();
         if is_full_read {
             nodes.unreadable.clear();

@@ -13,12 +13,12 @@ use crate::tree;
 
 /// The result of a read: the nodes, and the paths that failed with `NoAuth`.
 #[derive(Debug, Default)]
-pub(super) struct ReadResult {
+pub(super) struct FetchedNodes {
     pub(super) nodes: Updates,
     pub(super) unreadable: BTreeSet<ZkPath>,
 }
 
-impl ReadResult {
+impl FetchedNodes {
     /// Returns `reply`, or `None` if the node is missing or unreadable. Any other error fails the whole read.
     fn accept(
         &mut self,
@@ -44,8 +44,8 @@ pub(super) async fn read_all(
     conn: &dyn Conn,
     filter: &NodeFilter,
     options: &ViewOptions,
-) -> Result<ReadResult, Error> {
-    let mut found = ReadResult::default();
+) -> Result<FetchedNodes, Error> {
+    let mut found = FetchedNodes::default();
     let mut bytes = 0;
     let mut next = Vec::new();
     visit(filter, filter.root.clone(), &mut next);
@@ -81,9 +81,9 @@ pub(super) async fn read_all(
 pub(super) async fn read_some(
     conn: &dyn Conn,
     paths: impl IntoIterator<Item = ZkPath>,
-) -> Result<ReadResult, Error> {
+) -> Result<FetchedNodes, Error> {
     let mut replies = tree::read(conn, paths.into_iter().map(Read::Get).collect());
-    let mut found = ReadResult::default();
+    let mut found = FetchedNodes::default();
     while let Some((path, reply)) = replies.try_next().await? {
         let node = match found.accept(&path, reply)? {
             Some(ReadReply::Node(node)) => Some(node),

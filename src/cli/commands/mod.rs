@@ -49,7 +49,7 @@ use futures::future::{self, BoxFuture, FutureExt as _};
 use super::child::supervisor;
 use super::context::Context;
 use super::exit::Stop;
-use super::options::GlobalOptions;
+use super::options::CommonOptions;
 use super::term::names::is_node;
 use super::term::output::OutputFormat;
 
@@ -193,7 +193,7 @@ impl Subcommand {
     }
 
     /// Whether the subcommand must distinguish null data from empty data.
-    pub(super) fn needs_null_data(&self, options: &GlobalOptions) -> bool {
+    pub(super) fn needs_null_data(&self, options: &CommonOptions) -> bool {
         match self {
             Self::Cp(_)
             | Self::Backup(_)

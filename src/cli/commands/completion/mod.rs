@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use crate::cells::Cells;
 use crate::cli::connect;
 use crate::cli::input::target;
-use crate::cli::options::{CellNeeds, GlobalOptions, ignore_empty_variables, program};
+use crate::cli::options::{CellNeeds, CommonOptions, ignore_empty_variables, program};
 use crate::cli::term::names;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Read, ReadReply};
@@ -169,9 +169,9 @@ fn with_node_completers(command: Command, options: &[OsString]) -> Command {
 
 /// Returns the paths that begin with `start`. Returns `None` on errors, which would garble the prompt.
 fn complete_nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
-    let command = ignore_empty_variables(GlobalOptions::command());
+    let command = ignore_empty_variables(CommonOptions::command());
     let args =
-        GlobalOptions::from_arg_matches(&command.try_get_matches_from(options).ok()?).ok()?;
+        CommonOptions::from_arg_matches(&command.try_get_matches_from(options).ok()?).ok()?;
     let is_single_ensemble = args.only_server().is_some();
     names::set(args.name_style());
     let cells = args.cells(CellNeeds { configuration: true, null_data: false }).ok()?;

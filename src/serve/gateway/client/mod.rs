@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
 use self::dispatch::{QueuedStep, StepAction};
-use self::route::{CellRoute, SessionPurpose};
+use self::route::{ClientRoute, SessionPurpose};
 use self::sessions::Home;
 use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
@@ -80,7 +80,7 @@ struct MainPortClient {
     prefetched: usize,
     pongs_due: usize,
 
-    routes: Vec<CellRoute>,
+    routes: Vec<ClientRoute>,
     /// The route of the last request. Rule 2: only this route may have requests in flight.
     current: usize,
     home: Option<Home>,

@@ -15,7 +15,7 @@ use crate::wire::server::watch_table::{Kinds, WatchLists, WatchTable};
 use crate::wire::{ErrorCode, OpCode, Request, WatchEvent};
 
 /// How one client reaches one cell.
-pub(super) struct CellRoute {
+pub(super) struct ClientRoute {
     pub(super) translation: Translation,
     pub(super) session: Option<Box<DedicatedSession>>,
     /// Whether the shared link has caught up for this client, and has been asked for the client's record.
@@ -102,7 +102,7 @@ impl WatchChange {
     }
 }
 
-impl CellRoute {
+impl ClientRoute {
     pub(super) fn upstream(&self) -> &Arc<Upstream> {
         &self.translation.upstream
     }
@@ -211,12 +211,12 @@ impl DedicatedSession {
 }
 
 impl MainPortClient {
-    pub(super) fn route(&self, index: usize) -> &CellRoute {
+    pub(super) fn route(&self, index: usize) -> &ClientRoute {
         // Invariant: indexes come from this list, which only grows.
         &self.routes[index]
     }
 
-    pub(super) fn route_mut(&mut self, index: usize) -> &mut CellRoute {
+    pub(super) fn route_mut(&mut self, index: usize) -> &mut ClientRoute {
         // Invariant: indexes come from this list, which only grows.
         &mut self.routes[index]
     }
@@ -249,7 +249,7 @@ impl MainPortClient {
             let index = self.routes.len();
             let mount = if self.root.is_some() { &upstream.as_root } else { &upstream.in_tree };
             self.routes.reserve_exact(1);
-            self.routes.push(CellRoute {
+            self.routes.push(ClientRoute {
                 translation: Translation::new(upstream.clone(), mount.clone()),
                 session: None,
                 is_entered: false,
@@ -267,7 +267,7 @@ impl MainPortClient {
     }
 
     /// Returns the number of watched paths on the shared link of `route`.
-    pub(super) fn shared_watches(&self, route: &CellRoute) -> usize {
+    pub(super) fn shared_watches(&self, route: &ClientRoute) -> usize {
         route.upstream().shared.with_cache(|cache| cache.watch_count(Some(self.peer.key)))
     }
 

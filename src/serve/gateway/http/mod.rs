@@ -72,7 +72,7 @@ struct Paths {
 
 /// The query parameters of `GET /v1/zk/…`.
 #[derive(Default, Deserialize)]
-struct Listing {
+struct NodeQuery {
     /// How many children to list with their stats.
     #[serde(default)]
     list: usize,
@@ -190,7 +190,7 @@ async fn list(
 }
 
 /// Reads a node with its children.
-async fn read(source: &HttpSource, path: &str, listing: Listing) -> Result<Value, Error> {
+async fn read(source: &HttpSource, path: &str, listing: NodeQuery) -> Result<Value, Error> {
     let path = ZkPath::new(path)?;
     let found = reads::one(&source.conn, &path).await?;
     let listed = list(source, &path, &found.children, listing.list).await?;
@@ -252,7 +252,7 @@ async fn cells(State(app): State<AppState>) -> Json<Value> {
 async fn node(
     State(app): State<AppState>,
     Path(path): Path<String>,
-    Query(listing): Query<Listing>,
+    Query(listing): Query<NodeQuery>,
 ) -> Reply<Json<Value>> {
     let found = read(&app.source(), &format!("{}/{path}", Cells::PREFIX), listing).await;
     found.map(Json).map_err(|err| error_reply(&err))
