@@ -47,20 +47,18 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # Layers
+//! # Where to look
 //!
-//! A module uses only those above it in this table, and within a row those to its left.
-//!
-//! | layer | modules |
+//! | topic | items |
 //! |---|---|
-//! | nouns | [`Error`], [`ZkPath`], [`Hosts`], [`Auth`], [`Tls`], [`Deadline`], [`Stat`], [`Watch`], [`Session`], [`Request`](conn::plumbing::Request), [`fault`], [`decode`] |
-//! | contract | [`Conn`] and [`ConnExt`]; [`cells`]; [`tree`] |
-//! | connections | [`ZkConn`], [`MemoryConn`], [`GlobalConn`], [`ConnCache`], [`MetaConn`], [`WithTimeout`], [`CachedConn`] |
-//! | helpers | [`change`], [`wildcard`], [`view`], [`archive`] |
-//! | recipes | [`recipes`]: locks, read-write locks, queue locks, elections, barriers, shard locks, pid nodes, fenced registers |
-//! | names | [`naming`]: hosts, addresses and ports of services, and answers for DNS |
-//! | programs | the server `serve`, and the command `zk` |
-//! | `testing` | ZooKeeper's wire protocol, a fault proxy, local cells, ensembles, the contract suite, history checkers |
+//! | operations | [`ConnExt`], on any [`Conn`]; [`Error`] and [`ErrorKind`] |
+//! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`WithTimeout`], [`ConnCache`] |
+//! | configuration | [`cells`], [`SessionOptions`], [`Auth`], [`Tls`] |
+//! | many nodes | [`tree`], [`wildcard`], [`view`], [`archive`] |
+//! | coordination | [`change`]; [`recipes`]: locks, elections, barriers, shard locks, pid nodes, fenced registers |
+//! | service discovery | [`naming`] |
+//! | servers | [`serve`]: the test server, the gateway and DNS |
+//! | tests | `testing`: a fault proxy, local ensembles, the contract suite, history checkers; [`fault`] |
 //!
 //! # Logs and metrics
 //!
