@@ -12,7 +12,8 @@
 use std::time::Duration;
 
 use super::common::{
-    Contender, ContenderQueue, Guard, LockNames, NameChoice, PrimaryAckConn, Role, Wait, contenders,
+    Contender, ContenderQueue, Guard, LockNames, LockRole, NameChoice, PrimaryAckConn, Wait,
+    contenders,
 };
 use crate::conn::Conn;
 use crate::model::{Acl, Error, IntoPath};
@@ -51,7 +52,9 @@ impl Lock {
     #[doc(alias = "CreateMutex")]
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
-        Lock { queue: ContenderQueue::new(conn, path, LockNames::Vitess, Role::Lock, "acquire") }
+        Lock {
+            queue: ContenderQueue::new(conn, path, LockNames::Vitess, LockRole::Lock, "acquire"),
+        }
     }
 
     /// Uses the node names of another system, for paths that its clients share. [`LockNames`] says what

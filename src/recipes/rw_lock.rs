@@ -30,9 +30,9 @@
 use std::ops::Deref;
 
 use super::common::{
-    Contender, ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, NameChoice, Owner,
-    PrimaryAckConn, Released, Role, Token, Wait, WaitLimit, Waiter, contenders, loss_error,
-    node_names, with_long_timeout,
+    Contender, ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, LockRole,
+    NameChoice, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, Waiter, contenders,
+    loss_error, node_names, with_long_timeout,
 };
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -74,7 +74,9 @@ impl RwLock {
     /// A lock at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
-        RwLock { queue: ContenderQueue::new(conn, path, LockNames::Zksync, Role::Writer, "write") }
+        RwLock {
+            queue: ContenderQueue::new(conn, path, LockNames::Zksync, LockRole::Writer, "write"),
+        }
     }
 
     /// Uses the node names of a system other than zksync, for paths that its clients share. Vitess has no
@@ -115,7 +117,7 @@ impl RwLock {
     /// Dropping the future leaves the queue; this client's node is deleted in the background.
     pub fn read(&self) -> Wait<'_, Guard> {
         Wait::new("read", &self.queue.dir, async move |limit| {
-            ContenderQueue { role: Role::Reader, ..self.queue.clone() }.acquire(&limit).await
+            ContenderQueue { role: LockRole::Reader, ..self.queue.clone() }.acquire(&limit).await
         })
     }
 
@@ -239,7 +241,7 @@ impl WriteGuard {
         let dir = path.parent().ok_or_else(unexpected)?;
         let parsed = ContenderName::parse(path.name()).ok_or_else(unexpected)?;
         let id = node_names::random_id_for(parsed.names);
-        let stem = node_names::stem(parsed.names, Role::Reader, &id).ok_or_else(unexpected)?;
+        let stem = node_names::stem(parsed.names, LockRole::Reader, &id).ok_or_else(unexpected)?;
         let reader = dir.child(&format!("{stem}{:010}", parsed.sequence));
         let owner = Owner { granted: token.zxid(), ..Owner::here(&id) };
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl).with_id(id.as_str());

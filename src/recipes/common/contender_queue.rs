@@ -23,7 +23,7 @@ use super::directory;
 use super::guard::Guard;
 use super::json::Json;
 use super::name_choice::{NameChoice, Verdict};
-use super::node_names::{self, ContenderName, LockNames, QueuePosition, Role, queue_position};
+use super::node_names::{self, ContenderName, LockNames, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
@@ -49,7 +49,7 @@ pub(crate) struct ContenderQueue {
     pub(crate) names: NameChoice,
     /// For an election: the directory of the candidates in the other layout, which do not see this queue.
     pub(crate) rival_dir: Option<ZkPath>,
-    pub(crate) role: Role,
+    pub(crate) role: LockRole,
     pub(crate) acl: Vec<Acl>,
     /// Replaces the `Owner` as the data of this client's node. Not used with Vitess's names, which have no
     /// id.
@@ -68,7 +68,7 @@ impl ContenderQueue {
         conn: PrimaryAckConn,
         dir: Result<ZkPath, Error>,
         names: LockNames,
-        role: Role,
+        role: LockRole,
         op: &'static str,
     ) -> Self {
         ContenderQueue {

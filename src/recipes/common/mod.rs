@@ -30,7 +30,7 @@ pub(crate) use json::Json;
 pub(crate) use name_choice::NameChoice;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use name_choice::mixed_names_warning;
-pub(crate) use node_names::{ContenderName, Role, random_id};
+pub(crate) use node_names::{ContenderName, LockRole, random_id};
 pub use node_names::{LockMode, LockNames};
 pub use owner::Owner;
 pub(crate) use primary_ack::PrimaryAckConn;

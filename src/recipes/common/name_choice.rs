@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::node_names::{self, ContenderName, LockNames, Role, distance};
+use super::node_names::{self, ContenderName, LockNames, LockRole, distance};
 use crate::model::ZkPath;
 
 /// The names of one kind of lock in one library.
@@ -25,7 +25,7 @@ enum Style {
 impl Style {
     fn of(name: &ContenderName<'_>) -> Style {
         match (name.names, name.role) {
-            (LockNames::Curator, Role::Reader | Role::Writer) => Style::CuratorReadWrite,
+            (LockNames::Curator, LockRole::Reader | LockRole::Writer) => Style::CuratorReadWrite,
             (names, _) => Style::Of(names),
         }
     }
@@ -61,10 +61,10 @@ impl Style {
     }
 
     /// The name of a node without its number. `None` if this kind of lock has no such `role`.
-    fn stem(self, role: Role, id: &str) -> Option<String> {
+    fn stem(self, role: LockRole, id: &str) -> Option<String> {
         let role = match (self, role) {
-            (Style::Of(LockNames::Curator), Role::Reader | Role::Writer) => return None,
-            (Style::CuratorReadWrite, Role::Lock) => Role::Writer,
+            (Style::Of(LockNames::Curator), LockRole::Reader | LockRole::Writer) => return None,
+            (Style::CuratorReadWrite, LockRole::Lock) => LockRole::Writer,
             _ => role,
         };
         node_names::stem(self.names(), role, id)
@@ -147,7 +147,7 @@ impl NameChoice {
     }
 
     /// The name of the next node without its number. `None` if these names have no read-write lock.
-    pub(crate) fn stem(&self, role: Role, id: &str) -> Option<String> {
+    pub(crate) fn stem(&self, role: LockRole, id: &str) -> Option<String> {
         match self.state.lock().adopted {
             Some(style) => style.stem(role, id),
             None => node_names::stem(self.configured, role, id),
@@ -160,7 +160,7 @@ impl NameChoice {
         dir: &ZkPath,
         children: &[String],
         own: &str,
-        role: Role,
+        role: LockRole,
     ) -> Verdict {
         let Some(mine) = ContenderName::parse(own) else { return Verdict::Stay };
         let others = children.iter().filter(|name| *name != own);
@@ -177,7 +177,7 @@ impl NameChoice {
                 "using the names of {name}, as other contenders do; an empty queue does not show them, so \
                  choose them with `--names {name}` or `with_names`"
             );
-            if role == Role::Reader && style.names() == LockNames::Kazoo {
+            if role == LockRole::Reader && style.names() == LockNames::Kazoo {
                 warning
                     .push_str("; Kazoo's `WriteLock` waits for readers, but its `Lock` does not");
             }
@@ -213,10 +213,10 @@ impl NameChoice {
 }
 
 /// Explains why no name is visible to all contenders with `styles`.
-fn refusal(styles: &[Style], role: Role) -> String {
+fn refusal(styles: &[Style], role: LockRole) -> String {
     let (kind, advice) = match role {
-        Role::Lock => ("lock", "choose the names"),
-        Role::Reader | Role::Writer => {
+        LockRole::Lock => ("lock", "choose the names"),
+        LockRole::Reader | LockRole::Writer => {
             ("read-write lock", "take a plain lock, or choose the names")
         }
     };

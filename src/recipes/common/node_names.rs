@@ -71,43 +71,43 @@ impl LockNames {
 
 /// The kind of access that a contender requests. It decides the node name and which contenders to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum LockRole {
     /// A lock without readers.
     Lock,
     Reader,
     Writer,
 }
 
-impl Role {
+impl LockRole {
     pub(crate) fn mode(self) -> LockMode {
-        if self == Role::Reader { LockMode::Shared } else { LockMode::Exclusive }
+        if self == LockRole::Reader { LockMode::Shared } else { LockMode::Exclusive }
     }
 
     /// Whether it waits for an earlier contender with this name.
     pub(crate) fn waits_for(self, name: &ContenderName<'_>) -> bool {
-        self != Role::Reader || name.mode == LockMode::Exclusive
+        self != LockRole::Reader || name.mode == LockMode::Exclusive
     }
 }
 
 /// All name formats: system, role, the text before the id (`None` without an id), and the text before the
 /// number. A system without a `Writer` row uses its `Lock` row for writers.
-const FORMATS: &[(LockNames, Role, Option<&str>, &str)] = &[
-    (LockNames::Vitess, Role::Lock, None, "lock-"),
-    (LockNames::Curator, Role::Lock, Some("_c_"), "-lock-"),
-    (LockNames::CuratorLatch, Role::Lock, Some("_c_"), "-latch-"),
-    (LockNames::Kazoo, Role::Lock, Some(""), "__lock__"),
-    (LockNames::Zksync, Role::Lock, Some("_c_"), "-write-"),
-    (LockNames::Zksync, Role::Reader, Some("_c_"), "-read-"),
-    (LockNames::Kazoo, Role::Reader, Some(""), "__rlock__"),
-    (LockNames::Curator, Role::Writer, Some("_c_"), "-__WRIT__"),
-    (LockNames::Curator, Role::Reader, Some("_c_"), "-__READ__"),
+const FORMATS: &[(LockNames, LockRole, Option<&str>, &str)] = &[
+    (LockNames::Vitess, LockRole::Lock, None, "lock-"),
+    (LockNames::Curator, LockRole::Lock, Some("_c_"), "-lock-"),
+    (LockNames::CuratorLatch, LockRole::Lock, Some("_c_"), "-latch-"),
+    (LockNames::Kazoo, LockRole::Lock, Some(""), "__lock__"),
+    (LockNames::Zksync, LockRole::Lock, Some("_c_"), "-write-"),
+    (LockNames::Zksync, LockRole::Reader, Some("_c_"), "-read-"),
+    (LockNames::Kazoo, LockRole::Reader, Some(""), "__rlock__"),
+    (LockNames::Curator, LockRole::Writer, Some("_c_"), "-__WRIT__"),
+    (LockNames::Curator, LockRole::Reader, Some("_c_"), "-__READ__"),
 ];
 
 /// The parts of the name of a contender's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ContenderName<'a> {
     pub(crate) names: LockNames,
-    pub(crate) role: Role,
+    pub(crate) role: LockRole,
     pub(crate) mode: LockMode,
     /// The random id in the name, if the system uses one.
     pub(crate) id: Option<&'a str>,
@@ -136,10 +136,12 @@ fn sequence_of(text: &str) -> Option<i32> {
 
 /// The name of a contender's node without its number, with `id` if the system uses one. `None` if `role` is
 /// `Reader` or `Writer`, and the system has no read-write lock.
-pub(crate) fn stem(names: LockNames, role: Role, id: &str) -> Option<String> {
+pub(crate) fn stem(names: LockNames, role: LockRole, id: &str) -> Option<String> {
     let form = |role| FORMATS.iter().find(|form| (form.0, form.1) == (names, role));
     let (.., head, stem) = match role {
-        Role::Writer => form(Role::Reader).and(form(Role::Writer).or(form(Role::Lock)))?,
+        LockRole::Writer => {
+            form(LockRole::Reader).and(form(LockRole::Writer).or(form(LockRole::Lock)))?
+        }
         role => form(role)?,
     };
     Some(head.map_or_else(|| stem.to_string(), |head| format!("{head}{id}{stem}")))
@@ -177,7 +179,7 @@ pub(crate) enum QueuePosition {
 
 /// The position of `own` among `names`, counting the contenders that `role` waits for. Other
 /// children are ignored.
-pub(crate) fn queue_position(names: &[String], own: &str, role: Role) -> QueuePosition {
+pub(crate) fn queue_position(names: &[String], own: &str, role: LockRole) -> QueuePosition {
     let Some(mine) = ContenderName::parse(own) else { return QueuePosition::Missing };
     if !names.iter().any(|name| name == own) {
         return QueuePosition::Missing;
@@ -252,10 +254,10 @@ mod tests {
             LockNames::Kazoo,
             LockNames::Zksync,
         ] {
-            for role in [Role::Lock, Role::Reader, Role::Writer] {
+            for role in [LockRole::Lock, LockRole::Reader, LockRole::Writer] {
                 let id = random_id_for(names);
                 let Some(stem) = stem(names, role, &id) else {
-                    assert_ne!(role, Role::Lock);
+                    assert_ne!(role, LockRole::Lock);
                     assert!(matches!(names, LockNames::Vitess | LockNames::CuratorLatch));
                     continue;
                 };
@@ -290,7 +292,7 @@ mod tests {
         let names: Vec<String> = ["lock--2147483648", "lock-2147483646", "lock-2147483647", "x"]
             .map(str::to_owned)
             .into();
-        let at = |own: &str| queue_position(&names, own, Role::Lock);
+        let at = |own: &str| queue_position(&names, own, LockRole::Lock);
         assert_eq!(at("lock-2147483646"), QueuePosition::First);
         assert_eq!(at("lock-2147483647"), QueuePosition::Behind("lock-2147483646".into(), 1));
         assert_eq!(at("lock--2147483648"), QueuePosition::Behind("lock-2147483647".into(), 2));

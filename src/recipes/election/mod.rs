@@ -30,7 +30,7 @@ use self::observe::Observer;
 use crate::conn::Conn;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath};
 use crate::recipes::common::{
-    Contender, ContenderQueue, Guard, Json, LockNames, NameChoice, Owner, PrimaryAckConn, Role,
+    Contender, ContenderQueue, Guard, Json, LockNames, LockRole, NameChoice, Owner, PrimaryAckConn,
     Token, Wait, contenders,
 };
 use crate::runtime::background::sleep;
@@ -99,7 +99,7 @@ impl Election {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let path = path.into_path();
         let conn = PrimaryAckConn::new(conn);
-        let queue = ContenderQueue::new(conn, path.clone(), LockNames::Vitess, Role::Lock, OP);
+        let queue = ContenderQueue::new(conn, path.clone(), LockNames::Vitess, LockRole::Lock, OP);
         Election { queue, path }.with_layout_of_names()
     }
 

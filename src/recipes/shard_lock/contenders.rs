@@ -1,6 +1,6 @@
 //! Lists the workers of a `ShardLock` without joining: the holders with their ranges, and the waiters.
 
-use super::groups::{Group, GroupsView};
+use super::groups::{GroupsView, ShardGroup};
 use super::shard::Range;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, IntoPath, Session, Stat, ZkPath};
@@ -90,7 +90,7 @@ pub async fn shard_contenders(
 
 async fn group_contenders(
     conn: &dyn Conn,
-    group: &Group,
+    group: &ShardGroup,
     session: &Session,
 ) -> Result<Vec<ShardContender>, Error> {
     let members = &group.nodes.members;

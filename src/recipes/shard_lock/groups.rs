@@ -1,6 +1,6 @@
 //! Reads, creates and deletes the `group-N` nodes of a `ShardLock`. `GroupsView` is a snapshot of all groups.
 //!
-//! A `Group` is one generation of workers. It accepts members until its leader publishes the member list, which
+//! A `ShardGroup` is one generation of workers. It accepts members until its leader publishes the member list, which
 //! assigns the ranges. "The Node.js package" is `shard-lock`.
 
 use std::time::Duration;
@@ -31,12 +31,12 @@ pub(super) struct GroupsView {
     /// The stat of the path.
     pub(super) base: Stat,
     /// In the order of their names.
-    pub(super) groups: Vec<Group>,
+    pub(super) groups: Vec<ShardGroup>,
 }
 
 /// A snapshot of one `group-N` node and its children.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct ShardGroup {
     pub(super) path: ZkPath,
     pub(super) stat: Stat,
     /// Its members in the order of their ranges; `None` while it awaits members.
@@ -91,12 +91,12 @@ impl GroupNodes {
     }
 }
 
-impl Group {
+impl ShardGroup {
     fn of(path: ZkPath, node: &Node, names: &[String]) -> Result<Self, Error> {
         let nodes = GroupNodes::of(&path, names)?;
         let members = decode(&path, node)?;
         let has_foreign_children = names.len() > nodes.members.len() + nodes.acks.len();
-        Ok(Group { path, stat: node.stat, members, nodes, has_foreign_children })
+        Ok(ShardGroup { path, stat: node.stat, members, nodes, has_foreign_children })
     }
 
     /// The holders of ranges: members that are listed and exist.
@@ -167,7 +167,7 @@ impl GroupsView {
         for (path, found) in paths.into_iter().zip(found.chunks(2)) {
             match found {
                 [Ok(ReadReply::Node(node)), Ok(ReadReply::Children(names))] => {
-                    groups.push(Group::of(path, node, names)?);
+                    groups.push(ShardGroup::of(path, node, names)?);
                 }
                 [Err(err), _] | [_, Err(err)] if err.kind() != ErrorKind::NoNode => {
                     return Err(err.clone());
@@ -183,14 +183,14 @@ impl GroupsView {
     ///
     /// There is usually only one. If there are two, the first by name is chosen, as in the Node.js package,
     /// unless only the other has members.
-    pub(super) fn open_group(&self) -> Option<&Group> {
+    pub(super) fn open_group(&self) -> Option<&ShardGroup> {
         let with_members = self.groups.iter().find(|group| group.is_awaiting());
         with_members.or_else(|| self.groups.iter().find(|group| group.members.is_none()))
     }
 
     /// Whether a member waits for a range. An empty group does not count.
     pub(super) fn has_waiters(&self) -> bool {
-        self.groups.iter().any(Group::is_awaiting)
+        self.groups.iter().any(ShardGroup::is_awaiting)
     }
 
     /// Whether members wait in a group before `own`, which must be published first: a Node.js leader of that
@@ -200,7 +200,7 @@ impl GroupsView {
     }
 
     /// A group with a held range.
-    pub(super) fn held_group(&self) -> Option<&Group> {
+    pub(super) fn held_group(&self) -> Option<&ShardGroup> {
         self.groups.iter().find(|group| group.is_held())
     }
 
@@ -249,7 +249,7 @@ impl GroupsView {
             let is_unused = group.is_over() || is_spare;
             if is_unused && !group.has_foreign_children {
                 // If this fails, the next worker does it.
-                let Group { path, stat, nodes, .. } = &group;
+                let ShardGroup { path, stat, nodes, .. } = &group;
                 if delete(conn, path, stat.version, &nodes.acks).await.is_ok() {
                     continue;
                 }

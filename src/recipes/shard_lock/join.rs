@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use super::groups::{self, Group, GroupCleanup, GroupsView};
+use super::groups::{self, GroupCleanup, GroupsView, ShardGroup};
 use super::member::GroupMember;
 use super::sequence_numbers::NODE;
 use super::{OP, ShardLock};
@@ -204,7 +204,7 @@ impl ShardLock {
 
 /// Whether the leader of the group is a Node.js worker: its node has no data, while workers of this crate write
 /// an `Owner`.
-async fn is_led_by_nodejs_worker(conn: &dyn Conn, group: &Group) -> Result<bool, Error> {
+async fn is_led_by_nodejs_worker(conn: &dyn Conn, group: &ShardGroup) -> Result<bool, Error> {
     let Some((first, _)) = group.nodes.members.first() else { return Ok(false) };
     let leader = conn.exists(group.path.child(first)).await?;
     Ok(leader.is_some_and(|stat| stat.data_length == 0))

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::groups::{self, Group, GroupNodes, GroupsView};
+use super::groups::{self, GroupNodes, GroupsView, ShardGroup};
 use super::guard::ShardGuard;
 use super::list;
 use super::sequence_numbers;
@@ -318,7 +318,7 @@ impl GroupMember<'_> {
     }
 
     /// Waits until one holder of a range in `held` has released it.
-    async fn wait_for_release(&self, held: &Group) -> Result<(), Error> {
+    async fn wait_for_release(&self, held: &ShardGroup) -> Result<(), Error> {
         let holders = held.holders();
         let Some(any) = holders.last() else { return Ok(()) };
         let holder = held.path.child(any);
