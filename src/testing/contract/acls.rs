@@ -72,7 +72,7 @@ pub async fn exists_needs_read_on_newer_servers_only(b: Bench) {
     }
 }
 
-pub async fn a_childs_name_is_visible_regardless_of_its_acl(b: Bench) {
+pub async fn the_name_of_a_child_is_visible_regardless_of_its_acl(b: Bench) {
     let _alice = alice(&b).await;
     assert_eq!(b.ok(b.conn.children(b.at("")).await).names, ["own"], "{b}");
 }

@@ -38,7 +38,7 @@ macro_rules! contract_suite {
             acls::get_needs_read,
             acls::children_need_read,
             acls::exists_needs_read_on_newer_servers_only,
-            acls::a_childs_name_is_visible_regardless_of_its_acl,
+            acls::the_name_of_a_child_is_visible_regardless_of_its_acl,
             acls::set_needs_write,
             acls::create_needs_create_on_the_parent,
             acls::create_of_an_existing_node_reports_a_missing_permission,
