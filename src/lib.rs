@@ -128,6 +128,7 @@ pub mod archive;
 pub mod cells;
 pub mod change;
 #[cfg(feature = "cli")]
+#[doc(hidden)] // Public for the binary `zk`, but not part of the API.
 pub mod cli;
 pub mod conn;
 #[cfg(feature = "decode")]
@@ -155,6 +156,7 @@ pub mod replication {
 pub mod tree;
 pub mod view;
 pub mod wildcard;
+#[doc(hidden)] // Public for tests, benchmarks and the fuzzer, but not part of the API.
 pub mod wire;
 
 pub use cells::{Address, CellConfig, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};

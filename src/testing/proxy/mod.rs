@@ -58,6 +58,8 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 pub use crate::model::fault::{FaultCounts, OpKind, Target};
+#[doc(inline)]
+pub use crate::wire::{ErrorCode, OpCode};
 pub use faults::Direction;
 pub use log::{Fate, LogEntry};
 
