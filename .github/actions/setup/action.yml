@@ -1,0 +1,14 @@
+name: Setup
+description: Adds to the container of a job what the scripts expect to find. They install the rest themselves.
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      run: |
+        git config --global --add safe.directory "$PWD"
+        rustup component add clippy rustfmt
+        apt-get update -qq
+        apt-get install -qq -y --no-install-recommends npm python3-pip python3-venv
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none

@@ -1,0 +1,40 @@
+# Runs each program of tests/long.d on its own machine once a week, and checks the dependencies for advisories.
+# This workflow has not run on GitHub yet. Only actionlint has checked it.
+name: Long tests
+
+on:
+  schedule:
+    - cron: "23 3 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-24.04
+    outputs:
+      commands: ${{ steps.list.outputs.commands }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: |
+          commands=$(jq -cn '$ARGS.positional' --args tests/long.d/* 'tests/long.d/lints advisories')
+          echo "commands=$commands" >>"$GITHUB_OUTPUT"
+
+  long:
+    name: ${{ matrix.command }}
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        command: ${{ fromJSON(needs.list.outputs.commands) }}
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - run: ${{ matrix.command }}

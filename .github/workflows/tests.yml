@@ -1,0 +1,36 @@
+# Runs tests/run and the lints for each change.
+# This workflow has not run on GitHub yet. Only actionlint has checked it.
+name: Tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    name: ${{ matrix.command }}
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [tests/run, tests/long lints]
+    runs-on: ubuntu-24.04
+    # The scripts install Debian's packages. --init reaps the servers that they detach.
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - run: ${{ matrix.command }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs-${{ strategy.job-index }}
+          path: target/test-logs
+          if-no-files-found: ignore
