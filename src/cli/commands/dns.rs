@@ -205,7 +205,7 @@ async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop>
             tokio::select! {
                 status = child.wait() => {
                     // As in shells, a signal gives 128 plus its number.
-                    let code = status.ok().and_then(|it| it.code().or(Some(128 + it.signal()?)));
+                    let code = status.ok().and_then(|it| it.code().or_else(|| Some(128 + it.signal()?)));
                     break code.map_or(FAILED, |code| code as u8);
                 }
                 signal = signals.recv() => if let Some(id) = id {
