@@ -249,6 +249,8 @@ impl Bench {
         one.close()?;
         let mut older: Option<(f64, f64)> = None;
         for build in &self.builds {
+            // The server needs a moment to notice that the previous gateway is gone.
+            std::thread::sleep(std::time::Duration::from_secs(1));
             let connections = self.figure("Connections")?;
             let gateway = Gateway::start(build, &self.server, &[])?;
             let address = gateway.address(Port::Main);

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use super::probe::{Avoided, Candidate, HostFailures, ProbeResult, survey};
@@ -15,6 +15,10 @@ use super::resolve::{self, HostResolver};
 use super::stream::{self, Stream};
 use super::tls::Encryption;
 use crate::model::{Deadline, Hosts, Tls};
+
+/// How many handshakes a server gets at once. Its listen backlog is 50 by default, and a connection that does not
+/// fit waits for retransmissions, 1 s and longer. The handshakes of two surveys can overlap.
+const MAX_HANDSHAKES: usize = 24;
 
 /// The servers of one ensemble.
 pub(crate) struct Servers {
@@ -39,6 +43,7 @@ pub(crate) struct ProbedEnsemble {
 pub(crate) struct ProbedServer {
     candidate: Candidate,
     encryption: Option<Encryption>,
+    handshakes: Semaphore,
 }
 
 impl Servers {
@@ -76,7 +81,11 @@ impl Servers {
             Some(tls) => Some(Encryption::load(tls.clone()).await?),
         };
         let found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
-        let server = |candidate| ProbedServer { candidate, encryption: encryption.clone() };
+        let server = |candidate| ProbedServer {
+            candidate,
+            encryption: encryption.clone(),
+            handshakes: Semaphore::new(MAX_HANDSHAKES),
+        };
         Ok(ProbedEnsemble {
             finished: Deadline::now(),
             servers: found.candidates.into_iter().map(server).collect(),
@@ -100,8 +109,11 @@ impl ProbedServer {
         self.candidate.took
     }
 
-    /// Opens a connection. It has no deadline of its own.
-    pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        stream::connect(self.candidate.clone(), self.encryption.clone()).await
+    /// Opens a connection, once the server has room for another handshake. It has no deadline of its own.
+    ///
+    /// Keep the permit until the server has replied to the handshake.
+    pub(crate) async fn connect(&self) -> io::Result<(Box<dyn Stream>, SemaphorePermit<'_>)> {
+        let permit = self.handshakes.acquire().await.map_err(io::Error::other)?;
+        Ok((stream::connect(self.candidate.clone(), self.encryption.clone()).await?, permit))
     }
 }
