@@ -1,4 +1,4 @@
-# For tests/long.d/page and etc/docs/make-pictures: installs Chromium and Playwright, and sets NODE_PATH.
+# For tests/long.d/web-ui and etc/docs/make-pictures: installs Chromium and Playwright, and sets NODE_PATH.
 
 version=1.66.1
 browser=$PWD/target/playwright-$version
