@@ -1,4 +1,4 @@
-//! The `zk` command on many nodes of a cell that is 300 ms away: this build and earlier builds.
+//! The `zk` command on many nodes of a cell with a 300 ms round trip: this build and earlier builds.
 //!
 //! `cargo bench --bench far -- path/to/earlier/zk`
 //!

@@ -57,7 +57,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Opens a session and prints the answer, without waiting for anything else.
+/// Opens a session and prints the reply, without waiting for anything else.
 fn bare(address: &str) -> Result<(), Failure> {
     let mut server = TcpStream::connect(address)?;
     // Protocol 0, no transaction seen, a timeout of 30 s, session 0, an empty password, not read-only.
@@ -69,7 +69,7 @@ fn bare(address: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the time from the start of `command` until it has printed the answer.
+/// Returns the time from the start of `command` until it has printed the reply.
 fn answer(command: &mut Command) -> Result<Duration, Failure> {
     let start = Instant::now();
     let mut child =

@@ -1,4 +1,4 @@
-//! Speed and memory of the gateway, beside a direct connection and an older build.
+//! Speed and memory of the gateway, compared with a direct connection and an older build.
 //!
 //! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates writes readers takeover`
 //!

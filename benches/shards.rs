@@ -3,11 +3,11 @@
 //! `cargo bench --features testing --bench shards`
 //!
 //! A round lasts from the first join until all ranges are assigned. Operations are counted by a proxy:
-//! each operation of a multi and each read of a batch counts. The original sends only single requests.
+//! each operation of a multi and each read of a batch counts. The Node package sends only single requests.
 //! Packets are counted by the server, as `srvr` reports them. Both include pings and
 //! renewals while leaders wait for others. Times and packets are from rounds without the proxy.
 //!
-//! The goal is that the total cost is linear in the number of workers. For the original it is about
+//! The goal is that the total cost is linear in the number of workers. For the Node package it is about
 //! quadratic.
 
 #[path = "support/cells.rs"]
@@ -27,7 +27,7 @@ use zkcells::{Cells, Conn as _, ConnExt as _, Mode, SessionOptions, ZkConn, ZkPa
 type Failure = Box<dyn Error + Send + Sync>;
 
 const ROUNDS: usize = 5;
-/// The number of workers, and the operations that the original needs per worker, if measured.
+/// The number of workers, and the operations that the Node package needs per worker, if measured.
 const WORKERS: [(usize, Option<u32>); 7] = [
     (1, Some(12)),
     (2, Some(19)),

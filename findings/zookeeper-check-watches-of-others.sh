@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # ZooKeeper 3.8 finds a watch of another client in checkWatches.
 #
-# Expected: the request checkWatches (17) answers 0 if the calling client watches the path, and -121 (NoWatcher) otherwise.
+# Expected: the request checkWatches (17) returns 0 if the calling client watches the path, and -121 (NoWatcher) otherwise.
 #   It is what a client library sends to check its own watches before it forgets them.
-# Happens: it also answers 0 if only another client watches the path. removeWatches (18) is right: it answers -121.
+# Happens: it also returns 0 if only another client watches the path. removeWatches (18) is right: it returns -121.
 # Versions: zookeeper 3.8.0-11+deb12u2 (Debian 12).
 # Source: found with random requests that were sent to two servers.
 #

@@ -1,4 +1,4 @@
-// Uses the page of a gateway as a person would. See tests/long.d/web-ui.
+// End-to-end tests of the gateway's web UI. See tests/long.d/web-ui.
 "use strict";
 const assert = require("node:assert/strict");
 const { execFileSync, spawn } = require("node:child_process");

@@ -23,7 +23,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Builds a [`Cells`], for tests and for tools with flags.
 ///
-/// The defaults are those of [`Cells::from_env`]. The default file is not read if
+/// The defaults match [`Cells::from_env`]. The default file is not read if
 /// [`config_file`](Self::config_file), [`config_json`](Self::config_json) or [`cell`](Self::cell) was
 /// called.
 ///
@@ -140,7 +140,7 @@ impl CellsBuilder {
         self
     }
 
-    /// Encrypts the connections to all cells. Its settings override those of the file.
+    /// Encrypts the connections to all cells. These settings override the configuration file.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = Some(tls);
         self

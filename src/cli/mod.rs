@@ -8,7 +8,7 @@
 //!
 //! | code | meaning |
 //! |---|---|
-//! | 0 | success; also if the reader of the output exited early, as in `zk ls … \| head -1` |
+//! | 0 | success, even if the reader of the output exited early, as in `zk ls … \| head -1` |
 //! | 1 | an error, which is printed on stderr; everything else was done |
 //! | 2 | usage error; nothing was done |
 //! | 3 | a partial result: some cells or subtrees could not be read, and the rest is complete |

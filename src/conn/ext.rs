@@ -316,7 +316,7 @@ pub trait ConnExt: Conn {
 
     /// Takes a lease on a node: proof that the node and the session of this connection are alive.
     ///
-    /// The proof is renewed while the [`Lease`] exists.
+    /// The [`Lease`] is renewed until it is dropped.
     ///
     /// # Errors
     ///

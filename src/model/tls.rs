@@ -1,4 +1,4 @@
-//! Settings for encrypted connections.
+//! TLS settings.
 
 use std::path::PathBuf;
 

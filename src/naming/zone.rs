@@ -355,7 +355,7 @@ impl ZoneData {
                 } else if !matches!(kind, Kind::Soa | Kind::Ns)
                     && let Some(entry) = choose_alias(entries.iter().map(|(_, entry)| *entry))
                 {
-                    // DNS allows no other records beside a CNAME.
+                    // DNS allows no other records alongside a CNAME.
                     records.push(Record {
                         ttl: ttl(entry),
                         data: RecordData::Cname(entry.host.clone()),

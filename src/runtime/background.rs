@@ -16,7 +16,7 @@ use tracing::subscriber::NoSubscriber;
 /// Runs all sessions and timers. A blocked call here stops every ping of the process.
 ///
 /// Therefore log subscribers do not run on this thread: `tracing` events from it are discarded,
-/// those of the client crate included. Use [`reports`](crate::runtime::reports) instead. Metrics recorders
+/// even from the client crate. Use [`reports`](crate::runtime::reports) instead. Metrics recorders
 /// do run here.
 ///
 /// A current-thread runtime takes half the CPU time per request of a multi-threaded one.

@@ -1,4 +1,4 @@
-//! The connections of the in-memory server, with one task for each.
+//! The connections of the in-memory server, one task per connection.
 //!
 //! The task performs the handshake, passes request frames to the `MemoryQuorum`, and writes the `Outbox` to the socket.
 

@@ -182,7 +182,7 @@ impl Pair {
 ///
 /// # Errors
 ///
-/// `NoAuth` names a subtree that was not compared, and the stream goes on. Any other error ends it,
+/// `NoAuth` names a subtree that was not compared, and the stream continues. Any other error ends it,
 /// such as `NoNode` for a missing root of `source`, or `Unsupported` for a sequence counter that
 /// ClickHouse Keeper does not show.
 ///

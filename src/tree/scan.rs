@@ -93,8 +93,8 @@ impl ScanOptions {
 ///
 /// # Errors
 ///
-/// An error names a node that could not be read, and the stream goes on after its subtree. If a cell is
-/// unreachable, the stream goes on with the next cell. `NoNode` is only reported for `path`. A node whose ACL
+/// An error names a node that could not be read, and the stream continues after its subtree. If a cell is
+/// unreachable, the stream continues with the next cell. `NoNode` is only reported for `path`. A node whose ACL
 /// changes while it is read is read again; `Contended` if that happens on every try.
 ///
 /// # Cancel safety

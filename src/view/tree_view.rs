@@ -57,7 +57,7 @@ impl Drop for TaskOwner {
 }
 
 impl TreeView {
-    /// Returns a view of `path` and all nodes below it. The first read goes on in the background.
+    /// Returns a view of `path` and all nodes below it. The initial read runs in the background.
     ///
     /// # Errors
     ///

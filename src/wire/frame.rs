@@ -25,7 +25,7 @@ pub const FROM_SERVER: usize = 256 << 20;
 ///
 /// # Errors
 ///
-/// `FrameLength` if the length is negative or above `limit`. The stream cannot be used any more.
+/// `FrameLength` if the length is negative or above `limit`. The stream is then unusable.
 pub fn next(stream: &mut BytesMut, limit: usize) -> Result<Option<Bytes>, WireError> {
     let Some(head) = stream.first_chunk::<4>() else { return Ok(None) };
     let length = i32::from_be_bytes(*head);

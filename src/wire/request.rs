@@ -9,7 +9,7 @@ use super::multi::MultiRequest;
 use super::records::{Acl, records};
 
 records! {
-    /// One operation with its arguments. The variants are those of [`OpCode`].
+    /// One operation with its arguments. The variants match [`OpCode`].
     pub enum Request {
         /// Creates a node; returns its path.
         Create {

@@ -636,7 +636,7 @@ async fn the_ephemeral_nodes_of_a_session_fit_into_one_request() {
     assert!(refused.into_iter().all(|result| result.unwrap_err().kind() == ErrorKind::TooLarge));
     let in_multi = Multi::new().create(&prefix, "", Mode::EphemeralSequential);
     assert_eq!(conn.multi(in_multi).await.unwrap_err().kind(), ErrorKind::TooLarge);
-    // A deletion makes room, also if another client does it.
+    // A deletion makes room, even if another client does it.
     for (client, node) in [&conn, &witness].into_iter().zip(created) {
         client.delete(node.unwrap().0, Version::Any).await.unwrap();
         create().await.unwrap();

@@ -157,7 +157,7 @@ async fn at_most_256_requests_are_in_flight() {
     assert!(log.iter().all(|entry| entry.fate == Fate::Passed));
 }
 
-// --- coming back ------------------------------------------------------------------------------
+// --- recovery ---------------------------------------------------------------------------------
 
 /// The largest number of connections in an outage.
 ///

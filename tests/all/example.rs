@@ -1,4 +1,4 @@
-//! `examples/service.rs`, run as by a user.
+//! `examples/service.rs`, run as a user would run it.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};

@@ -134,7 +134,7 @@ mod real_time {
             let reader = shared.clone();
             tasks.push(tokio::spawn(async move { reader.read_once(&idle).await }));
             let (synced, read) = (control.sync("/"), control.get_data(shared.path.as_str()));
-            // The control is stale more often if its requests wait at the server when that goes on.
+            // The control is stale more often if its requests wait at the server when the server resumes.
             tokio::time::sleep(Duration::from_millis(100)).await;
             ensemble.cont(old);
             // A leader that has resigned does not answer.

@@ -294,7 +294,7 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Checks a history. Returns what it lacks to prove something.
+/// Checks a history. Returns what it lacks to be conclusive.
 async fn history_under_faults(seed: u64, seconds: u64) -> Result<(), String> {
     println!("ZKCELLS_SEED={seed}");
     let nemesis = Nemesis::new(seed).await;

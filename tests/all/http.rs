@@ -1,4 +1,4 @@
-//! The HTTP ports tell strangers nothing that they may not read, and ignore pages of other sites.
+//! The HTTP ports show only what anonymous clients may read, and reject cross-site requests.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Names of services: entries in the tree, answers for them, and DNS.
+//! Service discovery: entries in the tree, lookups and DNS.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;

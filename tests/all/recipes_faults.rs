@@ -99,7 +99,7 @@ fn matrix() -> Vec<Entry> {
     matrix
 }
 
-/// A server that lost its leader for good only serves reads. Contenders get an error there in time, and
+/// A server that lost its leader permanently only serves reads. Contenders get an error there in time, and
 /// their requests are not sent later.
 async fn fail_on_read_only_server(ensemble: &Ensemble, server: usize) {
     let is_read_only = || async { ensemble.ask(server, "isro").await.as_deref() == Some("ro") };

@@ -201,7 +201,7 @@ async fn a_cancelled_waiter_leaves_no_node(b: Backend) {
     assert!(holder.is_valid());
 }
 
-/// The original forgot its first node, and waited for itself forever.
+/// zksync forgot its first node, and waited for itself forever.
 async fn one_lock_object_can_wait_for_its_own_guard(b: Backend) {
     let (conn, path) = (b.conn().await, b.at("rw"));
     let lock = RwLock::new(conn.clone(), &path);

@@ -1,4 +1,4 @@
-//! The server in memory: sessions, limits, four-letter words, commands by HTTP, and real clients.
+//! The in-memory server: sessions, limits, four-letter words, the HTTP control API, and real clients.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Subtrees, changes and wildcards on real servers, with other clients at work.
+//! Subtrees, changes and wildcards on real servers, with concurrent clients.
 
 use std::collections::HashSet;
 use std::time::Duration;

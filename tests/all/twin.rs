@@ -1,4 +1,4 @@
-//! The server in memory and a real one answer the same requests with the same frames.
+//! The in-memory server and a real server reply to the same requests with the same frames.
 //!
 //! Session ids, transaction numbers and times differ, and are compared by their pattern only.
 //! `ZKCELLS_TWIN=127.0.0.1:2181` compares the server at that address instead of one in this process.

@@ -27,13 +27,13 @@ use crate::tree::{
     scope_without_keeper,
 };
 
-/// `unzip` writes when it has read this many bytes of paths and data.
+/// The batch size of `unzip`, in bytes of paths and data.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// The Unix file modes for open and protected nodes.
 const OPEN_MODE: u32 = 0o644;
 const PROTECTED_MODE: u32 = 0o600;
-/// The comment that marks the file of a protected node. Other programs use the mode 600 for any file.
+/// The comment that marks the file of a protected node. Mode 600 is not enough: other tools set it on any file.
 const PROTECTED_COMMENT: &str = "zkcells: protected node";
 
 /// The arguments of `zk zip`.
@@ -82,7 +82,7 @@ pub(crate) struct UnzipArgs {
 }
 
 fn parse_zip_name(name: &str) -> Result<PathBuf, &'static str> {
-    // An address fails later, because the parser's error would print its password.
+    // A `zk://` address is rejected later, because the parser's error would print its password.
     let is_accepted = name.ends_with(".zip") || address::is_address(name);
     is_accepted.then(|| name.into()).ok_or("the name must end with .zip")
 }
@@ -211,7 +211,7 @@ fn read_entry(
     if file.name_raw().ends_with(b"/") {
         return Ok(None);
     }
-    // Old versions of Go wrote UTF-8 without the flag that says so.
+    // Old versions of Go wrote UTF-8 without setting the UTF-8 flag.
     let name = std::str::from_utf8(file.name_raw()).map_err(io::Error::other)?;
     let path = top.join(name.trim_start_matches('/')).map_err(io::Error::other)?;
     let mut data = Vec::new();
@@ -227,7 +227,7 @@ fn read_entry(
 struct UnzipProgress {
     progress: Progress,
     is_finished: bool,
-    /// What to do if `unzip` has not finished.
+    /// The hint to print if `unzip` has not finished.
     advice: &'static str,
 }
 

@@ -1,6 +1,6 @@
 //! `OwnedNode`: a handle that deletes its node when dropped. Recipes use it to clean up their nodes.
 //!
-//! The deletion continues in the background until the node is gone or its session is over.
+//! The deletion continues in the background until the node is gone or its session has ended.
 
 use std::fmt;
 use std::pin::Pin;

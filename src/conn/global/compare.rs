@@ -14,7 +14,7 @@ use crate::model::{Error, ErrorKind, IntoPath, Op, Request, ZkPath, if_exists};
 use crate::runtime::background::sleep;
 use crate::tree::{self, Aspects, Entry, Pair, Subtree, get_all};
 
-/// Nodes of the primary and a replica, parents first. `None` is a node that may not be read.
+/// Nodes of the primary and a replica, parents first. `None` marks a node without read permission.
 pub(super) type Pairs = BTreeMap<ZkPath, Option<Pair>>;
 
 impl GlobalConn {
@@ -40,7 +40,7 @@ impl GlobalConn {
     ///
     /// # Errors
     ///
-    /// The errors of `diff`, and `NotReplicated` if the replica does not follow.
+    /// The errors of `diff`, and `NotReplicated` if the replica does not catch up.
     pub async fn repair(
         &self,
         ensemble: usize,
@@ -63,7 +63,7 @@ impl GlobalConn {
             let why = format!("{path} is not replicated to ensemble {ensemble}");
             return Err(cell.error(ErrorKind::BadArguments, why));
         }
-        // A replica that does not follow can still be compared.
+        // A replica can be compared even if replication to it has stopped.
         let is_valid = cell.replicas.borrow().get(index).is_some_and(Result::is_ok);
         let has_replicator =
             cell.options.replicate != super::Replicate::Never || cell.has_replicator(index).await;
@@ -107,7 +107,7 @@ impl ReplicatedCell {
         }
     }
 
-    /// Makes the replicator copy each node in which the replica `index` differs, and returns their number.
+    /// Makes the replicator copy each node in which the replica `index` differs, and returns the count.
     ///
     /// Unlike `GlobalConn::repair`, it includes nodes that change meanwhile, and `primary` may be sealed.
     pub(super) async fn copy_differences(
@@ -213,7 +213,7 @@ impl ReplicatedCell {
             .collect())
     }
 
-    /// Lets the replica catch up, and returns the `pairs` that still differ in the same way.
+    /// Waits for the replica to catch up, and returns the `pairs` that still differ in the same way.
     async fn lasting_differences(
         &self,
         route: &Route,

@@ -29,7 +29,7 @@ pub(super) struct Confirmations {
     pub(super) written: watch::Sender<Option<Position>>,
     /// Has a receiver for each write that needs confirmation and has not returned yet.
     pub(super) in_progress: watch::Sender<()>,
-    /// The number of calls of `wait_for` that had to wait. Each makes the observers read again.
+    /// The number of `wait_for` calls that had to wait. Each one makes the observers read again.
     waits: watch::Sender<u64>,
     /// The progress of each replica, by ensemble index.
     seen: watch::Sender<BTreeMap<usize, ReplicaProgress>>,
@@ -102,7 +102,7 @@ impl ReplicatedCell {
         Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
     }
 
-    /// Waits until the verified primary has another term than `term`.
+    /// Waits until the verified primary has a term other than `term`.
     pub(super) async fn term_ended(&self, term: Term) {
         let is_other = |route: &Arc<Route>| route.identity.term != term;
         until(&self.route, |now| now.as_ref().is_some_and(is_other).then_some(())).await;
@@ -173,7 +173,7 @@ impl ReplicatedCell {
         }
     }
 
-    /// Publishes the position of the replica `index`, and waits until it is worth reading again.
+    /// Publishes the position of the replica `index`, and waits until a reread is due.
     async fn observe_once(&self, route: &Route, index: usize, member: &str) -> Result<(), Error> {
         let Confirmations { written, waits, seen, .. } = &self.confirmations;
         let before = *waits.borrow();

@@ -61,7 +61,7 @@ static THREAD: Background = Background::new("zkcells-global", || {});
 
 /// A connection to a replicated cell: one tree on several ensembles.
 ///
-/// Calls go to the primary, also after a promotion. Replicas follow its tree, and a write returns when
+/// Calls go to the primary, even after a promotion. Replicas follow its tree, and a write returns when
 /// [enough](GlobalOptions::require) of them have it. See [`replication`](crate::replication).
 ///
 /// ```

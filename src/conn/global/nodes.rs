@@ -3,7 +3,7 @@
 //! | node | on | content |
 //! |---|---|---|
 //! | `/zkcells/global` | all | [`MemberIdentity`]; each write of a client or replicator checks its version |
-//! | `…/applied` | replicas | [`Applied`]; each batch sets it, on condition of its version |
+//! | `…/applied` | replicas | [`Applied`]; each batch sets it with a version check |
 //! | `…/follower-<session>` | replicas | ephemeral: a running process that has completed a round as replicator |
 //! | `…/writes` | primary | nothing; each write sets it, which shows its zxid and wakes replicators |
 //! | `…/heartbeat-<member>` | primary | [`Heartbeat`] |
@@ -21,7 +21,7 @@ use super::GlobalOptions;
 use crate::model::{Error, ErrorKind, ZkPath, wall_clock};
 use crate::tree::Scope;
 
-/// The start of the name of a node `follower-<session>`.
+/// The name prefix of `follower-<session>` nodes.
 pub(super) const FOLLOWER_PREFIX: &str = "follower-";
 
 /// The period in which one ensemble is the primary. The random `id` orders concurrent promotions.
@@ -31,7 +31,7 @@ pub(super) struct Term {
     pub(super) id: u32,
 }
 
-/// The place of a write in the cell's history: the term of its primary, and its zxid there.
+/// The position of a write in the cell's history: the term of its primary, and its zxid there.
 pub(super) type Position = (Term, i64);
 
 /// The membership record of an ensemble: its cell, all members, and the primary that it knows.
@@ -50,7 +50,7 @@ pub(super) struct MemberIdentity {
     pub(super) needed: usize,
     /// The term of the promotion that has sealed this ensemble. Writes of older terms are rejected.
     pub(super) sealed: Option<Term>,
-    /// Set if an operator must decide about this ensemble.
+    /// Set if this ensemble needs operator intervention.
     pub(super) blocked: Option<Blocked>,
 }
 
@@ -66,7 +66,7 @@ pub(super) enum Blocked {
 /// The replication progress of a replica, stored in its node `applied`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Applied {
-    /// Every node is at least as new as at this write. `None` until the first copy is complete.
+    /// The replica has all changes up to this write. `None` until the first copy is complete.
     pub(super) position: Option<Position>,
     /// The term of `beat` and `newest`.
     pub(super) term: Term,
@@ -76,7 +76,7 @@ pub(super) struct Applied {
     pub(super) newest: i64,
     /// Subtrees that the replicator may not read or write.
     pub(super) skipped: Vec<ZkPath>,
-    /// Whether sequence counters need more rounds.
+    /// Whether sequence counters need more replication rounds to catch up.
     pub(super) counters_lag: bool,
 }
 

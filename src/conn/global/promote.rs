@@ -35,7 +35,7 @@ impl GlobalConn {
     /// Makes another ensemble the primary, and returns its number. All clients follow, in new sessions.
     ///
     /// If the old primary works, it becomes a replica and no write of a `GlobalConn` is lost. Both
-    /// trees are compared and repaired, ACLs included: first while writes go on, then while they are rejected.
+    /// trees are compared and repaired, ACLs included: first while writes continue, then while they are rejected.
     /// This connection must be allowed to read all nodes.
     ///
     /// # Errors

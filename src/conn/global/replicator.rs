@@ -95,7 +95,7 @@ impl ReplicatedCell {
                 // A new survey result ends the backoff early.
                 let _ = timeout(backoff.next_delay(), replicas.changed()).await;
             };
-            // The work goes on when the primary is sealed, so that a promotion gets its last writes.
+            // Replication continues when the primary is sealed, so that a promotion gets its last writes.
             tokio::select! {
                 biased;
                 () = route.session.disconnected() => self.invalidate_route(&route),

@@ -1,4 +1,4 @@
-//! The fallback of `zk who`: what can be said about a path that has no known recipe.
+//! The fallback of `zk who`: describes a path that has no known recipe.
 
 use super::{Holder, systems};
 use crate::conn::{Conn, ConnExt as _};

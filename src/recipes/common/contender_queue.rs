@@ -241,7 +241,7 @@ impl ContenderQueue {
             match Waiter::new(&conn, &session, limit, created).await {
                 Ok(waiter) => return Ok((waiter, listing.await)),
                 Err(err) if err.kind() == ErrorKind::NoNode => self.create_dir(&conn, dir).await?,
-                // The cached session is over; the next attempt opens another one.
+                // The cached session has ended; the next attempt opens another one.
                 Err(err) if err.kind() == ErrorKind::SessionExpired && attempt == 0 => {}
                 // The connection deletes the node, if there is one. The next node has another id.
                 Err(err) if err.kind() == ErrorKind::OutcomeUnknown && !retry_until.is_past() => {}

@@ -1,4 +1,4 @@
-//! Implements `Lock::with_delay`: the next holder pauses if the previous one went away without releasing.
+//! Implements `Lock::with_delay`: the next holder pauses if the previous one disappeared without releasing.
 //!
 //! This protects resources that cannot check fencing tokens.
 //!
@@ -26,7 +26,7 @@ use crate::model::{Error, ErrorKind, Multi, Version, ZkPath};
 ///
 /// # Errors
 ///
-/// This client's node is deleted, or the session is over; `NoAuth` without `WRITE` on the directory.
+/// This client's node is deleted, or the session has ended; `NoAuth` without `WRITE` on the directory.
 pub(crate) async fn take_over(
     waiter: &mut Waiter,
     dir: &ZkPath,

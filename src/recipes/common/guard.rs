@@ -12,7 +12,7 @@ use crate::runtime::background::sleep;
 /// A held lock or leadership. It lasts until the guard is released, dropped or lost.
 ///
 /// ```text
-///            no proof for a while           no proof in time, session over, node deleted
+///            renewal is late                lease expired, session ended, node deleted
 ///   held ◀──────────────────────▶ in jeopardy ─────────────────▶ lost
 ///     └──────────────────────────────────────────────────────────┘
 /// ```

@@ -15,7 +15,7 @@ pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
 /// The pauses after failed attempts to acquire.
 const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
-/// Whether the session cannot be used any more: it expired, or its connection or cell is gone.
+/// Whether the session is unusable: it expired, or its connection or cell is gone.
 pub(crate) fn is_session_over(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::SessionExpired | ErrorKind::Closed | ErrorKind::UnknownCell)
 }
@@ -54,7 +54,7 @@ pub(crate) fn retry_pause(kind: ErrorKind) -> Option<Duration> {
 ///
 /// # Errors
 ///
-/// Any error that is not transient. `SessionExpired` if the connection is bound to a session that is over.
+/// Any error that is not transient. `SessionExpired` if the connection is bound to a session that has ended.
 pub(crate) async fn acquire_with_retries<T, F>(
     conn: &dyn Conn,
     acquire: impl Fn() -> F,
@@ -85,7 +85,7 @@ pub(crate) async fn pause_after(err: Error) -> Result<(), Error> {
     Ok(())
 }
 
-/// Same as [`pause_after`], and also after the end of the session, if the connection opens another one.
+/// Same as [`pause_after`], but also pauses after the session has ended, if the connection opens another one.
 ///
 /// # Errors
 ///
@@ -96,7 +96,7 @@ pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<(), E
     }
     match conn.session(err.path()).await {
         Ok(_) => sleep(RETRY_PAUSE).await,
-        // The connection is bound to the session that is over.
+        // The connection is bound to the session that has ended.
         Err(again) if again.kind() == ErrorKind::SessionExpired => return Err(err),
         Err(again) => pause_after(again).await?,
     }

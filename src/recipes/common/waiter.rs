@@ -153,7 +153,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// This client's node is deleted, or the session is over.
+    /// This client's node is deleted, or the session has ended.
     pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken, Error> {
         let watched = self.conn.exists_watch(next);
         let deleted = async {
@@ -176,7 +176,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// This client's node is deleted, or the session is over.
+    /// This client's node is deleted, or the session has ended.
     pub(crate) async fn until(
         &self,
         event: impl Future<Output = Result<(), Error>>,
@@ -210,7 +210,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// This client's node is deleted, or the session is over.
+    /// This client's node is deleted, or the session has ended.
     pub(crate) async fn pause(&self, wait: Duration) -> Result<(), Error> {
         tokio::select! {
             biased;
@@ -239,7 +239,7 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// This client's node is deleted, or the session is over.
+    /// This client's node is deleted, or the session has ended.
     pub(crate) async fn lease(&mut self) -> Result<Lease, Error> {
         loop {
             match self.conn.lease_seen(&self.path, &self.stat).await {
@@ -256,7 +256,7 @@ impl Waiter {
         }
     }
 
-    /// Why this client's node is not listed: the session is over, or another client deleted the node.
+    /// Why this client's node is not listed: the session has ended, or another client deleted the node.
     pub(crate) async fn why_missing(&self) -> Error {
         let synced = self.conn.sync(&self.path).await;
         let over =

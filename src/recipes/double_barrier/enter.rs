@@ -259,7 +259,7 @@ impl<'a> Entrant<'a> {
         let (created, overdue) = tokio::select! {
             biased;
             err = self.waiter.lost() => return Err(err),
-            // `Created` proves that `ready` is younger than this party's node, even if it is deleted again.
+            // `Created` proves that `ready` is newer than this party's node, even if it is deleted again.
             event = changed.due() => (event == Some(EventKind::Created), false),
             () = children_changed => (false, false),
             () = sleep(recheck_interval(session)) => (false, true),
@@ -332,7 +332,7 @@ impl<'a> Entrant<'a> {
         ready: &Stat,
         ready_data: Option<&Ready>,
     ) -> Result<EntryStep, Error> {
-        // Each round writes the directory. Its version shows whether `ready` is still that of the earlier
+        // Each round writes the directory. Its version shows whether `ready` is left from the earlier
         // round.
         let dir = self.waiter.conn.get(self.dir);
         let stat = self.waiter.conn.exists(self.dir.child(READY));

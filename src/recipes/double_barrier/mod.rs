@@ -29,7 +29,7 @@
 //!
 //! **Leave.** The member whose name sorts first waits for the last of the others. Each other member deletes its
 //! node and waits for the first. The first then deletes its node, `ready` and the directory at once. The node
-//! of a dead member is deleted when its session expires. Nodes younger than `ready` are not waited for.
+//! of a dead member is deleted when its session expires. Nodes newer than `ready` are not waited for.
 //!
 //! A member that loses its node inside gets an error from the guard and from `exit`.
 //!

@@ -143,7 +143,7 @@ impl Observer {
         }
     }
 
-    /// The first candidate, if its host and process are those of `record`.
+    /// The first candidate, if its host and process match `record`.
     async fn first_candidate_if_same_process(
         &self,
         record: &LeaderRecord,

@@ -96,7 +96,7 @@ impl Election {
                 leader = acquire_with_retries(&self.queue.conn, || self.campaign()) => leader?,
             };
             let (ended, interrupted) = lead(&leader, &mut task, stop.as_mut()).await;
-            // The result of the task counts, not that of the release.
+            // The task's result is returned even if the release fails.
             let _ = leader.release().await;
             if let ControlFlow::Break(answer) = ended {
                 return Ok(answer);

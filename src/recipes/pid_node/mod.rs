@@ -7,7 +7,7 @@
 //! ```text
 //!   held ──▶ away    the session is lost, or the node is deleted
 //!   away ──▶ held    the node is created again
-//!   away ──▶ lost    creating it fails for good, or another process has the path
+//!   away ──▶ lost    creating it fails permanently, or another process has the path
 //!                    (`PidPolicy::Wait` stays away until that node is deleted)
 //! ```
 //!

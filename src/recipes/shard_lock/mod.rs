@@ -33,7 +33,7 @@
 //!
 //! **Loss.** A member's node is ephemeral, and is also deleted however the wait or the guard ends. The guard is
 //! lost first, like every [`Guard`](super::Guard). So the next generation starts when each holder has released,
-//! has acknowledged, or is certain to know of its loss. A holder that does not react delays all others;
+//! has acknowledged, or is certain to have noticed its loss. A holder that does not react delays all others;
 //! [`contenders`](ShardLock::contenders) shows it.
 //!
 //! **Compatibility.** The layout, the list format and the order match `shard-lock` 2.0.1 (Node.js), so both

@@ -24,9 +24,9 @@ impl ShardLock {
     ///
     /// The work runs once for each range. Its result says whether this worker is done:
     ///
-    /// - `Break(answer)`: it is done, unless another worker left its part unfinished. If a reshard is
+    /// - `Break(value)`: it is done, unless another worker left its part unfinished. If a reshard is
     ///   requested, because a worker crashed, released early or joined, the range is acknowledged, and the work
-    ///   runs on another range. Otherwise the range is acknowledged, and the run returns `answer`.
+    ///   runs on another range. Otherwise the range is acknowledged, and the run returns `value`.
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
     ///
@@ -73,8 +73,8 @@ impl ShardLock {
     ///
     /// `Cancelled` if `stop` completed before the work was done. By then the work has ended and the range is
     /// released. After transient errors the run acquires again, with a pause. Other errors end it, such as
-    /// `NoAuth`, also if a holder cannot check for a reshard: then the range is released first.
-    /// `SessionExpired` if the connection is bound to a session that is over.
+    /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first.
+    /// `SessionExpired` if the connection is bound to a session that has ended.
     ///
     /// # Cancel safety
     ///
@@ -130,14 +130,14 @@ impl ShardLock {
                 (Some(Ok(false)), ControlFlow::Break(answer)) if is_done => {
                     (true, Ok(Some(answer)))
                 }
-                // No reshard is requested any more: the work continues on this range.
+                // A reshard is no longer requested, so the work continues on this range.
                 (Some(Ok(false)), _) => continue,
                 // The work may have been interrupted, so there is no ack.
                 (Some(Err(err)), _) => (false, Err(err.with_op(OP))),
                 // `stop` has completed.
                 (None, _) => (false, Ok(None)),
             };
-            // The result of the work counts, not that of the release.
+            // The work's result is returned even if the release fails.
             let _ = if acks { guard.ack().await } else { guard.release().await };
             return answer;
         }

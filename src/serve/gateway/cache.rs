@@ -1,7 +1,7 @@
 //! The cache of a shared link, and the watches of the clients that use it.
 //!
-//! Rule 6: an entry is kept only while the link has a data watch and a child watch on its node, so any change
-//! removes it. Changes without an event, such as a new ACL, are found by rereading the node.
+//! Rule 6 of `etc/docs/gateway.md`: an entry is kept only while the link has a data watch and a child watch on its
+//! node, so any change invalidates it. Changes without an event, such as a new ACL, are found by rereading the node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::model::{Deadline, EventKind, Stat, ZkPath};
 use crate::wire::ErrorCode;
 use crate::wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
-/// The memory that a node takes besides its path and its data, in bytes.
+/// The memory overhead of a node, in bytes, excluding its path and data.
 const NODE_OVERHEAD: usize = 400;
 
 /// What a read returns besides the stat.
@@ -34,7 +34,7 @@ pub(super) enum WantedWatch {
     Restored(List, i64),
 }
 
-/// A client, and the spelling of the cell in its request. A watch belongs to both.
+/// A client, and the cell name that its request used (`local` or the real name). Watches are keyed by both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CacheReader {
     pub(super) key: i64,
@@ -58,7 +58,7 @@ impl CacheReader {
 /// The result of a read.
 #[derive(Clone)]
 pub(super) struct ReadResult {
-    /// The position of the link. The client's mail has all events up to it.
+    /// The zxid of the link. All events up to it are already queued for the client.
     pub(super) zxid: i64,
     /// The encoded data or list of children, and the stat.
     pub(super) result: Result<(Bytes, Stat), ErrorCode>,
@@ -68,7 +68,7 @@ pub(super) struct ReadResult {
 #[derive(Clone, Copy)]
 pub(super) struct Freshness {
     pub(super) after: Deadline,
-    /// The number of the link's reply to the client's last `sync`.
+    /// The sequence number of the link's reply to the client's last `sync`.
     pub(super) after_reply: u64,
 }
 
@@ -77,7 +77,7 @@ struct CachedNode {
     /// The stat at the last fetch, which is what watchers have seen. `None` if the node was missing.
     stat: Option<Stat>,
     entry: Option<CachedParts>,
-    /// The time and the number of the last fetch's reply.
+    /// The time and the sequence number of the last fetch's reply.
     fetched: (Deadline, u64),
     /// The link's own watches on the node.
     armed: Kinds,
@@ -122,7 +122,7 @@ struct Subscriber {
 /// The nodes and the clients of one cell.
 pub(super) struct LinkCache {
     nodes: HashMap<Arc<str>, CachedNode>,
-    /// The nodes that count in the budget, by the number of their last fetch's reply.
+    /// The nodes that count in the budget, by the sequence number of their last fetch's reply.
     by_age: BTreeMap<u64, Arc<str>>,
     watches: WatchTable,
     subscribers: HashMap<i64, Subscriber>,
@@ -207,7 +207,7 @@ impl LinkCache {
         }
     }
 
-    /// Notes that `waiter` needs a fetch. Returns the path if none is in flight, and the caller must send it.
+    /// Records that `waiter` needs a fetch. If none is in flight, returns the path, which the caller must fetch.
     pub(super) fn begin_fetch(
         &mut self,
         path: &str,
@@ -229,7 +229,7 @@ impl LinkCache {
         is_new.then_some(path)
     }
 
-    /// Notes that the link has set watches on `path`.
+    /// Records that the link has set watches on `path`.
     pub(super) fn arm(&mut self, path: &str, kinds: Kinds) {
         if let Some(node) = self.nodes.get_mut(path) {
             node.armed = node.armed.with(kinds);
@@ -319,7 +319,7 @@ impl LinkCache {
         missed.into_iter().flatten().for_each(|kind| self.fire(path, kind, -1));
     }
 
-    /// Applies an event of the link.
+    /// Applies a watch event from the link.
     pub(super) fn apply(&mut self, path: &Arc<str>, kind: EventKind, zxid: i64) {
         let Some(node) = self.nodes.get_mut(path) else { return };
         // Setting a child watch on a missing node produces this event, too.
@@ -351,7 +351,7 @@ impl LinkCache {
         }
     }
 
-    /// Takes a node out of the budget.
+    /// Subtracts a node's size from the cache usage.
     fn unweigh(&mut self, path: &str) {
         let Some(node) = self.nodes.get_mut(path).filter(|node| node.weight > 0) else { return };
         let weight = std::mem::take(&mut node.weight) as u64;

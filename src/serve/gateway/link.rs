@@ -166,7 +166,7 @@ impl LinkDialer {
     }
 }
 
-/// Tries the servers of a recent survey, then those of a fresh survey, and keeps trying while servers are silent.
+/// Tries the servers of a recent survey, then surveys again, and keeps trying while servers are silent.
 async fn open_any(
     servers: &Servers,
     request: &ConnectRequest,

@@ -42,7 +42,7 @@
 //! pass. Use fewer than 10 clients, and at most 10,000 calls per node; a [`Workload`] moves on to new
 //! nodes before that.
 //!
-//! A history only proves something if it is long enough and if the faults happened. Tests must
+//! A history is only conclusive if it is long enough and if the faults happened. Tests must
 //! assert both.
 
 mod check;

@@ -288,7 +288,7 @@ impl FaultProxy {
     /// Breaks all connections, and reports to the next client that resumes its session that it has
     /// expired.
     ///
-    /// The server does not know of this, so the nodes of the session stay until it times out. Each
+    /// The server does not notice this, so the nodes of the session stay until it times out. Each
     /// call of this method affects one client.
     pub fn fake_expiry(&self) {
         self.shared.set(|faults| faults.expire += 1);

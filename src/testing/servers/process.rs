@@ -104,7 +104,7 @@ mod tests {
         assert!(Process::of(&dir).is_none());
     }
 
-    /// A server that is taken for dead is started twice, and two servers with one number can form
+    /// A server that is wrongly presumed dead is started twice, and two servers with one id can form
     /// two quorums.
     #[test]
     fn a_server_is_alive_during_an_exec() {

@@ -106,7 +106,7 @@ pub enum Step {
 /// - `NoNode` if a root of `source` does not exist.
 /// - `BadArguments` if one tree contains the other, or if the source is an ephemeral node and extra nodes
 ///   would be deleted. Nothing is changed then. A dry run misses equal trees and overlaps that a chroot or
-///   a mount hides, because only a write can prove them.
+///   a mount hides, because only a write can detect them.
 /// - The first failed read or write, including when another client has changed the target meanwhile.
 ///
 /// # Cancel safety
@@ -132,7 +132,7 @@ pub async fn sync(
             is_partial: false,
         };
         let done = pass.run(source, target).await;
-        // Also after an error, so that all confirmed writes are reported.
+        // Even after an error, so that all confirmed writes are reported.
         let flushed = pass.writer.flush().await;
         let deleted = done.and_then(|deleted| flushed.map(|()| deleted));
         if deleted.map_err(|err| err.with_op(OPERATION))? < MAX_DELETES_PER_PASS || options.dry_run

@@ -82,7 +82,7 @@ pub(super) async fn check(
 /// Returns the nodes of `outer` that may be a root of `inner` or its ancestor, each with that path.
 ///
 /// A chroot or a mount hides the ancestors of its top from `inner`, so that top is searched in `outer`.
-/// No node is older than its parent, so the search stays out of all subtrees that are younger.
+/// No node is older than its parent, so the search skips all subtrees that are newer.
 async fn find_inside(
     outer: &Subtree<'_>,
     inner: &Subtree<'_>,

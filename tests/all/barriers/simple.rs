@@ -250,7 +250,7 @@ async fn an_unset_may_have_an_unknown_outcome() {
     assert_eq!(barrier.unset().await.unwrap_err().kind(), ErrorKind::NoNode);
 }
 
-/// The original read again after the event, found the next barrier, and continued to wait.
+/// zksync read again after the event, found the next barrier, and continued to wait.
 #[tokio::test]
 async fn an_opening_is_noticed_even_if_the_barrier_is_set_again() {
     let quorum = MemoryQuorum::new();

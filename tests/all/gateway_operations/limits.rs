@@ -218,7 +218,7 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
 mod real_time {
     use super::*;
 
-    /// The replies wait for a ping to the other cell, whose answer must be read although the output is full.
+    /// The replies wait for a ping to the other cell, whose reply must be read although the output is full.
     #[tokio::test]
     async fn large_replies_reach_a_client_with_sessions_in_two_cells() {
         let (server, proxy, _direct) = cell().await;

@@ -1,4 +1,4 @@
-//! A gateway to two servers in memory, each behind a proxy, and short forms of requests.
+//! A gateway to two in-memory servers, each behind a proxy, and short forms of requests.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Judges the histories of concurrent sessions by ZooKeeper's rules.
+//! Checks the histories of concurrent sessions against ZooKeeper's rules.
 //!
 //! The zxids of all successful writes give the sequence of states that the tree had. A session moves through
 //! that sequence, and never back. The checker keeps all positions that explain the session's frames so far:

@@ -1,4 +1,4 @@
-//! Clients run at once, some of them connected directly, and the checker judges what they saw.
+//! Clients run concurrently, some of them connected directly, and the checker verifies what they saw.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -29,7 +29,7 @@ use crate::support::until;
 
 /// The session timeout of all clients.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The least number of grants that proves something. A guard that is held during a fault blocks all others.
+/// The minimum number of grants for a conclusive run. A guard that is held during a fault blocks all others.
 const ENOUGH: usize = 5;
 
 /// A recipe, with a proxy and a connection for each server. Two clients share a connection.

@@ -1,4 +1,4 @@
-//! The behaviour of the original package: nodes, ranges and notifications.
+//! The behaviour of the Node package: nodes, ranges and notifications.
 
 use futures::FutureExt as _;
 use futures::future::try_join_all;
@@ -114,7 +114,7 @@ async fn a_crash_requests_a_generation_and_moves_no_range(backend: Backend) {
     assert_eq!(crashed.ack().await, Released::WasLost);
 }
 
-/// The original does not notice it.
+/// The Node package does not notice it.
 async fn a_deleted_node_is_a_loss(backend: Backend) {
     let (conn, path) = system(&backend).await;
     let (_own, lock) = worker(&backend).await;

@@ -1,4 +1,4 @@
-//! Workers of this crate and of the original package that join, leave and crash.
+//! Workers of this crate and of the Node package that join, leave and crash.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -99,7 +99,7 @@ impl Churn {
 mod real_time {
     use super::*;
 
-    /// In this loop, workers of the original package alone block each other within two seconds.
+    /// In this loop, workers of the Node package alone block each other within two seconds.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn ranges_of_original_and_new_workers_never_overlap() {
         let mut rng = random("both kinds");

@@ -21,7 +21,7 @@ async fn connect(addrs: &str) -> Arc<ZkConn> {
     clients::connect(addrs, PATIENT).await
 }
 
-/// The original opens a connection for each call, and loses all but one.
+/// The Node package opens a connection for each call, and loses all but one.
 #[tokio::test]
 async fn parallel_acquires_share_a_session() {
     let (addrs, path) = on_servers("nyc").await;
@@ -67,7 +67,7 @@ async fn waiting(
     (proxies, tasks)
 }
 
-/// In the original, all followers watch their leader.
+/// In the Node package, all followers watch their leader.
 #[tokio::test]
 async fn the_end_of_a_waiter_wakes_only_the_next_one() {
     let (addrs, path) = on_servers("nyc").await;
@@ -135,7 +135,7 @@ async fn the_end_of_a_waiter_wakes_only_the_next_one() {
 mod real_time {
     use super::*;
 
-    /// The original waits forever, or continues as if it were connected.
+    /// The Node package waits forever, or continues as if it were connected.
     #[tokio::test]
     async fn an_unreachable_server_is_reported_in_time() {
         let (addrs, path) = on_servers("nyc").await;

@@ -1,4 +1,4 @@
-//! Workers of the original package and of this crate at one shard lock.
+//! Workers of the Node package and of this crate at one shard lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -169,7 +169,7 @@ fn joins(steps: &[MultiOp]) -> bool {
     matches!(steps.last(), Some(MultiOp::Create { path, .. }) if path.name() == "node-")
 }
 
-/// This race blocks workers of the original package, but not if a worker of this crate leads.
+/// This race blocks workers of the Node package, but not if a worker of this crate leads.
 async fn an_original_that_joins_during_a_publication_is_listed(backend: Backend) {
     is_in_the_list(backend, 0).await;
 }

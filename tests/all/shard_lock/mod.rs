@@ -1,4 +1,4 @@
-//! The shard lock in memory, on servers and over all cells, with workers of the original package, and under
+//! The shard lock in memory, on servers and over all cells, with workers of the Node package, and under
 //! faults.
 
 #[allow(dead_code, unreachable_pub, reason = "tests do not call `main`")]

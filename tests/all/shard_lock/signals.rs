@@ -1,4 +1,4 @@
-//! Signals between workers of the original package and of this crate, in the order of the original's
+//! Signals between workers of the Node package and of this crate, in the order of the Node package's
 //! transcript.
 
 use std::sync::Arc;

@@ -113,7 +113,7 @@ async fn join(rig: Rig, op: OpKind, fault: RequestFault) {
     drop(rig.hand_over(waiter).await);
 }
 
-/// A request of a worker at its turn fails. The worker leads, or another one leads and lists it.
+/// A request that a worker sends on its turn fails. The worker leads, or another one leads and lists it.
 async fn take_turn(rig: Rig, op: OpKind, is_leader: bool, fault: RequestFault) {
     let (leader, before) = match is_leader {
         true => (None, 0),

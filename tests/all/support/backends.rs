@@ -1,4 +1,4 @@
-//! Backends for recipes: an in-memory ensemble, one of servers, and the tree over all cells.
+//! Backends for recipes: an in-memory ensemble, a real ensemble, and the tree over all cells.
 
 use std::sync::Arc;
 use std::time::Duration;

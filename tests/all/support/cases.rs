@@ -1,4 +1,4 @@
-//! The faults that recipes with a guard meet: one line for each.
+//! The faults injected into recipes with a guard, one per line.
 
 mod downgrading;
 mod entering;

@@ -109,7 +109,7 @@ impl Contest {
         soon("a long holder", found).await
     }
 
-    /// Waits until the grants so far prove something. On a busy machine, that takes longer.
+    /// Waits until there are enough grants to be conclusive. On a busy machine, that takes longer.
     pub async fn until(&self, is_enough: impl Fn(&Verdict) -> bool) {
         let enough = async {
             while !is_enough(&self.grants.check()) {

@@ -1,4 +1,4 @@
-//! Futures that are dropped before their end.
+//! Futures that are dropped before they complete.
 
 use std::pin::pin;
 use std::task::Poll;

@@ -91,7 +91,7 @@ pub fn is_writing_multi(request: &Request) -> bool {
     matches!(&request.op, Op::Multi(ops) if ops.iter().any(writes))
 }
 
-/// Answers `OutcomeUnknown` to the first `count` multis that write something, `applied` or not.
+/// Returns `OutcomeUnknown` for the first `count` multis that write something, `applied` or not.
 ///
 /// Returns how many of them are still to come.
 pub fn forget_outcomes<C: Conn + ?Sized>(

@@ -1,4 +1,4 @@
-//! The fault matrix: each recipe meets each fault of the network and of operators.
+//! The fault matrix: each recipe under each network fault and operator action.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A worker of the original package shard-lock 2.0.1, as a state machine on plain calls.
+//! A worker of the Node package shard-lock 2.0.1, as a state machine on plain calls.
 //!
 //! It keeps the protocol, its conditional set, the order of its reads, and its flaws.
 
@@ -9,10 +9,10 @@ use futures::future::BoxFuture;
 use tokio::time::sleep;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Stat, Version};
 
-/// An action between the leader's read of the members and its set, which the original does not notice.
+/// An action between the leader's read of the members and its set, which the Node package does not notice.
 pub type Between = Box<dyn FnMut() -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// A worker of the original package.
+/// A worker of the Node package.
 pub struct Original {
     pub conn: Arc<dyn Conn>,
     pub base: String,
@@ -57,7 +57,7 @@ struct Groups {
 
 /// The worker came too late for its group.
 ///
-/// The original reports a lost lock, continues in the background, and keeps a range that it acquires then
+/// The Node package reports a lost lock, continues in the background, and keeps a range that it acquires then
 /// until its session ends.
 #[derive(Debug)]
 pub struct Late;
@@ -137,7 +137,7 @@ impl Original {
                     None => {
                         let path = format!("{}/group-", self.base);
                         let made = conn.create(path, "", Mode::PersistentSequential).await;
-                        // The original handles only the error for a missing base.
+                        // The Node package handles only the error for a missing base.
                         if let Err(err) = made {
                             assert_eq!(
                                 err.kind(),
@@ -222,7 +222,7 @@ impl Original {
                         done => drop(gone(done)),
                     }
                 }
-                // The original checks no condition here. The next iteration reads again.
+                // The Node package checks no condition here. The next iteration reads again.
                 continue;
             }
             let leader = format!("{group}/{}", nodes[0]);

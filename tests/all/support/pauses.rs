@@ -134,7 +134,7 @@ async fn write_both(register: &FencedRegister, token: &Token, file: &Path) {
     write_fenced(register, token, file).await;
 }
 
-/// Writes once more, as a client that does not know of its loss yet. Then reports the loss.
+/// Writes once more, as a client that has not noticed its loss yet. Then reports the loss.
 async fn end_lost(register: &FencedRegister, token: &Token, file: &Path) {
     // On a busy machine, a new session may take longer than the timeout of one write.
     let end = Instant::now() + PATIENCE / 2;

@@ -1,4 +1,4 @@
-//! Random input that can be repeated, and its amount.
+//! Reproducible random input, and how much of it to generate.
 
 use std::time::Duration;
 

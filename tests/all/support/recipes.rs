@@ -56,7 +56,7 @@ pub trait Recipe: Send + Sync + 'static {
         3
     }
 
-    /// The kind of write that a contender sends at its turn if an earlier write proves nothing any more.
+    /// The kind of write that a contender sends on its turn if its last write is too old to back a lease.
     fn proof_op(&self) -> OpKind {
         OpKind::Check
     }

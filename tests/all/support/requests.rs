@@ -21,7 +21,7 @@ impl Requests<'_> {
             2 => format!("{root}/a/./b"),
             3 => "nope".into(),
             4 => format!("{root}/a/b\u{1}"),
-            // Other tests create nodes beside the root.
+            // Other tests create nodes next to the root.
             _ => {
                 let names = (0..self.rng.usize(1..4)).map(|_| self.rng.char('a'..='c').to_string());
                 format!("{root}/{}", names.collect::<Vec<_>>().join("/"))

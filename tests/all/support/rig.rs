@@ -1,4 +1,4 @@
-//! A recipe that returns a guard, and three clients that contend for it while one of them meets faults.
+//! A recipe that returns a guard, and three clients that contend for it while faults hit one of them.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -17,7 +17,7 @@ const ATTEMPTS: usize = 3;
 pub struct Stalls(watch::Receiver<Instant>);
 
 impl Stalls {
-    /// Runs `work`, and repeats `probe` meanwhile. More than `limit` between two answers is a stall.
+    /// Runs `work`, and repeats `probe` meanwhile. More than `limit` between two replies is a stall.
     pub async fn measure<P: Future, W: Future<Output = ()>>(
         limit: Duration,
         probe: impl Fn() -> P,

@@ -14,7 +14,7 @@ use crate::tree::{self, Rewatch, WatchConsumer};
 /// The backoff before an unavailable cell is watched again.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// Returns an item after each change at or below `path`, or an error if the cell does not answer.
+/// Returns an item after each change at or below `path`, or an error if the cell does not respond.
 ///
 /// An unavailable cell is tried again. The stream ends after other errors.
 pub(super) fn changes(

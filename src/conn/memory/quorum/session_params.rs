@@ -1,13 +1,13 @@
-//! `SessionParams`: the options and checked credentials with which a `MemoryConn` opens its sessions.
+//! `SessionParams`: the options and validated credentials with which a `MemoryConn` opens its sessions.
 
 use super::access::ClientIdentity;
 use crate::cells::MAX_SESSION_TIMEOUT;
 use crate::conn::options::SessionOptions;
 
-/// The parameters of a new session, with checked credentials.
+/// The parameters of a new session, with validated credentials.
 #[derive(Clone, Debug)]
 pub(crate) struct SessionParams {
-    /// The options without the secrets, of which only hashes are kept.
+    /// The options without secrets. Only hashes of the secrets are kept.
     pub(crate) options: SessionOptions,
     pub(crate) identities: Vec<ClientIdentity>,
     /// If set, every call fails with `AuthFailed` and this reason.

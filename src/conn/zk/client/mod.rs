@@ -1,4 +1,4 @@
-//! Everything that names `zookeeper-client` (the client crate) or works around it.
+//! Everything that uses `zookeeper-client` (the client crate) or works around it.
 //!
 //! The client crate does the handshake, authentication, encoding, pings and the matching of replies. Its types
 //! stay in this folder. Several workarounds depend on its internals, so `Cargo.toml` pins its version.

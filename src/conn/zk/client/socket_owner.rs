@@ -101,7 +101,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let [client, tunnel] = [stream.local_addr(), stream.peer_addr()]
             .map(|address| SocketAddrV4::new(Ipv4Addr::LOCALHOST, address.unwrap().port()));
-        // Root gives the socket away, because many other fields of the reply are 0, too.
+        // As root, changes the socket's owner, because many other fields of the reply are 0, too.
         let own = rustix::process::geteuid();
         let user = if own.is_root() { 4660 } else { own.as_raw() };
         std::os::unix::fs::fchown(&stream, Some(user), None).unwrap();

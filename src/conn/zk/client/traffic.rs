@@ -1,4 +1,4 @@
-//! `Traffic`: tells a slow connection, on which bytes arrive, from a silent one.
+//! `Traffic`: distinguishes a slow connection, on which bytes still arrive, from a silent one.
 //!
 //! The client crate reports complete replies only, and does not expose its socket. But its task is woken from
 //! another thread for two reasons only: bytes on the socket, and a timer with a known period. So more wake-ups

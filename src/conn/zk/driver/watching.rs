@@ -196,7 +196,7 @@ impl Driver {
         );
     }
 
-    /// Waits until a recursive watch has events or is not needed any more.
+    /// Waits until a recursive watch has events or is no longer needed.
     fn follow_tree(
         &mut self,
         path: ZkPath,

@@ -96,7 +96,7 @@ pub async fn withdraw_late(rig: BarrierRig) {
     rig.pass_next().await;
 }
 
-/// The proof that this party's node exists fails, when earlier writes of the session prove nothing any more.
+/// The check that this party's node exists fails, when the session's earlier writes are too old to back a lease.
 pub async fn prove(rig: BarrierRig, fault: RequestFault) {
     let (faulty, mut parties) = rig.wait_after(1).await;
     sleep(rig.session().await.valid_until().remaining()).await;

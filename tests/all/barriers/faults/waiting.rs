@@ -167,7 +167,7 @@ pub async fn partition(rig: BarrierRig) {
     rig.assert_faults(|counts| counts.held > 0);
 }
 
-/// The connection breaks for good, as if the process had been killed.
+/// The connection breaks permanently, as if the process had been killed.
 pub async fn killed(rig: BarrierRig) {
     let (faulty, mut others) = rig.wait_after(1).await;
     let id = rig.session().await.id();

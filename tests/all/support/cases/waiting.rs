@@ -32,7 +32,7 @@ pub async fn event_fault(rig: Rig, fault: fn(&FaultProxy), has_happened: fn(&Fau
     rig.hand_over(guard, last).await;
 }
 
-/// A request that the waiter sends at its turn fails.
+/// A request that the waiter sends on its turn fails.
 pub async fn take_turn(rig: Rig, op: fn(&Rig) -> OpKind, fault: RequestFault) {
     let holder = rig.acquire(&rig.healthy).await;
     let contender = rig.contend_and_watch().await;
