@@ -17,7 +17,7 @@ def read(client, path):
 
 def visit(path, copy):
     data, acl, names = node = read(source, path)
-    if verb == "sync":
+    if subcommand == "sync":
         destination.create(copy, data, acl)
     elif read(destination, copy) != node:
         print(path)
@@ -26,7 +26,7 @@ def visit(path, copy):
         visit(f"{path}/{name}", f"{copy}/{name}")
 
 
-verb = sys.argv[1]
+subcommand = sys.argv[1]
 source, destination = clients = [KazooClient(server, timeout=30) for server in sys.argv[2::2]]
 for client in clients:
     client.start()

@@ -122,7 +122,7 @@ fn a_cell_that_does_not_respond_costs_one_timeout() {
     assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
     assert_eq!(output.status.code(), Some(1));
     let address = dead.listener.local_addr().unwrap();
-    let why = "did not accept the request by the deadline; check that the servers run and answer";
+    let why = "did not accept the request by the deadline; check that the servers are up";
     let line = format!("zk: cat /zk/dead/x: not sent: {address} {why}\n");
     assert_eq!(String::from_utf8(output.stderr).unwrap(), line);
 }

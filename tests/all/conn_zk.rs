@@ -146,7 +146,7 @@ async fn a_call_to_a_silent_ensemble_ends_at_its_deadline() {
     let start = Instant::now();
     let err = conn.call(get.with_timeout(Duration::from_millis(300))).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NotSent);
-    let why = "did not accept the request by the deadline; check that the servers run and answer";
+    let why = "did not accept the request by the deadline; check that the servers are up";
     assert_eq!(err.to_string(), format!("get /: not sent: {addr} {why}"));
     assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
     // A dial in progress does not delay the close.

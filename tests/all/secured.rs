@@ -224,15 +224,15 @@ async fn use_secrets(server: &Secured) -> String {
     let (ca, cert, key) = (file("ca.pem"), file("client.pem"), file("client.key"));
     let tls = ["--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key];
     let access = ["--server", &address, "--auth", &auth.join(",")];
-    for (verb, is_ok) in [
+    for (subcommand, is_ok) in [
         (&["acl", "get", &path][..], true),
         (&["cells"], true),
         (&["rm", &path], true),
         (&["cat", &path], false),
         (&["--auth", DIGESTS[0].1, "ls", "/"], false),
     ] {
-        let output = run(&[&access[..], &tls, verb].concat());
-        assert_eq!(output.status.success(), is_ok, "{verb:?}: {output:?}");
+        let output = run(&[&access[..], &tls, subcommand].concat());
+        assert_eq!(output.status.success(), is_ok, "{subcommand:?}: {output:?}");
         printed += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
     }
     printed
@@ -342,8 +342,10 @@ async fn command_uses_one_ensemble_without_a_file() {
     assert_eq!(ok(&["--server", &below, "cat", "/conf/*"]), "80");
     assert_eq!(ok(&["--server", &below, "ls", "-R", "/"]), "/conf\n/conf/port\n");
     let missing = format!("{plain}{name}/none");
-    for verb in [&["touch", "-p", "/a/b"][..], &["touch", "/a"], &["cp", "Cargo.toml", "/a/b"]] {
-        let output = run(&[&["--server", &missing], verb].concat());
+    for subcommand in
+        [&["touch", "-p", "/a/b"][..], &["touch", "/a"], &["cp", "Cargo.toml", "/a/b"]]
+    {
+        let output = run(&[&["--server", &missing], subcommand].concat());
         let text = String::from_utf8(output.stderr).unwrap();
         let why = format!("no such node: the chroot {name}/none is not on its servers; check");
         assert_eq!((text.matches(&why).count(), text.lines().count()), (1, 1), "{text}");

@@ -84,7 +84,7 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
     let (nodes, is_partial) = (progress.count(), context.exit_code() != 0);
     if nodes == 0 {
         return Err(output
-            .error(io::Error::other("no persistent node could be read, so it was not written"))
+            .error(io::Error::other("no persistent node could be read, so no backup was written"))
             .into());
     }
     if is_partial {

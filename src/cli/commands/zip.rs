@@ -131,8 +131,7 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
         check_root_identity(&source, root, before?).await?;
     }
     if progress.count() == 0 {
-        let why =
-            "no node below PATH could be read, so it was not written; zk backup also saves PATH";
+        let why = "no node below PATH could be read, so no archive was written; zk backup also saves PATH";
         return Err(output.error(io::Error::other(why)).into());
     }
     if context.exit_code() == 0 {

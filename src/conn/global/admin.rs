@@ -221,7 +221,7 @@ impl ReplicatedCell {
                 _ => self.invalidate_route(&route),
             }
         }
-        Err(self.error(ErrorKind::NotSent, "the primary does not answer"))
+        Err(self.error(ErrorKind::NotSent, "the primary is unreachable"))
     }
 
     /// Waits until `enough` replicas have all earlier changes, and have copied `paths` again.

@@ -288,8 +288,8 @@ impl ReplicatedCell {
             return Ok(());
         }
         let why = format!(
-            "to find all confirmed writes, {needed} complete ensembles must answer, not {count}; \
-             bring others back, or add --accept-loss"
+            "to find all confirmed writes, {needed} complete ensembles must be reachable, not {count}; \
+             recover others, or add --accept-loss"
         );
         Err(self.error(ErrorKind::WrongQuorum, why))
     }
@@ -309,7 +309,7 @@ impl ReplicatedCell {
             Some(number) => survey.members().into_iter().find(|it| it.index + 1 == number),
             None => candidates.iter().filter(|it| !it.is_primary()).max_by_key(rank).copied(),
         };
-        let why = "there is no such replica that answers; see `zk global status CELL`";
+        let why = "no matching replica is reachable; see `zk global status CELL`";
         let chosen = chosen.ok_or_else(|| self.error(ErrorKind::WrongQuorum, why))?;
         let is_complete =
             candidates.iter().any(|it| it.index == chosen.index) && chosen.state().is_complete();

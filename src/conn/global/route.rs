@@ -101,7 +101,7 @@ impl ReplicatedCell {
                 let gate = self.gate.lock();
                 released.close();
                 let why = gate.problem.as_ref().and_then(Error::detail);
-                let why = why.unwrap_or("the primary does not answer");
+                let why = why.unwrap_or("the primary is unreachable");
                 released.try_recv().map_err(|_| not_sent.with_detail(why))?
             }
         };
@@ -360,7 +360,7 @@ impl ReplicatedCell {
             if old.identity.cell == primary.identity.cell
                 && old.identity.term > primary.identity.term
             {
-                return Err(self.error(ErrorKind::NotSent, "only an old primary answers"));
+                return Err(self.error(ErrorKind::NotSent, "only a former primary is reachable"));
             }
             if old.identity.term != primary.identity.term {
                 self.end_session(old);

@@ -176,8 +176,7 @@ impl ReplicatedCell {
 
 impl<'a> MemberSurvey<'a> {
     pub(super) fn new(cell: &'a ReplicatedCell) -> Self {
-        let no_reply =
-            |conn| Err(cell.error(ErrorKind::NotSent, format!("{conn} does not answer")));
+        let no_reply = |conn| Err(cell.error(ErrorKind::NotSent, format!("{conn} is unreachable")));
         let known_cell = cell.gate.lock().last.as_ref().map(|it| it.identity.cell.clone());
         MemberSurvey { cell, known_cell, replies: cell.ensembles.iter().map(no_reply).collect() }
     }

@@ -204,7 +204,7 @@ impl SessionReporter {
         }
         let Some(outage) = &mut self.outage else { return };
         outage.is_reported = true;
-        let reason = outage.reason.clone().unwrap_or_else(|| "no server answers".into());
+        let reason = outage.reason.clone().unwrap_or_else(|| "no server responds".into());
         report!(self, WARN, "cell lost", reason = reason);
     }
 

@@ -205,7 +205,7 @@ impl WaitLimit {
         }
         let error = self.error.borrow().clone();
         error.unwrap_or_else(|| {
-            self.error(ErrorKind::Timeout).with_detail("no server answered in time")
+            self.error(ErrorKind::Timeout).with_detail("no server responded in time")
         })
     }
 }

@@ -225,7 +225,7 @@ impl ContenderQueue {
                 .with_id(id.as_str());
             let Some(stem) = self.names.stem(self.role, &id) else {
                 return Err(limit.error(ErrorKind::BadArguments).with_detail(format!(
-                    "{:?} has no names for readers; use those of zksync, Curator or Kazoo",
+                    "{:?} has no names for readers; use zksync, Curator or Kazoo names",
                     self.names.current()
                 )));
             };

@@ -57,7 +57,7 @@ where
                 return Err(err);
             }
             (ErrorKind::SessionExpired, _) => {
-                warn!(target: "zkcells::recipes", verb = limit.op, path = err.path(),
+                warn!(target: "zkcells::recipes", op = limit.op, path = err.path(),
                     "the session ended while waiting; waiting again, at the end of the queue");
                 ended = Some((Deadline::now(), err));
             }
@@ -67,7 +67,7 @@ where
             (kind, ended)
                 if is_unreachable(kind) && (ended.is_some() || limit.deadline.is_some()) =>
             {
-                limit.set_wait_reason(err.detail().unwrap_or("no server answers"));
+                limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
                 sleep(UNREACHABLE_PAUSE).await;
             }
             _ => return Err(err),

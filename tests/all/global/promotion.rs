@@ -52,7 +52,7 @@ async fn a_promotion_that_could_lose_a_write_is_refused() {
     assert_fails(
         operator.conn.promote(FAILOVER).await,
         refused,
-        "2 complete ensembles must answer, not 1",
+        "2 complete ensembles must be reachable, not 1",
     );
     operator.line(2).join();
 

@@ -143,7 +143,7 @@ impl Clients {
         self.third.set_acl(&self.dir, acl.clone(), Version::Any).await.unwrap();
         // Servers apply the change at different times. One of these clients is connected to the leader.
         let is_applied = || async { self.faulty.acl(&self.dir).await.unwrap().0 == acl };
-        until("the access list", is_applied).await;
+        until("the ACL", is_applied).await;
     }
 }
 

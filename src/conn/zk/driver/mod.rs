@@ -460,8 +460,8 @@ impl Driver {
             }
             None => {
                 let hosts = &self.hosts;
-                let why = "did not accept the request by the deadline; check that the servers run \
-                           and result";
+                let why = "did not accept the request by the deadline; check that the servers are \
+                           up";
                 (ErrorKind::NotSent, format!("{hosts} {why}"))
             }
         };
