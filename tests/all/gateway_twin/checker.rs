@@ -114,8 +114,12 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
         is_shared &= !moves;
         let resumes = matches!(request, Request::SetWatches { .. } | Request::SetWatches2 { .. });
         let (start, watches) = (session.positions[0], session.watches.clone());
-        let verdict = if moves || resumes {
+        let verdict = if moves {
             session.pass_gap(&events, call)
+        } else if resumes {
+            // If the old connection ended with the reply to an `auth`, its last events precede the gap.
+            let (old, new) = events.split_at(events.partition_point(|(_, at)| *at < call.sent));
+            session.pass_events(old).and_then(|()| session.pass_gap(new, call))
         } else {
             session.pass(&events, call)
         };
@@ -144,6 +148,11 @@ struct Session<'a> {
 impl Session<'_> {
     /// Takes a reply, and the events before it.
     fn pass(&mut self, events: &[(&WatchEvent, Instant)], call: &Call) -> Result<(), String> {
+        self.pass_events(events)?;
+        self.take_reply(self.reachable(call.received), call)
+    }
+
+    fn pass_events(&mut self, events: &[(&WatchEvent, Instant)]) -> Result<(), String> {
         for (event, at) in events {
             let is_next = |position: &usize| {
                 let change = self.timeline.change(*position);
@@ -156,7 +165,7 @@ impl Session<'_> {
             }
             self.watches.remove(&event.path);
         }
-        self.take_reply(self.reachable(call.received), call)
+        Ok(())
     }
 
     /// Like [`pass`](Self::pass), where the watches were set again. Any number of the events may stem from that.
@@ -257,4 +266,44 @@ fn replay(state: &State, path: &str, stamp: Option<i64>) -> Option<i32> {
         (_, None) => Some(DELETED),
         _ => Some(CHANGED),
     }
+}
+
+#[test]
+fn events_before_a_reconnect_do_not_close_the_gap_of_a_recursive_watch() {
+    use zkcells::Stat;
+    use zkcells::wire::Response;
+
+    use crate::support::raw::{ALICE, acl, add_auth, set};
+
+    let (start, path) = (Instant::now(), node_path(0));
+    let at = |second| start + std::time::Duration::from_secs(second);
+    let call = |second, request, response| {
+        let (sent, received) = (at(second), at(second));
+        Seen::Reply(Box::new(Call { request, reply: Ok(response), zxid: 0, sent, received }))
+    };
+    let created = Stat { czxid: 1, mzxid: 1, ..Stat::default() };
+    let changed = Stat { mzxid: 2, version: 1, ..created };
+    let create =
+        Request::Create2 { path: path.clone(), data: None, acl: acl("world", "anyone"), flags: 0 };
+    let writer = vec![
+        call(1, create, Response::Create2 { path: path.clone(), stat: created }),
+        call(4, set(&path, "missed"), Response::SetData { stat: changed }),
+    ];
+    let resume = Request::SetWatches2 {
+        relative_zxid: 0,
+        data: vec![],
+        exist: vec![],
+        child: vec![],
+        persistent: vec![],
+        recursive: vec![TOP.into()],
+    };
+    let exists = Request::Exists { path: path.clone(), watch: false };
+    let watcher = vec![
+        call(0, Request::AddWatch { path: TOP.into(), mode: 1 }, Response::AddWatch { error: 0 }),
+        Seen::Event(WatchEvent { kind: CREATED, state: 3, path }, at(2)),
+        call(3, add_auth(ALICE), Response::Auth {}),
+        call(5, resume, Response::SetWatches2 {}),
+        call(6, exists, Response::Exists { stat: changed }),
+    ];
+    check(&[writer, watcher].map(|seen| History { seen, starts_on_shared_link: false })).unwrap();
 }
