@@ -184,11 +184,10 @@ async fn open_any(
         let (mut failures, mut is_silent) = (vec![survey.failures.clone()], false);
         let tried = Deadline::now();
         for server in order {
-            let opening = async {
-                let (stream, _permit) = server.connect().await?;
-                ServerLink::open(stream, request).await
-            };
-            match timeout(wait + server.latency() * 4, opening).await {
+            let opening = async { ServerLink::open(server.connect().await?, request).await };
+            // The time limit starts with the attempt, not with the wait for its turn.
+            let attempt = async { timeout(wait + server.latency() * 4, opening).await };
+            match server.pace.run(attempt).await {
                 Ok(Ok(link)) => return Ok(ServerLink { server: Some(server.address()), ..link }),
                 Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host())),
                 Err(_) => is_silent = true,
@@ -199,47 +198,5 @@ async fn open_any(
             return Err(Refusal { why: failures.join("; "), is_full: !survey.full.is_empty() });
         }
         (since, wait) = (tried, wait * 2);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::future::join_all;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_burst_of_clients_fits_into_the_listen_backlog_of_a_server() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let hosts = listener.local_addr().unwrap().to_string().parse().unwrap();
-        let dialer = LinkDialer::Servers(Servers::new(&hosts, None));
-        let request = handshake(Duration::from_secs(30), None);
-        // The burst ends before a second round of attempts would start.
-        let deadline = Deadline::after(FIRST_WAIT / 2);
-        let burst = join_all((0..100).map(|_| dialer.open(&request, deadline, drop)));
-
-        let mut unanswered = Vec::new();
-        let server = async {
-            loop {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let mut start = [0; 4];
-                match stream.read_exact(&mut start).await {
-                    Ok(_) if &start == b"srvr" => {
-                        let status = b"Zookeeper version: 3.8.0\nMode: standalone\n";
-                        // The probe may have timed out.
-                        let _ = stream.write_all(status).await;
-                    }
-                    Ok(_) => unanswered.push(stream),
-                    Err(_) => {}
-                }
-            }
-        };
-        tokio::select! {
-            _ = burst => {}
-            () = server => {}
-        }
-        assert!(unanswered.len() <= 50, "{} handshakes at once", unanswered.len());
     }
 }

@@ -4,10 +4,11 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
 use super::probe::{Avoided, Candidate, HostFailures, ProbeResult, survey};
@@ -16,9 +17,12 @@ use super::stream::{self, Stream};
 use super::tls::Encryption;
 use crate::model::{Deadline, Hosts, Tls};
 
-/// How many handshakes a server gets at once. Its listen backlog is 50 by default, and a connection that does not
-/// fit waits for retransmissions, 1 s and longer. The handshakes of two surveys can overlap.
-const MAX_HANDSHAKES: usize = 24;
+/// How many connections to a server start at once. Its listen backlog is 50 by default, and a connection that does not
+/// fit waits for retransmissions, 1 s and longer. The connections of two surveys can overlap.
+const BURST: usize = 24;
+
+/// How long a connection counts towards [`BURST`] at most. So a distant or frozen server still gets 1,200 a second.
+const BURST_TIME: Duration = Duration::from_millis(20);
 
 /// The servers of one ensemble.
 pub(crate) struct Servers {
@@ -43,7 +47,7 @@ pub(crate) struct ProbedEnsemble {
 pub(crate) struct ProbedServer {
     candidate: Candidate,
     encryption: Option<Encryption>,
-    handshakes: Semaphore,
+    pub(crate) pace: DialPace,
 }
 
 impl Servers {
@@ -84,7 +88,7 @@ impl Servers {
         let server = |candidate| ProbedServer {
             candidate,
             encryption: encryption.clone(),
-            handshakes: Semaphore::new(MAX_HANDSHAKES),
+            pace: DialPace::new(),
         };
         Ok(ProbedEnsemble {
             finished: Deadline::now(),
@@ -109,11 +113,45 @@ impl ProbedServer {
         self.candidate.took
     }
 
-    /// Opens a connection, once the server has room for another handshake. It has no deadline of its own.
-    ///
-    /// Keep the permit until the server has replied to the handshake.
-    pub(crate) async fn connect(&self) -> io::Result<(Box<dyn Stream>, SemaphorePermit<'_>)> {
-        let permit = self.handshakes.acquire().await.map_err(io::Error::other)?;
-        Ok((stream::connect(self.candidate.clone(), self.encryption.clone()).await?, permit))
+    /// Opens a connection. It has no deadline of its own.
+    pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+        stream::connect(self.candidate.clone(), self.encryption.clone()).await
+    }
+}
+
+/// Spreads a burst of connections to one server over time.
+pub(crate) struct DialPace(Semaphore);
+
+impl DialPace {
+    fn new() -> Self {
+        DialPace(Semaphore::new(BURST))
+    }
+
+    /// Runs `attempt`, which connects and does the handshake, when its turn has come.
+    pub(crate) async fn run<T>(&self, attempt: impl Future<Output = T>) -> T {
+        let (permit, mut attempt) = (self.0.acquire().await, pin!(attempt));
+        if let Ok(done) = timeout(BURST_TIME, &mut attempt).await {
+            return done;
+        }
+        drop(permit);
+        attempt.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use futures::future::join_all;
+    use tokio::sync::Barrier;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_handshakes_are_spread_out_but_do_not_wait_for_each_other() {
+        let (pace, all_started, start) = (DialPace::new(), Barrier::new(5 * BURST), Instant::now());
+        let attempts = join_all((0..5 * BURST).map(|_| pace.run(all_started.wait())));
+        timeout(Duration::from_secs(60), attempts).await.unwrap();
+        assert!(start.elapsed() >= 4 * BURST_TIME);
     }
 }
