@@ -82,8 +82,7 @@ fn relative_links_resolve() {
         let text = fs::read_to_string(&file).unwrap();
         let prose: String = text.split("```").step_by(2).collect();
         let links = prose.split("](").skip(1).map(|rest| rest.split(')').next().unwrap());
-        // A colon marks a URL, or a path such as `crate::Conn` that rustdoc checks.
-        for link in links.filter(|link| !link.contains(':')) {
+        for link in links.filter(|link| !link.contains("://")) {
             let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = if path.is_empty() { file.clone() } else { file.with_file_name(path) };
             let has_anchor = || anchor.is_empty() || anchors(&target).iter().any(|it| it == anchor);
