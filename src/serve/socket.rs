@@ -223,3 +223,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         timeout(HANDSHAKE_TIMEOUT, reading).await.ok()?
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reply_above_the_limit_becomes_an_error_and_the_next_one_is_intact() {
+        let (near, far) = tokio::io::duplex(100);
+        let (mut client, mut server) = (Socket::new(near), Socket::new(far));
+        let (large, small) = ([1; 1000], [2; 20]);
+        server.put(&large);
+        server.put(&small);
+        let mut replies = Vec::new();
+        let receive = async {
+            while replies.len() < 2 {
+                client.fill().await.unwrap();
+                assert!(client.unread() <= 200);
+                while let Some(reply) = client.next_reply(100, ErrorCode::MARSHALLING).unwrap() {
+                    replies.push(reply);
+                }
+            }
+        };
+        tokio::join!(server.flush(), receive).0.unwrap();
+        let failed = [&large[..12], &ErrorCode::MARSHALLING.0.to_be_bytes()].concat();
+        assert_eq!(replies, [&failed[..], &small]);
+    }
+}

@@ -63,22 +63,6 @@ async fn requests_wait_while_a_client_does_not_read_its_replies() {
 }
 
 #[tokio::test]
-async fn a_reply_above_the_limit_fails_only_its_own_request() {
-    let (_server, proxy, direct) = cell().await;
-    for number in 0..5 {
-        let name = format!("/a/{number}{}", "x".repeat(1_000_000));
-        direct.create(name, "", Mode::Persistent).await.unwrap();
-    }
-    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let opened = proxy.sessions();
-    let list = Request::GetChildren { path: "/a".into(), watch: false };
-    let many = Request::MultiRead { ops: zkcells::wire::MultiRequest(vec![list; 16]) };
-    let [large, next] = RawClient::connect(&running.main).await.pipeline([many, get("/a")]).await;
-    assert_eq!((large, next.is_ok()), (Err(ErrorCode::MARSHALLING), true));
-    assert_eq!(proxy.sessions(), opened);
-}
-
-#[tokio::test]
 async fn only_so_many_requests_of_a_client_are_in_flight() {
     let (_server, proxy, _direct) = cell().await;
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
@@ -232,5 +216,23 @@ mod real_time {
         server.delay(Duration::from_millis(300));
         tokio::time::sleep(Duration::from_millis(1200)).await;
         client.call_all([(); 8].map(|()| get("/zk/nyc/b"))).await;
+    }
+
+    /// On a busy machine, the server needs so long for 80 MB that the gateway takes it for frozen.
+    #[tokio::test]
+    async fn a_reply_above_the_limit_fails_only_its_own_request() {
+        let (_server, proxy, direct) = cell().await;
+        for number in 0..5 {
+            let name = format!("/a/{number}{}", "x".repeat(1_000_000));
+            direct.create(name, "", Mode::Persistent).await.unwrap();
+        }
+        let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+        let opened = proxy.sessions();
+        let list = Request::GetChildren { path: "/a".into(), watch: false };
+        let many = Request::MultiRead { ops: zkcells::wire::MultiRequest(vec![list; 16]) };
+        let [large, next] =
+            RawClient::connect(&running.main).await.pipeline([many, get("/a")]).await;
+        assert_eq!((large, next.is_ok()), (Err(ErrorCode::MARSHALLING), true));
+        assert_eq!(proxy.sessions(), opened);
     }
 }
