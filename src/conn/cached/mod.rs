@@ -26,7 +26,9 @@ use futures::future::{BoxFuture, WeakShared};
 use parking_lot::Mutex;
 
 pub use self::options::CacheOptions;
-pub(crate) use self::subtree::{Listener, Notification};
+pub(crate) use self::subtree::Listener;
+#[cfg(feature = "serve")]
+pub(crate) use self::subtree::Notification;
 
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
 use self::order::Callers;
