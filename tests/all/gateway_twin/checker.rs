@@ -212,6 +212,13 @@ impl Session<'_> {
     }
 
     fn take_reply(&mut self, mut positions: Vec<usize>, call: &Call) -> Result<(), String> {
+        // This reply shows no state. The main port makes it itself, and may put it between the events of a `multi`.
+        let resumes =
+            matches!(call.request, Request::SetWatches { .. } | Request::SetWatches2 { .. });
+        if resumes && call.reply.is_ok() && !positions.is_empty() {
+            self.positions = positions;
+            return Ok(());
+        }
         if is_write(&call.request) || matches!(call.request, Request::Sync { .. }) {
             let confirmed = self.timeline.confirmed_at(call.sent);
             positions.retain(|position| *position >= confirmed);
