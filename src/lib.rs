@@ -52,7 +52,7 @@
 //! | topic | items |
 //! |---|---|
 //! | operations | [`ConnExt`], on any [`Conn`]; [`Error`] and [`ErrorKind`] |
-//! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`WithTimeout`], [`ConnCache`] |
+//! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`WithTimeout`], [`ConnCache`] |
 //! | configuration | [`cells`], [`SessionOptions`], [`Auth`], [`Tls`] |
 //! | many nodes | [`tree`], [`wildcard`], [`view`], [`archive`] |
 //! | coordination | [`change`]; [`recipes`]: locks, elections, barriers, shard locks, pid nodes, fenced registers |
@@ -77,7 +77,7 @@
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
-//! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::LockNames`] |
+//! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::LockNames`]; `member data overwritten`; `last good value kept`, with the `reason` |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |
 //!
 //! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:
@@ -167,6 +167,7 @@ pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
 pub use conn::global::{GlobalConn, GlobalOptions};
 pub use conn::meta::MetaConn;
 pub use conn::meta::pool::ConnCache;
+pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
 pub use conn::timeout::WithTimeout;
 pub use conn::zk::ZkConn;

@@ -1,8 +1,8 @@
 //! Connections: the trait [`Conn`], its contract, and its implementations.
 //!
 //! `ZkConn` talks to one ZooKeeper ensemble, and `MemoryConn` to an in-memory ensemble. `MetaConn` routes paths to
-//! cells, and `GlobalConn` keeps one tree on several ensembles. `CachedConn`, `BoundConn` and `WithTimeout`
-//! wrap another connection. Callers use the methods of `ConnExt`.
+//! cells, and `GlobalConn` keeps one tree on several ensembles. `CachedConn`, `BoundConn`, `MountedConn` and
+//! `WithTimeout` wrap another connection. Callers use the methods of `ConnExt`.
 
 pub(crate) mod bound;
 #[cfg(feature = "cache")]
@@ -12,6 +12,7 @@ mod ext;
 pub(crate) mod global;
 pub(crate) mod memory;
 pub(crate) mod meta;
+pub(crate) mod mounted;
 pub(crate) mod options;
 mod pending;
 pub(crate) mod rebase;

@@ -1,6 +1,6 @@
 //! Replaces the path prefix of a request, and restores the caller's prefix in the reply or error.
 //!
-//! `ZkConn` uses this for its chroot, and `MetaConn` to map `/zk/<cell>` to the path on the servers.
+//! Chroots and `MountedConn` use this, and `MetaConn` to map `/zk/<cell>` to the path on the servers.
 
 use super::Pending;
 use crate::model::{Error, ErrorKind, MultiReply, Rebase, Reply, Request, ZkPath};

@@ -12,8 +12,8 @@ use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::testing::contract::Subject;
 use zkcells::{
     Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Conn, ConnExt, Error, ErrorKind,
-    GlobalConn, GlobalOptions, MemoryQuorum, MetaConn, Mode, Pending, SessionOptions, ZkConn,
-    ZkPath, contract_suite,
+    GlobalConn, GlobalOptions, MemoryQuorum, MetaConn, Mode, MountedConn, Pending, SessionOptions,
+    ZkConn, ZkPath, contract_suite,
 };
 
 fn options(auth: &[Auth]) -> SessionOptions {
@@ -342,6 +342,30 @@ impl<S: Subject> Subject for Cached<S> {
     }
 }
 
+/// A node of another connection, mounted as `/`.
+struct Mounted<S>(S, &'static str);
+
+impl<S: Subject> Subject for Mounted<S> {
+    fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
+        let (conn, root) = (self.0.connect(auth), self.1);
+        Pending::new(async move {
+            let conn = MountedConn::new(conn.await?, root);
+            share(&conn, "/").await?;
+            Ok(Arc::new(conn) as Arc<dyn Conn>)
+        })
+    }
+
+    fn top(&self) -> ZkPath {
+        ZkPath::root()
+    }
+
+    fn advance(&self, by: Duration) {
+        self.0.advance(by);
+    }
+}
+
+contract_suite!(mounted_meta, Mounted(Meta::new("\"memory:\"", "/zk/nyc"), "/zk/local/a/b"));
+contract_suite!(mounted_zk, Mounted(Zk::of("sjc"), "/contract-mounted"));
 contract_suite!(cached_memory, Cached(Memory::new()));
 contract_suite!(cached_zk, Cached(Zk::of("sjc")));
 contract_suite!(cached_meta, Cached(Meta::new("\"memory:\"", "/zk/local")));

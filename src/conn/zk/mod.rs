@@ -8,7 +8,6 @@
 //! | `dial` | resolves and probes the hosts, and opens or resumes the session on a working server |
 //! | `client` | the only code that uses `zookeeper-client`, called "the client crate" here; lists the workarounds |
 
-mod chroot;
 mod client;
 mod dial;
 mod driver;
@@ -29,11 +28,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::engine::meters::Meters;
 use crate::cells::check_timeout;
+use crate::conn::mounted::Chroot;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request};
 use crate::runtime::background::SESSION_IO;
-use chroot::Chroot;
 use dial::resolve::Lookup;
 #[cfg(feature = "serve")]
 pub(crate) use dial::{servers, stream::Stream};
@@ -186,7 +185,7 @@ impl Conn for ZkConn {
         let shows_session = matches!(request.op, Op::Session | Op::Lease { .. });
         let result = match &self.chroot {
             None => self.enqueue(request),
-            Some(chroot) => self.call_in_chroot(chroot, request),
+            Some(chroot) => chroot.call(request, self, ZkConn::enqueue),
         };
         match &self.member {
             Some(member) if shows_session => member.bind_to_cell(result),

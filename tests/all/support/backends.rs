@@ -1,10 +1,12 @@
-//! Backends for recipes: an in-memory ensemble, a real ensemble, and the tree over all cells.
+//! Backends for recipes: an in-memory ensemble, a mounted subtree, a real ensemble, and the tree over all cells.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::{Cells, Conn, ConnExt as _, MemoryQuorum, MetaConn, SessionOptions, ZkConn};
+use zkcells::{
+    Cells, Conn, ConnExt as _, MemoryQuorum, MetaConn, MountedConn, SessionOptions, ZkConn,
+};
 
 /// A backend with a tree of its own.
 pub struct Backend {
@@ -16,11 +18,18 @@ enum Place {
     Memory(MemoryQuorum),
     Quorum(String),
     Meta(String),
+    /// A node of an in-memory ensemble, mounted as `/`.
+    Mounted(MemoryQuorum),
 }
 
 impl Backend {
     pub fn memory() -> Backend {
         Backend { place: Place::Memory(MemoryQuorum::new()), root: format!("/{}", fresh_root()) }
+    }
+
+    pub fn mounted() -> Backend {
+        let quorum = MemoryQuorum::from_json(r#"{"/zk/nyc": ""}"#).unwrap();
+        Backend { place: Place::Mounted(quorum), ..Backend::memory() }
     }
 
     pub fn quorum() -> Backend {
@@ -41,6 +50,9 @@ impl Backend {
         let options = SessionOptions::default().with_session_timeout(Duration::from_secs(40));
         match &self.place {
             Place::Memory(quorum) => Arc::new(quorum.connect_with(options)),
+            Place::Mounted(quorum) => {
+                Arc::new(MountedConn::new(quorum.connect_with(options), "/zk/nyc"))
+            }
             Place::Quorum(addrs) => Arc::new(ZkConn::connect(addrs, options).await.unwrap()),
             Place::Meta(config) => {
                 let cells = Cells::builder().config_json(config.clone()).local_cell("nyc");
@@ -90,6 +102,10 @@ macro_rules! on_each_backend {
         mod memory { $(
             #[tokio::test]
             async fn $scenario() { super::$scenario($crate::support::backends::Backend::memory()).await; }
+        )* }
+        mod mounted { $(
+            #[tokio::test]
+            async fn $scenario() { super::$scenario($crate::support::backends::Backend::mounted()).await; }
         )* }
         mod quorum { $(
             #[tokio::test]
