@@ -62,8 +62,9 @@ pub(crate) async fn resolve(
         }
         _ => true,
     };
-    let resolver =
-        Resolver { conn, zxid_before, is_single_write, retryable_prefix: request.retryable_prefix };
+    let owner = request.session.filter(|_| request.delete_if_abandoned);
+    let retryable_prefix = request.retryable_prefix;
+    let resolver = Resolver { conn, zxid_before, is_single_write, retryable_prefix, owner };
     let path = &request.path;
     let step = match &request.op {
         Op::Create { data, options } => resolver.create(path, data, options).await?,
@@ -89,6 +90,8 @@ struct Resolver<'a> {
     is_single_write: bool,
     /// How many operations at the start may be applied twice.
     retryable_prefix: usize,
+    /// The session of a write that creates the node of a recipe.
+    owner: Option<i64>,
 }
 
 impl Resolver<'_> {
@@ -133,6 +136,11 @@ impl Resolver<'_> {
         if stat.czxid <= self.zxid_before {
             return Ok(OpOutcome::NotApplied);
         }
+        let owner = self.owner.filter(|_| options.mode.is_ephemeral());
+        // Two processes can write the same data, but not in the same session.
+        if owner.is_some_and(|owner| owner != stat.ephemeral_owner) {
+            return Ok(OpOutcome::Unknown("the node belongs to another client now".into()));
+        }
         if options.id.as_ref().is_some_and(|id| path.name().contains(&**id)) {
             return Ok(OpOutcome::Applied((path.clone(), at_creation(&stat, data))));
         }
@@ -145,6 +153,9 @@ impl Resolver<'_> {
             }
             // Our node may have existed before the current node.
             Some(_) => OpOutcome::Unknown("the node belongs to another client now".into()),
+            None if found == data && owner.is_some() => {
+                OpOutcome::Applied((path.clone(), at_creation(&stat, data)))
+            }
             None if found == data => {
                 OpOutcome::Unknown("there is a node with the same data".into())
             }
