@@ -27,6 +27,8 @@
 //! | [`CyclicBarrier`] | parties that wait for each other, round after round | `<path>`, `<path>/party-<id>` | none |
 //! | [`ShardLock`] | a range of [0, 1) for each worker of a job, and a signal when the ranges must change | `<path>/group-N/node-N` | `shard-lock` 2.0.1 (Node) |
 //! | [`PidNode`] | a node that exists as long as this process | `<path>` | any client that reads it |
+//! | [`Group`] | the ids and data of the processes that are alive, in one cell or in all | `<path>/<id>`, or `<path>/<hash>__party__` | with its [`GroupLayout`]: Curator's `GroupMember`, Kazoo's `Party` |
+//! | [`TypedNode`] | a value with serde, compare-and-set, and a live copy that survives bad writes | `<path>` | any client that reads and writes JSON |
 //! | [`FencedRegister`] | a value that holders of older tokens cannot write | `<path>` | none |
 //!
 //! [`contenders`] lists holders and waiters, including clients of the other systems. For ranges use
@@ -96,11 +98,13 @@ mod cyclic_barrier;
 mod double_barrier;
 mod election;
 mod fence;
+mod group;
 mod lock;
 mod pid_node;
 mod queue_lock;
 mod rw_lock;
 mod shard_lock;
+mod typed_node;
 mod wait_for;
 
 pub use barrier::Barrier;
@@ -120,6 +124,9 @@ pub use double_barrier::{DoubleBarrier, Inside};
 pub(crate) use double_barrier::{DoubleSnapshot, read_double_snapshot};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use group::GROUP_MARKER;
+pub use group::{Group, GroupLayout, LiveMembers, Member, Members, Membership};
 pub use lock::Lock;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
 pub use queue_lock::QueueLock;
@@ -127,4 +134,5 @@ pub use rw_lock::{RwLock, WriteGuard};
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use shard_lock::is_shard_group;
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock, shard_contenders};
+pub use typed_node::{LiveValue, TypedNode, Versioned};
 pub use wait_for::wait_for;

@@ -61,4 +61,5 @@ pub use changes::{Change, Changes, State};
 pub use nodes::Snapshot;
 pub use options::ViewOptions;
 pub use tree_view::TreeView;
+pub(crate) use watch::MergedViews;
 pub use watch::watch;

@@ -37,15 +37,7 @@ pub fn watch(
     options: ViewOptions,
 ) -> Result<Changes, Error> {
     let pattern = pattern.into_pattern().map_err(|err| err.with_op("watch"))?;
-    let conn: Arc<dyn Conn> = Arc::new(conn);
-    let merged = MergedViews {
-        roots: roots(conn.clone(), pattern.clone()),
-        conn,
-        options: options.with_pattern(pattern),
-        views: BTreeMap::new(),
-        changes: SelectAll::new(),
-        queued: Vec::new(),
-    };
+    let merged = MergedViews::new(Arc::new(conn), pattern, options);
     Ok(Changes::new(stream::unfold(merged, |mut merged| async move {
         merged.next().await.map(|change| (change, merged))
     })))
@@ -55,19 +47,36 @@ pub fn watch(
 type Roots = BoxStream<'static, Result<Vec<ZkPath>, Error>>;
 
 /// The subtrees with matching nodes, and their views.
-struct MergedViews {
+pub(crate) struct MergedViews {
     conn: Arc<dyn Conn>,
     options: ViewOptions,
     roots: Roots,
     /// The followed subtrees. Dropping a sender ends the changes of its view.
-    views: BTreeMap<ZkPath, oneshot::Sender<()>>,
+    views: BTreeMap<ZkPath, (TreeView, oneshot::Sender<()>)>,
     changes: SelectAll<BoxStream<'static, Change>>,
     /// Changes to report first.
     queued: Vec<Change>,
 }
 
 impl MergedViews {
-    async fn next(&mut self) -> Option<Change> {
+    pub(crate) fn new(conn: Arc<dyn Conn>, pattern: Pattern, options: ViewOptions) -> Self {
+        MergedViews {
+            roots: roots(conn.clone(), pattern.clone()),
+            conn,
+            options: options.with_pattern(pattern),
+            views: BTreeMap::new(),
+            changes: SelectAll::new(),
+            queued: Vec::new(),
+        }
+    }
+
+    /// The followed subtrees and their views, which may be ahead of the changes that `next` has returned.
+    pub(crate) fn views(&self) -> impl Iterator<Item = (&ZkPath, &TreeView)> {
+        self.views.iter().map(|(root, (view, _))| (root, view))
+    }
+
+    /// Waits for the next change in any view. Dropping the future loses no change.
+    pub(crate) async fn next(&mut self) -> Option<Change> {
         loop {
             if let Some(change) = self.queued.pop() {
                 return Some(change);
@@ -105,7 +114,7 @@ impl MergedViews {
                 Ok(view) => {
                     let (stop, stopped) = oneshot::channel();
                     self.changes.push(view.changes().take_until(stopped).boxed());
-                    self.views.insert(root.clone(), stop);
+                    self.views.insert(root.clone(), (view, stop));
                 }
                 Err(err) => queued.push(Change::State(root.clone(), State::Ended(err))),
             }

@@ -16,7 +16,7 @@ use zkcells::{ConnExt as _, MemoryConn, MemoryQuorum, Mode, SessionOptions, ZkCo
 use crate::support::dropped::LATE;
 use crate::support::random::{random, rounds};
 use crate::support::recipes::rw::TheDowngraded;
-use crate::support::recipes::{AnyGuard, Recipe, all};
+use crate::support::recipes::{AnyGuard, Recipe, TheMember, all};
 use crate::support::until;
 
 const PATH: &str = "/app/it";
@@ -28,10 +28,11 @@ const SESSION: Duration = Duration::from_secs(20 * 24 * 3600);
 /// More polls than any future needs without other events.
 const POLLS: usize = 24;
 
-/// All recipes, and a writer that becomes a reader.
+/// All recipes, a writer that becomes a reader, and the member of a group.
 fn each() -> Vec<Arc<dyn Recipe>> {
     let mut each = all();
     each.push(Arc::new(TheDowngraded));
+    each.push(Arc::new(TheMember));
     each
 }
 

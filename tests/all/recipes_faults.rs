@@ -22,7 +22,7 @@ use crate::support::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
 use crate::support::matrix::{Case, Entry, entries, run};
 use crate::support::random::{random, rounds};
 use crate::support::recipes::rw::{TheReader, TheWriter};
-use crate::support::recipes::{AnyGuard, Recipe, TheLock, all};
+use crate::support::recipes::{AnyGuard, Recipe, TheLock, TheMember, all};
 use crate::support::rig::{Contender, Rig, acquired, acquired_within};
 use crate::support::shared::{ensemble, heal};
 use crate::support::{soon, until};
@@ -128,6 +128,14 @@ mod real_time {
         let (ensemble, mut rng) = (ensemble().await, random("network and operators"));
         for _ in 0..rounds(1, 20) {
             run(&ensemble, matrix(), &mut rng).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_member_of_a_group_survives_each_fault_of_network_and_operators() {
+        let (ensemble, mut rng) = (ensemble().await, random("members"));
+        for _ in 0..rounds(1, 20) {
+            run(&ensemble, with_faults(Arc::new(TheMember), of_holders()), &mut rng).await;
         }
     }
 

@@ -24,17 +24,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use self::task::PidTask;
+use self::task::{PidTask, Write};
 use crate::conn::Conn;
 use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, ZkPath};
 use crate::recipes::common::{
-    Grant, Json, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, random_id,
+    Grant, Json, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, may_retry, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
 const OP: &str = "pid_node";
+/// The pause before a write of the contents is retried.
+const WRITE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The policy for a path that already has the node of another process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -108,6 +110,8 @@ pub struct PidNode {
     policy: PidPolicy,
     jitter: Duration,
     acl: Vec<Acl>,
+    /// Whether this is the node of a group's member. Only its guard changes its contents, and errors omit them.
+    is_member: bool,
 }
 
 /// A pid node that exists until this is released or dropped.
@@ -119,6 +123,7 @@ pub struct PidGuard {
     /// The state that `changed` returned last.
     seen: PidState,
     stop: Option<oneshot::Sender<()>>,
+    writes: mpsc::Sender<Write>,
 }
 
 impl PidNode {
@@ -131,7 +136,14 @@ impl PidNode {
             policy: PidPolicy::default(),
             jitter: Duration::from_secs(1),
             acl: Vec::new(),
+            is_member: false,
         }
+    }
+
+    /// Makes this the node of a group's member.
+    pub(super) fn for_member(mut self) -> Self {
+        self.is_member = true;
+        self
     }
 
     /// Sets the contents of the node.
@@ -178,32 +190,36 @@ impl PidNode {
     ///
     /// Dropping the future deletes the node in the background.
     pub fn hold(&self) -> Wait<'_, PidGuard> {
-        Wait::new(OP, &self.path, async move |limit| {
-            let mut task = PidTask::new(self, &limit);
-            let held = task.create().await.map_err(|why| match why {
-                PidLoss::Taken(contents) => taken_error(&limit, ErrorKind::NodeExists, &contents),
-                PidLoss::Failed(err) => err,
-                PidLoss::Released => limit.error(ErrorKind::Closed),
-            })?;
-            let (state_sender, task_state) = watch::channel(TaskState::Held(held));
-            let (stop, stopped) = oneshot::channel();
-            BACKGROUND
-                .spawn(task.run(state_sender, stopped))
-                .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
-            let path = limit.path.clone();
-            Ok(PidGuard { path, task_state, seen: PidState::Held, stop: Some(stop) })
-        })
+        Wait::new(OP, &self.path, |limit| self.start(limit))
     }
-}
 
-/// The error that names the process with these `contents`.
-fn taken_error(limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
-    let shown: String = String::from_utf8_lossy(contents).chars().take(80).collect();
-    let holder = match Owner::parse(contents) {
-        Some(owner) => format!("of {owner}"),
-        None => format!("of another process: {shown:?}"),
-    };
-    limit.error(kind).with_detail(holder)
+    /// Creates the node at the path of `limit`, and starts the task that keeps it.
+    pub(super) async fn start(&self, limit: WaitLimit) -> Result<PidGuard, Error> {
+        let mut task = PidTask::new(self, &limit);
+        let held = task.create().await.map_err(|why| match why {
+            PidLoss::Taken(contents) => self.taken_error(&limit, ErrorKind::NodeExists, &contents),
+            PidLoss::Failed(err) => err,
+            PidLoss::Released => limit.error(ErrorKind::Closed),
+        })?;
+        let (state_sender, task_state) = watch::channel(TaskState::Held(held));
+        let ((stop, stopped), (writes, to_write)) = (oneshot::channel(), mpsc::channel(1));
+        BACKGROUND
+            .spawn(task.run(state_sender, stopped, to_write))
+            .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
+        let path = limit.path;
+        Ok(PidGuard { path, task_state, seen: PidState::Held, stop: Some(stop), writes })
+    }
+
+    /// The error that names the process with these `contents`.
+    fn taken_error(&self, limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
+        let shown: String = String::from_utf8_lossy(contents).chars().take(80).collect();
+        let holder = match Owner::parse(contents) {
+            _ if self.is_member => "another member has this id; each needs its own".into(),
+            Some(owner) => format!("of {owner}"),
+            None => format!("of another process: {shown:?}"),
+        };
+        limit.error(kind).with_detail(holder)
+    }
 }
 
 impl PidGuard {
@@ -227,6 +243,22 @@ impl PidGuard {
         match &*self.task_state.borrow() {
             TaskState::Held(held) => Some(held.token().clone()),
             _ => None,
+        }
+    }
+
+    /// Sets the contents of this node and of later ones. Retries transient errors, and waits while away.
+    pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<(), Error> {
+        loop {
+            let (done, result) = oneshot::channel();
+            if self.writes.send(Write { contents: contents.clone(), done }).await.is_err() {
+                return Err(limit.error(ErrorKind::Revoked).with_detail("the membership is lost"));
+            }
+            match result.await {
+                Ok(Err(err)) if may_retry(err.kind()) => sleep(WRITE_PAUSE).await,
+                Ok(written) => return written,
+                // The node was lost during the write.
+                Err(_) => {}
+            }
         }
     }
 

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
-use tracing::info;
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot, watch};
+use tracing::{info, warn};
 
-use super::{OP, PidLoss, PidNode, PidPolicy, TaskState, taken_error};
+use super::{OP, PidLoss, PidNode, PidPolicy, TaskState};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -15,14 +16,23 @@ use crate::model::{
     if_exists,
 };
 use crate::recipes::common::{
-    Grant, Guard, LockMode, Owner, PrimaryAckConn, Released, Token, WaitLimit, Waiter, directory,
-    watched_read, with_long_timeout,
+    Grant, Guard, Hint, LockMode, Owner, PrimaryAckConn, Released, Token, WaitLimit, Waiter,
+    directory, may_be_applied, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::Backoff;
 
 /// The pauses after failed attempts.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+/// The pause before a member restores contents that another client has overwritten.
+const RESTORE_PAUSE: Duration = Duration::from_millis(100);
+
+/// A request of the guard to set the contents. The task does the write, so that no later node has older contents.
+#[derive(Debug)]
+pub(super) struct Write {
+    pub(super) contents: Bytes,
+    pub(super) done: oneshot::Sender<Result<(), Error>>,
+}
 
 /// Creates the node of a `PidNode`, and creates it again after each loss.
 pub(super) struct PidTask {
@@ -34,6 +44,8 @@ pub(super) struct PidTask {
     own_node_id: Option<(i64, i64)>,
     /// The guard of the last node, which may still exist.
     guard: Option<Guard>,
+    /// Whether the outcome of the last create is unknown. If it made a node, the connection deletes that.
+    is_create_in_doubt: bool,
     /// Whether another node was waited for.
     waited: bool,
     /// When the node of a dead process must have expired. A node that lasts longer is in use.
@@ -49,6 +61,7 @@ impl PidTask {
             limit,
             own_node_id: None,
             guard: None,
+            is_create_in_doubt: false,
             waited: false,
             stale_node_deadline: None,
         }
@@ -59,12 +72,13 @@ impl PidTask {
         mut self,
         task_state: watch::Sender<TaskState>,
         stop: oneshot::Receiver<()>,
+        writes: mpsc::Receiver<Write>,
     ) {
         let lost = tokio::select! {
             biased;
             // A dropped guard stops it, too.
             _ = stop => None,
-            why = self.maintain(&task_state) => Some(why),
+            why = self.maintain(&task_state, writes) => Some(why),
         };
         let ended = match (lost, self.guard) {
             (Some(why), _) => TaskState::Ended(why, Released::WasLost),
@@ -75,7 +89,11 @@ impl PidTask {
     }
 
     /// Creates the node again after each loss. Returns why it is given up.
-    async fn maintain(&mut self, task_state: &watch::Sender<TaskState>) -> PidLoss {
+    async fn maintain(
+        &mut self,
+        task_state: &watch::Sender<TaskState>,
+        mut writes: mpsc::Receiver<Write>,
+    ) -> PidLoss {
         loop {
             let held = match self.create().await {
                 Ok(held) => held,
@@ -85,7 +103,7 @@ impl PidTask {
             let loss = tokio::select! {
                 biased;
                 loss = held.lost() => loss,
-                never = self.follow_contents(&held) => match never {},
+                never = self.follow_contents(&held, &mut writes) => match never {},
             };
             task_state.send_replace(TaskState::Away);
             // The node may still exist: a renewal was late, or an event was about an earlier node.
@@ -162,7 +180,11 @@ impl PidTask {
             PidPolicy::Fail => ErrorKind::NodeExists,
             PidPolicy::Wait | PidPolicy::Replace => ErrorKind::Timeout,
         };
-        self.limit.set_timeout_error(taken_error(&self.limit, kind_at_deadline, &node.data));
+        self.limit.set_timeout_error(self.node.taken_error(
+            &self.limit,
+            kind_at_deadline,
+            &node.data,
+        ));
         if !std::mem::replace(&mut self.waited, true) {
             info!(target: "zkcells::recipes", cell = session.cell(), path = %self.path,
                 "waiting for the end of the session that has this node");
@@ -184,24 +206,78 @@ impl PidTask {
         let runs = Owner::parse(&node.data).and_then(|owner| owner.is_running());
         let is_same = node.data == self.node.contents;
         node.stat.is_ephemeral()
-            && !session.owns(&node.stat)
-            && runs != Some(true)
+            && (!session.owns(&node.stat) || self.is_create_in_doubt)
+            && (runs != Some(true) || self.is_create_in_doubt)
             && (is_same || self.own_node_id.is_none())
     }
 
-    /// Remembers the contents of the node, so that the next node has them.
-    async fn follow_contents(&mut self, held: &Grant) -> std::convert::Infallible {
+    /// Does the `writes` of the guard, and follows the writes of other clients.
+    async fn follow_contents(
+        &mut self,
+        held: &Grant,
+        writes: &mut mpsc::Receiver<Write>,
+    ) -> std::convert::Infallible {
         loop {
-            match watched_read::get(&held.conn, self.path.clone()).await {
-                Ok((node, changed)) => {
-                    if self.own_node_id.is_some_and(|(_, czxid)| czxid == node.stat.czxid) {
-                        self.node.contents = node.data;
-                    }
-                    changed.due().await;
+            let hint = self.read_contents(held).await.ok();
+            let due = async {
+                match hint {
+                    Some(hint) => drop(hint.due().await),
+                    None => sleep(held.session().timeout() / 6).await,
                 }
-                Err(_) => sleep(held.session().timeout() / 6).await,
+            };
+            let Write { contents, done } = tokio::select! {
+                () = due => continue,
+                Some(write) = writes.recv() => write,
+            };
+            if done.is_closed() {
+                continue;
             }
+            let written = self.write_contents(held, &contents).await;
+            // After a lost reply the guard writes again, so the new contents are not another client's.
+            if written.as_ref().err().is_none_or(|err| may_be_applied(err.kind())) {
+                self.node.contents = contents;
+            }
+            // The caller may have stopped waiting.
+            let _ = done.send(written);
         }
+    }
+
+    /// Remembers contents that another client has written, so that the next node has them. A member restores
+    /// its own contents instead.
+    async fn read_contents(&mut self, held: &Grant) -> Result<Hint, Error> {
+        let (node, changed) = watched_read::get(&held.conn, self.path.clone()).await?;
+        if !self.is_own(&node) || node.data == self.node.contents {
+            return Ok(changed);
+        }
+        if self.node.is_member {
+            warn!(target: "zkcells::recipes", path = %self.path, "member data overwritten");
+            // Limits the rate of writes if the other client insists.
+            sleep(RESTORE_PAUSE).await;
+            self.write_contents(held, &self.node.contents).await?;
+        } else {
+            self.node.contents = node.data;
+        }
+        Ok(changed)
+    }
+
+    /// Sets the data of the node, unless the path has the node of another process by now.
+    async fn write_contents(&self, held: &Grant, contents: &Bytes) -> Result<(), Error> {
+        let error = |kind| Error::new("set", &self.path, kind);
+        let node = if_exists(held.conn.get(&self.path).await)?.filter(|node| self.is_own(node));
+        let node = node.ok_or_else(|| error(ErrorKind::Revoked))?;
+        if node.data == contents {
+            return Ok(());
+        }
+        match held.conn.set(&self.path, contents, Version::Exact(node.stat.version)).await {
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
+                Err(error(ErrorKind::Revoked))
+            }
+            written => written.map(drop),
+        }
+    }
+
+    fn is_own(&self, node: &Node) -> bool {
+        self.own_node_id.is_some_and(|(_, czxid)| czxid == node.stat.czxid)
     }
 
     /// Creates the node. If there is an `other` node, the same transaction deletes that.
@@ -230,6 +306,7 @@ impl PidTask {
             Ok(waiter) => return self.hold(waiter).await,
             Err(err) => err,
         };
+        self.is_create_in_doubt |= may_be_applied(err.kind());
         match (err.kind(), path.parent()) {
             (ErrorKind::NoNode, Some(dir)) if other.is_none() => {
                 directory::make(conn, &dir, "", &[], Mode::Persistent).await?;
@@ -245,6 +322,7 @@ impl PidTask {
     async fn hold(&mut self, mut waiter: Waiter) -> Result<(), PidLoss> {
         self.own_node_id = Some((waiter.session.id(), waiter.stat.czxid));
         self.stale_node_deadline = None;
+        self.is_create_in_doubt = false;
         let lease = waiter.lease().await?;
         let token = Token::of(&waiter.session, LockMode::Exclusive, waiter.stat.czxid);
         self.guard = Some(waiter.into_guard(lease, token));

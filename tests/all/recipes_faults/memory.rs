@@ -9,7 +9,7 @@ use zkcells::{
     Version, ZkPath, tree,
 };
 
-use crate::support::recipes::{AnyGuard, Recipe, all};
+use crate::support::recipes::{AnyGuard, Recipe, TheMember, all};
 use crate::support::rig::{Contender, acquired};
 use crate::support::{soon, until};
 
@@ -73,13 +73,17 @@ impl Rig {
     }
 }
 
+fn holders() -> impl Iterator<Item = Arc<dyn Recipe>> {
+    all().into_iter().chain([Arc::new(TheMember) as Arc<dyn Recipe>])
+}
+
 fn queues() -> impl Iterator<Item = Arc<dyn Recipe>> {
     all().into_iter().filter(|recipe| recipe.is_queue())
 }
 
 #[tokio::test]
 async fn lost_requests_and_replies_neither_double_nor_leave_a_node() {
-    for recipe in all() {
+    for recipe in holders() {
         for lose in [MemoryConn::swallow_reply, MemoryConn::drop_request] {
             let rig = Rig::new(recipe.clone()).await;
             lose(&rig.faulty, recipe.create_op().below(&*rig.dir));
@@ -97,7 +101,7 @@ async fn lost_requests_and_replies_neither_double_nor_leave_a_node() {
 
 #[tokio::test]
 async fn a_holder_survives_a_short_outage() {
-    for recipe in all() {
+    for recipe in holders() {
         let rig = Rig::new(recipe).await;
         let guard = rig.acquire(&rig.faulty).await;
         let next = rig.contend(&rig.healthy).await;
@@ -110,7 +114,7 @@ async fn a_holder_survives_a_short_outage() {
 
 #[tokio::test]
 async fn a_partitioned_holder_is_lost_before_the_next_contender_acquires() {
-    for recipe in all() {
+    for recipe in holders() {
         let rig = Rig::new(recipe).await;
         let guard = rig.acquire(&rig.faulty).await;
         let next = rig.contend(&rig.healthy).await;
@@ -195,7 +199,7 @@ async fn a_contender_without_permission_gets_the_path_and_leaves_no_node() {
 
 #[tokio::test]
 async fn foreign_children_block_no_contender() {
-    for recipe in all() {
+    for recipe in holders() {
         let rig = Rig::new(recipe).await;
         for name in rig.recipe.foreign() {
             rig.healthy.create(format!("{}/{name}", rig.dir), "", Mode::Persistent).await.unwrap();

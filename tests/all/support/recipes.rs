@@ -15,8 +15,8 @@ use futures::future::BoxFuture;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{
-    Election, Grant, Guard, Lock, PidGuard, PidNode, PidPolicy, PidState, QueueLock, Released,
-    ShardGuard, ShardLock, Token,
+    Election, Grant, Group, Guard, Lock, Membership, PidGuard, PidNode, PidPolicy, PidState,
+    QueueLock, Released, ShardGuard, ShardLock, Token,
 };
 use zkcells::{Conn, CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Pending, ZkPath, tree};
 
@@ -296,18 +296,43 @@ impl Recipe for TheElection {
 pub struct ThePidNode;
 
 /// Keeps a lost pid node from acquiring again before the next contender.
-struct FirstPid {
-    guard: Mutex<Option<PidGuard>>,
+struct FirstPid<G> {
+    guard: Mutex<Option<G>>,
     path: ZkPath,
     token: Token,
 }
 
-impl AnyGuard for FirstPid {
+/// A guard that creates its node again after a loss.
+trait Renewing: Send + 'static {
+    /// The token of the node, while it is held.
+    fn held(&self) -> Option<Token>;
+    fn node(&self) -> ZkPath;
+    fn end(self) -> BoxFuture<'static, Released>;
+}
+
+macro_rules! renewing {
+    ($guard:ty, $end:ident) => {
+        impl Renewing for $guard {
+            fn held(&self) -> Option<Token> {
+                self.token().filter(|_| self.state() == PidState::Held)
+            }
+            fn node(&self) -> ZkPath {
+                self.path().clone()
+            }
+            fn end(self) -> BoxFuture<'static, Released> {
+                self.$end().boxed()
+            }
+        }
+    };
+}
+
+renewing!(PidGuard, release);
+renewing!(Membership, leave);
+
+impl<G: Renewing> AnyGuard for FirstPid<G> {
     fn is_valid(&self) -> bool {
         let guard = self.guard.lock().unwrap();
-        guard.as_ref().is_some_and(|guard| {
-            guard.token().as_ref() == Some(&self.token) && guard.state() == PidState::Held
-        })
+        guard.as_ref().is_some_and(|guard| guard.held().as_ref() == Some(&self.token))
     }
     /// A pid node has no deadline.
     fn valid_until(&self) -> Deadline {
@@ -334,7 +359,7 @@ impl AnyGuard for FirstPid {
             let was_lost = !self.is_valid();
             let guard = self.guard.lock().unwrap().take();
             match guard {
-                Some(guard) if !was_lost => guard.release().await,
+                Some(guard) if !was_lost => guard.end().await,
                 _ => Released::WasLost,
             }
         }
@@ -348,9 +373,8 @@ impl ThePidNode {
     }
 
     /// Returns the guard until its first loss, or an error if it is already lost.
-    fn first(guard: PidGuard) -> Result<Box<dyn AnyGuard>, Error> {
-        let token = guard.token();
-        let path = guard.path().clone();
+    fn first(guard: impl Renewing) -> Result<Box<dyn AnyGuard>, Error> {
+        let (token, path) = (guard.held(), guard.node());
         let lost = || Error::new("pid_node", &path, ErrorKind::SessionExpired);
         let token = token.ok_or_else(lost)?;
         Ok(boxed(FirstPid { guard: Mutex::new(Some(guard)), path, token }))
@@ -375,6 +399,39 @@ impl Recipe for ThePidNode {
 
     fn dir(&self, path: &str) -> String {
         path.rsplit_once('/').unwrap().0.to_owned()
+    }
+
+    fn is_queue(&self) -> bool {
+        false
+    }
+
+    fn reports_reason(&self) -> bool {
+        false
+    }
+
+    fn foreign(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
+}
+
+/// Members of a [`Group`] with one id and the same data. Each waits for the one before it, for a limited time,
+/// so this is not in [`all`].
+pub struct TheMember;
+
+impl Recipe for TheMember {
+    fn name(&self) -> &'static str {
+        "member"
+    }
+
+    fn acquire(&self, conn: Arc<dyn Conn>, path: &str) -> Acquire {
+        let group = Group::new(conn, self.dir(path)).with_jitter(Duration::ZERO);
+        let id = path.rsplit_once('/').unwrap().1.to_owned();
+        // Data that is not text cannot serve as the id of a create.
+        async move { ThePidNode::first(group.join(&id, vec![0xff]).await?) }.boxed()
+    }
+
+    fn dir(&self, path: &str) -> String {
+        ThePidNode.dir(path)
     }
 
     fn is_queue(&self) -> bool {

@@ -1,0 +1,492 @@
+//! `Group`: processes that announce themselves with an id and data, and the list of those that are alive.
+//!
+//! ```text
+//! <path>                      persistent; data: `{"recipe":"group"}`, if a member created it
+//! <path>/<id>                 ephemeral; data: the member's       (Curator)
+//! <path>/<32 hex>__party__    ephemeral; data: the id             (Kazoo)
+//! ```
+//!
+//! A member is a [`PidNode`]. In Kazoo's layout, the digits are a hash of the id. So in both layouts, two
+//! members with one id need the same node, and the first one keeps it.
+//!
+//! Based on Curator's `GroupMember` and Kazoo's `Party`.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use sha1::{Digest as _, Sha1};
+
+use super::pid_node::{PidGuard, PidLoss, PidNode, PidState};
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Stat, ZkPath, if_exists};
+use crate::recipes::common::{
+    ContenderName, PrimaryAckConn, Released, Token, Wait, directory, retry_after_expiry,
+};
+use crate::tree;
+use crate::view::{Change, MergedViews, State, ViewOptions};
+use crate::wildcard::{self, Failed, IntoPattern, Pattern};
+
+/// The data of a directory that a member has created. `zk who` recognizes a group by it.
+pub(crate) const GROUP_MARKER: &str = r#"{"recipe":"group"}"#;
+const PARTY_SUFFIX: &str = "__party__";
+/// How many children `join` checks for a session. Other recipes have few directories, or only persistent nodes.
+const CHECKED_CHILDREN: usize = 32;
+/// How many changes that have already arrived are combined into one list.
+const MAX_COMBINED_CHANGES: usize = 100_000;
+
+/// The names and the data of the nodes of a [`Group`]. Clients of one layout cannot read the other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum GroupLayout {
+    /// As Curator's `GroupMember`: the name of a node is the id.
+    #[default]
+    Curator,
+    /// As Kazoo's `Party`: the data of a node is the id, so members have no other data.
+    Kazoo,
+}
+
+impl GroupLayout {
+    /// The layout of a child with this `name`. The error describes a node of another recipe.
+    pub(crate) fn of(name: &str) -> Result<GroupLayout, &'static str> {
+        let is_hex = |text: &str| text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        if name.contains(PARTY_SUFFIX) {
+            Ok(GroupLayout::Kazoo)
+        } else if ContenderName::parse(name).is_some() {
+            Err("a contender of a lock or election")
+        } else if name.split_once('-').is_some_and(|(head, _)| is_hex(head)) {
+            Err("a member of Kazoo's ShallowParty")
+        } else {
+            Ok(GroupLayout::Curator)
+        }
+    }
+
+    /// Fails if the node at `path`, with `stat` if that is known, cannot be a member in this layout.
+    fn check(self, path: &ZkPath, stat: Option<&Stat>) -> Result<(), Error> {
+        let what = match GroupLayout::of(path.name()) {
+            Err(what) => what,
+            Ok(_) if stat.is_some_and(|stat| !stat.is_ephemeral()) => {
+                "a persistent node, and members are ephemeral"
+            }
+            Ok(layout) if layout == self => return Ok(()),
+            Ok(GroupLayout::Kazoo) => "a member of Kazoo's Party (GroupLayout::Kazoo)",
+            Ok(GroupLayout::Curator) => "a member of Curator's GroupMember (GroupLayout::Curator)",
+        };
+        let why = format!("this looks like {what}; use one layout and one recipe for each path");
+        Err(Error::new("members", path, ErrorKind::BadArguments).with_detail(why))
+    }
+}
+
+/// A member of a [`Group`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// Its id. Members in different directories can have the same id, and so can Kazoo's own clients.
+    pub id: String,
+    /// Its data; empty in Kazoo's layout.
+    pub data: Bytes,
+    /// Its node, which also shows its cell.
+    pub path: ZkPath,
+    /// The stat of its node.
+    pub stat: Stat,
+}
+
+/// The known members of a [`Group`], and the parts of it that are not known.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Members {
+    /// The members, sorted by path.
+    pub found: Vec<Member>,
+    /// Unreachable cells, unreadable nodes and nodes of another layout. If this is empty, `found` is complete.
+    pub failed: Vec<Failed>,
+}
+
+impl Members {
+    /// Returns the members if the list is complete.
+    ///
+    /// # Errors
+    ///
+    /// The first error in [`failed`](Self::failed).
+    pub fn complete(self) -> Result<Vec<Member>, Error> {
+        self.failed.into_iter().next().map_or(Ok(self.found), |failed| Err(failed.error))
+    }
+
+    fn add(&mut self, layout: GroupLayout, path: ZkPath, data: Bytes, stat: Stat) {
+        if let Err(error) = layout.check(&path, Some(&stat)) {
+            return self.fail(path, error);
+        }
+        let (id, data) = match layout {
+            GroupLayout::Curator => (path.name().to_owned(), data),
+            GroupLayout::Kazoo => (String::from_utf8_lossy(&data).into_owned(), Bytes::new()),
+        };
+        self.found.push(Member { id, data, path, stat });
+    }
+
+    fn fail(&mut self, prefix: ZkPath, error: Error) {
+        self.failed.push(Failed { prefix, error: error.with_op("members") });
+    }
+
+    fn sorted(mut self) -> Self {
+        self.found.sort_by(|a, b| a.path.cmp(&b.path));
+        self
+    }
+
+    fn is_same(&self, other: &Members) -> bool {
+        let key = |failed: &Failed| (failed.prefix.clone(), failed.error.kind());
+        self.found == other.found && self.failed.iter().map(key).eq(other.failed.iter().map(key))
+    }
+}
+
+/// A group of processes, in one directory or in all that match a pattern.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use std::sync::Arc;
+/// use zkcells::recipes::Group;
+/// use zkcells::{Cells, MetaConn};
+/// let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?;
+/// let conn = Arc::new(MetaConn::new(cells));
+/// let me = Group::new(conn.clone(), "/zk/nyc/svc/web").join("web-7", "10.0.0.7:80").await?;
+/// me.set_data("10.0.0.7:81").await?;
+///
+/// let members = Group::new(conn, "/zk/*/svc/web").members().await?;
+/// assert_eq!((members[0].id.as_str(), &members[0].data[..]), ("web-7", &b"10.0.0.7:81"[..]));
+/// me.leave().await;
+/// # Ok(()) }
+/// ```
+///
+/// A process that dies stays listed until its session expires.
+#[derive(Clone, Debug)]
+#[doc(alias = "GroupMember")]
+#[doc(alias = "Party")]
+pub struct Group {
+    conn: PrimaryAckConn,
+    dirs: Result<Pattern, Error>,
+    layout: GroupLayout,
+    jitter: Option<Duration>,
+    acl: Vec<Acl>,
+}
+
+impl Group {
+    /// The group at `path`, which may have wildcards, as in `/zk/*/svc/web`. No request is sent.
+    pub fn new(conn: impl Conn, path: impl IntoPattern) -> Self {
+        let (conn, dirs) = (PrimaryAckConn::new(conn), path.into_pattern());
+        Group { conn, dirs, layout: GroupLayout::default(), jitter: None, acl: Vec::new() }
+    }
+
+    /// Sets the layout, to share the group with clients of that library.
+    #[must_use]
+    pub fn with_layout(mut self, layout: GroupLayout) -> Self {
+        self.layout = layout;
+        self
+    }
+
+    /// Waits a random time below `jitter` before a member joins again after an expiry. 1 s by default.
+    #[must_use]
+    pub fn with_jitter(mut self, jitter: Duration) -> Self {
+        self.jitter = Some(jitter);
+        self
+    }
+
+    /// Uses `acl` for the nodes of members. It must let them read and write their own nodes.
+    #[must_use]
+    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
+        self.acl = acl;
+        self
+    }
+
+    /// Joins as `id` with `data`, and joins again after each session expiry. Use [`Wait`] to set a timeout.
+    ///
+    /// If another session has `id`, it may be this process before a restart. So `join` waits for up to one and
+    /// a half session timeouts for that member to disappear. It never changes the other member's node.
+    ///
+    /// # Errors
+    ///
+    /// - `NodeExists` if another member has `id`.
+    /// - `BadArguments` if the path has wildcards or nodes of another layout, if `id` cannot be used in this
+    ///   layout, or if there is `data` in Kazoo's layout.
+    /// - Otherwise the errors of `children` and `create`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future deletes the node in the background.
+    pub fn join(&self, id: &str, data: impl Into<Bytes>) -> Wait<'_, Membership> {
+        let (path, contents) = match self.node_of(id, data.into()) {
+            Ok((path, contents)) => (Ok(path), contents),
+            Err(err) => (Err(err), Bytes::new()),
+        };
+        Wait::new("join", &path, async move |limit| {
+            retry_after_expiry(&limit, || self.prepare(&limit.path)).await?;
+            let node = PidNode::new(self.conn.clone(), &limit.path).for_member();
+            let node = self.jitter.into_iter().fold(node, PidNode::with_jitter);
+            let guard =
+                node.with_contents(contents).with_acl(self.acl.clone()).start(limit).await?;
+            Ok(Membership { guard, layout: self.layout })
+        })
+    }
+
+    /// Returns the path and the contents of a member's node.
+    fn node_of(&self, id: &str, data: Bytes) -> Result<(ZkPath, Bytes), Error> {
+        let dirs = self.dirs.as_ref().map_err(Error::clone)?;
+        let refuse = |why: String| {
+            Error::new("join", dirs.as_str(), ErrorKind::BadArguments).with_detail(why)
+        };
+        let Some(dir) = dirs.literal_path() else {
+            return Err(refuse("a member joins in one place; use a path without wildcards".into()));
+        };
+        match self.layout {
+            _ if id.is_empty() => Err(refuse("the id is empty".into())),
+            GroupLayout::Curator => match (dir.join(id), GroupLayout::of(id)) {
+                (Ok(path), Ok(GroupLayout::Curator)) if path.name() == id => Ok((path, data)),
+                (Ok(path), _) if path.name() == id => {
+                    Err(refuse(format!("the id {id:?} looks like a node of another recipe")))
+                }
+                _ => Err(refuse(format!("the id {id:?} is not a valid name for a node"))),
+            },
+            GroupLayout::Kazoo if !data.is_empty() => Err(no_data_error("join", &dir)),
+            GroupLayout::Kazoo => {
+                let hash = Sha1::digest(id);
+                let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+                Ok((dir.child(&format!("{hex}{PARTY_SUFFIX}")), id.to_owned().into()))
+            }
+        }
+    }
+
+    /// Creates the directory of `member`, or checks the layout of its children.
+    async fn prepare(&self, member: &ZkPath) -> Result<(), Error> {
+        let dir = member.parent().unwrap_or_else(ZkPath::root);
+        let Some(children) = if_exists(self.conn.children(&dir).await)? else {
+            return directory::make(&self.conn, &dir, GROUP_MARKER, &[], Mode::Persistent).await;
+        };
+        let paths: Vec<ZkPath> = children.names.iter().map(|name| dir.child(name)).collect();
+        let reads: Vec<Read> =
+            paths.iter().take(CHECKED_CHILDREN).cloned().map(Read::Exists).collect();
+        let replies = self.conn.read_many(reads).await?;
+        paths.iter().enumerate().try_for_each(|(index, path)| match replies.get(index) {
+            Some(Ok(ReadReply::Exists(stat))) => self.layout.check(path, stat.as_ref()),
+            _ => self.layout.check(path, None),
+        })
+    }
+
+    /// Lists all members, sorted by path. A directory that does not exist has none.
+    ///
+    /// # Errors
+    ///
+    /// Whatever makes the list incomplete: an unreachable cell, `NoAuth`, or `BadArguments` for a node of
+    /// another layout. [`available_members`](Self::available_members) returns the rest in these cases.
+    pub async fn members(&self) -> Result<Vec<Member>, Error> {
+        self.available_members().await?.complete()
+    }
+
+    /// Lists the members that can be read, and the parts of the group that cannot.
+    ///
+    /// # Errors
+    ///
+    /// `BadPattern`. All other errors are in [`Members::failed`].
+    pub async fn available_members(&self) -> Result<Members, Error> {
+        let resolved = wildcard::resolve(&self.conn, [self.member_pattern()?]).await?;
+        let mut members = Members::default();
+        resolved.failed.into_iter().for_each(|failed| members.fail(failed.prefix, failed.error));
+        let entries = tree::get_all(&self.conn, &resolved.paths).await;
+        let mut failed_dirs = HashSet::new();
+        for (path, entry) in resolved.paths.into_iter().zip(entries) {
+            match entry {
+                Ok(entry) => members.add(self.layout, path, entry.data, entry.stat),
+                // It has left since the listing.
+                Err(err) if err.kind() == ErrorKind::NoNode => {}
+                Err(err) if err.kind() == ErrorKind::NoAuth => members.fail(path, err),
+                Err(err) => {
+                    let dir = path.parent().unwrap_or(path);
+                    if failed_dirs.insert(dir.clone()) {
+                        members.fail(dir, err);
+                    }
+                }
+            }
+        }
+        Ok(members.sorted())
+    }
+
+    /// Follows the members. It needs one recursive watch in each cell, which servers before 3.6 do not have.
+    ///
+    /// # Errors
+    ///
+    /// `BadPattern`. All other errors are in [`Members::failed`].
+    pub fn follow(&self) -> Result<LiveMembers, Error> {
+        let (conn, pattern) = (Arc::new(self.conn.clone()), self.member_pattern()?);
+        let views = MergedViews::new(conn, pattern, ViewOptions::default());
+        Ok(LiveMembers { views, layout: self.layout, root_error: None, last: None })
+    }
+
+    fn member_pattern(&self) -> Result<Pattern, Error> {
+        let dirs = self.dirs.as_ref().map_err(|err| err.clone().with_op("members"))?;
+        Pattern::new(format!("{}/*", dirs.as_str().trim_end_matches('/')))
+    }
+}
+
+fn no_data_error(op: &'static str, path: &ZkPath) -> Error {
+    let why = "members of Kazoo's Party have only an id; use no data, or GroupLayout::Curator";
+    Error::new(op, path, ErrorKind::BadArguments).with_detail(why)
+}
+
+/// A place in a [`Group`], which is kept until this is dropped.
+///
+/// After a session expiry or a deletion, its node is created again with the latest data. If another member has
+/// taken the id by then, the membership is [lost](Self::lost).
+///
+/// Curator's `GroupMember` overwrites the data of a member with its id. A membership then logs a warning,
+/// and writes its own data again.
+#[derive(Debug)]
+#[must_use = "dropping it leaves the group"]
+pub struct Membership {
+    guard: PidGuard,
+    layout: GroupLayout,
+}
+
+impl Membership {
+    /// The node of this member.
+    pub fn path(&self) -> &ZkPath {
+        self.guard.path()
+    }
+
+    /// Whether the member is listed (`Held`), is joining again (`Away`), or has given up. No I/O.
+    pub fn state(&self) -> PidState {
+        self.guard.state()
+    }
+
+    /// The fencing token of the current node, which grows with each rejoin; `None` if there is no node.
+    pub fn token(&self) -> Option<Token> {
+        self.guard.token()
+    }
+
+    /// Replaces the data, also for later rejoins. Use [`Wait`] to set a timeout.
+    ///
+    /// It retries after lost replies, and waits while the member is away.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` in Kazoo's layout, and `Revoked` if the membership is lost. Otherwise the errors of `set`
+    /// that a retry cannot fix.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the member has the old data or the new data.
+    pub fn set_data(&self, data: impl Into<Bytes>) -> Wait<'_, ()> {
+        let path = match self.layout {
+            GroupLayout::Curator => Ok(self.path().clone()),
+            GroupLayout::Kazoo => Err(no_data_error("set_data", self.path())),
+        };
+        let data = data.into();
+        Wait::new("set_data", &path, async move |limit| self.guard.write(data, &limit).await)
+    }
+
+    /// Waits for the next state. The same as [`PidGuard::changed`].
+    pub async fn changed(&mut self) -> PidState {
+        self.guard.changed().await
+    }
+
+    /// Waits until the member cannot join again, and returns the reason. The same as [`PidGuard::lost`].
+    pub async fn lost(&self) -> PidLoss {
+        self.guard.lost().await
+    }
+
+    /// Leaves the group, so that the id is free at once. The same as [`PidGuard::release`].
+    pub async fn leave(self) -> Released {
+        self.guard.release().await
+    }
+}
+
+/// The changing list of the members of a [`Group`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// let group = zkcells::recipes::Group::new(zkcells::MemoryConn::new(), "/svc/web");
+/// let mut lists = group.follow()?;
+/// assert!(lists.next().await.unwrap().complete()?.is_empty());
+/// let _me = group.join("web-7", "").await?;
+/// assert_eq!(lists.next().await.unwrap().complete()?[0].id, "web-7");
+/// # Ok(()) }
+/// ```
+///
+/// A cell that is unreachable or still being read is in [`Members::failed`], and keeps its last known members.
+/// Like any [view](crate::view), the list lags behind the servers, and may miss members that it may not read.
+#[must_use = "members are followed only while `next` is called"]
+pub struct LiveMembers {
+    views: MergedViews,
+    layout: GroupLayout,
+    /// Why the cells are not known.
+    root_error: Option<Error>,
+    last: Option<Members>,
+}
+
+impl LiveMembers {
+    /// Returns the current list, and on later calls waits for a different one.
+    ///
+    /// The first list comes when one cell has been read or has failed; while no cell matches, there is none.
+    /// Returns `None` after the list with a final error, such as `Closed`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future loses no change.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    pub async fn next(&mut self) -> Option<Members> {
+        loop {
+            let change = self.views.next().await?;
+            self.note(change);
+            for _ in 0..MAX_COMBINED_CHANGES {
+                let Some(change) = self.views.next().now_or_never().flatten() else { break };
+                self.note(change);
+            }
+            let Some(members) = self.current() else { continue };
+            if !self.last.as_ref().is_some_and(|last| last.is_same(&members)) {
+                return Some(self.last.insert(members).clone());
+            }
+        }
+    }
+
+    fn note(&mut self, change: Change) {
+        if let Change::State(path, State::Ended(err)) = change
+            && !self.views.views().any(|(root, _)| *root == path)
+        {
+            self.root_error = Some(err);
+        }
+    }
+
+    /// The members in all views; `None` if all views are being read.
+    fn current(&self) -> Option<Members> {
+        let (mut members, mut views, mut reading) = (Members::default(), 0, 0);
+        for (root, view) in self.views.views() {
+            let error = |path: &ZkPath, kind| Error::new("members", path, kind);
+            views += 1;
+            let failure = match view.state() {
+                State::Live => None,
+                State::Reading => {
+                    reading += 1;
+                    Some(error(root, ErrorKind::Timeout).with_detail("it is still being read"))
+                }
+                State::Away(None) => Some(error(root, ErrorKind::ConnectionLoss)),
+                State::Away(Some(err)) | State::Ended(err) => Some(err),
+            };
+            failure.into_iter().for_each(|err| members.fail(root.clone(), err));
+            for path in view.unreadable() {
+                members.fail(path.clone(), error(&path, ErrorKind::NoAuth));
+            }
+            for (path, node) in view.snapshot().iter() {
+                members.add(self.layout, path.clone(), node.data.clone(), node.stat);
+            }
+        }
+        self.root_error.iter().for_each(|err| members.fail(ZkPath::root(), err.clone()));
+        (views == 0 || reading < views).then(|| members.sorted())
+    }
+}
+
+impl fmt::Debug for LiveMembers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LiveMembers").field("layout", &self.layout).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,434 @@
+//! `TypedNode`: one node whose data is a Rust value as JSON. `LiveValue` follows it.
+//!
+//! ```text
+//! <path>    persistent; data: the value as JSON
+//! ```
+//!
+//! Each write is a [`retry_change`], and a `LiveValue` is a [`TreeView`] of one node.
+
+use std::any::type_name;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::error::Category;
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::change::retry_change;
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, ZkPath};
+use crate::recipes::common::{Wait, directory};
+use crate::view::{State, TreeView, ViewOptions};
+
+type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
+
+/// A node whose data is a `T` as JSON.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use std::sync::Arc;
+/// use zkcells::recipes::TypedNode;
+/// use zkcells::{ConnExt, Error, MemoryConn, Version};
+///
+/// #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// struct Config {
+///     workers: u32,
+/// }
+///
+/// let conn = Arc::new(MemoryConn::new());
+/// let config = TypedNode::<Config>::new(conn.clone(), "/app/config");
+/// let add_worker = |old: Option<Config>| Config { workers: old.unwrap_or_default().workers + 1 };
+/// config.update(|old| Ok::<_, Error>(add_worker(old))).await?;
+///
+/// let mut live = config.follow().await?;
+/// conn.set("/app/config", r#"{"workers": "many"}"#, Version::Any).await?;
+/// assert!(live.next().await.unwrap().is_err());
+/// assert_eq!(live.get().workers, 1);
+/// # Ok(()) }
+/// ```
+///
+/// Data that is not a valid `T` is an error of the kind `Input`. The error has the position, and never the
+/// data, which may be secret. A value that could not be read back, such as a NaN, is not written.
+///
+/// A write replaces all data, so fields that `T` does not know are lost. If programs of different versions
+/// write the node, keep such fields with `#[serde(flatten)]`, or refuse them with
+/// `#[serde(deny_unknown_fields)]`.
+pub struct TypedNode<T> {
+    conn: Arc<dyn Conn>,
+    path: Result<ZkPath, Error>,
+    acl: Vec<Acl>,
+    check: Arc<Check<T>>,
+}
+
+/// A value, with the stat that its node had.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Versioned<T> {
+    /// The value.
+    pub value: T,
+    /// The stat, for [`TypedNode::compare_and_set`].
+    pub stat: Stat,
+}
+
+impl<T> TypedNode<T> {
+    /// The node at `path`. No request is sent.
+    pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
+        let (conn, path) = (Arc::new(conn), path.into_path());
+        TypedNode { conn, path, acl: Vec::new(), check: Arc::new(|_| Ok(())) }
+    }
+
+    /// Uses `acl` if a write creates the node.
+    #[must_use]
+    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
+        self.acl = acl;
+        self
+    }
+
+    /// Treats values that `check` rejects as bad data, in reads and writes. Its text becomes part of the error.
+    #[must_use]
+    pub fn with_check(
+        mut self,
+        check: impl Fn(&T) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        self.check = Arc::new(check);
+        self
+    }
+
+    fn path(&self, op: &'static str) -> Result<&ZkPath, Error> {
+        self.path.as_ref().map_err(|err| err.clone().with_op(op))
+    }
+}
+
+impl<T: DeserializeOwned> TypedNode<T> {
+    /// Reads the value.
+    ///
+    /// # Errors
+    ///
+    /// `Input` if the data is not a valid `T`. Otherwise the errors of `get`, such as `NoNode`.
+    pub async fn get(&self) -> Result<Versioned<T>, Error> {
+        let Node { data, stat } = self.conn.get(self.path("get")?).await?;
+        Ok(Versioned { value: self.decode("get", &data)?, stat })
+    }
+
+    /// Reads the value, and keeps it up to date in the background. Use [`Wait`] to set a timeout.
+    ///
+    /// It needs a recursive watch, which servers before 3.6 do not have.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get`](Self::get), because there is no good value yet, and of [`TreeView::ready`].
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    pub fn follow(&self) -> Wait<'_, LiveValue<T>>
+    where
+        T: Send + Sync + 'static,
+    {
+        Wait::new("follow", &self.path, async move |limit| {
+            let Versioned { value, stat } = self.get().await?;
+            let options = ViewOptions::default().with_depth(0);
+            let view = TreeView::new(self.conn.clone(), &limit.path, options)?;
+            view.ready().await?;
+            let first = Latest { value: Arc::new(value), mzxid: stat.mzxid, error: None };
+            let (sender, latest) = watch::channel(first);
+            tokio::spawn(self.clone().publish(limit.path.clone(), view, sender));
+            Ok(LiveValue { path: limit.path, latest })
+        })
+    }
+
+    /// Sends each state of `view` to `latest`, until the view ends or no `LiveValue` is left.
+    async fn publish(self, path: ZkPath, view: TreeView, latest: watch::Sender<Latest<T>>) {
+        let error = |kind| Error::new("follow", &path, kind);
+        let mut changes = view.changes();
+        // The write that was seen last, or the kind of error that hides the node.
+        let mut seen = Ok(latest.borrow().mzxid);
+        loop {
+            tokio::select! {
+                change = changes.next() => if change.is_none() { return },
+                () = latest.closed() => return,
+            }
+            let node = match view.state() {
+                State::Reading => continue,
+                State::Away(err) => Err(err.unwrap_or_else(|| error(ErrorKind::ConnectionLoss))),
+                State::Ended(err) => Err(err),
+                State::Live if !view.unreadable().is_empty() => Err(error(ErrorKind::NoAuth)),
+                State::Live => view.get(&path).ok_or_else(|| error(ErrorKind::NoNode)),
+            };
+            let current = node.as_ref().map(|node| node.stat.mzxid).map_err(Error::kind);
+            if std::mem::replace(&mut seen, current) == current {
+                continue;
+            }
+            let decode = |node: Node| {
+                let value = Arc::new(self.decode("follow", &node.data)?);
+                Ok(Latest { value, mzxid: node.stat.mzxid, error: None })
+            };
+            match node.and_then(decode) {
+                Ok(good) => drop(latest.send_replace(good)),
+                Err(err) => {
+                    // The connection reports its own outages.
+                    if !err.is_unavailable() && err.kind() != ErrorKind::Closed {
+                        warn!(target: "zkcells::recipes", reason = %err, "last good value kept");
+                    }
+                    latest.send_modify(|latest| latest.error = Some(err));
+                }
+            }
+        }
+    }
+
+    fn decode(&self, op: &'static str, data: &[u8]) -> Result<T, Error> {
+        let path = self.path(op)?;
+        let error = |why| Error::new(op, path, ErrorKind::Input).with_detail(why);
+        let value = serde_json::from_slice(data).map_err(|err| error(describe::<T>(&err)))?;
+        (self.check)(&value).map_err(error)?;
+        Ok(value)
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> TypedNode<T> {
+    /// Writes `value`, whatever the node has, even bad data. Creates the node and its ancestors if needed.
+    ///
+    /// # Errors
+    ///
+    /// `Input` if `value` is not valid. Otherwise the errors of [`retry_change`]. After `OutcomeUnknown`,
+    /// the value may or may not be written.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the value may or may not be written.
+    pub async fn set(&self, value: &T) -> Result<Stat, Error> {
+        let data = self.encode("set", value)?;
+        self.write("set", |_| Ok(data.clone())).await
+    }
+
+    /// Writes `value` if the node was not written since it had the stat `expected`. With `None`, the node must
+    /// not exist. A value that equals the current data is not written again.
+    ///
+    /// # Errors
+    ///
+    /// `BadVersion` if the node is not as expected. Otherwise the errors of [`set`](Self::set).
+    ///
+    /// # Cancel safety
+    ///
+    /// The same as for [`set`](Self::set).
+    pub async fn compare_and_set(&self, expected: Option<&Stat>, value: &T) -> Result<Stat, Error> {
+        const OP: &str = "compare_and_set";
+        let (path, data) = (self.path(OP)?, self.encode(OP, value)?);
+        // A server that lags must not cause a conflict: `expected` may come from another connection.
+        self.conn.sync(path).await.map_err(|err| err.with_op(OP))?;
+        self.write(OP, |node| {
+            // Versions begin again if a node is deleted and created; zxids do not.
+            if node.map(|node| node.stat.mzxid) != expected.map(|stat| stat.mzxid) {
+                return Err(Error::new(OP, path, ErrorKind::BadVersion));
+            }
+            Ok(data.clone())
+        })
+        .await
+    }
+
+    /// Replaces the value by the result of `compute`, and returns it. No concurrent update is lost.
+    ///
+    /// `compute` gets the current value, or `None` if the node does not exist. It is called again if another
+    /// client writes at the same time. An update is never applied twice.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `compute`, and `Input` if the current data is bad. Nothing is written then. Otherwise the
+    /// errors of [`set`](Self::set).
+    ///
+    /// # Cancel safety
+    ///
+    /// The same as for [`set`](Self::set).
+    pub async fn update<E: From<Error>>(
+        &self,
+        mut compute: impl FnMut(Option<T>) -> Result<T, E>,
+    ) -> Result<Versioned<T>, E> {
+        const OP: &str = "update";
+        let mut data = Vec::new();
+        let written = self.write(OP, |node| {
+            let old = node.map(|node| self.decode(OP, &node.data)).transpose()?;
+            data = self.encode(OP, &compute(old)?)?;
+            Ok::<_, E>(data.clone())
+        });
+        let stat = written.await?;
+        Ok(Versioned { value: self.decode(OP, &data)?, stat })
+    }
+
+    /// Writes the result of `compute` with `retry_change`, and creates missing ancestors.
+    async fn write<E: From<Error>>(
+        &self,
+        op: &'static str,
+        mut compute: impl FnMut(Option<&Node>) -> Result<Vec<u8>, E>,
+    ) -> Result<Stat, E> {
+        let path = self.path(op)?;
+        let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
+        let mut parent = path.parent();
+        loop {
+            let mut failure = None;
+            let change = retry_change(&*self.conn, path, options.clone(), |node| {
+                Ok::<_, Error>(compute(node).map_err(|err| failure = Some(err)).ok())
+            });
+            let err = match change.await {
+                Ok(change) => {
+                    let stat = change.into_node().map(|node| node.stat).unwrap_or_default();
+                    return failure.map_or(Ok(stat), Err);
+                }
+                Err(err) => err.with_op(op),
+            };
+            let Some(dir) = parent.take().filter(|_| err.kind() == ErrorKind::NoNode) else {
+                return Err(err.into());
+            };
+            let made = directory::make(&*self.conn, &dir, "", &[], Mode::Persistent).await;
+            made.map_err(|err| err.with_op(op))?;
+        }
+    }
+
+    /// Returns `value` as JSON, if readers would accept that.
+    fn encode(&self, op: &'static str, value: &T) -> Result<Vec<u8>, Error> {
+        let path = self.path(op)?;
+        let data = serde_json::to_vec(value).map_err(|_| {
+            let why = format!("this {} has no JSON form; check its map keys", type_name::<T>());
+            Error::new(op, path, ErrorKind::Input).with_detail(why)
+        })?;
+        self.decode(op, &data)?;
+        Ok(data)
+    }
+}
+
+/// Explains why data is not a `T`. Serde's messages quote the data, so only their parts about `T` are used.
+fn describe<T>(err: &serde_json::Error) -> String {
+    let position = format!(" at line {} column {}", err.line(), err.column());
+    if err.classify() != Category::Data {
+        return format!("the data is not valid JSON{position}");
+    }
+    let text = err.to_string();
+    let text = text.strip_suffix(&position).unwrap_or(&text);
+    let is_mismatch = text.starts_with("invalid type: ") || text.starts_with("invalid value: ");
+    let reason = match text.rsplit_once(", expected ") {
+        Some((_, expected)) if is_mismatch => format!(": expected {expected}"),
+        _ if text.starts_with("missing field `") => format!(": {text}"),
+        _ => String::new(),
+    };
+    // Serde has no position for errors in buffered data, such as that of a tagged enum.
+    let position = if err.line() == 0 { "" } else { &position };
+    format!("the data is not a valid {}{position}{reason}", type_name::<T>())
+}
+
+impl<T> Clone for TypedNode<T> {
+    fn clone(&self) -> Self {
+        let TypedNode { conn, path, acl, check } = self;
+        TypedNode { conn: conn.clone(), path: path.clone(), acl: acl.clone(), check: check.clone() }
+    }
+}
+
+impl<T> fmt::Debug for TypedNode<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TypedNode").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+/// The last good value of a node, and why it is not the current one.
+struct Latest<T> {
+    value: Arc<T>,
+    mzxid: i64,
+    error: Option<Error>,
+}
+
+/// The last good value of a [`TypedNode`]. It follows the servers until its last clone is dropped.
+///
+/// It keeps its value while the node is bad, deleted, unreadable or unreachable. Like any
+/// [view](crate::view), it lags behind the servers, may skip values, and does not notice a changed ACL.
+pub struct LiveValue<T> {
+    path: ZkPath,
+    latest: watch::Receiver<Latest<T>>,
+}
+
+impl<T> LiveValue<T> {
+    /// The last good value. No I/O.
+    pub fn get(&self) -> Arc<T> {
+        self.latest.borrow().value.clone()
+    }
+
+    /// Why the value may be out of date: `Input` for bad data, `NoNode`, `NoAuth`, or an error of the
+    /// connection. `None` while it is current. No I/O.
+    pub fn error(&self) -> Option<Error> {
+        self.latest.borrow().error.clone()
+    }
+
+    /// Waits for a new value or a new [`error`](Self::error). When an error ends, the value is returned even if
+    /// it has not changed. Returns `None` after a final error, such as `Closed`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future loses no change.
+    pub async fn next(&mut self) -> Option<Result<Arc<T>, Error>> {
+        self.latest.changed().await.ok()?;
+        let latest = self.latest.borrow_and_update();
+        Some(latest.error.clone().map_or_else(|| Ok(latest.value.clone()), Err))
+    }
+}
+
+impl<T> Clone for LiveValue<T> {
+    fn clone(&self) -> Self {
+        LiveValue { path: self.path.clone(), latest: self.latest.clone() }
+    }
+}
+
+impl<T> fmt::Debug for LiveValue<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("LiveValue");
+        fields.field("path", &self.path).field("error", &self.error()).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+
+    use super::*;
+    use crate::conn::MemoryConn;
+
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Config {
+        port: u16,
+        level: Option<Level>,
+    }
+
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Level {
+        Low,
+    }
+
+    #[test]
+    fn errors_say_what_is_wrong_and_never_quote_the_data() {
+        let node = TypedNode::<Config>::new(MemoryConn::new(), "/c");
+        for (data, end) in [
+            (r#"{"port": "hunter2"}"#, "Config at line 1 column 18: expected u16"),
+            (r#"{"port": "x, expected hunter2"}"#, ": expected u16"),
+            (r#"{"port": 7654321}"#, ": expected u16"),
+            (r#"{"port": 1, "level": "hunter2"}"#, "column 30"),
+            (r#"{"hunter2": 1}"#, "column 10"),
+            ("{}", ": missing field `port`"),
+            ("hunter2", "not valid JSON at line 1 column 1"),
+            ("", "not valid JSON at line 1 column 0"),
+        ] {
+            let err = node.decode("get", data.as_bytes()).unwrap_err();
+            assert!(err.to_string().ends_with(end), "{err}");
+            let all = format!("{err:?} {err:#?}");
+            assert!(!all.contains("hunter2") && !all.contains("7654321"), "{all}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_value_that_readers_would_reject_is_not_written() {
+        let check = |ratio: &f64| if *ratio > 1.0 { Err("above 1".into()) } else { Ok(()) };
+        let node = TypedNode::new(MemoryConn::new(), "/ratio").with_check(check);
+        assert_eq!(node.set(&f64::NAN).await.unwrap_err().kind(), ErrorKind::Input);
+        let err = node.set(&2.0).await.unwrap_err();
+        assert_eq!(err.to_string(), "set /ratio: cannot be used: above 1");
+        assert_eq!(node.get().await.unwrap_err().kind(), ErrorKind::NoNode);
+    }
+}

@@ -1,0 +1,323 @@
+//! `Group` on each backend, over several cells, under faults, and with clients of Curator and Kazoo.
+//!
+//! The fault matrix and the cancellation tests have it, too, as `TheMember`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use zkcells::fault::OpKind;
+use zkcells::recipes::{
+    Group, GroupLayout, LiveMembers, Lock, Member, Members, PidLoss, PidState, Released,
+};
+use zkcells::testing::cells::fresh_root;
+use zkcells::testing::proxy::FaultProxy;
+use zkcells::{
+    Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryQuorum, MetaConn, Mode,
+    Perms, Version, WithTimeout, tree,
+};
+
+use crate::support::backends::Backend;
+use crate::support::clients::{PATIENT, connect};
+use crate::support::command::Workdir;
+use crate::support::fleet::{Side, install, package};
+use crate::support::servers::{addrs, nyc};
+use crate::support::{soon, until};
+
+const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
+
+on_each_backend!(members_are_listed_and_followed, a_second_member_with_the_same_id_is_refused);
+
+/// Each member as `id=data`, sorted.
+fn texts(members: &[Member]) -> Vec<String> {
+    let text = |one: &Member| format!("{}={}", one.id, String::from_utf8_lossy(&one.data));
+    let mut texts: Vec<String> = members.iter().map(text).collect();
+    texts.sort();
+    texts
+}
+
+/// Reads lists until one is `wanted`.
+async fn until_list(live: &mut LiveMembers, wanted: impl Fn(&Members) -> bool) -> Members {
+    loop {
+        let list = soon("the next list", live.next()).await.unwrap();
+        if wanted(&list) {
+            return list;
+        }
+    }
+}
+
+async fn until_members(live: &mut LiveMembers, wanted: &[&str]) {
+    until_list(live, |list| list.failed.is_empty() && texts(&list.found) == wanted).await;
+}
+
+fn group(conn: &Arc<MemoryConn>) -> Group {
+    Group::new(conn.clone(), "/g").with_jitter(Duration::ZERO)
+}
+
+async fn members_are_listed_and_followed(backend: Backend) {
+    let group = Group::new(backend.conn().await, backend.at("svc/web"));
+    assert_eq!(group.members().await.unwrap(), []);
+    let mut live = group.follow().unwrap();
+    assert_eq!(live.next().await.unwrap().complete().unwrap(), []);
+    let (a, b) = tokio::try_join!(group.join("a", "1"), group.join("b", "")).unwrap();
+    until_members(&mut live, &["a=1", "b="]).await;
+    a.set_data("2").await.unwrap();
+    assert_eq!(texts(&group.members().await.unwrap()), ["a=2", "b="]);
+    until_members(&mut live, &["a=2", "b="]).await;
+    assert_eq!(a.leave().await, Released::Released);
+    until_members(&mut live, &["b="]).await;
+    drop(b);
+    until_members(&mut live, &[]).await;
+}
+
+async fn a_second_member_with_the_same_id_is_refused(backend: Backend) {
+    for (layout, data) in [(GroupLayout::Curator, "secret"), (GroupLayout::Kazoo, "")] {
+        let path = backend.at(&format!("{layout:?}"));
+        let first = Group::new(backend.conn().await, &path).with_layout(layout);
+        let second = Group::new(backend.conn().await, &path).with_layout(layout);
+        let member = first.join("a", data).await.unwrap();
+        let before = first.members().await.unwrap();
+        for group in [&first, &second] {
+            let err = group.join("a", "").within(Duration::ZERO).await.unwrap_err();
+            assert_eq!(err.kind(), ErrorKind::NodeExists, "{err}");
+            assert!(err.to_string().ends_with("has this id; each needs its own"), "{err}");
+        }
+        assert_eq!((first.members().await.unwrap(), member.state()), (before, PidState::Held));
+    }
+}
+
+#[tokio::test]
+async fn a_member_joins_again_with_its_latest_data() {
+    let conn = Arc::new(MemoryConn::new());
+    let observer = Arc::new(conn.quorum().connect());
+    let member = group(&conn).join("a", "0").await.unwrap();
+    let faults: [fn(&MemoryConn); 3] =
+        [|_| {}, |conn| conn.swallow_reply(OpKind::Set), |conn| conn.drop_request(OpKind::Set)];
+    for (data, fault) in ["1", "2", "3"].into_iter().zip(faults) {
+        fault(&conn);
+        soon("the write", member.set_data(data)).await.unwrap();
+        let before = member.token().unwrap();
+        conn.expire();
+        until("the rejoin", || async { member.token().is_some_and(|now| now > before) }).await;
+        assert_eq!(texts(&group(&observer).members().await.unwrap()), [format!("a={data}")]);
+    }
+    assert_eq!((conn.fault_counts().swallowed, conn.fault_counts().dropped), (1, 1));
+}
+
+#[tokio::test]
+async fn a_member_whose_id_was_taken_while_it_was_away_gives_up() {
+    let conn = Arc::new(MemoryConn::new());
+    let other = Arc::new(conn.quorum().connect());
+    let old = group(&conn).join("a", "old").await.unwrap();
+    let session = conn.session("/").await.unwrap().id();
+    conn.lose_connection();
+    conn.quorum().expire(session);
+    let _new = group(&other).join("a", "new").await.unwrap();
+    conn.join();
+    assert!(matches!(soon("the loss", old.lost()).await, PidLoss::Taken(_)));
+    assert_eq!(old.set_data("late").await.unwrap_err().kind(), ErrorKind::Revoked);
+    assert_eq!(old.leave().await, Released::WasLost);
+    assert_eq!(texts(&group(&other).members().await.unwrap()), ["a=new"]);
+}
+
+#[tokio::test]
+async fn a_create_in_doubt_does_not_claim_the_node_of_a_twin() {
+    for data in ["", "same"] {
+        let conn = Arc::new(MemoryConn::new());
+        let other = Arc::new(conn.quorum().connect());
+        conn.create("/g", "", Mode::Persistent).await.unwrap();
+        conn.refuse();
+        conn.drop_request(OpKind::Create);
+        let group = group(&conn);
+        let mut joining = group.join("a", data).within(Duration::ZERO);
+        assert!(futures::poll!(&mut joining).is_pending());
+        assert_eq!(conn.fault_counts().dropped, 1);
+        let (_, twin) = other.create("/g/a", data, Mode::Ephemeral).await.unwrap();
+        conn.join();
+        assert_eq!(soon("the refusal", joining).await.unwrap_err().kind(), ErrorKind::NodeExists);
+        assert_eq!(other.exists("/g/a").await.unwrap(), Some(twin));
+    }
+}
+
+#[tokio::test]
+async fn a_path_with_another_layout_is_refused_by_name() {
+    let hex = "0123456789abcdef0123456789abcdef";
+    for (layout, name, mode, named) in [
+        (GroupLayout::Curator, format!("{hex}__party__"), Mode::Ephemeral, "Kazoo's Party"),
+        (GroupLayout::Curator, format!("{hex}-web"), Mode::Ephemeral, "Kazoo's ShallowParty"),
+        (GroupLayout::Curator, "leases".into(), Mode::Persistent, "a persistent node"),
+        (GroupLayout::Kazoo, "web".into(), Mode::Ephemeral, "Curator's GroupMember"),
+    ] {
+        let conn = Arc::new(MemoryConn::new());
+        tree::create_all(&conn, format!("/g/{name}"), "", mode).await.unwrap();
+        let group = group(&conn).with_layout(layout);
+        let followed = group.follow().unwrap().next().await.unwrap().complete();
+        let (joined, listed) = (group.join("a", "").await, group.members().await);
+        for err in [joined.unwrap_err(), listed.unwrap_err(), followed.unwrap_err()] {
+            assert_eq!(err.kind(), ErrorKind::BadArguments);
+            assert!(err.to_string().contains(named), "{err}");
+        }
+        assert_eq!(conn.children("/g").await.unwrap().names, [name]);
+    }
+    let conn = Arc::new(MemoryConn::new());
+    let _guard = Lock::new(conn.clone(), "/g").acquire().await.unwrap();
+    assert!(group(&conn).join("a", "").await.unwrap_err().to_string().contains("a lock"));
+}
+
+#[tokio::test]
+async fn what_a_layout_cannot_store_is_refused() {
+    let conn = Arc::new(MemoryConn::new());
+    let (curator, kazoo) = (group(&conn), group(&conn).with_layout(GroupLayout::Kazoo));
+    let everywhere = Group::new(conn.clone(), "/zk/*/g");
+    let ids = ["", "a/b", "..", "a\0", "a__party__", "lock-0000000001"];
+    let joins = ids.into_iter().map(|id| curator.join(id, ""));
+    for join in joins.chain([kazoo.join("a", "data"), everywhere.join("a", "")]) {
+        assert_eq!(join.await.unwrap_err().kind(), ErrorKind::BadArguments);
+    }
+    let member = kazoo.join("a/b", "").await.unwrap();
+    assert_eq!(member.set_data("data").await.unwrap_err().kind(), ErrorKind::BadArguments);
+    assert_eq!(texts(&kazoo.members().await.unwrap()), ["a/b="]);
+}
+
+#[tokio::test]
+async fn an_unreadable_group_does_not_look_empty() {
+    let conn = Arc::new(MemoryQuorum::new().connect());
+    let _member = group(&conn).join("a", "").await.unwrap();
+    conn.set_acl("/g", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+    assert_eq!(group(&conn).members().await.unwrap_err().kind(), ErrorKind::NoAuth);
+    let list = group(&conn).follow().unwrap().next().await.unwrap();
+    assert_eq!(list.complete().unwrap_err().kind(), ErrorKind::NoAuth);
+}
+
+#[tokio::test]
+async fn an_unreachable_cell_does_not_look_empty() {
+    let (proxy, root) = (FaultProxy::to(&addrs("sjc")).await.unwrap(), fresh_root());
+    let meta = |sjc: &str| {
+        let cells = Cells::builder().cell("nyc", &nyc()).cell("sjc", sjc).build().unwrap();
+        Arc::new(MetaConn::new(cells))
+    };
+    let (direct, conn) = (meta(&addrs("sjc")), meta(&proxy.addr()));
+    let mut members = Vec::new();
+    for cell in ["nyc", "sjc"] {
+        let group = Group::new(direct.clone(), format!("/zk/{cell}/{root}"));
+        members.push(group.join("web", cell).await.unwrap());
+    }
+    let pattern = format!("/zk/*/{root}");
+    let all = Group::new(conn.clone(), &pattern);
+    let mut live = all.follow().unwrap();
+    let first_complete = until_list(&mut live, |list| list.failed.is_empty()).await;
+    assert_eq!(texts(&first_complete.found), ["web=nyc", "web=sjc"]);
+
+    proxy.down();
+    let list = until_list(&mut live, |list| !list.failed.is_empty()).await;
+    assert_eq!(list.failed[0].prefix, *format!("/zk/sjc/{root}"));
+    assert_eq!(texts(&list.found), ["web=nyc", "web=sjc"]);
+    let hasty = Group::new(WithTimeout::new(conn.clone(), Duration::from_millis(300)), &pattern);
+    assert!(hasty.members().await.is_err());
+    until("the rest of the list", || async {
+        let list = hasty.available_members().await.unwrap();
+        assert!(list.failed.iter().any(|failed| failed.prefix == "/zk/sjc"), "{list:?}");
+        texts(&list.found) == ["web=nyc"]
+    })
+    .await;
+    let mut late = all.follow().unwrap();
+    assert!(!until_list(&mut late, |list| !list.found.is_empty()).await.failed.is_empty());
+
+    members.pop().unwrap().leave().await;
+    proxy.join();
+    until_members(&mut live, &["web=nyc"]).await;
+    conn.close().await.unwrap();
+    while soon("the end", live.next()).await.is_some() {}
+}
+
+#[tokio::test]
+async fn zk_who_shows_the_members() {
+    let (conn, root) = (connect(&nyc(), PATIENT).await, format!("/zk/nyc/{}", fresh_root()));
+    let group = |name: &str| Group::new(conn.clone(), format!("{root}/{name}"));
+    // Elsewhere, this name is the leader of HBase.
+    let _master = group("a").join("master", "10.0.0.7:80").await.unwrap();
+    let _party = group("b").with_layout(GroupLayout::Kazoo).join("web-8", "").await.unwrap();
+    let workdir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, nyc()));
+    let (code, output, _) = workdir.run(&["who", &root]);
+    let lines: Vec<&str> = output.lines().collect();
+    assert_eq!((code, lines.len()), (Some(0), 7), "{output}");
+    assert_eq!([lines[1], lines[5]], ["a group with 1 member"; 2]);
+    assert!(lines[2].starts_with("master ") && lines[2].ends_with(" 10.0.0.7:80"), "{output}");
+    assert!(lines[6].starts_with("web-8 "), "{output}");
+    let (_, output, _) = workdir.run(&["--json", "who", &root]);
+    assert!(output.contains(r#""id":"master""#) && output.contains(r#""id":"web-8""#), "{output}");
+}
+
+/// Sends a command to a client of another library, and returns the members that it sees afterwards.
+async fn ask(side: &mut Side, command: &str) -> Value {
+    side.send(command).await;
+    side.receive().await["members"].take()
+}
+
+async fn until_seen(side: &mut Side, wanted: Value) {
+    let seen = async {
+        while ask(side, "list").await != wanted {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    soon("the list of the other library", seen).await;
+}
+
+#[tokio::test]
+async fn a_party_of_kazoo_2_11_shares_the_group() {
+    let path = format!("/{}/party", fresh_root());
+    let line = format!("env 'PYTHONPATH={}' python3 '{DATA}/kazoo_party.py' {path}", package());
+    let mut kazoo = Side::start(&line, &nyc());
+    let curator = Group::new(connect(&nyc(), PATIENT).await, &path);
+    let group = curator.clone().with_layout(GroupLayout::Kazoo);
+    let mut live = group.follow().unwrap();
+    let ours = group.join("rust-é", "").await.unwrap();
+    assert_eq!(ask(&mut kazoo, "join python").await, json!(["python", "rust-é"]));
+    until_members(&mut live, &["python=", "rust-é="]).await;
+    ours.leave().await;
+    until_seen(&mut kazoo, json!(["python"])).await;
+    let err = curator.join("a", "").await.unwrap_err();
+    assert!(err.to_string().contains("Kazoo's Party"), "{err}");
+    ask(&mut kazoo, "leave").await;
+    until_members(&mut live, &[]).await;
+    ask(&mut kazoo, "join-shallow python").await;
+    let err = group.join("a", "").await.unwrap_err();
+    assert!(err.to_string().contains("Kazoo's ShallowParty"), "{err}");
+}
+
+/// Curator needs a Java compiler, so only long runs use it.
+mod real_time {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_group_member_of_curator_5_4_shares_the_group() {
+        let path = format!("/{}/group", fresh_root());
+        let program = format!("-XX:TieredStopAtLevel=1 '{DATA}/CuratorGroup.java' {path}");
+        let mut curator =
+            Side::start(&install("curator").replace("CuratorLocks", &program), &nyc());
+        let conn = connect(&nyc(), PATIENT).await;
+        let group = Group::new(conn.clone(), &path);
+        let mut live = group.follow().unwrap();
+        let ours = group.join("rust", "1").await.unwrap();
+        ask(&mut curator, "join java 2").await;
+        until_members(&mut live, &["java=2", "rust=1"]).await;
+        ours.set_data("3").await.unwrap();
+        until_seen(&mut curator, json!({"java": "2", "rust": "3"})).await;
+        let err = group.join("java", "4").within(Duration::ZERO).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::NodeExists);
+        ask(&mut curator, "leave").await;
+        until_members(&mut live, &["rust=3"]).await;
+
+        // With our id, Curator overwrites our node, and deletes it when it leaves.
+        let before = conn.get(ours.path()).await.unwrap().stat;
+        ask(&mut curator, "join rust 5").await;
+        until("our data", || async {
+            let node = conn.get(ours.path()).await.unwrap();
+            node.stat.version > before.version && node.data == "3"
+        })
+        .await;
+        ask(&mut curator, "leave").await;
+        let is_new = |one: &Member| one.stat.czxid > before.czxid && one.data == "3";
+        until_list(&mut live, |list| list.found.iter().any(is_new)).await;
+    }
+}

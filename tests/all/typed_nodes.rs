@@ -1,0 +1,112 @@
+//! `TypedNode` and `LiveValue` on each backend, and under faults.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use zkcells::fault::OpKind;
+use zkcells::recipes::{LiveValue, TypedNode};
+use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Version};
+
+use crate::support::backends::Backend;
+use crate::support::{soon, until};
+
+on_each_backend!(
+    concurrent_updates_are_not_lost,
+    compare_and_set_notices_any_other_write,
+    a_live_value_keeps_the_last_good_value,
+);
+
+fn increment(old: Option<u32>) -> Result<u32, Error> {
+    Ok(old.unwrap_or(0) + 1)
+}
+
+async fn next(live: &mut LiveValue<u32>) -> Result<u32, ErrorKind> {
+    let next = soon("the next value", live.next()).await.unwrap();
+    next.map(|value| *value).map_err(|err| err.kind())
+}
+
+async fn concurrent_updates_are_not_lost(backend: Backend) {
+    let node = TypedNode::<u32>::new(backend.conn().await, backend.at("a/b/count"));
+    let updates = (0..8).map(|_| {
+        let node = node.clone();
+        tokio::spawn(async move { node.update(increment).await.unwrap().value })
+    });
+    let mut values: Vec<u32> = join_all(updates).await.into_iter().map(Result::unwrap).collect();
+    values.sort_unstable();
+    assert_eq!(values, [1, 2, 3, 4, 5, 6, 7, 8]);
+    let refused = node.update(|_| Err(Error::from(ErrorKind::Cancelled))).await;
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Cancelled);
+    assert_eq!(node.get().await.unwrap().value, 8);
+}
+
+async fn compare_and_set_notices_any_other_write(backend: Backend) {
+    let (conn, path) = (backend.conn().await, backend.at("value"));
+    let node = TypedNode::<u32>::new(conn.clone(), &path);
+    let first = node.compare_and_set(None, &1).await.unwrap();
+    assert_eq!(node.compare_and_set(None, &2).await.unwrap_err().kind(), ErrorKind::BadVersion);
+    // The new node has the same version and value.
+    conn.delete(&path, Version::Any).await.unwrap();
+    let second = node.set(&1).await.unwrap();
+    let err = node.compare_and_set(Some(&first), &2).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::BadVersion);
+    node.compare_and_set(Some(&second), &2).await.unwrap();
+    assert_eq!(node.get().await.unwrap().value, 2);
+}
+
+async fn a_live_value_keeps_the_last_good_value(backend: Backend) {
+    let (conn, path) = (backend.conn().await, backend.at("value"));
+    let node = TypedNode::<u32>::new(conn.clone(), &path);
+    assert_eq!(node.follow().await.unwrap_err().kind(), ErrorKind::NoNode);
+    node.set(&1).await.unwrap();
+    let mut live = node.follow().await.unwrap();
+    node.set(&2).await.unwrap();
+    assert_eq!(next(&mut live).await, Ok(2));
+    conn.set(&path, "\"secret\"", Version::Any).await.unwrap();
+    assert_eq!(next(&mut live).await, Err(ErrorKind::Input));
+    assert_eq!((*live.get(), live.error().is_some()), (2, true));
+    assert!(!format!("{live:?}").contains("secret"), "{live:?}");
+    assert_eq!(node.update(increment).await.unwrap_err().kind(), ErrorKind::Input);
+    assert_eq!(node.follow().await.unwrap_err().kind(), ErrorKind::Input);
+    conn.delete(&path, Version::Any).await.unwrap();
+    assert_eq!((next(&mut live).await, *live.get()), (Err(ErrorKind::NoNode), 2));
+    node.set(&3).await.unwrap();
+    assert_eq!((next(&mut live).await, live.error().is_some()), (Ok(3), false));
+}
+
+#[tokio::test]
+async fn an_update_is_never_applied_twice() {
+    let conn = Arc::new(MemoryConn::new());
+    let node = TypedNode::<u32>::new(conn.clone(), "/count");
+    node.set(&0).await.unwrap();
+    conn.drop_request(OpKind::Set);
+    assert_eq!(node.update(increment).await.unwrap().value, 1);
+    conn.swallow_reply(OpKind::Set);
+    assert_eq!(node.update(increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(node.get().await.unwrap().value, 2);
+}
+
+#[tokio::test]
+async fn a_live_value_reports_an_outage_catches_up_and_ends_with_its_connection() {
+    let quorum = MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap();
+    let conn = Arc::new(quorum.connect());
+    let mut live = TypedNode::<u32>::new(conn.clone(), "/value").follow().await.unwrap();
+    let session = conn.session("/").await.unwrap().id();
+    conn.lose_connection();
+    assert_eq!((next(&mut live).await, *live.get()), (Err(ErrorKind::ConnectionLoss), 1));
+    quorum.expire(session);
+    quorum.connect().set("/value", "2", Version::Any).await.unwrap();
+    conn.join();
+    while next(&mut live).await != Ok(2) {}
+    conn.close().await.unwrap();
+    while soon("the end", live.next()).await.is_some() {}
+    assert_eq!((*live.get(), live.error().unwrap().kind()), (2, ErrorKind::Closed));
+}
+
+#[tokio::test]
+async fn dropping_a_live_value_ends_its_tasks() {
+    let conn = Arc::new(MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap().connect());
+    let live = TypedNode::<u32>::new(conn.clone(), "/value").follow().await.unwrap();
+    assert!(Arc::strong_count(&conn) > 1);
+    drop(live);
+    until("the end of the tasks", || async { Arc::strong_count(&conn) == 1 }).await;
+}
