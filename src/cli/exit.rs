@@ -14,6 +14,8 @@ pub(crate) const PARTIAL: u8 = 3;
 pub(crate) const LOST: u8 = 4;
 /// The exit code if a lock, leadership or node was not acquired in time.
 pub(crate) const NOT_ACQUIRED: u8 = 5;
+/// The exit code if a command was not run, because it has already run in this period.
+pub(crate) const SKIPPED: u8 = 6;
 /// The exit code if a command cannot be run, as in shells.
 pub(crate) const NOT_EXECUTABLE: u8 = 126;
 /// The exit code if a command was not found, as in shells.

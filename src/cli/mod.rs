@@ -15,6 +15,7 @@
 //! | 3 | also: compared trees differ, or an ensemble of a replicated cell has a problem |
 //! | 4 | a lock, leadership or node was lost |
 //! | 5 | a lock, leadership or node was not acquired in time |
+//! | 6 | `zk lock --once-per` skipped its command |
 //! | 126, 127 | the command of `zk lock` or `zk elect` cannot be run, or was not found |
 //! | 129, 130, 143 | stopped by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |
 //!

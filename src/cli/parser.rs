@@ -41,7 +41,8 @@ Exit codes:
   3  partial result: some cells or subtrees could not be read; or the compared
      trees differ
   4  a lock, leadership or node was lost
-  5  a lock, leadership or node was not acquired within --timeout";
+  5  a lock, leadership or node was not acquired within --timeout
+  6  zk lock --once-per skipped its command";
 
 /// The headings and subcommands of `zk --help`. All other subcommands come last.
 const GROUPS: [(&str, &str); 6] = [

@@ -765,3 +765,24 @@ mod real_time {
         assert_eq!(running.ended(), (Some(3), String::new()));
     }
 }
+
+#[test]
+fn three_hosts_run_a_job_once_per_period() {
+    let site = Site::new();
+    let attempt = || site.lock(&["--once-per", "1h"], "echo ran; exit 9");
+    let mut outcomes = std::thread::scope(|scope| {
+        [(); 3].map(|()| scope.spawn(attempt)).map(|host| host.join().unwrap())
+    });
+    outcomes.sort();
+    let [first, second, ran] = outcomes;
+    assert_eq!(ran, (Some(9), "ran\n".into(), String::new()));
+    // The failed run counts, also for a later attempt.
+    for (code, output, message) in [first, second, attempt()] {
+        assert_eq!((code, &*output), (Some(6), ""), "{message}");
+        assert!(message.contains("skipped: already started by"), "{message}");
+    }
+    assert_eq!(site.nodes(), ["once-per"]);
+    assert_eq!(site.run(&["who", &site.path("l")]).1.lines().count(), 1);
+    assert_eq!(site.run(&["rm", &site.path("l/once-per")]), done(""));
+    assert_eq!(attempt().0, Some(9));
+}

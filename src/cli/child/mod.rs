@@ -2,5 +2,6 @@
 
 mod group;
 pub(crate) mod guarded;
+pub(crate) mod once_per;
 pub(crate) mod signals;
 pub(crate) mod supervisor;

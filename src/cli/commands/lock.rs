@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cli::child::guarded;
+use crate::cli::child::{guarded, once_per};
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
 use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
@@ -44,10 +44,16 @@ the lock at the same time as zk. Without --names, zk adopts the naming of the
 contenders it finds, or fails if no naming suits them all. A free lock does not show
 who else uses it, so always pass --names for a path shared with other libraries.
 
+With --once-per, the command is skipped if it was already started in this period,
+by the servers' clock. A run may come a tenth of the period early, so hourly cron
+jobs may differ by 6 minutes. A run counts even if it fails, is killed or cannot
+start. To allow another one, delete the node PATH/once-per.
+
 Exit codes:
   the command's own, or 128 plus the number of the signal that killed it
   4    the lock was lost
   5    the lock was not acquired within --timeout
+  6    the command was skipped because of --once-per
   126  the command cannot be run
   127  the command was not found")]
 pub(crate) struct LockArgs {
@@ -62,6 +68,12 @@ pub(crate) struct LockArgs {
     /// Take the write lock of a read-write lock
     #[arg(long)]
     write: bool,
+    /// Run the command only once per PERIOD, however many hosts try
+    #[arg(
+        long, value_name = "PERIOD", value_parser = once_per::parse_period,
+        conflicts_with_all = ["shared", "write"]
+    )]
+    once_per: Option<Duration>,
     /// Name the nodes as SYSTEM does, to share the lock with its clients [default: as the other
     /// contenders do, or else vitess; zksync for read-write locks]
     #[arg(long, value_enum, value_name = "SYSTEM")]
@@ -71,6 +83,9 @@ pub(crate) struct LockArgs {
 pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.run.path)?;
     let acquire = acquire(context.conn.clone(), &path, &args);
+    if let Some(period) = args.once_per {
+        return once_per::run(context, &path, &args.run, period, acquire).await;
+    }
     guarded::run(context, &path, &args.run, acquire).await
 }
 

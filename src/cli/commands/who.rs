@@ -13,7 +13,7 @@ use crate::cli::term::names::display_name;
 use crate::cli::term::output::{Output, print_message, table_with_header};
 use crate::inspect::item::{Item, session};
 use crate::inspect::who::{
-    BarrierState, ContenderList, Finding, Foreign, Holder, WhoReport, state_of,
+    BarrierState, ContenderList, Finding, Foreign, Holder, WhoReport, member_id, state_of,
 };
 use crate::model::ZkPath;
 use crate::recipes::{Contender, CyclicSnapshot, LockMode, Owner, PartyInfo};
@@ -27,6 +27,7 @@ const MAX_CONCURRENT_READS: usize = 128;
 PATH may be a lock, election or barrier, including ones created by other libraries:
   locks        Vitess, Curator, Kazoo, zksync
   elections    the same libraries, Spark, Flink, Zuul and Tooz
+  groups       this library's and Kazoo's Party; Curator's show as ephemeral nodes
   leaders      the root node of Kafka, HBase, Solr or Mesos; a Patroni, HDFS, YARN
                or Helix cluster; a Solr collection; a ClickHouse table; TaskFlow jobs
 
@@ -231,6 +232,17 @@ fn party_row(one: &PartyInfo, expected: Option<usize>) -> Vec<String> {
     row
 }
 
+fn show_group(members: &[Holder], out: &mut Output) -> Result<(), Stop> {
+    out.line(format_args!("a group with {}", counted(members.len(), "member")))?;
+    let row = |Holder { path, node, who }: &Holder| {
+        let id = member_id(path, &node.data);
+        let data = who.as_deref().filter(|_| id == path.name()).unwrap_or("-");
+        vec![printable(&id), since(&node.stat), session(&node.stat), data.to_owned()]
+    };
+    let rows: Vec<_> = members.iter().map(row).collect();
+    table_with_header(out, &["ID", "SINCE", "SESSION", "DATA"], &rows)
+}
+
 impl Foreign {
     fn show(&self, top: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         for item in self.items(top) {
@@ -242,6 +254,7 @@ impl Foreign {
                 out.line(counted(members.len(), "ephemeral node"))?;
                 "owned by"
             }
+            Foreign::Group(members) => return show_group(members, out),
             Foreign::Free(text) => return out.line(text),
             Foreign::Unknown(text) => return out.line(text),
         };

@@ -3,11 +3,15 @@
 use super::{Holder, systems};
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
-use crate::model::{Error, Read, ReadReply, Stat, ZkPath};
-use crate::recipes::{GrantRecord, Json as _, Owner};
+use crate::model::{Children, Error, Read, ReadReply, Stat, ZkPath};
+use crate::recipes::{GROUP_MARKER, GrantRecord, GroupLayout, Json as _, Owner};
 
 /// The node in which HDFS and YARN keep their last leader.
 const LAST_LEADER: &str = "ActiveBreadCrumb";
+
+/// The child of a lock in which `zk lock --once-per` keeps the last run. It sorts after the names of Vitess's
+/// contenders, which treat every child as one.
+pub(crate) const LAST_RUN: &str = "once-per";
 
 /// The findings at a path that has no known recipe.
 #[derive(Debug)]
@@ -17,6 +21,8 @@ pub(crate) enum Foreign {
     Held(Vec<Holder>),
     /// Ephemeral children whose purpose is unknown, such as Kafka's brokers.
     Members(Vec<Holder>),
+    /// The members of a group: one that this crate has created, or a party of Kazoo.
+    Group(Vec<Holder>),
     /// There is no holder. The text says so.
     Free(String),
     /// The layout is unknown. The text says what was seen.
@@ -25,7 +31,18 @@ pub(crate) enum Foreign {
 
 impl Foreign {
     pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Self, Error> {
-        let names = conn.children(path).await?.names;
+        let Children { names, stat } = conn.children(path).await?;
+        let is_party = |name: &String| GroupLayout::of(name) == Ok(GroupLayout::Kazoo);
+        let may_be_marked = usize::try_from(stat.data_length) == Ok(GROUP_MARKER.len());
+        if (!names.is_empty() && names.iter().all(is_party))
+            || (may_be_marked && conn.get(path).await?.data == GROUP_MARKER)
+        {
+            return ephemeral_children(conn, path, &names).await.map(Foreign::Group);
+        }
+        if names == [LAST_RUN] {
+            let text = format!("no holders and no queue; its child {LAST_RUN} has the last run");
+            return Ok(Foreign::Free(text));
+        }
         if names.is_empty() {
             let node = conn.get(path).await?;
             // A free lock with a delay stores its last holder.
@@ -49,22 +66,7 @@ impl Foreign {
             let last = systems::describe(&path, &conn.get(&path).await?.data);
             return Ok(Foreign::Free(format!("no leader; the last one was {last}")));
         }
-        let paths: Vec<ZkPath> = names.iter().map(|name| path.child(name)).collect();
-        let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
-        let is_ephemeral =
-            |reply| matches!(reply, Ok(ReadReply::Exists(Some(stat))) if Stat::is_ephemeral(&stat));
-        let paths = paths
-            .into_iter()
-            .zip(stats)
-            .filter_map(|(path, stat)| is_ephemeral(stat).then_some(path));
-        let paths: Vec<ZkPath> = paths.collect();
-        let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
-        // The search of the subtree reports unreadable children.
-        let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
-            Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() => Some(Holder::new(path, node)),
-            _ => None,
-        });
-        let members: Vec<Holder> = members.collect();
+        let members = ephemeral_children(conn, path, &names).await?;
         if members.is_empty() {
             return Ok(Foreign::Unknown(
                 "no known lock, election or barrier found; some tools hold locks with persistent \
@@ -77,7 +79,7 @@ impl Foreign {
     /// The ephemeral nodes that were found.
     pub(crate) fn nodes(&self) -> &[Holder] {
         match self {
-            Foreign::Held(nodes) | Foreign::Members(nodes) => nodes,
+            Foreign::Held(nodes) | Foreign::Members(nodes) | Foreign::Group(nodes) => nodes,
             Foreign::Free(_) | Foreign::Unknown(_) => &[],
         }
     }
@@ -86,17 +88,48 @@ impl Foreign {
     pub(crate) fn items(&self, path: &ZkPath) -> Vec<Item> {
         let kind = match self {
             Foreign::Unknown(_) => return vec![Item::new(path).with("kind", "unknown")],
-            Foreign::Members(_) => "member",
+            Foreign::Members(_) | Foreign::Group(_) => "member",
             Foreign::Held(_) | Foreign::Free(_) => "node",
         };
         let item = |Holder { path, node, who }: &Holder| {
             let owner = Owner::parse(&node.data);
             Item::new(path)
                 .with("kind", kind)
+                .with("id", matches!(self, Foreign::Group(_)).then(|| member_id(path, &node.data)))
                 .with_owner_or_data(owner.as_ref(), &node.data)
                 .with("who", who.as_ref().filter(|_| owner.is_none()))
                 .with_origin(&node.stat)
         };
         self.nodes().iter().map(item).collect()
     }
+}
+
+/// Returns the id of the member of a group that has this node.
+pub(crate) fn member_id(path: &ZkPath, data: &[u8]) -> String {
+    match GroupLayout::of(path.name()) {
+        Ok(GroupLayout::Kazoo) => String::from_utf8_lossy(data).into_owned(),
+        _ => path.name().to_owned(),
+    }
+}
+
+/// Reads those children of `path` with these `names` that are ephemeral.
+async fn ephemeral_children(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    names: &[String],
+) -> Result<Vec<Holder>, Error> {
+    let paths: Vec<ZkPath> = names.iter().map(|name| path.child(name)).collect();
+    let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
+    let is_ephemeral =
+        |reply| matches!(reply, Ok(ReadReply::Exists(Some(stat))) if Stat::is_ephemeral(&stat));
+    let paths =
+        paths.into_iter().zip(stats).filter_map(|(path, stat)| is_ephemeral(stat).then_some(path));
+    let paths: Vec<ZkPath> = paths.collect();
+    let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+    // The search of the subtree reports unreadable children.
+    let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
+        Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() => Some(Holder::new(path, node)),
+        _ => None,
+    });
+    Ok(members.collect())
 }

@@ -23,6 +23,8 @@ pub(crate) use self::barriers::BarrierState;
 #[cfg(feature = "cli")]
 pub(crate) use self::barriers::state_of;
 pub(crate) use self::foreign::Foreign;
+#[cfg(feature = "cli")]
+pub(crate) use self::foreign::{LAST_RUN, member_id};
 pub(crate) use self::subtree::WhoReport;
 pub(crate) use self::systems::Holder;
 

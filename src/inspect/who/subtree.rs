@@ -76,6 +76,7 @@ impl WhoReport {
         let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
         while let Some((path, found)) = reads.next().await {
             match found {
+                Ok(group @ Finding::Other(Foreign::Group(_))) => places.push((path, group)),
                 Ok(Finding::Other(other)) if !wants_all || other.nodes().is_empty() => {}
                 Ok(found) => places.push((path, found)),
                 // Released since the scan.

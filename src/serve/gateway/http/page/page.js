@@ -245,6 +245,10 @@ const participants = (place, items) => {
     return [heading(`A ${kind} for ${first.parties ?? "some"}: ${rest}`),
       table(["State", "Host", "Process", "Since", "Node"], members)];
   }
+  if (first.kind === "member" && "id" in first) {
+    const members = items.map((one) => ({ cells: [one.id, ...origin(one)] }));
+    return [heading("Group"), table(["Member", "Data", "Process", "Since"], members)];
+  }
   if (first.kind === "member") {
     const members = items.map((one) => ({ cells: [nameOf(one.path), ...origin(one)] }));
     return [heading("Ephemeral nodes"), table(["Node", "Owner", "Process", "Since"], members)];
