@@ -26,6 +26,8 @@
 //! | [`DoubleBarrier`] | parties that begin together and leave together | `<path>/<id>`, `<path>/ready` | zksync, Curator and Kazoo, whose parties also enter by a `ready` that a crash left behind |
 //! | [`CyclicBarrier`] | parties that wait for each other, round after round | `<path>`, `<path>/party-<id>` | none |
 //! | [`ShardLock`] | a range of [0, 1) for each worker of a job, and a signal when the ranges must change | `<path>/group-N/node-N` | `shard-lock` 2.0.1 (Node) |
+//! | [`Queue`] | work items that are stored once, claimed by one worker at a time, and removed once | `<path>/items`, `<path>/claims`, `<path>/failed` | with their [`QueueLayout`]: Kazoo's `LockingQueue`, Curator's `DistributedQueue` with a lock path |
+//! | [`Counter`] | a number to which each `add` counts once, and ranges of ids | `<path>` | with their [`CounterEncoding`]: Kazoo's `Counter`, Curator's `DistributedAtomicLong`, `DistributedAtomicInteger` and `SharedCount` |
 //! | [`PidNode`] | a node that exists as long as this process | `<path>` | any client that reads it |
 //! | [`Group`] | the ids and data of the processes that are alive, in one cell or in all | `<path>/<id>`, or `<path>/<hash>__party__` | with its [`GroupLayout`]: Curator's `GroupMember`, Kazoo's `Party` |
 //! | [`TypedNode`] | a value with serde, compare-and-set, and a live copy that survives bad writes | `<path>` | any client that reads and writes JSON |
@@ -94,6 +96,7 @@
 
 mod barrier;
 mod common;
+mod counter;
 mod cyclic_barrier;
 mod double_barrier;
 mod election;
@@ -101,6 +104,7 @@ mod fence;
 mod group;
 mod lock;
 mod pid_node;
+mod queue;
 mod queue_lock;
 mod rw_lock;
 mod shard_lock;
@@ -116,6 +120,7 @@ pub use common::{
 };
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use common::{ContenderName, GrantRecord, Json, PartyInfo, mixed_names_warning};
+pub use counter::{Counter, CounterEncoding};
 pub use cyclic_barrier::CyclicBarrier;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use cyclic_barrier::{CyclicSnapshot, read_cyclic_snapshot};
@@ -129,6 +134,7 @@ pub(crate) use group::GROUP_MARKER;
 pub use group::{Group, GroupLayout, LiveMembers, Member, Members, Membership};
 pub use lock::Lock;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
+pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
 pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
 #[cfg(any(feature = "cli", feature = "serve"))]

@@ -13,6 +13,7 @@ pub(super) mod node_names;
 mod owner;
 mod primary_ack;
 mod read_nodes;
+pub(super) mod receipt;
 mod record;
 mod retry;
 mod token;

@@ -1,0 +1,142 @@
+//! Applies a transaction exactly once, even if replies are lost and the session expires.
+//!
+//! The transaction also creates a *receipt*, a persistent node with a random name. So it is safe to send again:
+//! if it was applied, the receipt exists, and the repetition fails. The writer then deletes the receipt. A
+//! receipt that stays, because its writer died, is deleted by [`sweep`] after a day.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use super::node_names::random_id;
+use super::retry::{LONG_PAUSE, is_unreachable};
+use crate::conn::{Conn, ConnExt};
+use crate::model::{
+    Ack, Acl, CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Op, Read, ReadReply,
+    Request, Version, ZkPath,
+};
+use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::backoff::Backoff;
+
+const PREFIX: &str = "receipt-";
+/// How long a transaction with an unknown outcome is sent again.
+const RESEND_FOR: Duration = Duration::from_secs(60);
+/// The age at which a receipt is abandoned. It leaves room for `RESEND_FOR` and for clocks that are hours off.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+/// The most receipts that one sweep examines.
+const MAX_SWEPT: usize = 256;
+
+/// Applies `ops` once, with a receipt in `dir`.
+///
+/// # Errors
+///
+/// - `OutcomeUnknown` if a reply was lost, and no server confirmed or rejected `ops` within a minute.
+/// - `NotReplicated` if the primary of a replicated cell has applied `ops`.
+/// - After any other error, nothing was written. Its index refers to `ops`; errors of the receipt have none.
+pub(crate) async fn write_once(
+    conn: &Arc<dyn Conn>,
+    dir: &ZkPath,
+    acl: &[Acl],
+    ops: Vec<MultiOp>,
+) -> Result<(), Error> {
+    let path = dir.child(&format!("{PREFIX}{}", random_id()));
+    let options = CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec());
+    let mut steps = Multi::new().create(&path, "", options);
+    steps.extend(ops);
+    let mut receipt = Receipt { conn: conn.clone(), path, may_exist: true };
+    let give_up = Deadline::after(RESEND_FOR);
+    let mut pauses = Backoff::new(Duration::from_millis(10), LONG_PAUSE);
+    let mut unknown = None;
+    loop {
+        let Err(err) = conn.multi(steps.clone()).await else { return Ok(()) };
+        let unknown = match (err.kind(), err.index(), &mut unknown) {
+            (ErrorKind::NodeExists, Some(0), _) => return Ok(()),
+            (ErrorKind::NotReplicated, ..) => return Err(err),
+            (ErrorKind::OutcomeUnknown, _, unknown) => unknown.insert(err),
+            // The receipt could have been created, so no earlier attempt was applied.
+            (_, Some(1..), _) | (_, _, None) => {
+                receipt.may_exist = false;
+                let index = err.index().and_then(|index| index.checked_sub(1));
+                return Err(err.at_index(index));
+            }
+            (kind, _, Some(unknown)) if is_unreachable(kind) => unknown,
+            (_, _, Some(unknown)) => return Err(unknown.clone()),
+        };
+        sleep(pauses.next_delay()).await;
+        if give_up.is_past() {
+            return Err(unknown.clone());
+        }
+    }
+}
+
+/// Deletes the receipt when dropped.
+struct Receipt {
+    conn: Arc<dyn Conn>,
+    path: ZkPath,
+    may_exist: bool,
+}
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        if self.may_exist {
+            let request = Request::new(Op::Delete { version: Version::Any }, self.path.clone());
+            let deleted = self.conn.call(Request { ack: Some(Ack::Primary), ..request });
+            // If the deletion fails, a later sweep finds the receipt.
+            let _ = BACKGROUND.spawn(async { _ = deleted.await });
+        }
+    }
+}
+
+/// Deletes the abandoned receipts in `dir`. Errors are ignored: receipts only take up space.
+pub(crate) async fn sweep(conn: &dyn Conn, dir: &ZkPath) {
+    sweep_at(conn, dir, SystemTime::now()).await;
+}
+
+async fn sweep_at(conn: &dyn Conn, dir: &ZkPath, now: SystemTime) {
+    let Ok(children) = conn.children(dir).await else { return };
+    let names = children.names.iter().filter(|name| name.starts_with(PREFIX));
+    let paths: Vec<ZkPath> = names.take(MAX_SWEPT).map(|name| dir.child(name)).collect();
+    let Ok(stats) = conn.read_many(paths.iter().cloned().map(Read::Exists)).await else { return };
+    let abandoned = paths.iter().zip(stats).filter(|(_, stat)| match stat {
+        Ok(ReadReply::Exists(Some(stat))) => stat.created() + ABANDONED_AFTER < now,
+        _ => false,
+    });
+    futures::future::join_all(abandoned.map(|(path, _)| conn.delete(path, Version::Any))).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::fault::OpKind;
+
+    #[tokio::test]
+    async fn a_write_is_applied_once_and_leaves_no_receipt() {
+        for fault in [MemoryConn::swallow_reply, MemoryConn::drop_request] {
+            let memory = MemoryConn::new();
+            memory.create("/dir", "", Mode::Persistent).await.unwrap();
+            let conn: Arc<dyn Conn> = Arc::new(memory.quorum().connect());
+            let faulty = memory.quorum().connect();
+            fault(&faulty, OpKind::Multi);
+            let ops = Multi::new().create("/dir/item-", "", Mode::PersistentSequential);
+            let (faulty, dir): (Arc<dyn Conn>, _) =
+                (Arc::new(faulty), ZkPath::new("/dir").unwrap());
+            write_once(&faulty, &dir, &[], ops.into_ops().unwrap()).await.unwrap();
+            faulty.sync("/dir").await.unwrap();
+            assert_eq!(conn.children("/dir").await.unwrap().names, ["item-0000000001"]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sweep_deletes_only_abandoned_receipts() {
+        let conn = MemoryConn::new();
+        for path in ["/dir", "/dir/other", "/dir/receipt-a"] {
+            conn.create(path, "", Mode::Persistent).await.unwrap();
+        }
+        let (dir, created) =
+            (ZkPath::new("/dir").unwrap(), conn.get("/dir").await.unwrap().stat.created());
+        sweep_at(&conn, &dir, created + ABANDONED_AFTER / 2).await;
+        assert_eq!(conn.children("/dir").await.unwrap().names, ["other", "receipt-a"]);
+        sweep_at(&conn, &dir, created + ABANDONED_AFTER * 2).await;
+        assert_eq!(conn.children("/dir").await.unwrap().names, ["other"]);
+    }
+}

@@ -1,0 +1,310 @@
+//! `Counter`: an integer in one node, to which each `add` counts exactly once.
+//!
+//! An add reads the node, and sets it at the version that it has read. The node's data has no room to say who
+//! wrote it. So the same transaction creates a receipt, a short-lived child that tells after a lost reply
+//! whether the add was applied.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::common::may_be_applied;
+use super::common::receipt::{sweep, write_once};
+use crate::conn::{Conn, ConnExt};
+use crate::model::{
+    Acl, CreateOptions, Deadline, Error, ErrorKind, IntoPath, Mode, MultiOp, Node, Version, ZkPath,
+    if_exists,
+};
+use crate::runtime::background::sleep;
+use crate::runtime::backoff;
+use crate::tree;
+
+/// Abandoned receipts are looked for once in this many versions of the node.
+const VERSIONS_PER_SWEEP: i32 = 256;
+
+/// How a [`Counter`] stores its value. All clients of a counter must use the same encoding.
+///
+/// The data does not reveal its encoding: the text `1000` is also a valid integer of 4 bytes. Data that is not
+/// valid in the chosen encoding is refused. Empty data counts as 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum CounterEncoding {
+    /// Decimal text, such as `258`. Kazoo's `Counter` uses it, and `zk cat` shows it.
+    #[default]
+    Text,
+    /// 4 bytes, signed, big endian: Curator's `DistributedAtomicInteger` and `SharedCount`, and Kazoo's `Counter`
+    /// with `support_curator=True`.
+    Int32,
+    /// 8 bytes, signed, big endian: Curator's `DistributedAtomicLong`.
+    Int64,
+}
+
+impl CounterEncoding {
+    fn decode(self, data: &[u8]) -> Option<i64> {
+        match self {
+            _ if data.is_empty() => Some(0),
+            CounterEncoding::Text => str::from_utf8(data).ok()?.trim().parse().ok(),
+            CounterEncoding::Int32 => Some(i32::from_be_bytes(data.try_into().ok()?).into()),
+            CounterEncoding::Int64 => Some(i64::from_be_bytes(data.try_into().ok()?)),
+        }
+    }
+
+    /// Returns `None` if `value` does not fit.
+    fn encode(self, value: i64) -> Option<Bytes> {
+        Some(Bytes::from(match self {
+            CounterEncoding::Text => value.to_string().into_bytes(),
+            CounterEncoding::Int32 => i32::try_from(value).ok()?.to_be_bytes().to_vec(),
+            CounterEncoding::Int64 => value.to_be_bytes().to_vec(),
+        }))
+    }
+}
+
+/// A shared integer. Each [`add`](Self::add) counts exactly once, even after a lost reply or a session expiry.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::MemoryConn;
+/// use zkcells::recipes::Counter;
+/// let orders = Counter::new(MemoryConn::new(), "/app/orders");
+/// assert_eq!(orders.add(1).await?, 1);
+/// assert_eq!(orders.reserve(100).await?, 2..=101);
+/// assert_eq!(orders.get().await?, 101);
+/// # Ok(()) }
+/// ```
+///
+/// The counter is one persistent node, which clients of Curator and Kazoo can share: choose their
+/// [`CounterEncoding`]. Their own adds count twice after a lost reply.
+///
+/// An add takes two round trips. It also creates a child of the node, the receipt, and deletes it in the
+/// background. Only one add succeeds for each version of the node, so many clients slow each other down:
+/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding.
+#[derive(Clone, Debug)]
+#[doc(alias = "DistributedAtomicLong", alias = "DistributedAtomicInteger", alias = "SharedCount")]
+pub struct Counter {
+    conn: Arc<dyn Conn>,
+    path: Result<ZkPath, Error>,
+    encoding: CounterEncoding,
+    acl: Vec<Acl>,
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Counter {
+    /// Returns the counter at `path`, stored as text. The first add creates the node and its ancestors.
+    pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
+        Counter {
+            conn: Arc::new(conn),
+            path: path.into_path(),
+            encoding: CounterEncoding::default(),
+            acl: Vec::new(),
+            turn: Arc::default(),
+        }
+    }
+
+    /// Sets how the value is stored.
+    #[must_use]
+    pub fn with_encoding(mut self, encoding: CounterEncoding) -> Self {
+        self.encoding = encoding;
+        self
+    }
+
+    /// Sets the ACL with which the node is created. Writers need `READ` and `WRITE`, and for receipts `CREATE` and
+    /// `DELETE`.
+    #[must_use]
+    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
+        self.acl = acl;
+        self
+    }
+
+    /// Returns the value; 0 if the node does not exist. Like any read, it may lag behind other clients' adds.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if the data is not valid in the chosen encoding, and the errors of [`ConnExt::get`].
+    pub async fn get(&self) -> Result<i64, Error> {
+        let path = self.path.clone().map_err(|err| err.with_op("get"))?;
+        let node = if_exists(self.conn.get(&path).await)?;
+        node.map_or(Ok(0), |node| self.value(&path, &node))
+    }
+
+    /// Adds `delta`, which may be negative, and returns the new value.
+    ///
+    /// # Errors
+    ///
+    /// - `OutcomeUnknown` if a reply was lost, and either no server could be reached for a minute, or the node
+    ///   takes no receipt: it is ephemeral, or its ACL denies `CREATE`. The add counted once or not at all.
+    /// - `NotReplicated` on a replicated cell: the add counted on the primary.
+    ///
+    /// After all other errors it did not count:
+    ///
+    /// - `BadArguments` if the data is not valid in the chosen encoding, or the sum does not fit.
+    /// - `Contended` if other clients were faster on every try for 10 s.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the add counts once or not at all.
+    #[doc(alias = "increment")]
+    pub async fn add(&self, delta: i64) -> Result<i64, Error> {
+        self.change(delta).await.map_err(|err| err.with_op("add"))
+    }
+
+    /// Adds `count` in one write, and returns the numbers that were passed, as ids for the caller alone.
+    ///
+    /// Ids are unique as long as nobody decreases or deletes the counter. After an error, a new call is always
+    /// safe: at worst a range stays unused.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if `count` is 0, and the errors of [`add`](Self::add).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, a range may stay unused.
+    pub async fn reserve(&self, count: u32) -> Result<RangeInclusive<i64>, Error> {
+        if count == 0 {
+            let path = self.path.clone().map_err(|err| err.with_op("reserve"))?;
+            let err = Error::new("reserve", &path, ErrorKind::BadArguments);
+            return Err(err.with_detail("the count must be at least 1"));
+        }
+        let last = self.change(count.into()).await.map_err(|err| err.with_op("reserve"))?;
+        Ok(last - (i64::from(count) - 1)..=last)
+    }
+
+    async fn change(&self, delta: i64) -> Result<i64, Error> {
+        let path = self.path.clone()?;
+        // The clones ahead may each wait for a server, so the wait for a turn has its own limit.
+        let _turn = tokio::select! {
+            biased;
+            turn = self.turn.lock() => Some(turn),
+            () = sleep(Deadline::DEFAULT) => None,
+        };
+        let deadline = Deadline::after(Deadline::DEFAULT);
+        for conflicts in 0.. {
+            backoff::after_conflicts(conflicts, deadline.remaining()).await;
+            if deadline.is_past() {
+                break;
+            }
+            let Some(node) = if_exists(self.conn.get(&path).await)? else {
+                self.create(&path).await?;
+                continue;
+            };
+            let old = self.value(&path, &node)?;
+            let new =
+                old.checked_add(delta).and_then(|new| Some((new, self.encoding.encode(new)?)));
+            let Some((new, data)) = new else {
+                let why = format!("{old} + {delta} does not fit the encoding {:?}", self.encoding);
+                return Err(Error::new("add", &path, ErrorKind::BadArguments).with_detail(why));
+            };
+            match self.write(&path, data, &node).await {
+                Ok(()) => return Ok(new),
+                Err(err) if matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) => {}
+                Err(err) => return Err(err.at_index(None).at(&path)),
+            }
+        }
+        Err(Error::new("add", &path, ErrorKind::Contended)
+            .with_detail("other clients were faster on every try; reserve ranges instead"))
+    }
+
+    /// Sets `data` if the node is still `old`.
+    async fn write(&self, path: &ZkPath, data: Bytes, old: &Node) -> Result<(), Error> {
+        if old.stat.num_children > 0 && old.stat.version % VERSIONS_PER_SWEEP == 0 {
+            sweep(&self.conn, path).await;
+        }
+        let version = Version::Exact(old.stat.version);
+        let set = MultiOp::Set { path: path.clone(), data: data.clone(), version };
+        match write_once(&self.conn, path, &self.acl, vec![set]).await {
+            // The node takes no receipt.
+            Err(err)
+                if err.index().is_none()
+                    && matches!(
+                        err.kind(),
+                        ErrorKind::NoAuth | ErrorKind::NoChildrenForEphemerals
+                    ) =>
+            {
+                self.conn.set(path, data, version).await.map(drop)
+            }
+            written => written,
+        }
+    }
+
+    /// Creates the node with the value 0, because Curator's `SharedCount` fails on empty data.
+    async fn create(&self, path: &ZkPath) -> Result<(), Error> {
+        let zero = self.encoding.encode(0).unwrap_or_default();
+        let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
+        match tree::create_all(&self.conn, path, zero, options).await {
+            Err(err) if err.kind() != ErrorKind::NodeExists && !may_be_applied(err.kind()) => {
+                Err(err)
+            }
+            // The caller reads again.
+            _ => Ok(()),
+        }
+    }
+
+    fn value(&self, path: &ZkPath, node: &Node) -> Result<i64, Error> {
+        self.encoding.decode(&node.data).ok_or_else(|| {
+            Error::new("get", path, ErrorKind::BadArguments).with_detail(format!(
+                "its {} bytes are not an integer in the encoding {:?}; choose the encoding of its other clients",
+                node.data.len(),
+                self.encoding
+            ))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::Perms;
+    use crate::model::fault::OpKind;
+
+    #[tokio::test]
+    async fn each_encoding_writes_the_bytes_of_its_library() {
+        let conn = MemoryConn::new();
+        for (encoding, data) in [
+            (CounterEncoding::Text, &b"258"[..]),
+            (CounterEncoding::Int32, &[0, 0, 1, 2]),
+            (CounterEncoding::Int64, &[0, 0, 0, 0, 0, 0, 1, 2]),
+        ] {
+            let path = format!("/app/{encoding:?}");
+            let counter = Counter::new(conn.quorum().connect(), &path).with_encoding(encoding);
+            assert_eq!(counter.get().await.unwrap(), 0);
+            assert_eq!(counter.add(-2).await.unwrap(), -2);
+            assert_eq!(counter.reserve(260).await.unwrap(), -1..=258);
+            assert_eq!(conn.get(&path).await.unwrap().data, data);
+        }
+    }
+
+    #[tokio::test]
+    async fn data_of_another_encoding_and_an_overflow_are_refused() {
+        let conn = MemoryConn::new();
+        conn.create("/n", 258i64.to_be_bytes(), Mode::Persistent).await.unwrap();
+        let counter =
+            |encoding| Counter::new(conn.quorum().connect(), "/n").with_encoding(encoding);
+        for encoding in [CounterEncoding::Text, CounterEncoding::Int32] {
+            assert_eq!(counter(encoding).add(1).await.unwrap_err().kind(), ErrorKind::BadArguments);
+        }
+        let err = counter(CounterEncoding::Int64).add(i64::MAX).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::BadArguments);
+        conn.set("/n", i32::MAX.to_be_bytes(), Version::Any).await.unwrap();
+        let err = counter(CounterEncoding::Int32).add(1).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::BadArguments);
+        assert_eq!(conn.get("/n").await.unwrap().stat.version, 1);
+    }
+
+    #[tokio::test]
+    async fn an_add_counts_once_after_a_lost_reply_unless_the_node_takes_no_receipt() {
+        let conn = Arc::new(MemoryConn::new());
+        let counter = Counter::new(conn.clone(), "/n");
+        counter.add(1).await.unwrap();
+        conn.swallow_reply(OpKind::Multi);
+        assert_eq!(counter.add(1).await.unwrap(), 2);
+
+        conn.set_acl("/n", vec![Acl::world(Perms::FILE)], Version::Any).await.unwrap();
+        assert_eq!(counter.add(1).await.unwrap(), 3);
+        conn.swallow_reply(OpKind::Set);
+        assert_eq!(counter.add(1).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+        let node = conn.get("/n").await.unwrap();
+        assert_eq!((&node.data[..], node.stat.num_children), (&b"4"[..], 0));
+    }
+}

@@ -1,0 +1,422 @@
+//! `Backlog`: a worker's copy of the item names, from which it chooses what to claim without listing the queue.
+//!
+//! Each lane is listed with a watch, and listed again only if the watch has fired and
+//! - its copy has nothing to take, or
+//! - new items may sort before the copy's (delayed items, and other libraries' layouts).
+//!
+//! The copy is only a guess: the claim decides. A worker that is alone claims the first name. After a conflict it
+//! *probes* first: one request reads the claims, and which of the first items still exist. If claims fail even so,
+//! workers are racing, and each chooses at random among the first free items.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, OptionFuture, Shared};
+use tokio::sync::watch;
+
+use super::Queue;
+use super::layout::Dirs;
+use crate::conn::{Conn, ConnExt};
+use crate::model::{
+    Deadline, Error, ErrorKind, Lease, Op, Read, ReadReply, Reply, Request, ZkPath,
+};
+use crate::recipes::common::watched_read::{self, Hint};
+use crate::runtime::background::{or_pending, sleep};
+
+/// The pause between two listings of a lane, for each name in its copy. It bounds the share of time spent listing.
+const RELIST_PAUSE_PER_ITEM: Duration = Duration::from_micros(20);
+/// How long a listing is trusted without an event, because events can be lost.
+const RECHECK_AFTER: Duration = Duration::from_secs(30);
+/// The most free items, or batches of them, among which racing workers choose.
+const MAX_SPREAD: usize = 64;
+/// About how many names can be listed for the cost of probing one item.
+const NAMES_PER_PROBE: usize = 16;
+/// The most reads that are sent as one request.
+const MAX_READS_PER_REQUEST: usize = 256;
+
+/// Completes when a listing may be out of date.
+pub(super) type Stale = Shared<BoxFuture<'static, ()>>;
+
+fn stale(hint: Option<Hint>) -> Stale {
+    let recheck = Deadline::after(RECHECK_AFTER.mul_f64(0.75 + fastrand::f64() / 2.0));
+    let due = async move {
+        tokio::select! {
+            _ = or_pending(hint.map(Hint::due)) => {}
+            () = sleep(recheck.remaining()) => {}
+        }
+    };
+    due.boxed().shared()
+}
+
+fn is_stale(listing: Option<&Stale>) -> bool {
+    listing.is_none_or(|stale| stale.clone().now_or_never().is_some())
+}
+
+/// What the clones of one `Queue` know without asking the servers.
+#[derive(Debug, Default)]
+pub(super) struct Local {
+    /// For each name with a `Ticket`: the ticket's number, and the lease of its claim once there is one.
+    reserved: HashMap<String, (u64, Option<Lease>)>,
+    last_ticket: u64,
+    /// The items that were removed since the last choice.
+    removed: Vec<ZkPath>,
+    /// The lanes that got items since the last choice. Their watch events may still be on the way.
+    pub(super) changed_lanes: HashSet<ZkPath>,
+}
+
+impl Local {
+    /// Forgets the reservations of lost claims, and returns the leases that there were until now.
+    fn leases(&mut self) -> Vec<Lease> {
+        let leases = self.reserved.values().filter_map(|(_, lease)| lease.clone()).collect();
+        self.reserved.retain(|_, (_, lease)| lease.as_ref().is_none_or(Lease::is_valid));
+        leases
+    }
+
+    /// Whether a clone is claiming the item `name`, or holds it. A claim that is lost reserves nothing.
+    fn is_reserved(&self, name: &str) -> bool {
+        self.reserved.get(name).is_some_and(|(_, lease)| lease.as_ref().is_none_or(Lease::is_valid))
+    }
+}
+
+/// Keeps the clones of one `Queue` from choosing the same item.
+#[derive(Debug)]
+pub(super) struct Ticket {
+    pub(super) item: ZkPath,
+    number: u64,
+    local: Arc<watch::Sender<Local>>,
+}
+
+impl Ticket {
+    fn new(item: ZkPath, local: &Arc<watch::Sender<Local>>) -> Self {
+        let mut number = 0;
+        local.send_if_modified(|local| {
+            local.last_ticket += 1;
+            number = local.last_ticket;
+            local.reserved.insert(item.name().to_owned(), (number, None));
+            false
+        });
+        Ticket { item, number, local: local.clone() }
+    }
+
+    /// Records that the item no longer exists.
+    pub(super) fn note_removal(&self) {
+        self.local.send_if_modified(|local| {
+            local.reserved.remove(self.item.name());
+            local.removed.push(self.item.clone());
+            false
+        });
+    }
+
+    /// Reserves the item only as long as `lease` is valid.
+    pub(super) fn set_lease(&self, lease: &Lease) {
+        self.local.send_modify(|local| {
+            local.reserved.insert(self.item.name().to_owned(), (self.number, Some(lease.clone())));
+        });
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.local.send_if_modified(|local| {
+            let name = self.item.name();
+            local.reserved.get(name).is_some_and(|(number, _)| *number == self.number)
+                && local.reserved.remove(name).is_some()
+        });
+    }
+}
+
+/// The result of [`Backlog::choose`].
+pub(super) enum Choice {
+    /// Items to claim, and whether a probe has just shown them free.
+    Items { tickets: Vec<Ticket>, is_probed: bool },
+    /// Nothing can be taken before one of these completes.
+    Wait(Vec<BoxFuture<'static, ()>>),
+}
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    lanes: Vec<Lane>,
+    lanes_listing: Option<Stale>,
+    /// When the layout was last checked, and missing directories were created.
+    prepared: Option<Deadline>,
+    /// Whether the last claim or probe met another worker.
+    is_shared: bool,
+    /// Among how many free items, or batches, to choose. It grows while workers race.
+    spread: usize,
+    /// How many items the last probe found claimed or removed by other workers.
+    behind: usize,
+}
+
+struct Lane {
+    dir: ZkPath,
+    names: BTreeSet<String>,
+    listing: Option<Stale>,
+    listed: Deadline,
+}
+
+impl Backlog {
+    /// Records that another worker had claimed or removed a chosen item.
+    pub(super) fn note_conflict(&mut self, was_probed: bool) {
+        self.is_shared = true;
+        if was_probed {
+            self.spread = (self.spread * 2).clamp(2, MAX_SPREAD);
+        }
+    }
+
+    /// Makes the next choice list everything again.
+    pub(super) fn invalidate(&mut self) {
+        self.lanes.clear();
+        self.lanes_listing = None;
+    }
+
+    /// Records that a directory is missing.
+    pub(super) fn note_deletion(&mut self) {
+        self.invalidate();
+        self.prepared = None;
+    }
+
+    /// Chooses up to `want` items of the most urgent lane that has any.
+    pub(super) async fn choose(
+        &mut self,
+        queue: &Queue,
+        dirs: &Dirs,
+        want: usize,
+    ) -> Result<Choice, Error> {
+        self.apply_local_changes(queue);
+        if is_stale(self.lanes_listing.as_ref()) {
+            self.list_lanes(queue, dirs).await?;
+        }
+        let mut claimed = HashSet::new();
+        for index in 0..self.lanes.len() {
+            let (free, is_probed) = self.free_items(queue, dirs, index, want, &mut claimed).await?;
+            if free.is_empty() {
+                continue;
+            }
+            let batches = (free.len() / want).clamp(1, self.spread.max(1));
+            let chosen = free.into_iter().skip(fastrand::usize(..batches) * want).take(want);
+            let tickets = chosen.map(|item| Ticket::new(item, &queue.shared.local)).collect();
+            self.spread -= self.spread.div_ceil(8);
+            return Ok(Choice::Items { tickets, is_probed });
+        }
+        let mut reasons = self.reasons_to_look_again(queue, dirs, &claimed).await?;
+        let mut held = Vec::new();
+        queue.shared.local.send_if_modified(|local| {
+            held = local.leases();
+            false
+        });
+        reasons.extend(held.into_iter().map(|lease| async move { _ = lease.lost().await }.boxed()));
+        Ok(Choice::Wait(reasons))
+    }
+
+    fn apply_local_changes(&mut self, queue: &Queue) {
+        let (mut removed, mut changed) = Default::default();
+        queue.shared.local.send_if_modified(|local| {
+            removed = std::mem::take(&mut local.removed);
+            changed = std::mem::take(&mut local.changed_lanes);
+            false
+        });
+        for lane in &mut self.lanes {
+            for item in removed.iter().filter(|item: &&ZkPath| item.is_in(&lane.dir)) {
+                lane.names.remove(item.name());
+            }
+            if changed.remove(&lane.dir) {
+                lane.listing = None;
+            }
+        }
+        if !changed.is_empty() {
+            self.lanes_listing = None;
+        }
+    }
+
+    async fn list_lanes(&mut self, queue: &Queue, dirs: &Dirs) -> Result<(), Error> {
+        if self.prepared.is_none_or(|prepared| prepared.elapsed() > RECHECK_AFTER / 2) {
+            dirs.prepare(&queue.primary, &queue.acl).await?;
+            self.prepared = Some(Deadline::now());
+        }
+        let (paths, hint) = if dirs.is_native() {
+            let (lanes, hint) = watched_read::children(&queue.primary, dirs.items.clone()).await?;
+            (dirs.lanes(&lanes.names), Some(hint))
+        } else {
+            (vec![dirs.items.clone()], None)
+        };
+        let mut known: HashMap<_, _> =
+            self.lanes.drain(..).map(|lane| (lane.dir.clone(), lane)).collect();
+        for dir in paths {
+            let new = || Lane {
+                dir: dir.clone(),
+                names: BTreeSet::new(),
+                listing: None,
+                listed: Deadline::now(),
+            };
+            self.lanes.push(known.remove(&dir).unwrap_or_else(new));
+        }
+        self.lanes_listing = Some(stale(hint));
+        Ok(())
+    }
+
+    /// Returns the first free items of a lane, and whether they were probed. If there are none, adds the names of
+    /// the items that other workers have claimed to `claimed`.
+    async fn free_items(
+        &mut self,
+        queue: &Queue,
+        dirs: &Dirs,
+        index: usize,
+        want: usize,
+        claimed: &mut HashSet<String>,
+    ) -> Result<(Vec<ZkPath>, bool), Error> {
+        let Some(lane) = self.lanes.get_mut(index) else { return Ok((Vec::new(), false)) };
+        let is_short =
+            !dirs.is_append_only(&lane.dir) || lane.first(queue, dirs, want).len() < want;
+        let mut is_fresh = is_short && lane.relist_if_stale(&queue.primary, dirs).await?;
+        if !self.is_shared {
+            return Ok((lane.first(queue, dirs, want), false));
+        }
+        let mut reach = self.behind + self.behind / 4 + self.spread.max(1) * want;
+        loop {
+            let first = lane.first(queue, dirs, reach);
+            if first.is_empty() {
+                return Ok((first, true));
+            }
+            let (count, known) = (first.len(), lane.names.len());
+            let claims = lane.probe(&queue.primary, dirs, &first).await?;
+            let (taken, free): (Vec<_>, Vec<_>) = first
+                .into_iter()
+                .filter(|item| lane.names.contains(item.name()))
+                .partition(|item| claims.contains(item.name()));
+            if !free.is_empty() {
+                self.behind = count - free.len();
+                self.is_shared = self.behind > 0
+                    || self.spread > 1
+                    || !claimed.is_empty()
+                    || lane.names.len() < known;
+                return Ok((free, true));
+            }
+            if count == reach {
+                reach *= 2;
+            } else if is_fresh || !lane.relist_if_stale(&queue.primary, dirs).await? {
+                claimed.extend(taken.iter().map(|item| item.name().to_owned()));
+                return Ok((free, true));
+            } else {
+                is_fresh = true;
+            }
+        }
+    }
+
+    async fn reasons_to_look_again(
+        &self,
+        queue: &Queue,
+        dirs: &Dirs,
+        claimed: &HashSet<String>,
+    ) -> Result<Vec<BoxFuture<'static, ()>>, Error> {
+        let mut reasons: Vec<_> = self.lanes_listing.iter().map(|it| it.clone().boxed()).collect();
+        let now = SystemTime::now();
+        for lane in &self.lanes {
+            let (listing, relist_at) = (lane.listing.clone(), lane.relist_at());
+            let relist = async move {
+                OptionFuture::from(listing).await;
+                sleep(relist_at.remaining()).await;
+            };
+            reasons.push(relist.boxed());
+            // An item that became due during this choice must count too.
+            let is_open = |name: &&String| {
+                !claimed.contains(*name) && !queue.shared.local.borrow().is_reserved(name)
+            };
+            if let Some(due) = lane.names.iter().find(is_open).and_then(|name| dirs.due(name)) {
+                reasons.push(sleep(due.duration_since(now).unwrap_or_default()).boxed());
+            }
+        }
+        if !claimed.is_empty() {
+            let (claims, hint) =
+                watched_read::children(&queue.primary, dirs.claims.clone()).await?;
+            if claimed.iter().any(|name| claims.names.binary_search(name).is_err()) {
+                reasons.push(async {}.boxed());
+            }
+            reasons.push(stale(Some(hint)).boxed());
+        }
+        Ok(reasons)
+    }
+}
+
+impl Lane {
+    /// Returns the first `count` items that are due and have no ticket.
+    fn first(&self, queue: &Queue, dirs: &Dirs, count: usize) -> Vec<ZkPath> {
+        let (local, now) = (queue.shared.local.borrow(), SystemTime::now());
+        let due = self.names.iter().take_while(|name| dirs.due(name).is_none_or(|due| due <= now));
+        let open = due.filter(|name| !local.is_reserved(name));
+        open.take(count).map(|name| self.dir.child(name)).collect()
+    }
+
+    fn relist_at(&self) -> Deadline {
+        self.listed.plus(RELIST_PAUSE_PER_ITEM * self.names.len().try_into().unwrap_or(u32::MAX))
+    }
+
+    /// Lists the lane if it has changed and the pause since the last listing is over. Returns whether it did.
+    async fn relist_if_stale(&mut self, conn: &dyn Conn, dirs: &Dirs) -> Result<bool, Error> {
+        let is_long = self.names.len() > MAX_READS_PER_REQUEST;
+        if is_long && !self.relist_at().is_past() || !is_stale(self.listing.as_ref()) {
+            return Ok(false);
+        }
+        let (children, hint) = watched_read::children(conn, self.dir.clone()).await?;
+        self.set_names(dirs, children.names)?;
+        (self.listing, self.listed) = (Some(stale(Some(hint))), Deadline::now());
+        Ok(true)
+    }
+
+    fn set_names(&mut self, dirs: &Dirs, names: Vec<String>) -> Result<(), Error> {
+        if dirs.is_curator() {
+            dirs.check(&names)?;
+        }
+        self.names = names.into_iter().filter(|name| dirs.is_item(&self.dir, name)).collect();
+        Ok(())
+    }
+
+    /// Forgets those of `items` that no longer exist, and returns the names of all claims.
+    async fn probe(
+        &mut self,
+        conn: &dyn Conn,
+        dirs: &Dirs,
+        items: &[ZkPath],
+    ) -> Result<HashSet<String>, Error> {
+        let lists_lane = self.names.len() <= items.len() * NAMES_PER_PROBE;
+        let lane = [self.dir.clone()];
+        let probed = if lists_lane { &lane } else { items };
+        // Listing an item tells whether it exists, without its data.
+        let reads =
+            std::iter::once(&dirs.claims).chain(probed).cloned().map(Read::Children).collect();
+        let mut replies = read_at_once(conn, &dirs.claims, reads).await?.into_iter();
+        let claims = match replies.next().transpose()? {
+            Some(ReadReply::Children(names)) => names.into_iter().collect(),
+            _ => return Err(Error::unexpected_reply("take", &dirs.claims)),
+        };
+        for (path, reply) in probed.iter().zip(replies) {
+            match reply {
+                Ok(ReadReply::Children(names)) if lists_lane => self.set_names(dirs, names)?,
+                Ok(_) => {}
+                Err(err) if lists_lane => return Err(err),
+                Err(err) if err.kind() == ErrorKind::NoNode => drop(self.names.remove(path.name())),
+                // The claim reports any other error.
+                Err(_) => {}
+            }
+        }
+        Ok(claims)
+    }
+}
+
+/// Like `read_many`, which starts with a small request in case the replies are large. These replies are small.
+async fn read_at_once(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    reads: Vec<Read>,
+) -> Result<Vec<Result<ReadReply, Error>>, Error> {
+    if reads.len() <= MAX_READS_PER_REQUEST {
+        let request = Request::new(Op::ReadMany(reads.clone()), path.clone());
+        match conn.call(Request { is_atomic: true, ..request }).await {
+            Ok(Reply::Many(replies)) => return Ok(replies),
+            Err(err) if err.kind() != ErrorKind::Unsupported => return Err(err),
+            _ => {}
+        }
+    }
+    conn.read_many(reads).await
+}

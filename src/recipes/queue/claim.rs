@@ -1,0 +1,471 @@
+//! `Claim`: the guard of one item, from the transaction that creates it to the one that removes the item.
+//!
+//! A claim's node is named after its item, so only one worker can create it. In the native layout, the same
+//! transaction creates and deletes a child of the item. The item's `cversion` thus counts its claims, also those
+//! of workers that died, and the data need not be written again.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, try_join_all};
+
+use super::Queue;
+use super::backlog::Ticket;
+use super::layout::{Dirs, create_dir};
+use crate::conn::ConnExt;
+use crate::conn::bound::BoundConn;
+use crate::conn::engine::owned_node::OwnedNode;
+use crate::model::{
+    Acl, CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply,
+    Session, Stat, Version, ZkPath, if_exists,
+};
+use crate::recipes::common::{
+    Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, is_session_over,
+    loss_error, may_be_applied, pause_after, random_id,
+};
+use crate::runtime::background::{BACKGROUND, or_pending};
+
+/// A worker's exclusive right to one item of a [`Queue`]. It is a guard, with a lease and a fencing token.
+///
+/// [`ack`](Self::ack) removes the item. Dropping the claim gives the item back, in its old position. If the
+/// worker dies, the item is free when its session expires.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::recipes::Queue;
+/// use zkcells::{MemoryConn, Mode, Multi};
+/// let queue = Queue::new(MemoryConn::new(), "/app/jobs");
+/// queue.put("resize a.png").await?;
+/// drop(queue.take().await?);
+///
+/// let mut claim = queue.take().await?;
+/// assert_eq!(claim.attempt(), Some(2));
+/// tokio::select! {
+///     _ = claim.lost() => return Ok(()), // Another worker gets the item.
+///     () = async { /* the work */ } => {}
+/// }
+/// // The result is stored if, and only if, the item is removed.
+/// claim.ack_with(Multi::new().create("/app/a.png", "done", Mode::Persistent)).await?;
+/// # Ok(()) }
+/// ```
+#[must_use = "dropping it gives the item back"]
+pub struct Claim {
+    /// Declared before `ticket`, so that the deletion is queued before another task can choose the item.
+    guard: ClaimGuard,
+    ticket: Ticket,
+    data: Bytes,
+    /// The later messages in the same node, in Curator's layout.
+    rest: Vec<Bytes>,
+    /// The item's stat after it was claimed.
+    stat: Stat,
+    queue: Arc<Site>,
+}
+
+/// What all claims of one transaction share.
+struct Site {
+    conn: PrimaryAckConn,
+    dirs: Dirs,
+    acl: Vec<Acl>,
+}
+
+/// A `Guard` whose node may have been deleted by a transaction without a reply.
+struct ClaimGuard {
+    guard: Option<Guard>,
+    grant: Arc<Grant>,
+    is_in_doubt: bool,
+}
+
+impl Drop for ClaimGuard {
+    fn drop(&mut self) {
+        if let Some(guard) = self.guard.as_mut().filter(|_| self.is_in_doubt) {
+            // The name may be another worker's by now.
+            guard.own_node_mut().confirm_gone();
+        }
+    }
+}
+
+impl Claim {
+    /// The name of the item's node. It stays the same across attempts.
+    pub fn name(&self) -> &str {
+        self.ticket.item.name()
+    }
+
+    /// The item's data.
+    pub fn data(&self) -> &Bytes {
+        &self.data
+    }
+
+    /// How often the item has been claimed, this claim included. `None` unless the layout is native.
+    pub fn attempt(&self) -> Option<u32> {
+        self.queue.dirs.is_native().then(|| attempts(&self.stat))
+    }
+
+    /// Removes the item. Of all claims on an item, at most one is acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// - `Revoked` or `SessionExpired` if the claim was lost. This call has removed nothing.
+    /// - `OutcomeUnknown` if the reply was lost, and then the session ended and the item is gone: another worker
+    ///   may have removed it. Also if no server responds for two session timeouts.
+    /// - `NotReplicated` on a replicated cell: the item is removed on the primary.
+    ///
+    /// After other errors the item is given back.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the item is either removed or given back.
+    #[doc(alias = "consume")]
+    pub async fn ack(mut self) -> Result<(), Error> {
+        self.ack_with(Multi::new()).await
+    }
+
+    /// Removes the item and applies `ops`, in one transaction. So `ops` are applied at most once per item.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`ack`](Self::ack), and the errors of [`ConnExt::multi`] with indexes into `ops`. If `ops` are
+    /// rejected, for example with `BadVersion`, the claim is still held, and can be acknowledged with others.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the transaction is applied or not. A later call finds out which, and fails with
+    /// `Revoked` if it was.
+    pub async fn ack_with(&mut self, ops: impl Into<Multi>) -> Result<(), Error> {
+        let ops = ops.into().into_ops().map_err(|err| err.with_op("ack"))?;
+        remove(std::slice::from_mut(self), ops).await.map_err(|err| err.with_op("ack"))
+    }
+
+    /// Moves the item to the queue's directory `failed`, where no worker takes it and it is never deleted.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`ack`](Self::ack).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the item is either set aside or given back.
+    #[doc(alias = "dead letter")]
+    pub async fn set_aside(mut self) -> Result<(), Error> {
+        let queue = self.queue.clone();
+        let path = queue.dirs.failed.child(&format!("{}-", self.name()));
+        let options = CreateOptions::from(Mode::PersistentSequential).with_acl(queue.acl.clone());
+        let copy = vec![MultiOp::Create { path, data: self.data.clone(), options }];
+        let mut moved = remove(std::slice::from_mut(&mut self), copy.clone()).await;
+        if moved.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode) {
+            create_dir(&queue.conn, &queue.dirs.failed, &queue.acl).await?;
+            moved = remove(std::slice::from_mut(&mut self), copy).await;
+        }
+        moved.map_err(|err| err.at_index(None).with_op("set_aside"))
+    }
+
+    /// Gives the item back, and waits for that as [`Guard::release`] does.
+    #[doc(alias = "nack")]
+    pub async fn release(mut self) -> Released {
+        match self.guard.guard.take_if(|_| !self.guard.is_in_doubt) {
+            Some(guard) => guard.release().await,
+            None if self.guard.is_in_doubt => Released::Unconfirmed,
+            None => Released::WasLost,
+        }
+    }
+
+    /// Unpacks the node's data. Returns `false`, and keeps the data as it is, if it cannot be decoded.
+    pub(super) fn decode(&mut self) -> bool {
+        let Some((first, rest)) = self.queue.dirs.decode(self.data.clone()) else { return false };
+        (self.data, self.rest) = (first, rest);
+        true
+    }
+
+    /// The operations that delete the claim and remove its message.
+    fn removal(&self) -> [MultiOp; 2] {
+        let (path, version) = (self.ticket.item.clone(), Version::Exact(self.stat.version));
+        let item = if self.rest.is_empty() {
+            MultiOp::Delete { path, version }
+        } else {
+            MultiOp::Set { path, data: self.queue.dirs.encode(&self.rest), version }
+        };
+        [MultiOp::Delete { path: self.path().clone(), version: Version::Any }, item]
+    }
+
+    /// Finds out whether the last removal, which got no reply, was applied.
+    async fn was_removed(&self) -> Result<bool, Error> {
+        let give_up = Deadline::after(self.session().timeout() * 2);
+        loop {
+            let err = match self.check_removal().await {
+                Ok(was_removed) => return Ok(was_removed),
+                Err(err) => err,
+            };
+            if give_up.is_past() || pause_after(err.clone()).await.is_err() {
+                let unknown = Error::new("ack", &self.ticket.item, ErrorKind::OutcomeUnknown);
+                return Err(unknown.with_cause(err));
+            }
+        }
+    }
+
+    async fn check_removal(&self) -> Result<bool, Error> {
+        let (conn, item) = (&self.queue.conn, &self.ticket.item);
+        let (synced, item, claim) = (conn.sync(item), conn.exists(item), conn.exists(self.path()));
+        synced.await?;
+        let is_unremoved = |item: Stat| {
+            item.czxid == self.stat.czxid && (self.rest.is_empty() || item.mzxid == self.stat.mzxid)
+        };
+        let is_ours = |claim: Stat| claim.czxid == self.token().zxid();
+        if item.await?.is_some_and(is_unremoved) || claim.await?.is_some_and(is_ours) {
+            return Ok(false);
+        }
+        // If the session still commits, it has not lost the claim to a worker that removed the item.
+        self.conn.multi(Multi::new().check(&self.queue.dirs.claims, Version::Any)).await?;
+        Ok(true)
+    }
+}
+
+impl Deref for Claim {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
+        &self.guard.grant
+    }
+}
+
+impl fmt::Debug for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Claim")
+            .field("item", &self.ticket.item)
+            .field("state", &self.state())
+            .finish_non_exhaustive()
+    }
+}
+
+/// How often the item with this `stat` has been claimed, in the native layout.
+pub(super) fn attempts(stat: &Stat) -> u32 {
+    stat.cversion.cast_unsigned() / 2
+}
+
+/// Removes the items of `claims` and applies `extra`, in one transaction.
+pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<(), Error> {
+    for claim in claims.iter_mut().filter(|claim| claim.guard.is_in_doubt) {
+        if claim.was_removed().await? {
+            mark_removed(claim);
+        }
+        claim.guard.is_in_doubt = false;
+    }
+    let own = claims.len() * 2;
+    let ops: Multi = claims.iter().flat_map(Claim::removal).chain(extra).collect();
+    loop {
+        let Some(grant) = claims.first().map(|claim| claim.guard.grant.clone()) else {
+            return Ok(());
+        };
+        for claim in claims.iter() {
+            if let Some(loss) = claim.loss() {
+                return Err(loss_error("ack", claim.path(), loss));
+            }
+            if claim.session().id() != grant.session().id() {
+                let why = "the claims belong to different sessions; acknowledge them separately";
+                return Err(
+                    Error::new("ack", claim.path(), ErrorKind::BadArguments).with_detail(why)
+                );
+            }
+        }
+        claims.iter_mut().for_each(|claim| claim.guard.is_in_doubt = true);
+        let written = match grant.multi(ops.clone()).await {
+            Err(err) if err.kind() == ErrorKind::OutcomeUnknown => {
+                let Some(first) = claims.first() else { return Err(err) };
+                if !first.was_removed().await? {
+                    claims.iter_mut().for_each(|claim| claim.guard.is_in_doubt = false);
+                    continue;
+                }
+                Ok(())
+            }
+            written => written.map(drop),
+        };
+        claims.iter_mut().for_each(|claim| claim.guard.is_in_doubt = false);
+        let err = written.err();
+        if err.as_ref().is_none_or(|err| err.kind() == ErrorKind::NotReplicated) {
+            claims.iter_mut().for_each(mark_removed);
+        }
+        let Some(err) = err else { return Ok(()) };
+        return Err(match err.index() {
+            Some(index) if index >= own => err.with_index(index - own),
+            Some(_) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
+                Error::new("ack", err.path(), ErrorKind::Revoked)
+                    .with_detail("another client has deleted or changed it")
+            }
+            _ => err.at_index(None),
+        });
+    }
+}
+
+fn mark_removed(claim: &mut Claim) {
+    if claim.rest.is_empty() {
+        claim.ticket.note_removal();
+    }
+    if let Some(mut guard) = claim.guard.guard.take() {
+        guard.own_node_mut().disown();
+    }
+}
+
+/// Claims all items of `tickets`, or none. Their data is not decoded yet.
+///
+/// # Errors
+///
+/// `NodeExists` or `NoNode` if another worker was faster.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, the claims are completed in the background and given back.
+pub(super) async fn claim(
+    queue: &Queue,
+    dirs: &Dirs,
+    session: Session,
+    tickets: Vec<Ticket>,
+    is_contended: bool,
+) -> Result<Vec<Claim>, Error> {
+    let site = Site { conn: queue.primary.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
+    let conn = BoundConn::new(queue.primary.clone(), &session);
+    let attempt =
+        Attempt { site: Arc::new(site), conn, session, owner: Owner::here(&random_id()).to_json() };
+    let mut running = MustFinish(Some(Box::pin(attempt.run(tickets, is_contended))));
+    let claims = or_pending(running.0.as_mut()).await;
+    running.0 = None;
+    claims
+}
+
+/// A future that continues in the background if it is dropped.
+struct MustFinish(Option<BoxFuture<'static, Result<Vec<Claim>, Error>>>);
+
+impl Drop for MustFinish {
+    fn drop(&mut self) {
+        if let Some(running) = self.0.take() {
+            // Without the background thread, the claims end with the session.
+            let _ = BACKGROUND.spawn(async { _ = running.await });
+        }
+    }
+}
+
+/// One transaction that creates claims.
+struct Attempt {
+    site: Arc<Site>,
+    conn: BoundConn<PrimaryAckConn>,
+    session: Session,
+    /// The data of its claims. Its random id identifies them after a lost reply.
+    owner: Vec<u8>,
+}
+
+impl Attempt {
+    async fn run(self, tickets: Vec<Ticket>, is_contended: bool) -> Result<Vec<Claim>, Error> {
+        let dirs = &self.site.dirs;
+        let paths: Vec<ZkPath> =
+            tickets.iter().map(|ticket| dirs.claims.child(ticket.item.name())).collect();
+        let written = self.conn.multi(self.ops(&tickets, &paths));
+        // Older servers return no stat for a multi, so one claim is read too.
+        let reads = paths.iter().take(1).chain(tickets.iter().map(|ticket| &ticket.item));
+        let read = || self.conn.read_many(reads.clone().cloned().map(Read::Get));
+        let early = (!is_contended).then(read);
+        let is_confirmed = match written.await {
+            Ok(_) => true,
+            Err(err) if may_be_applied(err.kind()) => false,
+            Err(err) => return Err(err),
+        };
+        let mut found =
+            if is_confirmed { Some(nodes(early.unwrap_or_else(read).await)) } else { None };
+        let stats = match found.as_ref().and_then(|found| found.as_ref().ok()?.first()) {
+            Some(claim) if claim.data == self.owner => vec![Some(claim.stat); paths.len()],
+            _ => {
+                found = None;
+                self.find_claims(&paths).await?
+            }
+        };
+        // From here on, every error deletes the claims.
+        let owned: Vec<_> = paths
+            .iter()
+            .zip(stats)
+            .filter_map(|(path, stat)| Some(self.own(path, stat?)))
+            .collect();
+        if owned.len() < paths.len() {
+            return Err(Error::new("take", &dirs.claims, ErrorKind::NodeExists));
+        }
+        let items = match found {
+            Some(found) => found?,
+            None => nodes(read().await)?,
+        };
+        let leases =
+            paths.iter().zip(&owned).map(|(path, (_, stat))| self.conn.lease_seen(path, stat));
+        let leases = try_join_all(leases).await?;
+        if let Some(late) = leases.iter().find(|lease| !lease.is_valid()) {
+            return Err(Error::new("take", late.path(), ErrorKind::Timeout));
+        }
+        let parts = tickets.into_iter().zip(items.into_iter().skip(1)).zip(owned).zip(leases);
+        let claims = parts.map(|(((ticket, Node { data, stat }), (node, claim_stat)), lease)| {
+            ticket.set_lease(&lease);
+            let token = Token::of(&self.session, LockMode::Exclusive, claim_stat.czxid);
+            let guard = Guard::new(Grant { conn: self.conn.clone(), lease, token }, node);
+            let guard =
+                ClaimGuard { grant: guard.held().clone(), guard: Some(guard), is_in_doubt: false };
+            Claim { guard, ticket, data, rest: Vec::new(), stat, queue: self.site.clone() }
+        });
+        Ok(claims.collect())
+    }
+
+    fn ops(&self, tickets: &[Ticket], claims: &[ZkPath]) -> Multi {
+        let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.site.acl.clone());
+        let mut ops = Multi::new();
+        for (Ticket { item, .. }, claim) in tickets.iter().zip(claims) {
+            ops = ops.create(claim, &self.owner, options(Mode::Ephemeral));
+            ops = if self.site.dirs.is_native() {
+                let mark = item.child("attempt");
+                ops.create(&mark, "", options(Mode::Persistent)).delete(&mark, Version::Any)
+            } else {
+                ops.check(item, Version::Any)
+            };
+        }
+        ops
+    }
+
+    /// Returns the stats of the claims at `paths` that this attempt has created.
+    ///
+    /// # Errors
+    ///
+    /// Only errors that a retry cannot fix, because a claim that is not found blocks its item.
+    async fn find_claims(&self, paths: &[ZkPath]) -> Result<Vec<Option<Stat>>, Error> {
+        loop {
+            let synced = self.conn.sync(&self.site.dirs.claims);
+            let claims = paths.iter().map(|path| self.conn.get(path)).collect::<Vec<_>>();
+            let claims = try_join_all(claims.into_iter().map(async |claim| if_exists(claim.await)));
+            match synced.await.and(claims.await) {
+                Ok(claims) => {
+                    let ours = |claim: Option<Node>| {
+                        claim.filter(|it| it.data == self.owner).map(|it| it.stat)
+                    };
+                    return Ok(claims.into_iter().map(ours).collect());
+                }
+                Err(err) if is_session_over(err.kind()) => return Err(err),
+                Err(err) => pause_after(err).await?,
+            }
+        }
+    }
+
+    fn own(&self, claim: &ZkPath, stat: Stat) -> (OwnedNode, Stat) {
+        let mut node = OwnedNode::new(self.conn.clone(), &self.session, claim, &stat);
+        let dirs = &self.site.dirs;
+        if dirs.is_curator() {
+            // Curator's consumers watch only the items' directory, so a release changes that too.
+            let mark = dirs.items.child("released");
+            node.on_release_write(
+                Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any),
+                None,
+            );
+        }
+        (node, stat)
+    }
+}
+
+/// Returns the nodes of a `read_many`, or its first error.
+fn nodes(replies: Result<Vec<Result<ReadReply, Error>>, Error>) -> Result<Vec<Node>, Error> {
+    let node = |reply| match reply {
+        Ok(ReadReply::Node(node)) => Ok(node),
+        Ok(_) => Err(Error::from(ErrorKind::Unexpected)),
+        Err(err) => Err(err),
+    };
+    replies?.into_iter().map(node).collect()
+}

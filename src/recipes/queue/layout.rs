@@ -1,0 +1,270 @@
+//! The nodes of a queue in each layout: directories, item names, and Curator's framing of data.
+//!
+//! In every layout, items wait in *lanes*: directories whose names sort as text in taking order. A claim is an
+//! ephemeral node in another directory, with the name of its item.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::conn::{Conn, ConnExt};
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, ZkPath, if_exists};
+use crate::recipes::common::{ContenderName, may_be_applied};
+use crate::tree;
+
+/// The priority of an item that names none. It is Kazoo's default too.
+const DEFAULT_PRIORITY: u16 = 100;
+/// The end of the name of a lane with delayed items.
+const DELAYED: &str = "-delayed";
+/// The digits of a due time in Unix milliseconds. They last until the year 2286.
+const DUE_DIGITS: usize = 13;
+/// The digits that the servers append to a sequential node's name.
+const SEQUENCE_DIGITS: usize = 10;
+/// The start of the data of Curator's items. Each message follows as `1`, a length and the bytes; `2` ends them.
+const FRAME_HEADER: [u8; 4] = [0, 1, 0, 1];
+
+/// Which nodes a [`Queue`](super::Queue) uses. All clients of a queue must use the same layout.
+///
+/// Delays, a length limit and an attempt limit need the native layout, because other libraries' clients would not
+/// keep them. A path that has the nodes of another layout is refused.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum QueueLayout {
+    /// This crate's layout: items in `<path>/items/<priority>`, claims in `<path>/claims`.
+    #[default]
+    Native,
+    /// Kazoo's `LockingQueue`: items in `<path>/entries`, claims in `<path>/taken`.
+    Kazoo,
+    /// Curator's `DistributedQueue` and `DistributedPriorityQueue`: items in `<path>`, claims in `lock_path`.
+    ///
+    /// An item without a priority is taken before all items with one. The messages of a `putMulti` are taken one
+    /// after another, by one worker at a time.
+    Curator {
+        /// The `lockPath` of Curator's consumers. A consumer without a lock path ignores claims, and this cannot
+        /// be detected. Items that are set aside are in `<lock_path>/failed`.
+        lock_path: ZkPath,
+    },
+}
+
+/// The directories of one queue.
+#[derive(Clone, Debug)]
+pub(super) struct Dirs {
+    pub(super) layout: QueueLayout,
+    pub(super) root: ZkPath,
+    /// The parent of the lanes in the native layout, and the only lane in the others.
+    pub(super) items: ZkPath,
+    pub(super) claims: ZkPath,
+    pub(super) failed: ZkPath,
+    pub(super) receipts: ZkPath,
+}
+
+impl Dirs {
+    pub(super) fn new(root: &ZkPath, layout: &QueueLayout) -> Self {
+        let (items, claims, ours) = match layout {
+            QueueLayout::Native => (root.child("items"), root.child("claims"), root),
+            QueueLayout::Kazoo => (root.child("entries"), root.child("taken"), root),
+            QueueLayout::Curator { lock_path } => (root.clone(), lock_path.clone(), lock_path),
+        };
+        let (failed, receipts) = (ours.child("failed"), ours.child("receipts"));
+        Dirs { layout: layout.clone(), root: root.clone(), items, claims, failed, receipts }
+    }
+
+    pub(super) fn is_native(&self) -> bool {
+        self.layout == QueueLayout::Native
+    }
+
+    pub(super) fn is_curator(&self) -> bool {
+        matches!(self.layout, QueueLayout::Curator { .. })
+    }
+
+    /// Refuses a path whose children, `names`, belong to another layout.
+    pub(super) fn check(&self, names: &[String]) -> Result<(), Error> {
+        let found = names.iter().find_map(|name| {
+            let what = match name.as_str() {
+                "items" if !self.is_native() => "a queue in the native layout; choose that layout",
+                "entries" | "taken" if self.layout != QueueLayout::Kazoo => {
+                    "Kazoo's LockingQueue; choose Kazoo's layout"
+                }
+                name if name.starts_with("queue-|") => {
+                    "Curator's DistributedDelayQueue or DistributedIdQueue; use another path"
+                }
+                name if name.starts_with("queue-") && self.is_curator() => return None,
+                name if name.starts_with("queue-") => {
+                    "Curator's DistributedQueue; choose Curator's layout, with its lock path"
+                }
+                name if name.starts_with("qn-") => {
+                    "Curator's SimpleDistributedQueue; use another path"
+                }
+                name if name.starts_with("entry-") => {
+                    "Kazoo's Queue, which has no claims; use another path"
+                }
+                name if ContenderName::parse(name).is_some() => "a lock; use another path",
+                _ => return None,
+            };
+            Some(format!("its child {name} belongs to {what}"))
+        });
+        let Some(why) = found else { return Ok(()) };
+        Err(Error::new("queue", &self.root, ErrorKind::BadArguments).with_detail(why))
+    }
+
+    /// Checks the layout, and creates the directories that are missing.
+    pub(super) async fn prepare(&self, conn: &dyn Conn, acl: &[Acl]) -> Result<(), Error> {
+        let dirs = [&self.items, &self.claims, &self.failed, &self.receipts];
+        let (children, stats) = (conn.children(&self.root), dirs.map(|dir| conn.exists(dir)));
+        self.check(&if_exists(children.await)?.unwrap_or_default().names)?;
+        for (dir, stat) in dirs.into_iter().zip(stats) {
+            if stat.await?.is_none() {
+                create_dir(conn, dir, acl).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the lanes in taking order, given the children of `items` in the native layout.
+    pub(super) fn lanes(&self, names: &[String]) -> Vec<ZkPath> {
+        let mut lanes: Vec<_> = names
+            .iter()
+            .filter_map(|name| {
+                let priority = name.strip_suffix(DELAYED).unwrap_or(name);
+                // Items that are due go first, so that a backlog cannot hold them up forever.
+                is_number(priority, 3).then_some((priority, !name.ends_with(DELAYED), name))
+            })
+            .collect();
+        lanes.sort_unstable();
+        lanes.into_iter().map(|(.., name)| self.items.child(name)).collect()
+    }
+
+    /// Whether new items of `lane` always sort after the present ones.
+    pub(super) fn is_append_only(&self, lane: &ZkPath) -> bool {
+        self.is_native() && !lane.name().ends_with(DELAYED)
+    }
+
+    /// Whether the child `name` of `lane` is an item.
+    pub(super) fn is_item(&self, lane: &ZkPath, name: &str) -> bool {
+        match self.layout {
+            QueueLayout::Native => {
+                lane.name().get(..3) == name.get(..3)
+                    && self.due(name).is_some() != self.is_append_only(lane)
+            }
+            QueueLayout::Kazoo => name.starts_with("entry-"),
+            QueueLayout::Curator { .. } => name.starts_with("queue-"),
+        }
+    }
+
+    /// Returns the path of a new item without its sequence number; `None` if `due` is too late.
+    pub(super) fn prefix(&self, priority: Option<u16>, due: Option<Duration>) -> Option<ZkPath> {
+        let number = format!("{:03}", priority.unwrap_or(DEFAULT_PRIORITY));
+        Some(match (&self.layout, priority, due) {
+            (QueueLayout::Native, _, None) => {
+                self.items.child(&number).child(&format!("{number}-"))
+            }
+            (QueueLayout::Native, _, Some(due)) => {
+                let due = format!("{:0DUE_DIGITS$}", due.as_nanos().div_ceil(1_000_000));
+                let lane = self.items.child(&format!("{number}{DELAYED}"));
+                is_number(&due, DUE_DIGITS).then(|| lane.child(&format!("{number}-{due}-")))?
+            }
+            (QueueLayout::Kazoo, ..) => self.items.child(&format!("entry-{number}-")),
+            (QueueLayout::Curator { .. }, None, _) => self.items.child("queue-"),
+            (QueueLayout::Curator { .. }, Some(priority), _) => {
+                self.items.child(&format!("queue-1{priority:08X}"))
+            }
+        })
+    }
+
+    /// Returns the time before which the item `name` must not be taken.
+    pub(super) fn due(&self, name: &str) -> Option<SystemTime> {
+        let (millis, _) = name.get(4..)?.split_once('-')?;
+        if !self.is_native() || !is_number(millis, DUE_DIGITS) {
+            return None;
+        }
+        Some(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.parse().ok()?))
+    }
+
+    /// Returns the priority in the item's `name`.
+    pub(super) fn priority(&self, name: &str) -> Option<i64> {
+        match self.layout {
+            QueueLayout::Native => name.get(..3)?.parse().ok(),
+            QueueLayout::Kazoo => name.split('-').nth(1)?.parse().ok(),
+            QueueLayout::Curator { .. } => {
+                let rest = name.strip_prefix("queue-")?.split('-').next()?;
+                let bits = rest.get(1..9).filter(|_| rest.len() == 9 + SEQUENCE_DIGITS)?;
+                Some(u32::from_str_radix(bits, 16).ok()?.cast_signed().into())
+            }
+        }
+    }
+
+    /// Returns the node data for `messages`. Only Curator's nodes hold more than one.
+    pub(super) fn encode(&self, messages: &[Bytes]) -> Bytes {
+        if !self.is_curator() {
+            return messages.first().cloned().unwrap_or_default();
+        }
+        let mut data = FRAME_HEADER.to_vec();
+        for message in messages {
+            data.put_u8(1);
+            data.put_u32(message.len().try_into().unwrap_or(u32::MAX));
+            data.put_slice(message);
+        }
+        data.put_u8(2);
+        data.into()
+    }
+
+    /// Returns the first message in a node's `data` and the others; `None` if it has none, or is not valid.
+    pub(super) fn decode(&self, mut data: Bytes) -> Option<(Bytes, Vec<Bytes>)> {
+        if !self.is_curator() {
+            return Some((data, Vec::new()));
+        }
+        if data.try_get_u32().ok()?.to_be_bytes() != FRAME_HEADER {
+            return None;
+        }
+        let mut messages = Vec::new();
+        loop {
+            match data.try_get_u8().ok()? {
+                1 => {
+                    let len = usize::try_from(data.try_get_u32().ok()?).ok()?;
+                    messages.push((len <= data.len()).then(|| data.split_to(len))?);
+                }
+                2 if data.is_empty() && !messages.is_empty() => {
+                    return Some((messages.remove(0), messages));
+                }
+                _ => return None,
+            }
+        }
+    }
+}
+
+/// Creates `dir` and its ancestors, unless they exist. After a lost reply, the caller's next write finds out.
+pub(super) async fn create_dir(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Result<(), Error> {
+    let options = CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec());
+    match tree::create_all(conn, dir, "", options).await {
+        Err(err) if err.kind() != ErrorKind::NodeExists && !may_be_applied(err.kind()) => Err(err),
+        _ => Ok(()),
+    }
+}
+
+fn is_number(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn curator() -> Dirs {
+        let lock_path = ZkPath::new("/locks").unwrap();
+        Dirs::new(&ZkPath::new("/q").unwrap(), &QueueLayout::Curator { lock_path })
+    }
+
+    #[test]
+    fn frames_and_priorities_are_those_of_curator_5_9() {
+        let dirs = curator();
+        let hi = b"\0\x01\0\x01\x01\0\0\0\x02hi\x02";
+        assert_eq!(dirs.encode(&["hi".into()]), &hi[..]);
+        assert_eq!(dirs.decode(Bytes::from_static(hi)), Some(("hi".into(), vec![])));
+        for len in 0..hi.len() {
+            assert_eq!(dirs.decode(Bytes::from_static(&hi[..len])), None);
+        }
+        assert_eq!(dirs.prefix(Some(255), None).unwrap(), "/q/queue-1000000FF");
+        assert_eq!(dirs.priority("queue-0FFFFFFFF0000000007"), Some(-1));
+        assert_eq!(dirs.priority("queue-0000000007"), None);
+    }
+}

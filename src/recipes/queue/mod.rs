@@ -1,0 +1,416 @@
+//! `Queue`: work items that are stored once, claimed by one worker at a time, and removed once.
+//!
+//! ```text
+//!   <path>/items/100/100-N                  an item of priority 100; persistent
+//!   <path>/items/100-delayed/100-<due>-N    a delayed item; <due> is in Unix milliseconds
+//!   <path>/claims/100-N                     its claim; ephemeral, with the worker's `Owner`
+//!   <path>/failed/100-N-M                   an item that was set aside
+//!   <path>/receipts/receipt-<id>            exists for a moment after each put
+//!
+//!   put ──▶ (delayed ──▶) ready ──take──▶ claimed ──ack──▶ removed
+//!                           ▲───────────────┤ dropped, or the session expired
+//!                                           └──▶ set aside
+//! ```
+//!
+//! An item stays in its node until it is removed, so it keeps its position when it is given back. Of two workers
+//! that claim one item, the one whose transaction creates the claim wins. `layout` has the nodes of other
+//! libraries, `backlog` chooses items, and `claim` has the transactions.
+
+mod backlog;
+mod claim;
+mod layout;
+mod list;
+mod put;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::select_all;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Mutex, OnceCell, watch};
+use tracing::warn;
+
+use self::backlog::{Backlog, Choice, Local};
+pub use self::claim::Claim;
+use self::layout::Dirs;
+pub use self::layout::QueueLayout;
+pub use self::list::{ItemState, QueueItem};
+pub use self::put::NewItem;
+use super::common::{
+    PrimaryAckConn, Wait, WaitLimit, may_retry, pause_or_reopen, wait_for_session,
+};
+use crate::conn::Conn;
+use crate::model::{Acl, Error, ErrorKind, IntoPath, ZkPath};
+use crate::runtime::backoff;
+
+/// The most items in one transaction.
+const MAX_BATCH: usize = 1000;
+
+/// A work queue: each item is stored exactly once, and stays until one worker acknowledges it.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::MemoryConn;
+/// use zkcells::recipes::{NewItem, Queue};
+/// let queue = Queue::new(MemoryConn::new(), "/app/jobs").with_max_attempts(5);
+/// queue.put("resize a.png").await?;
+/// queue.put(NewItem::new("resize b.png").with_priority(0)).await?;
+///
+/// let claim = queue.take().await?;
+/// assert_eq!(claim.data(), "resize b.png");
+/// claim.ack().await?;
+/// # Ok(()) }
+/// ```
+///
+/// # Promises
+///
+/// - An item is *delivered* at least once: if a worker dies before its `ack`, another worker gets the item. Work
+///   with effects outside ZooKeeper must be safe to repeat.
+/// - An item is *acknowledged* at most once, together with the writes of [`Claim::ack_with`].
+/// - Items are taken by priority, then in the order in which they were stored. A worker learns of more urgent
+///   items from a watch. Among delayed items, and in other libraries' layouts, it may take longer: 20 µs for each
+///   waiting item.
+/// - While workers race for the same items, each chooses at random among the first 64 free items or batches of
+///   the most urgent priority. Use one worker if the order must be exact.
+///
+/// # Cost
+///
+/// Taking and acknowledging an item costs three requests in two round trips, whatever the length of the queue.
+/// With other workers on the queue, one more request looks for free items. A worker keeps the item names in memory,
+/// and has one watch for each priority in use; so keep the `Queue`, or clone it, instead of creating one per item.
+/// A put is one round trip, and three with a length limit. The servers keep all items in memory: a queue suits
+/// thousands of small jobs, not a stream of events.
+///
+/// The protocol of claims is that of Kazoo's `LockingQueue`. See [`QueueLayout`] for sharing a queue with Kazoo
+/// or Curator.
+#[derive(Clone)]
+#[doc(alias = "LockingQueue", alias = "DistributedQueue")]
+pub struct Queue {
+    /// For puts, which wait for replicas as configured.
+    conn: Arc<dyn Conn>,
+    primary: PrimaryAckConn,
+    path: Result<ZkPath, Error>,
+    layout: QueueLayout,
+    max_len: Option<usize>,
+    max_attempts: Option<u32>,
+    acl: Vec<Acl>,
+    shared: Arc<SharedState>,
+}
+
+/// What the clones of a `Queue` share.
+#[derive(Default)]
+struct SharedState {
+    backlog: Mutex<Backlog>,
+    local: Arc<watch::Sender<Local>>,
+    /// Set once a put has checked the layout.
+    prepared: OnceCell<()>,
+}
+
+impl Queue {
+    /// Returns the queue at `path`, in the native layout. The first put or take creates its directories.
+    pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
+        let conn: Arc<dyn Conn> = Arc::new(conn);
+        Queue {
+            primary: PrimaryAckConn::new(conn.clone()),
+            conn,
+            path: path.into_path(),
+            layout: QueueLayout::default(),
+            max_len: None,
+            max_attempts: None,
+            acl: Vec::new(),
+            shared: Arc::default(),
+        }
+    }
+
+    /// Uses the nodes of another library's queue.
+    #[must_use]
+    pub fn with_layout(mut self, layout: QueueLayout) -> Self {
+        (self.layout, self.shared) = (layout, Arc::default());
+        self
+    }
+
+    /// Makes puts wait while the queue has `max_len` items, delayed and claimed items included.
+    ///
+    /// The limit is not stored. It is exact if all producers set it. Needs the native layout.
+    #[must_use]
+    pub fn with_max_len(mut self, max_len: usize) -> Self {
+        self.max_len = Some(max_len);
+        self
+    }
+
+    /// Sets an item aside, instead of returning it from a take, once it has been claimed `max_attempts` times.
+    ///
+    /// Every claim counts: also one whose worker died, or was part of a batch, or whose take was cancelled at that
+    /// moment. The limit is not stored, so set it in all workers. Needs the native layout.
+    #[must_use]
+    pub fn with_max_attempts(mut self, max_attempts: u32) -> Self {
+        self.max_attempts = Some(max_attempts);
+        self
+    }
+
+    /// Sets the ACL of all nodes that this client creates. Producers and workers need all permissions but `ADMIN`.
+    #[must_use]
+    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
+        self.acl = acl;
+        self
+    }
+
+    /// Stores `item` exactly once, even if replies are lost or the session expires.
+    ///
+    /// It waits only for room in a queue [with a length limit](Self::with_max_len). A timeout or cancellation of
+    /// the [`Wait`] does not interrupt the write itself.
+    ///
+    /// # Errors
+    ///
+    /// - `OutcomeUnknown` if a reply was lost, and no server could be reached for a minute. The item is stored once
+    ///   or not at all.
+    /// - `NotReplicated` on a replicated cell: the item is stored on the primary.
+    ///
+    /// After all other errors, nothing is stored:
+    ///
+    /// - `Timeout` or `Cancelled` from the [`Wait`]. `NotSent` if no server is reachable.
+    /// - `BadArguments` if the path has another layout, or the layout cannot keep a setting.
+    /// - `TooLarge` above 1,000,000 bytes.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the item is stored once or not at all.
+    pub fn put(&self, item: impl Into<NewItem>) -> Wait<'_, ()> {
+        self.put_all([item])
+    }
+
+    /// Stores all `items` in one transaction, or none. They are at most 1,000, and 1 MiB with their paths.
+    ///
+    /// Errors and cancel safety are the same as for [`put`](Self::put).
+    pub fn put_all(&self, items: impl IntoIterator<Item = impl Into<NewItem>>) -> Wait<'_, ()> {
+        let items: Vec<NewItem> = items.into_iter().take(MAX_BATCH + 1).map(Into::into).collect();
+        Wait::with_end("put", &self.path, move |limit, end| put::put(self, items, limit, end))
+    }
+
+    /// Waits for the next item, and returns its claim. The wait continues across outages and in later sessions.
+    ///
+    /// # Errors
+    ///
+    /// - `Timeout` or `Cancelled` from the [`Wait`]. `NotSent` if no server has been reachable since this call
+    ///   began, unless it has a timeout.
+    /// - `BadArguments` if the path has another layout, or the layout cannot keep a setting.
+    /// - `NoAuth` if the next item may not be read or claimed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, no item is lost or stays claimed.
+    pub fn take(&self) -> Wait<'_, Claim> {
+        Wait::new("take", &self.path, async |limit| self.take_one(&limit).await)
+    }
+
+    /// Returns the claim of the next item; `None` if no item can be taken now.
+    ///
+    /// Errors and cancel safety are the same as for [`take`](Self::take).
+    pub async fn try_take(&self) -> Result<Option<Claim>, Error> {
+        self.take().without_waiting().await
+    }
+
+    /// Waits for an item, and claims up to `max` items of its priority in one transaction. `max` is from 1 to 1,000.
+    ///
+    /// Errors and cancel safety are the same as for [`take`](Self::take).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// let queue = zkcells::recipes::Queue::new(zkcells::MemoryConn::new(), "/app/jobs");
+    /// queue.put_all(["a", "b", "c"]).await?;
+    /// let claims = queue.take_batch(100).await?;
+    /// assert_eq!(claims.len(), 3);
+    /// queue.ack_all(claims).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn take_batch(&self, max: usize) -> Wait<'_, Vec<Claim>> {
+        Wait::new("take", &self.path, async move |limit| self.take_some(max, &limit).await)
+    }
+
+    /// Like [`take`](Self::take), and decodes the item as JSON. Items that are not a valid `T` are set aside.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// let queue = zkcells::recipes::Queue::new(zkcells::MemoryConn::new(), "/app/jobs");
+    /// queue.put_all(["not JSON", "[1, 2]"]).await?;
+    /// let (numbers, claim) = queue.take_json::<Vec<u32>>().await?;
+    /// assert_eq!(numbers, [1, 2]);
+    /// claim.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn take_json<'a, T: DeserializeOwned + Send + 'a>(&'a self) -> Wait<'a, (T, Claim)> {
+        Wait::new("take", &self.path, async |limit| {
+            loop {
+                let claim = self.take_one(&limit).await?;
+                if let Ok(value) = serde_json::from_slice(claim.data()) {
+                    return Ok((value, claim));
+                }
+                set_aside(claim, "it is not JSON of the expected type").await?;
+            }
+        })
+    }
+
+    /// Removes the items of `claims` in one transaction: all, or none.
+    ///
+    /// Errors and cancel safety are the same as for [`Claim::ack`]. If one claim is lost, all items are given back.
+    pub async fn ack_all(&self, mut claims: Vec<Claim>) -> Result<(), Error> {
+        claim::remove(&mut claims, Vec::new()).await.map_err(|err| err.with_op("ack"))
+    }
+
+    /// Returns all items in taking order, then the items that are set aside. It is not one snapshot.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if the path has another layout, and the errors of reads. A missing queue is empty.
+    pub async fn list(&self) -> Result<Vec<QueueItem>, Error> {
+        let items = async { list::list(&self.primary, &self.dirs()?).await };
+        items.await.map_err(|err| err.with_op("list"))
+    }
+
+    /// Returns the directories, if the settings are valid.
+    fn dirs(&self) -> Result<Dirs, Error> {
+        let dirs = Dirs::new(&self.path.clone()?, &self.layout);
+        let why = match (self.max_len, self.max_attempts) {
+            (Some(0), _) | (_, Some(0)) => "a limit must be at least 1",
+            (Some(_), _) if !dirs.is_native() => {
+                "a length limit needs the native layout; other libraries' producers would ignore it"
+            }
+            (_, Some(_)) if !dirs.is_native() => {
+                "an attempt limit needs the native layout; other libraries' workers do not count attempts"
+            }
+            _ if dirs.claims.is_in(&dirs.items) => "the lock path must be outside the queue's path",
+            _ => return Ok(dirs),
+        };
+        Err(Error::new("queue", &dirs.root, ErrorKind::BadArguments).with_detail(why))
+    }
+
+    async fn take_one(&self, limit: &WaitLimit) -> Result<Claim, Error> {
+        self.take_some(1, limit).await?.pop().ok_or_else(|| limit.error(ErrorKind::Unexpected))
+    }
+
+    /// Waits until it has claimed between 1 and `max` items.
+    async fn take_some(&self, max: usize, limit: &WaitLimit) -> Result<Vec<Claim>, Error> {
+        let dirs = self.dirs()?;
+        if !(1..=MAX_BATCH).contains(&max) {
+            return Err(limit
+                .error(ErrorKind::BadArguments)
+                .with_detail("a batch has 1 to 1,000 items"));
+        }
+        let mut take = Take { queue: self, dirs, max, limit, misses: 0, is_fresh: false };
+        let mut may_wait_for_servers = limit.deadline.is_some();
+        loop {
+            match take.step().await {
+                Ok(claims) if !claims.is_empty() => return Ok(claims),
+                Ok(_) => may_wait_for_servers = limit.may_wait,
+                Err(err) if err.kind() == ErrorKind::SessionExpired => {
+                    pause_or_reopen(&self.primary, err).await?
+                }
+                Err(err) if may_wait_for_servers => {
+                    limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
+                    pause_or_reopen(&self.primary, err).await?;
+                }
+                Err(err) => return Err(err),
+            }
+        }
+    }
+}
+
+/// The state of one call that takes items.
+struct Take<'a> {
+    queue: &'a Queue,
+    dirs: Dirs,
+    max: usize,
+    limit: &'a WaitLimit,
+    /// How many steps have claimed nothing. They slow this worker down, so idle workers cost little.
+    misses: u32,
+    /// Whether this call has discarded the backlog and listed the queue again.
+    is_fresh: bool,
+}
+
+impl Take<'_> {
+    /// Claims items, or waits for a reason to try again and returns none.
+    async fn step(&mut self) -> Result<Vec<Claim>, Error> {
+        let Take { queue, limit, .. } = *self;
+        let pause = backoff::after_conflicts(self.misses, Duration::MAX);
+        self.misses = self.misses.saturating_add(1);
+        let backlog = &queue.shared.backlog;
+        let mut local = queue.shared.local.subscribe();
+        let choice = backlog.lock().await.choose(queue, &self.dirs, self.max).await;
+        match choice {
+            Ok(Choice::Items { tickets, is_probed }) => {
+                let session = wait_for_session(&queue.primary, limit).await?;
+                match claim::claim(queue, &self.dirs, session, tickets, is_probed).await {
+                    Ok(claims) => return self.usable(claims).await,
+                    Err(err) if matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::NoNode) => {
+                        backlog.lock().await.note_conflict(is_probed);
+                        pause.await;
+                    }
+                    Err(err) => return Err(err.at_index(None)),
+                }
+            }
+            // An event may still be on its way, so "empty" needs a new listing.
+            Ok(Choice::Wait(_)) if !limit.may_wait && !self.is_fresh => {
+                self.is_fresh = true;
+                backlog.lock().await.invalidate();
+            }
+            Ok(Choice::Wait(reasons)) => {
+                let timeout = limit.set_wait_reason("no item is ready");
+                if !limit.may_wait {
+                    return Err(timeout);
+                }
+                pause.await;
+                tokio::select! {
+                    _ = select_all(reasons) => {}
+                    _ = local.changed() => {}
+                }
+            }
+            Err(err) if err.kind() == ErrorKind::NoNode => {
+                backlog.lock().await.note_deletion();
+                pause.await;
+            }
+            Err(err) => return Err(err),
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the claims that the caller may have, and sets the other items aside.
+    async fn usable(&mut self, claims: Vec<Claim>) -> Result<Vec<Claim>, Error> {
+        self.misses = 0;
+        let mut usable = Vec::with_capacity(claims.len());
+        for mut claim in claims {
+            if !claim.decode() {
+                set_aside(claim, "its data is not in Curator's format").await?;
+            } else if self.queue.max_attempts.is_some_and(|max| claim.attempt() > Some(max)) {
+                set_aside(claim, "it has used up its attempts").await?;
+            } else {
+                usable.push(claim);
+            }
+        }
+        Ok(usable)
+    }
+}
+
+/// Sets an item aside during a take. After a transient error the item is free again, and a later take retries.
+async fn set_aside(claim: Claim, reason: &str) -> Result<(), Error> {
+    let item = claim.name().to_owned();
+    match claim.set_aside().await {
+        Ok(()) => warn!(target: "zkcells::recipes", item, reason, "a queue item is set aside"),
+        Err(err) if may_retry(err.kind()) || err.kind() == ErrorKind::NotReplicated => {}
+        Err(err) => return Err(err),
+    }
+    Ok(())
+}
+
+impl fmt::Debug for Queue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Queue")
+            .field("path", &self.path)
+            .field("layout", &self.layout)
+            .field("max_len", &self.max_len)
+            .field("max_attempts", &self.max_attempts)
+            .finish_non_exhaustive()
+    }
+}

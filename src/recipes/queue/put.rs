@@ -1,0 +1,208 @@
+//! Stores items exactly once, and waits for room in a queue with a length limit.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, try_join_all};
+
+use super::layout::{Dirs, create_dir};
+use super::{MAX_BATCH, Queue};
+use crate::conn::ConnExt;
+use crate::model::{
+    CreateOptions, Deadline, Error, ErrorKind, Mode, MultiOp, Version, ZkPath, wall_clock,
+};
+use crate::recipes::common::receipt::{sweep, write_once};
+use crate::recipes::common::watched_read::{self, wait_for_change};
+use crate::recipes::common::{WaitLimit, pause_after};
+use crate::runtime::backoff;
+
+const MAX_PRIORITY: u16 = 999;
+/// The largest item. It leaves room in a request of 1 MiB for the paths that set the item aside.
+const MAX_ITEM_BYTES: usize = 1_000_000;
+/// How often directories are created for one put, while other clients delete them.
+const MAX_CREATE_ATTEMPTS: u32 = 10;
+
+/// An item for [`Queue::put`]: data, and optionally a priority and a delay. Strings and bytes convert into it.
+///
+/// ```
+/// use std::time::Duration;
+/// use zkcells::recipes::NewItem;
+/// let reminder = NewItem::new("order 7").with_priority(10).with_delay(Duration::from_secs(3600));
+/// ```
+#[derive(Clone, Debug)]
+pub struct NewItem {
+    data: Bytes,
+    priority: Option<u16>,
+    delay: Duration,
+}
+
+impl NewItem {
+    /// Returns an item with `data`, at most 1,000,000 bytes.
+    pub fn new(data: impl AsRef<[u8]>) -> Self {
+        NewItem {
+            data: Bytes::copy_from_slice(data.as_ref()),
+            priority: None,
+            delay: Duration::ZERO,
+        }
+    }
+
+    /// Sets the priority, from 0 to 999. Lower numbers are taken first; the default is 100.
+    #[must_use]
+    pub fn with_priority(mut self, priority: u16) -> Self {
+        self.priority = Some(priority);
+        self
+    }
+
+    /// Keeps the item from being taken for `delay`. Then it goes before undelayed items of its priority.
+    ///
+    /// The producer's clock sets the due time, and the worker's clock tells when it has come. The delay is off by
+    /// as much as these clocks differ.
+    #[must_use]
+    pub fn with_delay(mut self, delay: Duration) -> Self {
+        self.delay = delay;
+        self
+    }
+
+    /// Returns the operation that stores the item.
+    fn to_op(&self, queue: &Queue, dirs: &Dirs) -> Result<MultiOp, Error> {
+        let refuse = |kind, why: &str| Error::new("put", &dirs.root, kind).with_detail(why);
+        if self.data.len() > MAX_ITEM_BYTES {
+            let why = "an item has at most 1,000,000 bytes; store the data elsewhere, and queue its address";
+            return Err(refuse(ErrorKind::TooLarge, why));
+        }
+        if self.priority > Some(MAX_PRIORITY) {
+            return Err(refuse(ErrorKind::BadArguments, "a priority is between 0 and 999"));
+        }
+        let due = (!self.delay.is_zero()).then(|| wall_clock().saturating_add(self.delay));
+        if due.is_some() && !dirs.is_native() {
+            let why = "a delay needs the native layout; other libraries' workers would ignore it";
+            return Err(refuse(ErrorKind::BadArguments, why));
+        }
+        let path = dirs.prefix(self.priority, due);
+        Ok(MultiOp::Create {
+            path: path.ok_or_else(|| refuse(ErrorKind::BadArguments, "the delay is too long"))?,
+            data: dirs.encode(std::slice::from_ref(&self.data)),
+            options: CreateOptions::from(Mode::PersistentSequential).with_acl(queue.acl.clone()),
+        })
+    }
+}
+
+impl<T: AsRef<[u8]>> From<T> for NewItem {
+    fn from(data: T) -> Self {
+        NewItem::new(data)
+    }
+}
+
+/// Stores `items` in one transaction. `end` interrupts only the steps before it, so its error means "not stored".
+pub(super) async fn put(
+    queue: &Queue,
+    items: Vec<NewItem>,
+    limit: WaitLimit,
+    mut end: BoxFuture<'_, Error>,
+) -> Result<(), Error> {
+    let dirs = queue.dirs()?;
+    let most = queue.max_len.unwrap_or(MAX_BATCH).min(MAX_BATCH);
+    if items.len() > most {
+        let why = format!("one put stores at most {most} items in this queue; split the batch");
+        return Err(limit.error(ErrorKind::TooLarge).with_detail(why));
+    }
+    let (mut conflicts, mut creations) = (0, 0);
+    // Bad items are refused before any wait.
+    while !to_ops(queue, &dirs, &items)?.is_empty() {
+        let room = tokio::select! {
+            biased;
+            room = wait_for_room(queue, &dirs, items.len(), conflicts, &limit) => room?,
+            err = &mut end => return Err(err),
+        };
+        let mut ops = to_ops(queue, &dirs, &items)?;
+        let lanes: BTreeSet<ZkPath> = ops.iter().filter_map(|op| op.path().parent()).collect();
+        ops.extend(room);
+        let written = write_once(&queue.conn, &dirs.receipts, &queue.acl, ops).await;
+        queue.shared.local.send_modify(|local| local.changed_lanes.extend(lanes.iter().cloned()));
+        let Err(err) = written else { break };
+        match err.kind() {
+            ErrorKind::BadVersion => conflicts += 1,
+            ErrorKind::NoNode if creations < MAX_CREATE_ATTEMPTS => {
+                creations += 1;
+                dirs.prepare(&queue.primary, &queue.acl).await?;
+                try_join_all(lanes.iter().map(|lane| create_dir(&queue.primary, lane, &queue.acl)))
+                    .await?;
+            }
+            ErrorKind::NodeExists => {
+                let why =
+                    "the directory's sequence numbers are used up; delete it when it is empty";
+                return Err(err.at_index(None).with_detail(why));
+            }
+            _ => return Err(err.at_index(None).at(&dirs.root)),
+        }
+    }
+    Ok(())
+}
+
+fn to_ops(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<Vec<MultiOp>, Error> {
+    items.iter().map(|item| item.to_op(queue, dirs)).collect()
+}
+
+/// Waits until `count` more items fit. Returns the operation that fails if another producer uses the room first.
+async fn wait_for_room(
+    queue: &Queue,
+    dirs: &Dirs,
+    count: usize,
+    conflicts: u32,
+    limit: &WaitLimit,
+) -> Result<Option<MultiOp>, Error> {
+    backoff::after_conflicts(conflicts, Deadline::DEFAULT).await;
+    let prepare = async || {
+        dirs.prepare(&queue.primary, &queue.acl).await?;
+        sweep(&queue.primary, &dirs.receipts).await;
+        Ok::<_, Error>(())
+    };
+    queue.shared.prepared.get_or_try_init(prepare).await?;
+    let Some(max_len) = queue.max_len else { return Ok(None) };
+    let conn = &queue.primary;
+    let mut has_waited = 0;
+    loop {
+        let wait = async {
+            // Every acknowledgement deletes a claim, and that directory is small enough to list.
+            let hint = match has_waited {
+                0 => None,
+                _ => Some(watched_read::children(conn, dirs.claims.clone()).await?.1),
+            };
+            let (len, version) = len_and_version(queue, dirs).await?;
+            if len + count <= max_len {
+                return Ok(Some(version));
+            }
+            if let Some(hint) = hint {
+                limit.set_wait_reason(format!(
+                    "the queue is full: {len} items, at a limit of {max_len}"
+                ));
+                backoff::after_conflicts(has_waited, Deadline::DEFAULT).await;
+                wait_for_change(&conn.session(&dirs.root).await?, [hint]).await;
+            }
+            Ok::<_, Error>(None)
+        };
+        match wait.await {
+            Ok(Some(version)) => {
+                let (path, version) = (dirs.items.clone(), Version::Exact(version));
+                return Ok(Some(MultiOp::Set { path, data: Bytes::new(), version }));
+            }
+            Ok(None) => {}
+            Err(err) if err.kind() == ErrorKind::NoNode => {
+                backoff::after_conflicts(has_waited, Deadline::DEFAULT).await;
+                dirs.prepare(conn, &queue.acl).await?;
+            }
+            Err(err) if has_waited == 0 => return Err(err),
+            Err(err) => pause_after(err).await?,
+        }
+        has_waited = has_waited.saturating_add(1);
+    }
+}
+
+/// Counts the items. The version is read first, and each put with a length limit increases it.
+async fn len_and_version(queue: &Queue, dirs: &Dirs) -> Result<(usize, i32), Error> {
+    let lanes = queue.primary.children(&dirs.items).await?;
+    let stats = dirs.lanes(&lanes.names).into_iter().map(|lane| queue.primary.exists(lane));
+    let stats = try_join_all(stats).await?.into_iter().flatten();
+    Ok((stats.map(|stat| stat.num_children.unsigned_abs() as usize).sum(), lanes.stat.version))
+}

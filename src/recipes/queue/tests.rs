@@ -1,0 +1,238 @@
+//! The promises of `Queue`, in memory.
+
+use futures::{FutureExt as _, join};
+
+use super::*;
+use crate::conn::{ConnExt, MemoryConn};
+use crate::model::fault::OpKind;
+use crate::model::{Mode, Multi, Op, Version};
+use crate::recipes::Released;
+use crate::spy::{Spy, refuse};
+use crate::tree;
+
+fn layouts() -> [QueueLayout; 3] {
+    let lock_path = ZkPath::new("/locks").unwrap();
+    [QueueLayout::Native, QueueLayout::Kazoo, QueueLayout::Curator { lock_path }]
+}
+
+fn pair(layout: &QueueLayout) -> (Arc<MemoryConn>, Queue, Queue) {
+    let conn = Arc::new(MemoryConn::new());
+    let queue = Queue::new(conn.clone(), "/q").with_layout(layout.clone());
+    (conn.clone(), queue, Queue::new(conn.quorum().connect(), "/q").with_layout(layout.clone()))
+}
+
+async fn drain(queue: &Queue) -> Vec<String> {
+    let mut taken = Vec::new();
+    while let Some(claim) = queue.try_take().await.unwrap() {
+        taken.push(String::from_utf8(claim.data().to_vec()).unwrap());
+        claim.ack().await.unwrap();
+    }
+    taken
+}
+
+async fn states(queue: &Queue) -> Vec<ItemState> {
+    queue.list().await.unwrap().iter().map(|item| item.state).collect()
+}
+
+#[tokio::test]
+async fn an_urgent_item_overtakes_the_names_that_a_worker_has_kept() {
+    for layout in layouts() {
+        let (_, worker, producer) = pair(&layout);
+        let item = |data, priority| NewItem::new(data).with_priority(priority);
+        producer.put_all([item("c", 9), item("a", 5), item("b", 5)]).await.unwrap();
+        worker.take().await.unwrap().ack().await.unwrap();
+        producer.put(item("urgent", 1)).await.unwrap();
+        assert_eq!(drain(&worker).await, ["urgent", "b", "c"], "{layout:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_item_that_is_given_back_keeps_its_position_and_wakes_a_waiting_worker() {
+    for layout in layouts() {
+        let (conn, first, second) = pair(&layout);
+        first.put_all(["a", "b", "c"]).await.unwrap();
+        let a = first.take().await.unwrap();
+        second.take().await.unwrap().ack().await.unwrap();
+        assert_eq!(a.release().await, Released::Released);
+        assert_eq!(drain(&second).await, ["a", "c"]);
+
+        first.put("d").await.unwrap();
+        let d = first.take().await.unwrap();
+        let (again, ()) = join!(second.take(), async { conn.expire() });
+        assert_eq!(d.ack().await.unwrap_err().kind(), ErrorKind::SessionExpired);
+        // The worker that lost its claim goes on.
+        let (last, ()) = join!(first.take(), async { drop(again) });
+        assert_eq!(last.unwrap().data(), "d");
+    }
+}
+
+#[tokio::test]
+async fn a_put_is_not_repeated_if_its_item_is_consumed_before_the_lost_reply_is_noticed() {
+    let conn = MemoryConn::new();
+    let worker = Queue::new(conn.quorum().connect(), "/q");
+    worker.put("first").await.unwrap();
+    let mut is_lost = false;
+    let producer = Spy::meddling(conn, move |request, other| {
+        let Op::Multi(ops) = &request.op else { return None };
+        if std::mem::replace(&mut is_lost, true) {
+            return None;
+        }
+        other.multi(ops.clone()).now_or_never().unwrap().unwrap();
+        other.delete("/q/items/100/100-0000000001", Version::Any).now_or_never().unwrap().unwrap();
+        refuse(request, ErrorKind::OutcomeUnknown)
+    });
+    Queue::new(producer, "/q").put("second").await.unwrap();
+    assert_eq!(drain(&worker).await, ["first"]);
+}
+
+#[tokio::test]
+async fn lost_requests_and_replies_of_claims_and_acks_change_nothing() {
+    for layout in layouts() {
+        for fault in [MemoryConn::swallow_reply, MemoryConn::drop_request] {
+            let (conn, queue, other) = pair(&layout);
+            queue.put_all(["a", "b", "c"]).await.unwrap();
+            fault(&conn, OpKind::Multi);
+            let claims = queue.take_batch(2).await.unwrap();
+            assert!(claims.len() == 2 && claims[0].attempt() <= Some(1));
+            fault(&conn, OpKind::Multi);
+            queue.ack_all(claims).await.unwrap();
+            assert_eq!(drain(&other).await, ["c"]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_claim_survives_rejected_writes_and_is_acknowledged_once() {
+    let (conn, queue, _) = pair(&QueueLayout::Native);
+    queue.put("a").await.unwrap();
+    let mut claim = queue.take().await.unwrap();
+    let create = |path| Multi::new().create(path, "", Mode::Persistent);
+    let err = claim.ack_with(create("/q")).await.unwrap_err();
+    assert_eq!((err.kind(), err.index()), (ErrorKind::NodeExists, Some(0)));
+    claim.ack_with(create("/once")).await.unwrap();
+    assert_eq!(claim.ack_with(create("/twice")).await.unwrap_err().kind(), ErrorKind::Revoked);
+    assert_eq!(conn.children("/").await.unwrap().names, ["once", "q", "zookeeper"]);
+}
+
+#[tokio::test]
+async fn an_item_is_set_aside_after_its_attempts_even_if_its_workers_died() {
+    let (conn, queue, _) = pair(&QueueLayout::Native);
+    let queue = queue.with_max_attempts(2);
+    queue.put_all(["poison", "good"]).await.unwrap();
+    let first = queue.take().await.unwrap();
+    conn.expire();
+    let second = queue.take().await.unwrap();
+    assert_eq!((first.attempt(), second.attempt()), (Some(1), Some(2)));
+    drop((first, second));
+    assert_eq!(drain(&queue).await, ["good"]);
+    let [item] = &queue.list().await.unwrap()[..] else { panic!() };
+    assert_eq!(item.state, ItemState::SetAside);
+    assert_eq!(conn.get(&item.path).await.unwrap().data, "poison");
+}
+
+#[tokio::test]
+async fn a_delayed_item_is_taken_when_it_is_due_and_not_before() {
+    let (_, queue, _) = pair(&QueueLayout::Native);
+    let (delay, start) = (Duration::from_millis(30), std::time::SystemTime::now());
+    let later = NewItem::new("later").with_delay(Duration::from_secs(3600));
+    queue.put_all([later, NewItem::new("soon").with_delay(delay)]).await.unwrap();
+    let claim = queue.take().await.unwrap();
+    assert!(claim.data() == "soon" && start.elapsed().unwrap() >= delay);
+    assert!(queue.try_take().await.unwrap().is_none());
+    assert!(matches!(states(&queue).await[..], [ItemState::Claimed, ItemState::Delayed(_)]));
+    let err = queue.put(NewItem::new("never").with_delay(Duration::MAX)).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::BadArguments);
+}
+
+#[tokio::test]
+async fn racing_producers_keep_the_length_limit_and_an_ack_makes_room() {
+    let conn = MemoryConn::new();
+    let queue = || Queue::new(Spy::slow(conn.quorum().connect()), "/q").with_max_len(3);
+    let producers: Vec<Queue> = (0..8).map(|_| queue()).collect();
+    let puts = producers.iter().map(|queue| queue.put("x").within(Duration::ZERO));
+    let stored = futures::future::join_all(puts).await.into_iter().flatten().count();
+    assert_eq!((stored, states(&producers[0]).await.len()), (3, 3));
+    let (put, ack) = join!(producers[0].put("y"), async { producers[1].take().await?.ack().await });
+    put.and(ack).unwrap();
+}
+
+#[tokio::test]
+async fn an_item_costs_three_requests_and_no_listing() {
+    let conn = Arc::new(Spy::new(MemoryConn::new()));
+    let queue = Queue::new(conn.clone(), "/q");
+    queue.put_all((0..100).map(|_| "x")).await.unwrap();
+    queue.take().await.unwrap().ack().await.unwrap();
+    conn.take();
+    queue.take().await.unwrap().ack().await.unwrap();
+    let sent = conn.take();
+    let is_local = |line: &&String| line.starts_with("session") || line.starts_with("lease");
+    assert_eq!(sent.iter().filter(|line| !is_local(line)).count(), 3, "{sent:?}");
+}
+
+#[tokio::test]
+async fn racing_workers_acknowledge_each_item_once() {
+    let conn = MemoryConn::new();
+    let items: Vec<String> = (0..1000).map(|number| format!("{number:04}")).collect();
+    Queue::new(conn.quorum().connect(), "/q").put_all(&items).await.unwrap();
+    let workers: Vec<Queue> =
+        (0..10).map(|_| Queue::new(Spy::slow(conn.quorum().connect()), "/q")).collect();
+    let mut taken = futures::future::join_all(workers.iter().map(drain)).await.concat();
+    taken.sort();
+    assert_eq!(taken, items);
+}
+
+#[tokio::test]
+async fn curators_nodes_yield_each_message_and_undecodable_data_is_set_aside() {
+    let [.., layout] = layouts();
+    let (conn, queue, _) = pair(&layout);
+    let two = queue.dirs().unwrap().encode(&["a".into(), "b".into()]);
+    for data in [&b"no frame"[..], &two] {
+        tree::create_all(&conn, "/q/queue-", data, Mode::PersistentSequential).await.unwrap();
+    }
+    assert_eq!(drain(&queue).await, ["a", "b"]);
+    let [item] = &queue.list().await.unwrap()[..] else { panic!() };
+    assert_eq!(conn.get(&item.path).await.unwrap().data, "no frame");
+}
+
+#[tokio::test]
+async fn a_path_with_another_layout_is_refused_by_name() {
+    for (theirs, name) in layouts().into_iter().zip(["native", "Kazoo", "Curator"]) {
+        let (conn, queue, _) = pair(&theirs);
+        queue.put("a").await.unwrap();
+        for ours in layouts().into_iter().filter(|ours| *ours != theirs) {
+            let queue = Queue::new(conn.clone(), "/q").with_layout(ours);
+            for err in [queue.put("b").await.unwrap_err(), queue.take().await.unwrap_err()] {
+                assert!(
+                    err.kind() == ErrorKind::BadArguments && err.to_string().contains(name),
+                    "{err}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn other_layouts_refuse_what_they_cannot_keep() {
+    for layout in &layouts()[1..] {
+        let (_, queue, _) = pair(layout);
+        let errors = [
+            queue.put(NewItem::new("a").with_delay(Duration::from_secs(1))).await.unwrap_err(),
+            queue.clone().with_max_len(1).put("a").await.unwrap_err(),
+            queue.clone().with_max_attempts(1).take().await.unwrap_err(),
+        ];
+        assert!(errors.iter().all(|err| err.kind() == ErrorKind::BadArguments), "{errors:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_queue_is_created_again() {
+    for layout in layouts() {
+        let (conn, queue, worker) = pair(&layout);
+        queue.put_all(["a", "b"]).await.unwrap();
+        worker.take().await.unwrap().ack().await.unwrap();
+        tree::remove_all(&conn, "/q").await.unwrap();
+        let (claim, put) = join!(worker.take(), queue.put("c"));
+        put.unwrap();
+        assert_eq!(claim.unwrap().data(), "c");
+    }
+}
