@@ -1,4 +1,4 @@
-//! Locks of this crate, of Kazoo and of Curator, on the same server.
+//! Locks and semaphores of this crate, of Kazoo and of Curator, on the same server.
 //!
 //! `cargo bench --bench locks`
 //!
@@ -14,13 +14,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use side::{Failure, Side, median, packets};
-use zkcells::recipes::{Guard, Lock};
+use zkcells::recipes::{Guard, Lock, Semaphore};
 use zkcells::{
     Cells, Conn as _, ConnExt as _, Mode, SessionOptions, Version, ZkConn, ZkPath, tree,
 };
 
 const ROUNDS: usize = 7;
 const CYCLES: usize = 500;
+const PERMITS: u32 = 3;
 const CLIENTS: usize = 10;
 const HAND_OVERS: usize = 500;
 /// How long locks are held to measure the cost.
@@ -113,7 +114,44 @@ async fn compare(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Fai
     show("hand-over among 10 clients, median, us", handover, false, "goal above 1");
     show("packets to the server for a cycle", per_cycle, false, "");
     drop(clients);
+    let [rates, requests] = permits(conn, server, root, &mut sides).await?;
+    show("semaphore: permits a second, uncontended", rates, true, "goal 2 x Curator's");
+    show("semaphore: packets for a permit", requests, false, "goal at most 3");
     held(conn, server, root).await
+}
+
+/// Permits per second and packets per permit, of each library in each round.
+async fn permits(
+    conn: &Arc<ZkConn>,
+    server: &str,
+    root: &str,
+    sides: &mut [Side; 2],
+) -> Result<[[Vec<f64>; 3]; 2], Failure> {
+    let mut figures: [[Vec<f64>; 3]; 2] = Default::default();
+    // The first round warms up.
+    for round in 0..=ROUNDS {
+        for turn in 0..3 {
+            let library = (round + turn) % 3;
+            let path = format!("{root}/s{library}");
+            let before = packets(server).await?;
+            let per_second = if library == 0 {
+                let (semaphore, start) =
+                    (Semaphore::new(conn.clone(), path, PERMITS), Instant::now());
+                for _ in 0..CYCLES {
+                    semaphore.acquire().await?.release().await;
+                }
+                CYCLES as f64 / start.elapsed().as_secs_f64()
+            } else {
+                let command = format!("permits {path} {PERMITS} {CYCLES} 0");
+                sides[library - 1].measure(&command, "per_second").await?
+            };
+            if round > 0 {
+                figures[0][library].push(per_second);
+                figures[1][library].push((packets(server).await? - before) / CYCLES as f64);
+            }
+        }
+    }
+    Ok(figures)
 }
 
 /// How a guard is released.

@@ -6,7 +6,8 @@
 //
 //     version · cycles PATH N · handover PATH CLIENTS N · rwlock PATH READERS WRITERS N|SECONDSs · barrier PATH PARTIES ·
 //     meet PATH PARTIES · set|unset|wait PATH · contend PATH N FILE [lock|latch|read|write] [PATTERN…] ·
-//     hold PATH [lock|latch|read|write] [PATTERN…] · cache PATH · exists PATH
+//     hold PATH [lock|latch|read|write] [PATTERN…] · permit PATH LIMIT · permits PATH LIMIT N HOLD_MS ·
+//     cache PATH · exists PATH
 //
 // `kazoo_locks.py` describes the commands. Only Kazoo has `pause-writer`. Curator's own order of
 // children counts every child of the directory, so a PATTERN needs another order. `latch`, which is a
@@ -44,6 +45,8 @@ import org.apache.curator.framework.recipes.leader.LeaderLatch;
 import org.apache.curator.framework.recipes.locks.InterProcessLock;
 import org.apache.curator.framework.recipes.locks.InterProcessMutex;
 import org.apache.curator.framework.recipes.locks.InterProcessReadWriteLock;
+import org.apache.curator.framework.recipes.locks.InterProcessSemaphoreV2;
+import org.apache.curator.framework.recipes.locks.Lease;
 import org.apache.curator.framework.recipes.locks.StandardLockInternalsDriver;
 import org.apache.curator.retry.ExponentialBackoffRetry;
 import org.apache.zookeeper.KeeperException;
@@ -122,6 +125,10 @@ public final class CuratorLocks {
                 return contend(args[0], Integer.parseInt(args[1]), Path.of(args[2]), kind(args, 3), patterns(args, 4));
             case "hold":
                 return hold(args[0], kind(args, 1), patterns(args, 2));
+            case "permit":
+                return permit(args[0], Integer.parseInt(args[1]));
+            case "permits":
+                return permits(args[0], Integer.parseInt(args[1]), Integer.parseInt(args[2]), Integer.parseInt(args[3]));
             case "cache":
                 return cache(args[0]);
             default:
@@ -162,6 +169,29 @@ public final class CuratorLocks {
         }
         double seconds = seconds(start);
         return new Object[] {"seconds", seconds, "per_second", count / seconds};
+    }
+
+    private static Object[] permit(String path, int limit) throws Exception {
+        Lease lease = new InterProcessSemaphoreV2(sessions(1).get(0), path, limit).acquire();
+        event("permit", "acquired");
+        lease.close();
+        return new Object[] {};
+    }
+
+    private static Object[] permits(String path, int limit, int count, int holdMs) throws Exception {
+        InterProcessSemaphoreV2 semaphore = new InterProcessSemaphoreV2(sessions(1).get(0), path, limit);
+        StringBuilder holds = new StringBuilder();
+        long start = System.nanoTime();
+        for (int n = 0; n < count; n++) {
+            Lease lease = semaphore.acquire();
+            if (holdMs > 0) {
+                holds.append(System.nanoTime()).append(' ');
+                Thread.sleep(holdMs);
+                holds.append(System.nanoTime()).append(' ');
+            }
+            lease.close();
+        }
+        return new Object[] {"per_second", count / seconds(start), "holds", holds};
     }
 
     private static Object[] handover(String path, int members, int count) throws Exception {

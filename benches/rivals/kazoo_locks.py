@@ -39,6 +39,11 @@ especially in a virtual machine that has not compiled it yet, so run a small one
         A PATTERN is the text before the number in the nodes of other libraries, such as `lock-`.
     hold PATH [lock|read|write] [PATTERN…]
         Event "acquired" (with "node", "wait_us"), then release. "held_us"
+    permit PATH LIMIT
+        Acquires a permit of a semaphore. Event "acquired", then release
+    permits PATH LIMIT N HOLD_MS
+        One client acquires a permit N times, and holds it for HOLD_MS each time. "per_second"; "holds", a text with the
+        start and the end of each hold in ns of CLOCK_MONOTONIC, empty if HOLD_MS is 0
     cache PATH
         Reads all nodes at and below PATH into a cache. "seconds" until it is complete
     pause-writer PATH FILE [lost|suspended]
@@ -384,6 +389,25 @@ def hold(path, kind="lock", *patterns):
     return {"held_us": us(held_for)}
 
 
+def permit(path, limit):
+    with sessions(1)[0].Semaphore(path, f"kazoo-{os.getpid()}", int(limit)):
+        event("permit", "acquired")
+    return {}
+
+
+def permits(path, limit, count, hold_ms):
+    count, hold_ms, holds = int(count), int(hold_ms), []
+    semaphore = sessions(1)[0].Semaphore(path, f"kazoo-{os.getpid()}", int(limit))
+    start = time.monotonic()
+    for _ in range(count):
+        with semaphore:
+            if hold_ms:
+                holds.append(time.monotonic_ns())
+                time.sleep(hold_ms / 1000)
+                holds.append(time.monotonic_ns())
+    return {"per_second": count / (time.monotonic() - start), "holds": " ".join(map(str, holds))}
+
+
 def pause_writer(path, file, until="lost"):
     ends = {"lost": [KazooState.LOST], "suspended": [KazooState.LOST, KazooState.SUSPENDED]}[until]
     (client,) = sessions(1)
@@ -444,6 +468,8 @@ COMMANDS = {
     "wait": wait_barrier,
     "contend": contend,
     "hold": hold,
+    "permit": permit,
+    "permits": permits,
     "cache": cache,
     "pause-writer": pause_writer,
 }

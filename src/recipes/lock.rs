@@ -91,7 +91,8 @@ impl Lock {
     ///
     /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
     /// or `NotSent` if no server is reachable. Once the node exists, unreachable servers do not end the wait.
-    /// `BadArguments` if no [name](LockNames) is visible to all other contenders.
+    /// `BadArguments` if no [name](LockNames) is visible to all other contenders, or if the path is a
+    /// [`Semaphore`](super::Semaphore) with the native layout.
     ///
     /// # Cancel safety
     ///

@@ -20,6 +20,7 @@
 //! |---|---|---|---|
 //! | [`Lock`] | one holder at a time, in the order of arrival | `<path>/lock-N`, or the names of another system | Vitess, menagerie; with its [`LockNames`]: Curator, Kazoo, and writers of zksync |
 //! | [`RwLock`] | one writer or many readers, in the order of arrival | `<path>/_c_<id>-read-N`, `…-write-N`, or the names of another system | zksync; with their [`LockNames`]: Curator, Kazoo; any [`Lock`], as a writer |
+//! | [`Semaphore`] | a limited number of permits, in the order of arrival; an operator can change the limit | `<path>/permits-<count>-<id>-N`, or the nodes of another library | with their [`SemaphoreLayout`]: Curator's `InterProcessSemaphoreV2`, Kazoo's `Semaphore` |
 //! | [`QueueLock`] | one holder at a time, in the order of names, for nodes that you create | `<queue>/<any>` | Vitess, as long as no new name sorts before the existing ones |
 //! | [`Election`] | one leader at a time, visible to all clients, and a task that runs while this process leads | `<path>/candidates/lock-N`, `<path>/leader` | Vitess's `ZElector`; with their [`LockNames`]: Curator's `LeaderLatch` and `LeaderSelector`, Kazoo's `Election` |
 //! | [`Barrier`] | a barrier that one client closes and any client opens | `<path>` | zksync, Curator and Kazoo, whose clients can miss a brief opening |
@@ -107,6 +108,8 @@ mod pid_node;
 mod queue;
 mod queue_lock;
 mod rw_lock;
+mod semaphore;
+mod semaphore_layout;
 mod shard_lock;
 mod typed_node;
 mod wait_for;
@@ -137,8 +140,16 @@ pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
 pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
 pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
+pub use semaphore::Semaphore;
+pub use semaphore_layout::SemaphoreLayout;
 #[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use shard_lock::is_shard_group;
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock, shard_contenders};
 pub use typed_node::{LiveValue, TypedNode, Versioned};
 pub use wait_for::wait_for;
+#[cfg(any(feature = "cli", feature = "serve"))]
+pub(crate) use {
+    common::permits::PermitName,
+    semaphore::PermitRecord,
+    semaphore_layout::{CURATOR_LEASES, Directory, curator_lease_number},
+};

@@ -54,6 +54,7 @@ mod reload;
 mod rw_lock;
 mod search;
 mod secured;
+mod semaphore;
 mod serve;
 mod sessions;
 mod shard_lock;

@@ -9,6 +9,7 @@ use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
+use zkcells::recipes::SemaphoreLayout;
 use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::testing::proxy::FaultProxy;
 use zkcells::{ConnExt as _, MemoryConn, MemoryQuorum, Mode, SessionOptions, ZkConn};
@@ -16,6 +17,7 @@ use zkcells::{ConnExt as _, MemoryConn, MemoryQuorum, Mode, SessionOptions, ZkCo
 use crate::support::dropped::LATE;
 use crate::support::random::{random, rounds};
 use crate::support::recipes::rw::TheDowngraded;
+use crate::support::recipes::semaphore::TheSemaphore;
 use crate::support::recipes::{AnyGuard, Recipe, TheMember, all};
 use crate::support::until;
 
@@ -28,11 +30,13 @@ const SESSION: Duration = Duration::from_secs(20 * 24 * 3600);
 /// More polls than any future needs without other events.
 const POLLS: usize = 24;
 
-/// All recipes, a writer that becomes a reader, and the member of a group.
+/// All recipes, a writer that becomes a reader, the member of a group, and semaphores with other layouts.
 fn each() -> Vec<Arc<dyn Recipe>> {
     let mut each = all();
     each.push(Arc::new(TheDowngraded));
     each.push(Arc::new(TheMember));
+    each.push(Arc::new(TheSemaphore(SemaphoreLayout::Curator)));
+    each.push(Arc::new(TheSemaphore(SemaphoreLayout::Kazoo)));
     each
 }
 

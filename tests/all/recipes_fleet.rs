@@ -76,10 +76,11 @@ async fn a_release_wakes_one_of_a_hundred_waiters() {
     let conns = join_all((0..100).map(|_| connect(&addr, LONG))).await;
     for recipe in all().iter().filter(|recipe| recipe.is_queue()) {
         let [events, reads, most] = wake(&**recipe, &conns, &proxy).await;
-        assert_eq!(events, 1, "{}", recipe.name());
+        let extra = recipe.extra_events();
+        assert!((1..=1 + extra).contains(&events), "{}: {events}", recipe.name());
         assert!(reads <= 20, "{}: {reads}", recipe.name());
         // The old holder gets an event for its own node, too.
-        assert!(most <= 2, "{}: {most}", recipe.name());
+        assert!(most <= 2 + extra, "{}: {most}", recipe.name());
     }
     // This checks that events are counted.
     let [events, ..] = wake(&FlawedLock::new(Flaw::Herd), &conns, &proxy).await;

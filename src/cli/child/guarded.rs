@@ -141,7 +141,17 @@ async fn wait_showing_holder<T>(
 
 /// Describes the holder of the lock at `path` in one line. `None` if there is none, or it is unknown.
 async fn describe_holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
-    let Ok(Finding::Queue(queue)) = who::find(conn, path).await else { return None };
+    let queue = match who::find(conn, path).await.ok()? {
+        Finding::Queue(queue) => queue,
+        Finding::Semaphore(found) => {
+            return Some(format!(
+                "no permit is free: {} held, {} waiting",
+                found.held(),
+                found.waiting()
+            ));
+        }
+        _ => return None,
+    };
     let first = queue.contenders.iter().find(|contender| contender.holds)?;
     let waiting = queue.contenders.iter().filter(|contender| !contender.holds).count();
     let who = owner_text(first.owner.as_ref(), &first.data);

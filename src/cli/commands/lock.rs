@@ -9,8 +9,8 @@ use crate::cli::exit::Stop;
 use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
 use crate::cli::input::target;
 use crate::conn::Conn;
-use crate::model::{Error, ZkPath};
-use crate::recipes::{Guard, Lock, LockNames, RwLock};
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
 
 /// The arguments of `zk lock`.
 #[derive(Debug, clap::Args)]
@@ -49,6 +49,10 @@ by the servers' clock. A run may come a tenth of the period early, so hourly cro
 jobs may differ by 6 minutes. A run counts even if it fails, is killed or cannot
 start. To allow another one, delete the node PATH/once-per.
 
+With --permits, PATH is a semaphore. The first client stores N in PATH; from then on
+the stored limit applies. Change it with: zk set PATH '{\"permits\":5}'. A lower limit
+stops no running command. With --names curator or kazoo, all clients need the same N.
+
 Exit codes:
   the command's own, or 128 plus the number of the signal that killed it
   4    the lock was lost
@@ -74,6 +78,10 @@ pub(crate) struct LockArgs {
         conflicts_with_all = ["shared", "write"]
     )]
     once_per: Option<Duration>,
+    /// Take one of N permits of a semaphore, so that at most N commands run at once
+    #[arg(long, value_name = "N", conflicts_with_all = ["shared", "write", "once_per"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    permits: Option<u32>,
     /// Name the nodes as SYSTEM does, to share the lock with its clients [default: as the other
     /// contenders do, or else vitess; zksync for read-write locks]
     #[arg(long, value_enum, value_name = "SYSTEM")]
@@ -90,6 +98,19 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
 }
 
 async fn acquire(conn: Arc<dyn Conn>, path: &ZkPath, args: &LockArgs) -> Result<Guard, Error> {
+    if let Some(limit) = args.permits {
+        let layout = match args.names {
+            None => SemaphoreLayout::Native,
+            Some(LockNames::Curator) => SemaphoreLayout::Curator,
+            Some(LockNames::Kazoo) => SemaphoreLayout::Kazoo,
+            Some(names) => {
+                let why = format!("{} has no semaphore; use curator or kazoo", names.name());
+                return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
+            }
+        };
+        let semaphore = Semaphore::new(conn, path, limit).with_layout(layout);
+        return with_timeout(semaphore.acquire(), args.timeout).await;
+    }
     if !args.shared && !args.write {
         let lock = args.names.into_iter().fold(Lock::new(conn, path), Lock::with_names);
         return with_timeout(lock.acquire(), args.timeout).await;

@@ -13,7 +13,8 @@ use crate::cli::term::names::display_name;
 use crate::cli::term::output::{Output, print_message, table_with_header};
 use crate::inspect::item::{Item, session};
 use crate::inspect::who::{
-    BarrierState, ContenderList, Finding, Foreign, Holder, WhoReport, member_id, state_of,
+    BarrierState, ContenderList, Finding, Foreign, Holder, SemaphoreState, WhoReport, member_id,
+    state_of,
 };
 use crate::model::ZkPath;
 use crate::recipes::{Contender, CyclicSnapshot, LockMode, Owner, PartyInfo};
@@ -24,10 +25,11 @@ const MAX_CONCURRENT_READS: usize = 128;
 /// The arguments of `zk who`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-PATH may be a lock, election or barrier, including ones created by other libraries:
+PATH may be a lock, semaphore, election or barrier, including those of other libraries:
   locks        Vitess, Curator, Kazoo, zksync
   elections    the same libraries, Spark, Flink, Zuul and Tooz
   groups       this library's and Kazoo's Party; Curator's show as ephemeral nodes
+  semaphores   Curator, Kazoo
   leaders      the root node of Kafka, HBase, Solr or Mesos; a Patroni, HDFS, YARN
                or Helix cluster; a Solr collection; a ClickHouse table; TaskFlow jobs
 
@@ -106,6 +108,7 @@ impl Finding {
                 ))
             }
             Finding::Barrier(barrier) => barrier.show(path, out),
+            Finding::Semaphore(semaphore) => semaphore.show(path, out),
             Finding::Other(foreign) => foreign.show(path, out),
         }
     }
@@ -169,6 +172,29 @@ impl ContenderList {
         // A persistent contender, such as one created by hand, blocks the queue until it is deleted.
         row.extend((!is_ephemeral).then(|| "no session".to_owned()));
         row
+    }
+}
+
+impl SemaphoreState {
+    fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
+        out.item(|| self.item(path))?;
+        let limit = self.limit.map_or_else(|| "unknown".into(), |limit| limit.to_string());
+        let (layout, held, waiting) = (self.layout, self.held(), self.waiting());
+        out.line(format_args!(
+            "a semaphore with the {layout} layout, limit {limit}: {held} held, {waiting} waiting"
+        ))?;
+        let rows = self.contenders.iter().map(|one| {
+            let owner = Owner::parse(&one.node.data);
+            let [mut host, pid] = owner_columns(owner.as_ref());
+            if owner.is_none() && !one.node.data.is_empty() {
+                host = short_text(&String::from_utf8_lossy(&one.node.data));
+            }
+            let state = if one.holds { "holds" } else { "waits" };
+            let (since, name) = (since(&one.node.stat), display_name(one.path.name()));
+            vec![state.to_owned(), one.permits.to_string(), host, pid, since, name]
+        });
+        let header = ["STATE", "PERMITS", "HOST", "PID", "SINCE", "NODE"];
+        table_with_header(out, &header, &rows.collect::<Vec<_>>())
     }
 }
 

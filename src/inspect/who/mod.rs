@@ -4,6 +4,7 @@
 
 mod barriers;
 mod foreign;
+mod semaphores;
 mod subtree;
 mod systems;
 
@@ -25,6 +26,7 @@ pub(crate) use self::barriers::state_of;
 pub(crate) use self::foreign::Foreign;
 #[cfg(feature = "cli")]
 pub(crate) use self::foreign::{LAST_RUN, member_id};
+pub(crate) use self::semaphores::SemaphoreState;
 pub(crate) use self::subtree::WhoReport;
 pub(crate) use self::systems::Holder;
 
@@ -39,6 +41,7 @@ pub(crate) enum Finding {
     /// The workers of a shard lock.
     Shards(Vec<ShardContender>),
     Barrier(BarrierState),
+    Semaphore(SemaphoreState),
     /// None of these, but perhaps another library's nodes.
     Other(Foreign),
 }
@@ -145,11 +148,15 @@ async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Find
     }
     let elections: Vec<_> = dirs.iter().map(|name| candidates(conn, path, name)).collect();
     // Concurrently, to save round trips. Each of them reads little.
-    let (barrier, workers, elections) = tokio::join!(
+    let (semaphore, barrier, workers, elections) = tokio::join!(
+        SemaphoreState::find(conn, path),
         BarrierState::find(conn, path),
         shard_contenders(conn, path),
         try_join_all(elections),
     );
+    if let Some(semaphore) = semaphore? {
+        return Ok(Finding::Semaphore(semaphore));
+    }
     if let Some(barrier) = barrier? {
         return Ok(Finding::Barrier(barrier));
     }

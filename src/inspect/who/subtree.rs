@@ -9,7 +9,7 @@ use super::{Finding, Foreign, find, find_exactly};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Children, Error, ErrorKind, ZkPath};
-use crate::recipes::{ContenderName, is_shard_group, parse_barrier_owner};
+use crate::recipes::{ContenderName, curator_lease_number, is_shard_group, parse_barrier_owner};
 use crate::tree;
 
 /// How many of the found paths are read at the same time.
@@ -84,6 +84,13 @@ impl WhoReport {
                 Err(err) => failed.push(err),
             }
         }
+        // The waiters of a semaphore are listed with it.
+        let mutexes = places.iter().filter_map(|(path, found)| match found {
+            Finding::Semaphore(semaphore) => semaphore.layout.mutex_dir(path),
+            _ => None,
+        });
+        let mutexes: BTreeSet<ZkPath> = mutexes.collect();
+        places.retain(|(path, _)| !mutexes.contains(path));
         if places.len() > 1 {
             places.retain(|(_, found)| !matches!(found, Finding::Other(Foreign::Unknown(_))));
         }
@@ -155,7 +162,9 @@ async fn paths_in_use(
 /// Returns the path of the recipe that the node of a participant belongs to.
 fn recipe_of(participant: &ZkPath) -> Option<ZkPath> {
     let parent = participant.parent()?;
-    if is_shard_group(parent.name()) { parent.parent() } else { Some(parent) }
+    let is_nested =
+        is_shard_group(parent.name()) || curator_lease_number(participant.name()).is_some();
+    if is_nested { parent.parent() } else { Some(parent) }
 }
 
 #[cfg(test)]

@@ -25,17 +25,17 @@ use super::json::Json;
 use super::name_choice::{NameChoice, Verdict};
 use super::node_names::{self, ContenderName, LockNames, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
+use super::permits::is_semaphore;
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
 use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
-use crate::conn::{Conn, ConnExt};
+use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Acl, Children, CreateOptions, Deadline, Error, ErrorKind, Lease, Mode, Session, ZkPath,
     if_exists,
 };
-use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
 /// How often to try to create this client's node, for example while other clients delete the directory.
@@ -109,19 +109,26 @@ impl ContenderQueue {
     async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard, Error> {
         let dir = &limit.path;
         let (mut waiter, mut listing) = self.enter(limit).await?;
-        let mut early_lease = None;
+        let (mut early_lease, mut is_checked) = (None, false);
         loop {
             let position = match listing {
-                Ok(Children { names, .. }) => {
+                Ok(children) => {
+                    if !std::mem::replace(&mut is_checked, true)
+                        && is_semaphore(&waiter, &children).await?
+                    {
+                        let why = "it is a semaphore; use `--permits` or `Semaphore`, or choose another path";
+                        return Err(refuse(waiter, why.into()).await);
+                    }
+                    let names = children.names;
                     let own = waiter.path.name();
                     let position = queue_position(&names, own, self.role);
                     match self.names.check(dir, &names, own, self.role) {
                         _ if position == QueuePosition::Missing => position,
                         Verdict::Stay => position,
                         Verdict::QueueAgain => {
-                            delete_node(&mut waiter).await;
+                            waiter.delete_node().await;
                             (waiter, listing) = self.enter(limit).await?;
-                            early_lease = None;
+                            (early_lease, is_checked) = (None, false);
                             continue;
                         }
                         Verdict::Refuse(why) => return Err(refuse(waiter, why).await),
@@ -205,14 +212,32 @@ impl ContenderQueue {
     }
 
     /// Leaves the queue, and returns a `Timeout` error.
-    async fn leave(&self, mut waiter: Waiter) -> Error {
-        delete_node(&mut waiter).await;
+    pub(crate) async fn leave(&self, mut waiter: Waiter) -> Error {
+        waiter.delete_node().await;
         let limit = &waiter.limit;
         limit.set_timeout_error(limit.error(ErrorKind::Timeout))
     }
 
     /// Creates this client's node, and lists the directory in the same round trip.
     async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children, Error>), Error> {
+        let stem = |id: &str| {
+            self.names.stem(self.role, id).ok_or_else(|| {
+                limit.error(ErrorKind::BadArguments).with_detail(format!(
+                    "{:?} has no names for readers; use zksync, Curator or Kazoo names",
+                    self.names.current()
+                ))
+            })
+        };
+        self.enter_as(limit, stem, |conn| conn.children(&limit.path)).await
+    }
+
+    /// Creates this client's node, and sends `read` in the same round trip. `stem` makes the node's name from its id.
+    pub(crate) async fn enter_as<T: Send + 'static>(
+        &self,
+        limit: &WaitLimit,
+        stem: impl Fn(&str) -> Result<String, Error>,
+        read: impl Fn(&BoundConn<PrimaryAckConn>) -> Pending<T>,
+    ) -> Result<(Waiter, Result<T, Error>), Error> {
         let dir = &limit.path;
         let retry_until = Deadline::after(Deadline::DEFAULT);
         for attempt in 0..MAX_CREATE_ATTEMPTS {
@@ -223,12 +248,7 @@ impl ContenderQueue {
             let options = CreateOptions::from(Mode::EphemeralSequential)
                 .with_acl(self.acl.clone())
                 .with_id(id.as_str());
-            let Some(stem) = self.names.stem(self.role, &id) else {
-                return Err(limit.error(ErrorKind::BadArguments).with_detail(format!(
-                    "{:?} has no names for readers; use zksync, Curator or Kazoo names",
-                    self.names.current()
-                )));
-            };
+            let stem = stem(&id)?;
             let conn = BoundConn::new(self.conn.clone(), &session);
             let data = match &self.info {
                 Some(info) if self.names.configured() != LockNames::Vitess => {
@@ -237,7 +257,7 @@ impl ContenderQueue {
                 _ => Owner::here(&id).to_json(),
             };
             let created = OwnedNode::create(&conn, &session, &dir.child(&stem), data, &options);
-            let listing = conn.children(dir);
+            let listing = read(&conn);
             match Waiter::new(&conn, &session, limit, created).await {
                 Ok(waiter) => return Ok((waiter, listing.await)),
                 Err(err) if err.kind() == ErrorKind::NoNode => self.create_dir(&conn, dir).await?,
@@ -281,16 +301,8 @@ impl ContenderQueue {
     }
 }
 
-/// Deletes the node of `waiter`. A deletion that is not confirmed in time continues in the background.
-async fn delete_node(waiter: &mut Waiter) {
-    tokio::select! {
-        _ = waiter.own_node.delete() => {}
-        () = sleep(Deadline::DEFAULT) => {}
-    }
-}
-
 /// Leaves the queue, and returns a `BadArguments` error that says `why`.
 async fn refuse(mut waiter: Waiter, why: String) -> Error {
-    delete_node(&mut waiter).await;
+    waiter.delete_node().await;
     waiter.limit.error(ErrorKind::BadArguments).with_detail(why)
 }

@@ -11,6 +11,7 @@ mod json;
 mod name_choice;
 pub(super) mod node_names;
 mod owner;
+pub(super) mod permits;
 mod primary_ack;
 mod read_nodes;
 pub(super) mod receipt;

@@ -130,7 +130,7 @@ impl<'a> ContenderName<'a> {
 }
 
 /// Servers print numbers as `%010d`, so numbers after the overflow have a minus sign.
-fn sequence_of(text: &str) -> Option<i32> {
+pub(crate) fn sequence_of(text: &str) -> Option<i32> {
     (text.len() >= 10 && !text.starts_with('+')).then(|| text.parse().ok())?
 }
 

@@ -134,6 +134,14 @@ impl Waiter {
         Guard::new(Grant { conn: self.conn, lease, token }, self.own_node)
     }
 
+    /// Deletes this client's node. A deletion that is not confirmed in time continues in the background.
+    pub(crate) async fn delete_node(&mut self) {
+        tokio::select! {
+            _ = self.own_node.delete() => {}
+            () = sleep(Deadline::DEFAULT) => {}
+        }
+    }
+
     /// Watches this client's node from now on.
     pub(crate) async fn watch(&mut self) {
         self.lease = self.own_node.watch().await;

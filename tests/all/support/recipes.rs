@@ -6,6 +6,7 @@
 #[macro_use]
 mod any_guard;
 pub mod rw;
+pub mod semaphore;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use zkcells::recipes::{
 use zkcells::{Conn, CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Pending, ZkPath, tree};
 
 use self::rw::TheWriter;
+use self::semaphore::TheSemaphore;
 
 /// A recipe whose guard is held by one client, or by some, while others wait.
 pub trait Recipe: Send + Sync + 'static {
@@ -59,6 +61,11 @@ pub trait Recipe: Send + Sync + 'static {
     /// The kind of write that a contender sends on its turn if its last write is too old to back a lease.
     fn proof_op(&self) -> OpKind {
         OpKind::Check
+    }
+
+    /// How many events a handover causes beyond those of a lock.
+    fn extra_events(&self) -> usize {
+        0
     }
 
     /// The kind of write that releases the guard.
@@ -136,6 +143,7 @@ pub fn all() -> Vec<Arc<dyn Recipe>> {
         Arc::new(TheLock),
         Arc::new(TheLockWithDelay),
         Arc::new(TheWriter),
+        Arc::new(TheSemaphore(zkcells::recipes::SemaphoreLayout::Native)),
         Arc::new(TheQueue),
         Arc::new(TheElection),
         Arc::new(ThePidNode),

@@ -238,6 +238,14 @@ const participants = (place, items) => {
       ...[...bars.values()].map((parts) => make("div", { className: "bar" }, ...parts.map(part))),
       table(["Range", "Host", "Process", "Since", "Node"], workers)];
   }
+  if (first.kind === "semaphore") {
+    const rows = first.contenders.map((one) => ({
+      className: one.holds ? "holds" : "",
+      cells: [one.holds ? "holds" : "waits", String(one.permits), ...origin(one), one.node],
+    }));
+    return [heading(`Semaphore, limit ${first.limit ?? "unknown"}: ${first.held} held, ${first.waiting} waiting`),
+      table(["State", "Permits", "Host", "Process", "Since", "Node"], rows)];
+  }
   if (first.members) {
     const kind = first.kind.replace("_", " ");
     const rest = first.broken ? `broken: ${first.broken}` : `${first.waiting} waiting, ${first.missing ?? 0} missing`;

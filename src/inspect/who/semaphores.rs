@@ -1,0 +1,146 @@
+//! Reads the limit, the holders and the waiters of a semaphore in any layout, for `zk who` and `/v1/who`.
+
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Node, Read, ReadReply, ZkPath, if_exists};
+use crate::recipes::{
+    CURATOR_LEASES, Directory, Owner, PermitName, PermitRecord, SemaphoreLayout, contenders,
+    curator_lease_number,
+};
+
+/// The state of a semaphore.
+#[derive(Debug)]
+pub(crate) struct SemaphoreState {
+    pub(crate) layout: SemaphoreLayout,
+    /// The stored limit. Curator stores none.
+    pub(crate) limit: Option<u32>,
+    /// In the order of arrival.
+    pub(crate) contenders: Vec<PermitContender>,
+}
+
+/// A holder of permits, or a waiter.
+#[derive(Debug)]
+pub(crate) struct PermitContender {
+    pub(crate) path: ZkPath,
+    pub(crate) node: Node,
+    pub(crate) permits: u32,
+    pub(crate) holds: bool,
+}
+
+impl SemaphoreState {
+    /// Reads the state of the semaphore at `path`; `None` if there is no semaphore, or it cannot be read.
+    pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>, Error> {
+        match SemaphoreState::read(conn, path).await {
+            // Directly below /zk are only cells.
+            Err(err)
+                if matches!(
+                    err.kind(),
+                    ErrorKind::NoAuth | ErrorKind::NoNode | ErrorKind::UnknownCell
+                ) =>
+            {
+                Ok(None)
+            }
+            found => found,
+        }
+    }
+
+    async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>, Error> {
+        let Directory { names, node } = Directory::read(conn, path).await?;
+        let has_signs_of = |layout: SemaphoreLayout| {
+            layout.stored_limit(&node.data).is_some() || names.iter().any(|it| layout.has_child(it))
+        };
+        let layouts = [SemaphoreLayout::Native, SemaphoreLayout::Kazoo, SemaphoreLayout::Curator];
+        let Some(layout) = layouts.into_iter().find(|layout| has_signs_of(*layout)) else {
+            return Ok(None);
+        };
+        let limit = layout.stored_limit(&node.data);
+        let Some(mutex) = layout.mutex_dir(path) else {
+            let queue = PermitName::queue(&names);
+            let mut contenders = read_holders(conn, path, queue.iter().map(|it| it.0.name)).await?;
+            for one in &mut contenders {
+                one.permits = PermitName::parse(one.path.name()).map_or(1, |name| name.count);
+                one.holds = !PermitRecord::is_marked(&one.node.data);
+            }
+            return Ok(Some(SemaphoreState { layout, limit, contenders }));
+        };
+        let mut all = if layout == SemaphoreLayout::Kazoo {
+            // A counter has a number too, and Kazoo's barriers have such children.
+            if conn.exists(&mutex).await?.is_none() {
+                return Ok(None);
+            }
+            read_holders(conn, path, names.iter().map(String::as_str)).await?
+        } else {
+            let dir = path.child(CURATOR_LEASES);
+            let listed = if_exists(conn.children(&dir).await)?;
+            let names = listed.iter().flat_map(|listed| &listed.names).map(String::as_str);
+            let leases = names.filter(|name| curator_lease_number(name).is_some());
+            let leases = read_holders(conn, &dir, leases).await?;
+            if leases.is_empty() {
+                return Ok(None);
+            }
+            leases
+        };
+        all.sort_by_key(|one| one.node.stat.czxid);
+        for waiter in contenders(conn, mutex).await? {
+            // The holder of the mutex may already have a lease. With Curator it waits there.
+            let is_its_lease = |one: &&mut PermitContender| {
+                let stat = one.node.stat;
+                stat.ephemeral_owner == waiter.stat.ephemeral_owner
+                    && stat.czxid > waiter.stat.czxid
+            };
+            match all.last_mut().filter(|_| waiter.holds).filter(is_its_lease) {
+                Some(lease) => lease.holds = layout == SemaphoreLayout::Kazoo,
+                None => {
+                    let node = Node { data: waiter.data, stat: waiter.stat };
+                    all.push(PermitContender { path: waiter.path, node, permits: 1, holds: false });
+                }
+            }
+        }
+        Ok(Some(SemaphoreState { layout, limit, contenders: all }))
+    }
+
+    /// How many permits are held.
+    pub(crate) fn held(&self) -> u64 {
+        self.contenders.iter().filter(|one| one.holds).map(|one| u64::from(one.permits)).sum()
+    }
+
+    /// How many contenders wait.
+    pub(crate) fn waiting(&self) -> usize {
+        self.contenders.iter().filter(|one| !one.holds).count()
+    }
+
+    pub(crate) fn item(&self, path: &ZkPath) -> Item {
+        let item = |one: &PermitContender| {
+            Item::default()
+                .with("node", one.path.name())
+                .with("holds", one.holds)
+                .with("permits", one.permits)
+                .with_owner_or_data(Owner::parse(&one.node.data).as_ref(), &one.node.data)
+                .with_origin(&one.node.stat)
+        };
+        Item::new(path)
+            .with("kind", "semaphore")
+            .with("layout", self.layout.to_string())
+            .with("limit", self.limit)
+            .with("held", self.held())
+            .with("waiting", self.waiting())
+            .with_list("contenders", self.contenders.iter().map(item))
+    }
+}
+
+/// Reads the children `names` of `dir` as holders of one permit each. Deleted nodes are left out.
+async fn read_holders<'a>(
+    conn: &dyn Conn,
+    dir: &ZkPath,
+    names: impl Iterator<Item = &'a str>,
+) -> Result<Vec<PermitContender>, Error> {
+    let paths: Vec<ZkPath> = names.map(|name| dir.child(name)).collect();
+    let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+    let mut holders = Vec::new();
+    for (path, reply) in paths.into_iter().zip(replies) {
+        if let Some(ReadReply::Node(node)) = if_exists(reply)? {
+            holders.push(PermitContender { path, node, permits: 1, holds: true });
+        }
+    }
+    Ok(holders)
+}

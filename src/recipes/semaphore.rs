@@ -1,0 +1,448 @@
+//! A counting semaphore: a limited number of permits, granted in arrival order.
+//!
+//! ```text
+//! <path>                              persistent; the limit: {"permits":3}
+//! <path>/permits-2-<id>-0000000007    one per contender, here for 2 permits: ephemeral sequential, its owner as JSON
+//! ```
+//!
+//! A contender holds when its permits and all earlier ones fit in the limit. That sum can only fall, and the
+//! limit is read after it, so a contender never acquires early.
+//!
+//! Only the first waiter watches the directory and the limit. A waiter marks its node (`"waits":true`), and
+//! removes the mark when it acquires. So a waiter behind a marked node needs to watch only that node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use super::common::permits::{LimitRecord, PermitName};
+use super::common::watched_read::{self, Hint, any_due};
+use super::common::{
+    ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, LockRole, Owner,
+    PrimaryAckConn, Token, Wait, WaitLimit, Waiter, directory, node_names, retry_after_expiry,
+};
+use super::semaphore_layout::{Directory, SemaphoreLayout, store_first_limit};
+use crate::change::retry_change;
+use crate::conn::{Conn, ConnExt};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath, if_exists};
+
+/// A semaphore at a path. The valid [`Guard`]s of it never have more permits than its limit.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::MemoryConn;
+/// use zkcells::recipes::Semaphore;
+/// let exports = Semaphore::new(MemoryConn::new(), "/app/exports", 3);
+/// let small = exports.acquire().await?;
+/// let large = exports.acquire_many(2).await?;
+/// assert!(exports.try_acquire().await?.is_none());
+/// exports.set_limit(4).await?;
+/// assert!(exports.try_acquire().await?.is_some());
+/// # Ok(()) }
+/// ```
+///
+/// Permits are granted in the order of arrival: a contender for many permits delays later contenders for few.
+/// An uncontended permit costs three requests, including its release. A release wakes the first waiter. If that
+/// waiter acquires, it wakes the next one. Waiting costs two more writes.
+///
+/// # The limit
+///
+/// The first client stores its limit in the node at the path, as `{"permits":3}`, even if that node already
+/// exists without data. From then on **the stored limit applies to all clients**; a client that was given
+/// another one logs a warning. Change it with [`set_limit`](Self::set_limit) or `zk set`. If it is replaced by
+/// invalid data, new contenders fail, and waiters keep waiting until it is repaired.
+///
+/// If the path was a container, such as the directory of an earlier [`Lock`](super::Lock), the servers delete it
+/// with its limit while it is not in use. The next client then stores its own limit.
+///
+/// # Tokens
+///
+/// Tokens are [shared](LockMode::Shared), and grow in the order of arrival. Holders overlap, so a resource
+/// cannot reject a holder for its older token. Use [`Grant::multi`](super::Grant::multi) for writes that need
+/// the permit.
+///
+/// # Other recipes on the same path
+///
+/// A semaphore refuses a path that a lock or a semaphore with another [`SemaphoreLayout`] uses. The locks of
+/// this crate refuse a semaphore with the native layout. Clients of other libraries check nothing.
+#[derive(Clone, Debug)]
+#[doc(alias = "InterProcessSemaphoreV2")]
+pub struct Semaphore {
+    /// The queue in the directory at the path. It has Kazoo's names only to get a persistent directory.
+    pub(super) queue: ContenderQueue,
+    /// The limit that was given to `new`.
+    pub(super) limit: u32,
+    layout: SemaphoreLayout,
+    has_warned: Arc<AtomicBool>,
+}
+
+/// The data of a contender's node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PermitRecord {
+    #[serde(flatten)]
+    owner: Owner,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    waits: bool,
+}
+
+impl PermitRecord {
+    /// Whether `data` has the mark of a waiter.
+    pub(crate) fn is_marked(data: &[u8]) -> bool {
+        PermitRecord::from_json(data).is_some_and(|record| record.waits)
+    }
+}
+
+impl Semaphore {
+    /// A semaphore at `path` with `limit` permits, unless the path already stores a limit.
+    ///
+    /// No request is sent; an invalid path is reported on first use.
+    pub fn new(conn: impl Conn, path: impl IntoPath, limit: u32) -> Self {
+        let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
+        Semaphore {
+            queue: ContenderQueue::new(conn, path, LockNames::Kazoo, LockRole::Lock, "acquire"),
+            limit,
+            layout: SemaphoreLayout::Native,
+            has_warned: Arc::default(),
+        }
+    }
+
+    /// Uses the nodes of another library, for paths that its clients share.
+    #[must_use]
+    pub fn with_layout(mut self, layout: SemaphoreLayout) -> Self {
+        self.layout = layout;
+        self
+    }
+
+    /// Uses `acl` for this client's nodes, and for directories that have to be created. Contenders should be
+    /// able to read all nodes and to write their own; otherwise a release can wake every waiter.
+    #[must_use]
+    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
+        self.queue.acl = acl;
+        self
+    }
+
+    /// Waits for one permit. Use [`Wait`] to set a timeout.
+    ///
+    /// If the session ends during the wait, the wait continues in a new session, at the end of the queue.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if the path has another layout or other data; the message names it. Otherwise the same as
+    /// for [`Lock::acquire`](super::Lock::acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future leaves the queue; this client's nodes are deleted in the background.
+    pub fn acquire(&self) -> Wait<'_, Guard> {
+        self.acquire_many(1)
+    }
+
+    /// Waits for `count` permits, and acquires all of them at once. One guard holds and releases them together.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if `count` is 0, or is more than 1 with the layout of another library. Also if it exceeds
+    /// the limit, now or during the wait, unless the limit is 0. Otherwise the same as for
+    /// [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`acquire`](Self::acquire).
+    pub fn acquire_many(&self, count: u32) -> Wait<'_, Guard> {
+        Wait::new(self.queue.op, &self.queue.dir, async move |wait| {
+            let refusal = |why: String| wait.error(ErrorKind::BadArguments).with_detail(why);
+            match (self.layout, count) {
+                (_, 0) => Err(refusal("the number of permits must be at least 1".into())),
+                (SemaphoreLayout::Native, _) => {
+                    retry_after_expiry(&wait, || self.acquire_native(&wait, count)).await
+                }
+                (SemaphoreLayout::Curator, 1) => {
+                    retry_after_expiry(&wait, || self.acquire_as_curator(&wait)).await
+                }
+                (SemaphoreLayout::Kazoo, 1) => {
+                    retry_after_expiry(&wait, || self.acquire_as_kazoo(&wait)).await
+                }
+                (layout, _) => Err(refusal(format!(
+                    "the {layout} layout cannot grant {count} permits at once; use the native layout"
+                ))),
+            }
+        })
+    }
+
+    /// Acquires one permit if that needs no waiting. Otherwise returns `None`.
+    ///
+    /// For several permits use `acquire_many(count).within(Duration::ZERO)`. With the layout of another library,
+    /// the result is also `None` while another client is acquiring.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`acquire`](Self::acquire).
+    pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
+        self.acquire().without_waiting().await
+    }
+
+    /// The limit in force: the stored limit, or else the limit that was given to [`new`](Self::new).
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if the path has another layout or other data. The errors of reads, except `NoNode`.
+    pub async fn limit(&self) -> Result<u32, Error> {
+        let (_, found) = self.inspect("limit").await?;
+        Ok(found.and_then(|found| self.layout.stored_limit(&found.node.data)).unwrap_or(self.limit))
+    }
+
+    /// Stores a new limit for all clients.
+    ///
+    /// A higher limit wakes the waiters that fit in it. **A lower limit revokes nothing**: contenders that were
+    /// within the old limit may hold until they release, and all others wait for the new one. With a limit of 0
+    /// all contenders wait.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` with the layout of another library, whose clients would keep their own limit, and if the
+    /// path has another layout or other data. The errors of [`retry_change`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the limit may or may not be changed.
+    pub async fn set_limit(&self, limit: u32) -> Result<(), Error> {
+        const OP: &str = "set_limit";
+        let (dir, found) = self.inspect(OP).await?;
+        let refusal = |why| Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why);
+        if self.layout != SemaphoreLayout::Native {
+            return Err(refusal(format!(
+                "clients with the {} layout keep their own limit; use the native layout",
+                self.layout
+            )));
+        }
+        let (conn, record) = (&self.queue.conn, LimitRecord { permits: limit }.to_json());
+        if found.is_none() {
+            let made = directory::make(conn, &dir, &record, &self.queue.acl, Mode::Persistent);
+            made.await.map_err(|err| err.with_op(OP))?;
+        }
+        let changed = retry_change(conn, &dir, Mode::Persistent, |node| {
+            let conflict = node.and_then(|node| self.layout.data_conflict(&node.data));
+            conflict.map_or_else(|| Ok(Some(record.clone())), |why| Err(refusal(why)))
+        });
+        changed.await.map(drop).map_err(|err| err.with_op(OP))
+    }
+
+    /// Reads the directory, and checks its layout.
+    async fn inspect(&self, op: &'static str) -> Result<(ZkPath, Option<Directory>), Error> {
+        let dir = self.queue.dir.clone().map_err(|err| err.with_op(op))?;
+        let found = if_exists(Directory::read(&self.queue.conn, &dir).await);
+        let found = found.map_err(|err| err.with_op(op))?;
+        match found.as_ref().and_then(|found| self.layout.conflict(found)) {
+            Some(why) => Err(Error::new(op, &dir, ErrorKind::BadArguments).with_detail(why)),
+            None => Ok((dir, found)),
+        }
+    }
+
+    /// Enters the queue, and waits until `count` permits fit in the limit.
+    async fn acquire_native(&self, wait: &WaitLimit, count: u32) -> Result<Guard, Error> {
+        let stem = |id: &str| Ok(PermitName::stem(count, id));
+        let entered = self.queue.enter_as(wait, stem, |conn| Directory::read(conn, &wait.path));
+        let (waiter, read) = entered.await?;
+        let mut turn = Turn { waiter, count, owner: None, is_marked: false };
+        let admitted = match self.check_on_arrival(&turn.waiter, read).await {
+            Ok(found) => turn.until_admitted(found).await,
+            Err(err) => Err(err),
+        };
+        let mut waiter = turn.waiter;
+        match admitted {
+            Ok(true) => {
+                let lease = waiter.lease().await?;
+                let token = Token::of(&waiter.session, LockMode::Shared, waiter.stat.czxid);
+                Ok(waiter.into_guard(lease, token))
+            }
+            Ok(false) => Err(self.queue.leave(waiter).await),
+            Err(err) if err.kind() == ErrorKind::BadArguments => {
+                waiter.delete_node().await;
+                Err(err)
+            }
+            Err(err) => Err(err),
+        }
+    }
+
+    /// Checks the layout of the directory, and stores the limit if there is none. Returns the last read.
+    async fn check_on_arrival(
+        &self,
+        waiter: &Waiter,
+        mut read: Result<Directory, Error>,
+    ) -> Result<Directory, Error> {
+        let (conn, dir) = (&waiter.conn, &waiter.limit.path);
+        let own = PermitName::parse(waiter.path.name()).map_or(0, |own| own.sequence);
+        // A later contender of a lock sees this client's node, and leaves.
+        let is_later_lock = |name: &str| {
+            ContenderName::parse(name)
+                .is_some_and(|lock| node_names::distance(own, lock.sequence) > 0)
+        };
+        loop {
+            let failed = match read {
+                Ok(mut found) => {
+                    found.names.retain(|name| !is_later_lock(name));
+                    if let Some(why) = self.layout.conflict(&found) {
+                        return Err(waiter.limit.error(ErrorKind::BadArguments).with_detail(why));
+                    }
+                    if let Some(stored) = LimitRecord::parse(&found.node.data) {
+                        self.warn_if_different(dir, stored);
+                        return Ok(found);
+                    }
+                    let stat = &found.node.stat;
+                    store_first_limit(conn, &waiter.limit, self.layout, self.limit, stat)
+                        .await
+                        .err()
+                }
+                Err(err) => Some(err),
+            };
+            if let Some(err) = failed {
+                waiter.pause_after(err).await?;
+            }
+            read = Directory::read(conn, dir).await;
+        }
+    }
+
+    fn warn_if_different(&self, dir: &ZkPath, stored: u32) {
+        if stored != self.limit && !self.has_warned.swap(true, Ordering::Relaxed) {
+            let warning = format!("the stored limit of {stored} applies, not {}", self.limit);
+            warn!(target: "zkcells::recipes", path = dir.as_str(), warning, "limits differ");
+        }
+    }
+}
+
+/// A contender in the native layout, between the creation of its node and its grant.
+struct Turn {
+    waiter: Waiter,
+    count: u32,
+    /// Set when the first mark is sent. From then on the mark must be removed before the grant.
+    owner: Option<Owner>,
+    /// Whether the node certainly has the mark.
+    is_marked: bool,
+}
+
+/// The result of one look at the directory.
+enum Step {
+    Admitted,
+    WouldWait,
+    ReadAgain,
+    /// Read again, and watch the directory and the limit.
+    WatchDirectory,
+}
+
+impl Turn {
+    /// Waits until the permits fit in the limit. Returns `false` if that needs waiting, which is not allowed.
+    async fn until_admitted(&mut self, first: Directory) -> Result<bool, Error> {
+        let (conn, dir) = (self.waiter.conn.clone(), self.waiter.limit.path.clone());
+        let mut read = Ok((first, Vec::new()));
+        loop {
+            let step = match read {
+                Ok((found, hints)) => self.step(&found, hints).await,
+                Err(err) => Err(err),
+            };
+            let step = match step {
+                Ok(step) => step,
+                Err(err) => self.waiter.pause_after(err).await.map(|()| Step::ReadAgain)?,
+            };
+            read = match step {
+                Step::Admitted => return Ok(true),
+                Step::WouldWait => return Ok(false),
+                Step::ReadAgain => Directory::read(&conn, &dir).await.map(|it| (it, Vec::new())),
+                Step::WatchDirectory => Directory::watch(&conn, &dir).await,
+            };
+        }
+    }
+
+    /// Acts on `found`. `hints` are the watches that were set by that read.
+    async fn step(&mut self, found: &Directory, hints: Vec<Hint>) -> Result<Step, Error> {
+        let wait = self.waiter.limit.clone();
+        let queue = PermitName::queue(&found.names);
+        let position = queue.iter().position(|(one, _)| one.name == self.waiter.path.name());
+        let Some((ahead, [(_, needed), ..])) = position.map(|at| queue.split_at(at)) else {
+            self.waiter.own_node.confirm_gone();
+            return Err(self.waiter.why_missing().await);
+        };
+        let stored = LimitRecord::parse(&found.node.data);
+        let limit = stored.unwrap_or(0);
+        if *needed <= u64::from(limit) {
+            return self.unmark(found).await;
+        }
+        if (1..self.count).contains(&limit) {
+            return Err(wait.error(ErrorKind::BadArguments).with_detail(format!(
+                "{} permits exceed the limit of {limit}; acquire fewer, or raise the limit",
+                self.count
+            )));
+        }
+        if !wait.may_wait {
+            return Ok(Step::WouldWait);
+        }
+        wait.set_wait_reason(match stored {
+            Some(limit) => format!("{} ahead, with a limit of {limit}", ahead.len()),
+            None => "the stored limit is invalid; set the node to {\"permits\":N}".into(),
+        });
+        self.mark().await?;
+        self.waiter.watch().await;
+        if !hints.is_empty() {
+            return self.until_due(hints).await;
+        }
+        let Some((previous, _)) = ahead.last().filter(|(_, sum)| *sum > u64::from(limit)) else {
+            return Ok(Step::WatchDirectory);
+        };
+        match watched_read::get(&self.waiter.conn, wait.path.child(previous.name)).await {
+            Ok((node, hint)) if PermitRecord::is_marked(&node.data) => {
+                self.until_due(vec![hint]).await
+            }
+            // It acquired under a higher limit, or has only just arrived.
+            Ok(_) => Ok(Step::WatchDirectory),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Step::WatchDirectory),
+            Err(err) if err.kind() == ErrorKind::NoNode => Ok(Step::ReadAgain),
+            Err(err) => Err(err),
+        }
+    }
+
+    async fn until_due(&self, hints: Vec<Hint>) -> Result<Step, Error> {
+        let due = async {
+            any_due(hints).await;
+            Ok(())
+        };
+        self.waiter.until(due).await.map(|_| Step::ReadAgain)
+    }
+
+    /// Marks this client's node as waiting.
+    async fn mark(&mut self) -> Result<(), Error> {
+        if self.is_marked {
+            return Ok(());
+        }
+        let owner = self.owner.get_or_insert_with(|| Owner::here("")).clone();
+        let data = PermitRecord { owner, waits: true }.to_json();
+        match self.waiter.conn.set(&self.waiter.path, data, Version::Any).await {
+            Ok(_) => {}
+            // Without the mark, the next waiter watches the directory.
+            Err(err) if err.kind() == ErrorKind::NoAuth => {}
+            Err(err) => return Err(err),
+        }
+        self.is_marked = true;
+        Ok(())
+    }
+
+    /// Removes the mark, unless the limit has changed since `found` was read.
+    async fn unmark(&mut self, found: &Directory) -> Result<Step, Error> {
+        let Some(owner) = &self.owner else { return Ok(Step::Admitted) };
+        let grant = Multi::new()
+            .check(&self.waiter.limit.path, Version::Exact(found.node.stat.version))
+            .set(&self.waiter.path, owner.to_json(), Version::Any);
+        self.is_marked = false;
+        match self.waiter.conn.multi(grant).await {
+            Ok(_) => Ok(Step::Admitted),
+            // The node could not be marked either.
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Step::Admitted),
+            Err(err) if err.kind() == ErrorKind::BadVersion => Ok(Step::ReadAgain),
+            Err(err) => Err(err),
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! The layouts of a `Semaphore`: how to recognize them, and how to acquire in Curator's and Kazoo's.
+//!
+//! In both libraries, contenders queue for a mutex, and only its holder waits for a permit:
+//!
+//! ```text
+//! Curator   <path>/locks/…   then create <path>/leases/_c_<id>-lease-N, and wait until it is within the limit
+//! Kazoo     <path>-__lock__/…   then wait until <path> has fewer children than the limit, and create <path>/<id>
+//! ```
+
+use std::fmt;
+
+use super::common::node_names::{distance, sequence_of};
+use super::common::permits::{LimitRecord, PermitName};
+use super::common::watched_read::{self, Hint, wait_for_change};
+use super::common::{
+    ContenderName, ContenderQueue, GrantRecord, Guard, Json, LockMode, LockNames, LockRole,
+    NameChoice, Owner, Token, WaitLimit, Waiter, directory, loss_error, pause_after, random_id,
+};
+use super::semaphore::Semaphore;
+use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::{Conn, ConnExt, Pending};
+use crate::model::{
+    CreateOptions, Error, ErrorKind, Mode, Multi, Node, Read, ReadReply, Stat, Version, ZkPath,
+    if_exists,
+};
+
+/// The directory of Curator's holders and of its first waiter.
+pub(crate) const CURATOR_LEASES: &str = "leases";
+/// The directory of Curator's mutex.
+const CURATOR_MUTEX: &str = "locks";
+
+/// The library whose nodes a [`Semaphore`] uses. The layouts exclude each other.
+///
+/// With the layout of another library, a guard has one permit, the limit cannot be changed while the semaphore
+/// is in use, and a permit costs more requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum SemaphoreLayout {
+    /// `<path>/permits-<count>-<id>-N`, with the limit in `<path>`.
+    #[default]
+    Native,
+    /// `<path>/leases` and `<path>/locks`, as in Curator's `InterProcessSemaphoreV2`. **The limit is stored
+    /// nowhere**: give the same limit to all clients, because a different one is not noticed.
+    Curator,
+    /// `<path>/<id>` and the sibling `<path>-__lock__`, as in Kazoo's `Semaphore`. The limit is stored in `<path>`
+    /// as a number, and a client with another limit is refused. Every child of the path counts as a holder.
+    Kazoo,
+}
+
+impl fmt::Display for SemaphoreLayout {
+    /// The name in lower case, such as `kazoo`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            SemaphoreLayout::Native => "native",
+            SemaphoreLayout::Curator => "curator",
+            SemaphoreLayout::Kazoo => "kazoo",
+        })
+    }
+}
+
+impl SemaphoreLayout {
+    const ALL: [Self; 3] = [Self::Native, Self::Curator, Self::Kazoo];
+
+    /// The limit, if `data` stores one in the format of this layout.
+    pub(crate) fn stored_limit(self, data: &[u8]) -> Option<u32> {
+        match self {
+            SemaphoreLayout::Native => LimitRecord::parse(data),
+            SemaphoreLayout::Curator => None,
+            SemaphoreLayout::Kazoo => str::from_utf8(data).ok()?.trim().parse().ok(),
+        }
+    }
+
+    /// Whether this layout has children with this `name` directly below the path.
+    pub(crate) fn has_child(self, name: &str) -> bool {
+        match self {
+            SemaphoreLayout::Native => PermitName::parse(name).is_some(),
+            SemaphoreLayout::Curator => [CURATOR_LEASES, CURATOR_MUTEX].contains(&name),
+            SemaphoreLayout::Kazoo => {
+                name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+            }
+        }
+    }
+
+    /// The directory of the mutex for which the waiters of the semaphore at `dir` queue.
+    pub(crate) fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
+        match self {
+            SemaphoreLayout::Native => None,
+            SemaphoreLayout::Curator => Some(dir.child(CURATOR_MUTEX)),
+            SemaphoreLayout::Kazoo => ZkPath::new(format!("{dir}-__lock__")).ok(),
+        }
+    }
+
+    /// Explains why this layout cannot be used in the directory `found`.
+    pub(super) fn conflict(self, found: &Directory) -> Option<String> {
+        let mut others = Self::ALL.into_iter().filter(|other| *other != self);
+        let has_children = |other: &Self| found.names.iter().any(|name| other.has_child(name));
+        if let Some(other) = others.find(has_children) {
+            return Some(other.refusal());
+        }
+        if let Some(lock) = found.names.iter().find_map(|name| ContenderName::parse(name)) {
+            let names = lock.names.name();
+            return Some(format!("it is a lock with the names of {names}; choose another path"));
+        }
+        self.data_conflict(&found.node.data)
+    }
+
+    /// Explains why this layout cannot be used in a directory with this `data`.
+    pub(super) fn data_conflict(self, data: &[u8]) -> Option<String> {
+        match Self::ALL.into_iter().find(|layout| layout.stored_limit(data).is_some()) {
+            Some(layout) => (layout != self).then(|| layout.refusal()),
+            None if GrantRecord::from_json(data).is_some() => {
+                Some("it is a queue lock or a lock with a delay; choose another path".into())
+            }
+            None if data.is_empty() || self == SemaphoreLayout::Curator => None,
+            None => Some(
+                "the node has data that is not a limit; empty it, or choose another path".into(),
+            ),
+        }
+    }
+
+    /// The message for a client that finds this layout instead of its own.
+    fn refusal(self) -> String {
+        let advice = match self {
+            SemaphoreLayout::Native => "omit `--names` or `with_layout`".into(),
+            _ => format!("join it with `--names {self}` or `with_layout`"),
+        };
+        format!("it has the {self} layout of a semaphore; {advice}, or choose another path")
+    }
+}
+
+/// The sequence number in the name of a Curator lease; `None` for other names.
+pub(crate) fn curator_lease_number(name: &str) -> Option<i32> {
+    sequence_of(name.strip_prefix("_c_")?.rsplit_once("-lease-")?.1)
+}
+
+/// The children and the data of a semaphore's path. The children are always read first.
+#[derive(Debug)]
+pub(crate) struct Directory {
+    pub(crate) names: Vec<String>,
+    pub(crate) node: Node,
+}
+
+impl Directory {
+    /// Reads `dir`, in one request if the servers have multi-read. It is queued before this returns.
+    pub(crate) fn read(conn: &dyn Conn, dir: &ZkPath) -> Pending<Directory> {
+        let (reads, dir) = ([Read::Children(dir.clone()), Read::Get(dir.clone())], dir.clone());
+        conn.read_many(reads).and_then(move |replies| {
+            let mut replies = replies.into_iter();
+            match (replies.next().transpose()?, replies.next().transpose()?) {
+                (Some(ReadReply::Children(names)), Some(ReadReply::Node(node))) => {
+                    Ok(Directory { names, node })
+                }
+                _ => Err(Error::new("read_many", &dir, ErrorKind::Unexpected)),
+            }
+        })
+    }
+
+    /// Reads `dir`, and watches its children and its data.
+    pub(super) async fn watch(conn: &dyn Conn, dir: &ZkPath) -> Result<(Self, Vec<Hint>), Error> {
+        let children = watched_read::children(conn, dir.clone());
+        let data = watched_read::get(conn, dir.clone());
+        let ((children, on_children), (node, on_data)) = (children.await?, data.await?);
+        Ok((Directory { names: children.names, node }, vec![on_children, on_data]))
+    }
+}
+
+/// Stores `limit` in the empty node that was read with `stat`, unless another client is first.
+pub(super) async fn store_first_limit(
+    conn: &dyn Conn,
+    wait: &WaitLimit,
+    layout: SemaphoreLayout,
+    limit: u32,
+    stat: &Stat,
+) -> Result<(), Error> {
+    let data = match layout {
+        SemaphoreLayout::Kazoo => limit.to_string().into_bytes(),
+        _ => {
+            refuse_idle_kazoo(conn, wait).await?;
+            LimitRecord { permits: limit }.to_json()
+        }
+    };
+    match conn.set(&wait.path, data, Version::Exact(stat.version)).await {
+        Err(err) if err.kind() != ErrorKind::BadVersion => Err(err),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if Kazoo has used the path. On a path that already existed, it leaves only the directory of its mutex.
+async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<(), Error> {
+    let kazoo = SemaphoreLayout::Kazoo;
+    let Some(mutex) = kazoo.mutex_dir(&wait.path) else { return Ok(()) };
+    match conn.exists(&mutex).await {
+        Ok(Some(_)) => {
+            let why = format!("{mutex} exists, so {}", kazoo.refusal());
+            Err(wait.error(ErrorKind::BadArguments).with_detail(why))
+        }
+        Err(err) if !matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => Err(err),
+        _ => Ok(()),
+    }
+}
+
+impl Semaphore {
+    /// Acquires one permit as Curator does.
+    pub(super) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard, Error> {
+        let layout = SemaphoreLayout::Curator;
+        let found = self.checked_directory(&self.queue.conn, wait, layout).await?;
+        if found.is_some_and(|found| found.names.is_empty()) {
+            refuse_idle_kazoo(&self.queue.conn, wait).await?;
+        }
+        let mutex = self.acquire_mutex(wait, layout, LockNames::Curator).await?;
+        let (leases, in_leases) =
+            self.queue_in(wait.path.child(CURATOR_LEASES), LockNames::Curator, wait);
+        let dir = &in_leases.path;
+        let stem = |id: &str| Ok(format!("_c_{id}-lease-"));
+        let (mut waiter, first) =
+            leases.enter_as(&in_leases, stem, |conn| conn.children(dir)).await?;
+        let own = curator_lease_number(waiter.path.name()).unwrap_or(0);
+        // Curator counts all children. A later lease counts this one, so the mutex is not needed for safety.
+        let is_ahead = |name: &&String| {
+            curator_lease_number(name).is_none_or(|other| distance(other, own) > 0)
+        };
+        let mut listing = first.map(|children| (children, None));
+        loop {
+            match listing {
+                Ok((children, _)) if !children.names.iter().any(|it| it == waiter.path.name()) => {
+                    waiter.own_node.confirm_gone();
+                    return Err(waiter.why_missing().await);
+                }
+                Ok((children, _))
+                    if self.has_room(children.names.iter().filter(is_ahead).count()) =>
+                {
+                    return into_permit(waiter, mutex).await;
+                }
+                Ok(_) if !wait.may_wait => {
+                    waiter.delete_node().await;
+                    return Err(give_up(mutex, wait).await);
+                }
+                Ok((_, None)) => {}
+                Ok((_, Some(hint))) => {
+                    wait.set_wait_reason(format!("the limit of {} is reached", self.limit));
+                    let due = async {
+                        Hint::due(hint).await;
+                        Ok(())
+                    };
+                    waiter.until(due).await?;
+                }
+                Err(err) => waiter.pause_after(err).await?,
+            }
+            let watched = watched_read::children(&waiter.conn, dir.clone()).await;
+            listing = watched.map(|(children, hint)| (children, Some(hint)));
+        }
+    }
+
+    /// Acquires one permit as Kazoo does.
+    pub(super) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard, Error> {
+        let (layout, dir) = (SemaphoreLayout::Kazoo, &wait.path);
+        self.kazoo_directory(&self.queue.conn, wait).await?;
+        let mutex = self.acquire_mutex(wait, layout, LockNames::Kazoo).await?;
+        let (conn, session) = (mutex.conn.clone(), mutex.session().clone());
+        let mut is_watching = false;
+        loop {
+            if let Some(loss) = mutex.loss() {
+                return Err(loss_error(wait.op, mutex.path(), loss));
+            }
+            let watched = if is_watching { Some(Directory::watch(&conn, dir).await) } else { None };
+            let failed = match watched {
+                Some(Ok((found, hints))) if !self.has_room(found.names.len()) => {
+                    wait.set_wait_reason(format!("the limit of {} is reached", self.limit));
+                    tokio::select! {
+                        _ = mutex.lost() => {}
+                        () = wait_for_change(&session, hints) => {}
+                    }
+                    continue;
+                }
+                Some(Err(err)) => Some(err),
+                _ => match self.create_kazoo_lease(&mutex, wait).await {
+                    Ok(Some(waiter)) => return into_permit(waiter, mutex).await,
+                    Ok(None) if !wait.may_wait => return Err(give_up(mutex, wait).await),
+                    Ok(None) => None,
+                    Err(err) => Some(err),
+                },
+            };
+            if let Some(err) = failed {
+                pause_after(err).await?;
+            }
+            is_watching = true;
+        }
+    }
+
+    /// Creates a Kazoo lease, if there is room for it.
+    async fn create_kazoo_lease(
+        &self,
+        mutex: &Guard,
+        wait: &WaitLimit,
+    ) -> Result<Option<Waiter>, Error> {
+        let (conn, session) = (&mutex.conn, mutex.session());
+        if !self.has_room(self.kazoo_directory(conn, wait).await?.names.len()) {
+            return Ok(None);
+        }
+        let id = random_id();
+        let options = CreateOptions::from(Mode::Ephemeral)
+            .with_acl(self.queue.acl.clone())
+            .with_id(id.as_str());
+        // The count is valid only while this client holds the mutex.
+        let steps = Multi::new().check(mutex.path(), Version::Any).create(
+            wait.path.child(&id),
+            Owner::here(&id).to_json(),
+            options,
+        );
+        match Waiter::new(conn, session, wait, OwnedNode::create_last(conn, session, steps)).await {
+            Err(err) if err.kind() == ErrorKind::NoNode => Err(wait.error(ErrorKind::Revoked)),
+            created => created.map(Some),
+        }
+    }
+
+    /// Reads the directory of Kazoo's leases. Creates it and stores the limit if necessary.
+    async fn kazoo_directory(&self, conn: &dyn Conn, wait: &WaitLimit) -> Result<Directory, Error> {
+        let layout = SemaphoreLayout::Kazoo;
+        loop {
+            let Some(found) = self.checked_directory(conn, wait, layout).await? else {
+                let (limit, acl) = (self.limit.to_string(), &self.queue.acl);
+                directory::make(conn, &wait.path, limit, acl, Mode::Persistent).await?;
+                continue;
+            };
+            match layout.stored_limit(&found.node.data) {
+                Some(stored) if stored == self.limit => return Ok(found),
+                Some(stored) => {
+                    return Err(wait.error(ErrorKind::BadArguments).with_detail(format!(
+                        "its limit is {stored}, not {}; all clients with the kazoo layout need the same limit",
+                        self.limit
+                    )));
+                }
+                None => match store_first_limit(conn, wait, layout, self.limit, &found.node.stat)
+                    .await
+                {
+                    Err(err) if err.kind() != ErrorKind::OutcomeUnknown => return Err(err),
+                    _ => {}
+                },
+            }
+        }
+    }
+
+    /// Reads the directory, and refuses it if it does not have `layout`. `None` if it is missing.
+    async fn checked_directory(
+        &self,
+        conn: &dyn Conn,
+        wait: &WaitLimit,
+        layout: SemaphoreLayout,
+    ) -> Result<Option<Directory>, Error> {
+        let found = if_exists(Directory::read(conn, &wait.path).await)?;
+        match found.as_ref().and_then(|found| layout.conflict(found)) {
+            Some(why) => Err(wait.error(ErrorKind::BadArguments).with_detail(why)),
+            None => Ok(found),
+        }
+    }
+
+    async fn acquire_mutex(
+        &self,
+        wait: &WaitLimit,
+        layout: SemaphoreLayout,
+        names: LockNames,
+    ) -> Result<Guard, Error> {
+        let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
+        let (queue, in_queue) = self.queue_in(dir, names, wait);
+        queue.acquire(&in_queue).await
+    }
+
+    /// Returns the queue in another directory of this semaphore, and `wait` for that directory.
+    fn queue_in(
+        &self,
+        dir: ZkPath,
+        names: LockNames,
+        wait: &WaitLimit,
+    ) -> (ContenderQueue, WaitLimit) {
+        let mut wait = wait.clone();
+        wait.path = dir.clone();
+        let (dir, names, role) = (Ok(dir), NameChoice::fixed(names), LockRole::Lock);
+        (ContenderQueue { dir, names, role, ..self.queue.clone() }, wait)
+    }
+
+    /// Whether a permit is free beside so many `holders`.
+    fn has_room(&self, holders: usize) -> bool {
+        u32::try_from(holders).is_ok_and(|holders| holders < self.limit)
+    }
+}
+
+/// Releases the mutex, and returns the guard of the lease that `waiter` has created.
+async fn into_permit(mut waiter: Waiter, mutex: Guard) -> Result<Guard, Error> {
+    // The permit does not depend on the mutex any more, so the result of the release does not matter.
+    let _ = mutex.release().await;
+    let lease = waiter.lease().await?;
+    let token = Token::of(&waiter.session, LockMode::Shared, waiter.stat.czxid);
+    Ok(waiter.into_guard(lease, token))
+}
+
+/// Releases the mutex, and returns a `Timeout` error.
+async fn give_up(mutex: Guard, wait: &WaitLimit) -> Error {
+    // An unconfirmed release continues in the background.
+    let _ = mutex.release().await;
+    wait.set_timeout_error(wait.error(ErrorKind::Timeout))
+}
