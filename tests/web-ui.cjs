@@ -187,6 +187,18 @@ const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
     waiter.kill();
     await page.locator("#who").getByText("waits").waitFor({ state: "detached" });
 
+    // A work queue, and its claims.
+    zk("queue", "put", `${root}-jobs`, "a", "b");
+    const worker = spawn("zk", ["queue", "work", `${root}-jobs`, "--", "sleep", "1000"]);
+    children.push(worker);
+    while (!zk("queue", "ls", `${root}-jobs`).includes("claimed")) await page.waitForTimeout(50);
+    await page.goto(`${readOnly}/#${root}-jobs`);
+    await shows("A work queue: 2 items, 1 claimed, 0 set aside");
+    await shows(String(worker.pid));
+    worker.kill();
+    await once(worker, "exit");
+    zk("rm", "-r", `${root}-jobs`);
+
     // The ranges of a shard lock. The example takes a second, so it is stopped while its workers hold them.
     const shards = spawn("target/debug/examples/shards");
     children.push(shards);

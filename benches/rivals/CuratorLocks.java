@@ -132,7 +132,7 @@ public final class CuratorLocks {
             case "cache":
                 return cache(args[0]);
             default:
-                throw new IllegalArgumentException("no such command");
+                return CuratorQueues.run(sessions(1).get(0), name, args);
         }
     }
 

@@ -71,6 +71,8 @@ from kazoo.client import KazooClient, KazooState
 from kazoo.exceptions import CancelledError, ConnectionLoss, SessionExpiredError
 from kazoo.recipe.cache import TreeCache, TreeEvent
 
+import kazoo_queues
+
 SERVERS = sys.argv[1]
 SESSION_MS = int(sys.argv[2]) if len(sys.argv) > 2 else 30000
 # The time limit in seconds for commands without events.
@@ -479,6 +481,9 @@ for words in map(str.split, iter(sys.stdin.readline, "")):
         continue
     name, *arguments = words
     try:
+        if name in kazoo_queues.COMMANDS:
+            say(did=name, **kazoo_queues.COMMANDS[name](sessions(1)[0], *arguments))
+            continue
         if name not in COMMANDS:
             raise ValueError("no such command")
         say(did=name, **COMMANDS[name](*arguments))

@@ -50,7 +50,7 @@ const GROUPS: [(&str, &str); 6] = [
     ("Write", "create touch set edit rm multi"),
     ("Copy, compare and back up", "cp mv diff sync backup restore zip unzip"),
     ("ACLs and quotas", "acl chmod quota"),
-    ("Locks, leaders and barriers", "lock elect who barrier shards elock qlock"),
+    ("Locks, leaders, barriers and queues", "lock elect who barrier queue shards elock qlock"),
     ("Cells and servers", "cells global serve dns pdns load"),
 ];
 

@@ -50,6 +50,7 @@ mod recipes_faults;
 mod recipes_fleet;
 mod recipes_history;
 mod recipes_pauses;
+mod recipes_queues;
 mod reload;
 mod rw_lock;
 mod search;

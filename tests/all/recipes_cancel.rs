@@ -9,12 +9,14 @@ use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
-use zkcells::recipes::SemaphoreLayout;
+use zkcells::recipes::{Counter, Queue, QueueLayout, SemaphoreLayout};
 use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::testing::proxy::FaultProxy;
-use zkcells::{ConnExt as _, MemoryConn, MemoryQuorum, Mode, SessionOptions, ZkConn};
+use zkcells::{
+    ConnExt as _, MemoryConn, MemoryQuorum, Mode, Multi, SessionOptions, ZkConn, ZkPath,
+};
 
-use crate::support::dropped::LATE;
+use crate::support::dropped::{self, LATE};
 use crate::support::random::{random, rounds};
 use crate::support::recipes::rw::TheDowngraded;
 use crate::support::recipes::semaphore::TheSemaphore;
@@ -216,6 +218,89 @@ async fn a_future_dropped_at_any_await_leaves_no_node() {
         }
     }
     println!("{cases} cases");
+}
+
+/// Runs `case` with 0, 1, 2, … polls, until its future ends before it is dropped.
+async fn at_each_await(what: &str, case: impl AsyncFn(usize) -> bool) {
+    for polls in 0..2 * POLLS {
+        if case(polls).await {
+            return assert!(polls > 1, "{what}: replies were not late");
+        }
+    }
+    panic!("{what}: later awaits are not tested");
+}
+
+/// Waits until the session of `conn` has no nodes, while late replies are delivered.
+async fn until_no_nodes(conn: &MemoryConn) {
+    let are_gone = || async {
+        conn.quorum().advance(LATE);
+        conn.ephemerals("/").await.unwrap().is_empty()
+    };
+    until("the end of the nodes", are_gone).await;
+}
+
+#[tokio::test]
+async fn a_dropped_call_of_a_queue_leaves_no_claim_and_applies_all_or_nothing() {
+    let curator = QueueLayout::Curator { lock_path: ZkPath::new("/app/locks").unwrap() };
+    let calls = ["put_all", "take_batch", "ack_with", "ack_all", "set_aside"];
+    for layout in [QueueLayout::Native, QueueLayout::Kazoo, curator] {
+        for call in calls {
+            let what = format!("{layout:?}, {call}");
+            let case = async |polls| {
+                let quorum = MemoryQuorum::new();
+                let (conn, other) = (connect(&quorum), connect(&quorum));
+                let open = |conn| Queue::new(conn, PATH).with_layout(layout.clone());
+                let (queue, next) = (open(conn.clone()), open(other.clone()));
+                next.put_all(["a", "b"]).await.unwrap();
+                let marker = Multi::new().create("/marker", "", Mode::Persistent);
+                let (future, if_applied) = match call {
+                    "put_all" => (queue.put_all(["c", "d"]).boxed(), "abcd"),
+                    "take_batch" => (queue.take_batch(2).map(|it| it.map(drop)).boxed(), "ab"),
+                    "ack_with" => {
+                        let mut claim = queue.take().await.unwrap();
+                        (async move { claim.ack_with(marker).await }.boxed(), "b")
+                    }
+                    "ack_all" => (queue.ack_all(queue.take_batch(2).await.unwrap()).boxed(), ""),
+                    _ => (queue.take().await.unwrap().set_aside().boxed(), "b"),
+                };
+                let ended = dropped::drop_after(polls, future, &conn, &quorum).await;
+                until_no_nodes(&conn).await;
+                let mut left = String::new();
+                while let Some(claim) = next.try_take().await.unwrap() {
+                    left += std::str::from_utf8(claim.data()).unwrap();
+                    claim.ack().await.unwrap();
+                }
+                let (is_applied, has_ended) =
+                    (left == if_applied, ended.map(Result::unwrap).is_some());
+                assert!(is_applied || left == "ab" && !has_ended, "{what}, {polls} polls: {left}");
+                let has_marker = other.exists("/marker").await.unwrap().is_some();
+                assert_eq!(has_marker, call == "ack_with" && is_applied, "{what}, {polls} polls");
+                let set_aside = usize::from(call == "set_aside" && is_applied);
+                assert_eq!(next.list().await.unwrap().len(), set_aside, "{what}, {polls} polls");
+                has_ended
+            };
+            at_each_await(&what, case).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_add_counts_once_or_not_at_all() {
+    for before in [0, 5] {
+        let case = async |polls| {
+            let quorum = MemoryQuorum::new();
+            let conn = connect(&quorum);
+            let counter = Counter::new(conn.clone(), PATH);
+            if before > 0 {
+                counter.add(before).await.unwrap();
+            }
+            let ended = dropped::drop_after(polls, counter.add(10), &conn, &quorum).await;
+            let value = counter.add(1).await.unwrap() - 1;
+            assert!(value == before + 10 || value == before && ended.is_none(), "{polls}: {value}");
+            ended.is_some()
+        };
+        at_each_await("add", case).await;
+    }
 }
 
 /// Drops contenders at random times on real servers. Some have acquired a guard by then, and some have not.

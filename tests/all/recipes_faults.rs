@@ -6,6 +6,7 @@
 //! path of its own. Those for servers run one after the other, each for all recipes.
 
 mod memory;
+mod queues;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,6 +88,7 @@ fn with_faults(recipe: Arc<dyn Recipe>, faults: Vec<Case<Rig>>) -> Vec<Entry> {
 fn matrix() -> Vec<Entry> {
     let mut matrix = barriers::faults::matrix();
     matrix.extend(shard_lock::waiting::matrix());
+    matrix.extend(queues::matrix());
     for recipe in all() {
         matrix.extend(with_faults(recipe.clone(), of_holders()));
         if recipe.is_queue() {

@@ -11,6 +11,7 @@
 //! supervisor does not respond.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, IsTerminal as _, PipeReader};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
@@ -44,7 +45,7 @@ pub(crate) struct ProcessGroup {
     /// Receives SIGCHLD.
     children: unix::Signal,
     reaped: bool,
-    /// Children that this process inherited through `exec`. They are not the command's, so they are spared.
+    /// Children that this process had before, such as through `exec`. They are not the command's, so they are spared.
     earlier_children: Vec<Pid>,
 }
 
@@ -64,28 +65,35 @@ pub(crate) fn exit_code(status: WaitStatus) -> Option<u8> {
 }
 
 impl ProcessGroup {
-    /// Starts `command` with additional environment variables.
+    /// Starts `command` with additional environment variables, and with `input` as its standard input.
     ///
     /// The group may run until `until`, which can be extended. Processes that the command leaves behind get
     /// TERM, and KILL after `kill_after`.
     pub(crate) fn start(
         command: &[OsString],
         environment: &[(&str, String)],
+        input: Option<File>,
         until: Deadline,
         kill_after: Duration,
     ) -> io::Result<ProcessGroup> {
         // If the supervisor is killed, its descendants become our children, so that we can kill them.
         set_child_subreaper(Some(getpid()))?;
         let children = signal(SignalKind::child())?;
-        let earlier_children = self::children();
+        let mut earlier_children = self::children();
+        // Reaps the daemons of earlier commands that have exited since.
+        earlier_children
+            .retain(|child| !matches!(waitpid(Some(*child), WaitOptions::NOHANG), Ok(Some(_))));
         let (feed_reader, feed) = io::pipe()?;
         let feed = pipe::Sender::from_owned_fd(OwnedFd::from(feed))?;
-        let terminal = foreground();
+        let terminal = foreground().filter(|_| input.is_none());
         let mut supervisor = Command::new("/proc/self/exe");
         supervisor.arg0("zk").arg("supervise").process_group(0);
         supervisor.arg(format!("--parent={}", getpid().as_raw_nonzero()));
         supervisor.arg(format!("--feed={}", feed_reader.as_raw_fd()));
         supervisor.arg(format!("--kill-after={}ns", kill_after.as_nanos()));
+        if let Some(input) = input {
+            supervisor.stdin(input);
+        }
         if let Some(group) = terminal {
             supervisor.arg(format!("--terminal={}", group.as_raw_nonzero()));
         }

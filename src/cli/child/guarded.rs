@@ -1,8 +1,9 @@
-//! Runs the child command of `zk lock` and `zk elect` while the lock or leadership is held.
+//! Runs the child command of `zk lock`, `elect` and `queue work` while the lock, leadership or claim is held.
 //!
 //! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The
 //! `group` module starts and signals the processes.
 
+use std::fs::File;
 use std::io::IsTerminal as _;
 use std::pin::pin;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::conn::Conn;
 use crate::inspect::item::session;
 use crate::inspect::who::{self, Finding};
 use crate::model::{Deadline, Error, ErrorKind, Loss, ZkPath};
-use crate::recipes::{Guard, Released};
+use crate::recipes::{Grant, Guard, Released};
 
 /// How long before an unrenewed lease expires the command gets TERM, unless the session timeout is short.
 const MAX_GRACE: Duration = Duration::from_secs(2);
@@ -58,39 +59,10 @@ pub(crate) async fn run(
         }
         acquired => acquired?,
     };
-    let start_error = |err| {
-        let err = Error::new("", path, ErrorKind::Unexpected).with_cause(err);
-        err.with_detail("the command cannot be started")
-    };
-    let mut signals = Signals::new().map_err(start_error)?;
-    if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already exiting, and drops this future.
-        std::future::pending().await
-    }
-    let environment = [
-        ("ZK_TOKEN", guard.token().to_string()),
-        ("ZK_TOKEN_ZXID", guard.token().zxid().to_string()),
-        ("ZK_LOCK_PATH", display_name(path)),
-    ];
-    let lease_end = guard.valid_until();
-    let group = ProcessGroup::start(&args.command, &environment, lease_end, args.kill_after)
-        .map_err(start_error)?;
-    let kill_at = Deadline::after(Duration::MAX);
-    let mut monitor =
-        Monitor { context, path, guard: &guard, group, lease_end, kill_at, lost: None };
-    monitor.supervise(&mut signals, args.kill_after).await;
-    // The lock may have been lost just as the command exited.
-    if monitor.lost.is_none() && !guard.is_valid() {
-        monitor.handle_loss(guard.lost().await);
-    }
-    let Monitor { group, lost, .. } = monitor;
-    // Daemons that left the group may continue, unless the lock is lost.
-    let scope = if lost.is_some() { KillScope::AllDescendants } else { KillScope::Group };
-    let (code, has_exited) = group.finish(scope).await;
-    if !has_exited {
-        let err = Error::new("", path, ErrorKind::Unexpected);
-        context.print(err.with_detail("some of the command's processes could not be killed"));
-    }
+    let mut signals = claim_signals(context, path).await?;
+    let environment = vec![("ZK_LOCK_PATH", display_name(path))];
+    let job = Job { args, environment, input: None };
+    let Ended { code, lost, .. } = supervise(context, path, &guard, job, &mut signals).await?;
     let session = guard.session().clone();
     let released = guard.release().await;
     if lost.is_some() {
@@ -111,6 +83,72 @@ pub(crate) async fn run(
         context.exit_with(LOST);
     }
     Ok(())
+}
+
+/// A command to run under a grant.
+pub(crate) struct Job<'a> {
+    pub(crate) args: &'a RunArgs,
+    /// Additional variables, besides those of the fencing token.
+    pub(crate) environment: Vec<(&'static str, String)>,
+    /// The command's standard input; `None` to inherit it.
+    pub(crate) input: Option<File>,
+}
+
+/// How a command has ended.
+pub(crate) struct Ended {
+    pub(crate) code: u8,
+    /// Set if the grant was lost, which has been reported.
+    pub(crate) lost: Option<Loss>,
+    /// The last signal that was forwarded to the command.
+    pub(crate) signal: Option<Signal>,
+}
+
+pub(crate) fn start_error(path: &ZkPath, cause: std::io::Error) -> Error {
+    let err = Error::new("", path, ErrorKind::Unexpected).with_cause(cause);
+    err.with_detail("the command cannot be started")
+}
+
+/// Makes the subcommand handle signals from now on.
+pub(crate) async fn claim_signals(context: &Context, path: &ZkPath) -> Result<Signals, Error> {
+    let signals = Signals::new().map_err(|err| start_error(path, err))?;
+    if !context.signal_owner.claim(SignalHandler::Subcommand) {
+        // The process is already exiting, and drops this future.
+        std::future::pending().await
+    }
+    Ok(signals)
+}
+
+/// Runs `job` until its whole process group has exited, and terminates it if `guard` is lost.
+pub(crate) async fn supervise(
+    context: &Context,
+    path: &ZkPath,
+    guard: &Grant,
+    job: Job<'_>,
+    signals: &mut Signals,
+) -> Result<Ended, Error> {
+    let Job { args, mut environment, input } = job;
+    environment.push(("ZK_TOKEN", guard.token().to_string()));
+    environment.push(("ZK_TOKEN_ZXID", guard.token().zxid().to_string()));
+    let lease_end = guard.valid_until();
+    let group = ProcessGroup::start(&args.command, &environment, input, lease_end, args.kill_after)
+        .map_err(|err| start_error(path, err))?;
+    let kill_at = Deadline::after(Duration::MAX);
+    let mut monitor =
+        Monitor { context, path, guard, group, lease_end, kill_at, lost: None, signal: None };
+    monitor.supervise(signals, args.kill_after).await;
+    // The lock may have been lost just as the command exited.
+    if monitor.lost.is_none() && !guard.is_valid() {
+        monitor.handle_loss(guard.lost().await);
+    }
+    let Monitor { group, lost, signal, .. } = monitor;
+    // Daemons that left the group may continue, unless the lock is lost.
+    let scope = if lost.is_some() { KillScope::AllDescendants } else { KillScope::Group };
+    let (code, has_exited) = group.finish(scope).await;
+    if !has_exited {
+        let err = Error::new("", path, ErrorKind::Unexpected);
+        context.print(err.with_detail("some of the command's processes could not be killed"));
+    }
+    Ok(Ended { code, lost, signal })
 }
 
 /// Waits for `acquire`. If that takes long, the current holder is shown on the terminal.
@@ -163,13 +201,14 @@ async fn describe_holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
 struct Monitor<'a> {
     context: &'a Context,
     path: &'a ZkPath,
-    guard: &'a Guard,
+    guard: &'a Grant,
     group: ProcessGroup,
     /// The end of the last confirmed lease.
     lease_end: Deadline,
     /// When the group gets KILL; in the far future until a signal arrives or the lock is lost.
     kill_at: Deadline,
     lost: Option<Loss>,
+    signal: Option<Signal>,
 }
 
 impl Monitor<'_> {
@@ -205,6 +244,7 @@ impl Monitor<'_> {
                     self.handle_loss(loss);
                 }
                 received = signals.recv() => {
+                    self.signal = Some(received);
                     self.group.signal(received);
                     self.kill_at = self.kill_at.min(Deadline::after(kill_after));
                 }

@@ -30,6 +30,7 @@ mod mv;
 mod orphans;
 mod pdns;
 mod qlock;
+mod queue;
 mod quota;
 mod rm;
 #[cfg(feature = "serve")]
@@ -132,6 +133,9 @@ pub(super) enum Subcommand {
     Wait(wait::WaitArgs),
     /// Close a barrier, open it, or wait until it is open
     Barrier(barrier::BarrierArgs),
+    /// Add items to a work queue, list them, or run a command for each
+    #[command(subcommand)]
+    Queue(queue::QueueCommand),
     /// Run a gateway to all cells, or an in-memory server for tests
     #[cfg(feature = "serve")]
     Serve(Box<serve::ServeArgs>),
@@ -164,6 +168,7 @@ impl Subcommand {
                 true
             }
             Self::Barrier(args) => args.waits(),
+            Self::Queue(args) => args.waits(),
             _ => false,
         }
     }
@@ -191,6 +196,7 @@ impl Subcommand {
     pub(super) fn works_offline(&self) -> bool {
         match self {
             Self::Watch(_) | Self::Wait(_) => false,
+            Self::Queue(args) => args.only_reads(),
             Self::Acl(_) | Self::Quota(_) | Self::Shards(_) | Self::Dns(_) => true,
             Self::Backup(_) | Self::Diff(_) | Self::Zip(_) | Self::Cp(_) => true,
             subcommand => subcommand.only_reads(),
@@ -247,6 +253,7 @@ impl Subcommand {
             Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
             Self::Barrier(_) => OutputFormat::Text,
+            Self::Queue(args) if !args.only_reads() => OutputFormat::Text,
             subcommand if subcommand.waits() => OutputFormat::Text,
             _ => OutputFormat::Array,
         }
@@ -293,6 +300,7 @@ impl Subcommand {
             Self::Watch(args) => watch::run(context.named("watch"), args).boxed(),
             Self::Wait(args) => wait::run(context.named("wait"), args).boxed(),
             Self::Barrier(args) => barrier::run(context, args).boxed(),
+            Self::Queue(args) => queue::run(context, args).boxed(),
             Self::Load(args) => load::run(context.named("load"), args).boxed(),
             Self::Dns(args) => dns::run(context.named("dns"), args).boxed(),
             Self::Pdns(args) => pdns::run(context.named("pdns"), args).boxed(),

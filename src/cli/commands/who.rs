@@ -13,8 +13,8 @@ use crate::cli::term::names::display_name;
 use crate::cli::term::output::{Output, print_message, table_with_header};
 use crate::inspect::item::{Item, session};
 use crate::inspect::who::{
-    BarrierState, ContenderList, Finding, Foreign, Holder, SemaphoreState, WhoReport, member_id,
-    state_of,
+    BarrierState, ContenderList, Finding, Foreign, Holder, SemaphoreState, WhoReport, WorkQueue,
+    member_id, state_of,
 };
 use crate::model::ZkPath;
 use crate::recipes::{Contender, CyclicSnapshot, LockMode, Owner, PartyInfo};
@@ -42,7 +42,9 @@ Holders come first, then waiters in queue order. Columns: state, host, process,
 creation time (by the server's clock), fencing token, library, node. If the host is
 unknown, that column shows the node's data or session.
 
-For a barrier, the first line shows its state, and its members follow.
+For a barrier, the first line shows its state, and its members follow. For a work
+queue, it shows the number of items, and up to 1,000 claims follow. The claims of a
+Curator queue are ephemeral nodes in its lock path.
 
 `no session` marks a node that is not ephemeral: it outlives its client, and
 blocks the waiters behind it until it is deleted.")]
@@ -109,6 +111,7 @@ impl Finding {
             }
             Finding::Barrier(barrier) => barrier.show(path, out),
             Finding::Semaphore(semaphore) => semaphore.show(path, out),
+            Finding::Work(queue) => queue.show(path, out),
             Finding::Other(foreign) => foreign.show(path, out),
         }
     }
@@ -267,6 +270,27 @@ fn show_group(members: &[Holder], out: &mut Output) -> Result<(), Stop> {
     };
     let rows: Vec<_> = members.iter().map(row).collect();
     table_with_header(out, &["ID", "SINCE", "SESSION", "DATA"], &rows)
+}
+
+impl WorkQueue {
+    fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
+        out.item(|| self.item(path))?;
+        let mut counts = counted(self.items, "item");
+        if let (Some(claimed), Some(set_aside)) = (self.claimed, self.set_aside) {
+            counts += &format!(", {claimed} claimed, {set_aside} set aside");
+        }
+        out.line(format_args!("a work queue ({}): {counts}", self.layout))?;
+        let row = |Holder { path, node, who }: &Holder| {
+            let owner = Owner::parse(&node.data);
+            let [mut host, pid] = owner_columns(owner.as_ref());
+            if let (None, Some(who)) = (owner, who) {
+                host = short_text(who);
+            }
+            vec!["holds".into(), host, pid, since(&node.stat), display_name(path.name())]
+        };
+        let rows: Vec<_> = self.claims.iter().map(row).collect();
+        table_with_header(out, &["STATE", "HOST", "PID", "SINCE", "ITEM"], &rows)
+    }
 }
 
 impl Foreign {

@@ -26,14 +26,14 @@ pub(crate) struct AlwaysRecursive {
     _recursive: bool,
 }
 
-/// The arguments that `zk lock` and `zk elect` have in common.
+/// The arguments that `zk lock`, `zk elect` and `zk queue work` have in common.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
     /// The node to use, without wildcards; created if missing
     #[arg(value_name = "PATH")]
     pub(crate) path: String,
     /// How long the command has to exit after a signal, before it is killed. Also applies to child
-    /// processes that it leaves behind. If the lock or leadership is lost, they are killed sooner
+    /// processes that it leaves behind. If the lock, leadership or claim is lost, they are killed sooner
     #[arg(
         long, value_name = "DURATION", default_value = "10s",
         value_parser = humantime::parse_duration

@@ -30,8 +30,13 @@ pub(crate) enum Foreign {
 }
 
 impl Foreign {
-    pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Self, Error> {
-        let Children { names, stat } = conn.children(path).await?;
+    /// Describes `path`, which has these `children`.
+    pub(crate) async fn find(
+        conn: &dyn Conn,
+        path: &ZkPath,
+        children: Children,
+    ) -> Result<Self, Error> {
+        let Children { names, stat } = children;
         let is_party = |name: &String| GroupLayout::of(name) == Ok(GroupLayout::Kazoo);
         let may_be_marked = usize::try_from(stat.data_length) == Ok(GROUP_MARKER.len());
         if (!names.is_empty() && names.iter().all(is_party))

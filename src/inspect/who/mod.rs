@@ -7,13 +7,14 @@ mod foreign;
 mod semaphores;
 mod subtree;
 mod systems;
+mod work_queue;
 
 use std::collections::HashMap;
 
 use futures::future::try_join_all;
 
 use super::item::Item;
-use crate::conn::Conn;
+use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::recipes::contenders;
 use crate::recipes::{
@@ -29,6 +30,7 @@ pub(crate) use self::foreign::{LAST_RUN, member_id};
 pub(crate) use self::semaphores::SemaphoreState;
 pub(crate) use self::subtree::WhoReport;
 pub(crate) use self::systems::Holder;
+pub(crate) use self::work_queue::WorkQueue;
 
 /// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
 const CANDIDATE_DIRS: [&str; 5] =
@@ -42,6 +44,7 @@ pub(crate) enum Finding {
     Shards(Vec<ShardContender>),
     Barrier(BarrierState),
     Semaphore(SemaphoreState),
+    Work(WorkQueue),
     /// None of these, but perhaps another library's nodes.
     Other(Foreign),
 }
@@ -170,7 +173,13 @@ async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Find
             is_election: true,
             ..ContenderList::new(conn, contenders).await
         })),
-        None => Foreign::find(conn, path).await.map(Finding::Other),
+        None => {
+            let children = conn.children(path).await?;
+            match WorkQueue::find(conn, path, &children.names).await? {
+                Some(queue) => Ok(Finding::Work(queue)),
+                None => Foreign::find(conn, path, children).await.map(Finding::Other),
+            }
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 
-use super::{Finding, Foreign, find, find_exactly};
+use super::{Finding, Foreign, WorkQueue, find, find_exactly};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Children, Error, ErrorKind, ZkPath};
@@ -98,7 +98,7 @@ impl WhoReport {
     }
 }
 
-/// Returns the closed barriers, and the nodes whose children are ephemeral or named like contenders.
+/// Returns the closed barriers, the work queues, and the nodes whose children are ephemeral or named like contenders.
 async fn paths_in_use(
     conn: &dyn Conn,
     top: &ZkPath,
@@ -137,6 +137,11 @@ async fn paths_in_use(
                     continue;
                 }
             };
+            // Its items are not searched. After an error they are, which reports the error.
+            if let Ok(Some(_)) = WorkQueue::find(conn, &path, &names).await {
+                paths.insert(path);
+                continue;
+            }
             unread.extend(names.iter().rev().map(|name| path.child(name)));
             if !is_contender(&path) && (1..=MAX_BARRIER_BYTES).contains(&stat.data_length) {
                 small.push(path);

@@ -155,7 +155,7 @@ impl Gateway {
     /// | `GET /v1/cells` | the cells, and whether they are reachable |
     /// | `GET /v1/zk/nyc/path` | a node with its children; with `?list=100` also the stats of that many children |
     /// | `POST /v1/get` with `{"paths": […]}` | up to 1,000 nodes; status 413 if the reply would exceed 16 MiB |
-    /// | `GET /v1/who/nyc/path` | holders and waiters of locks and elections, members of barriers, ranges of shard locks, in the first 1,000 nodes of the subtree |
+    /// | `GET /v1/who/nyc/path` | holders and waiters of locks and elections, members of barriers, ranges of shard locks, counts and claims of work queues, in the first 1,000 nodes of the subtree |
     /// | `GET /v1/watch?pattern=/zk/*/vt/*` | the matching nodes, and then each change, as server-sent events |
     /// | `GET /v1/changes?path=/zk/nyc` | the paths that change below this one, as server-sent events |
     /// | `GET /metrics`, `/healthz`, `/readyz` | for Prometheus and health checks |

@@ -2,6 +2,7 @@
 //! check for locks with one broken rule.
 
 mod gateway;
+mod queues;
 mod readers;
 
 use std::panic::AssertUnwindSafe;

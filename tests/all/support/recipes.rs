@@ -16,8 +16,8 @@ use futures::future::BoxFuture;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{
-    Election, Grant, Group, Guard, Lock, Membership, PidGuard, PidNode, PidPolicy, PidState,
-    QueueLock, Released, ShardGuard, ShardLock, Token,
+    Claim, Election, Grant, Group, Guard, Lock, Membership, PidGuard, PidNode, PidPolicy, PidState,
+    Queue, QueueLock, Released, ShardGuard, ShardLock, Token,
 };
 use zkcells::{Conn, CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Pending, ZkPath, tree};
 
@@ -129,6 +129,7 @@ pub trait AnyGuard: Send + Sync {
     }
 }
 
+any_guard!(Claim, release);
 any_guard!(Guard, release);
 any_guard!(ShardGuard, release);
 
@@ -145,6 +146,7 @@ pub fn all() -> Vec<Arc<dyn Recipe>> {
         Arc::new(TheWriter),
         Arc::new(TheSemaphore(zkcells::recipes::SemaphoreLayout::Native)),
         Arc::new(TheQueue),
+        Arc::new(TheClaim),
         Arc::new(TheElection),
         Arc::new(ThePidNode),
         Arc::new(TheShards),
@@ -273,6 +275,46 @@ impl Recipe for TheQueue {
     /// Every node in the queue is a contender.
     fn foreign(&self) -> Vec<&'static str> {
         Vec::new()
+    }
+}
+
+/// The claim on the only item of a [`Queue`].
+pub struct TheClaim;
+
+impl Recipe for TheClaim {
+    fn name(&self) -> &'static str {
+        "claim"
+    }
+
+    fn acquire(&self, conn: Arc<dyn Conn>, path: &str) -> Acquire {
+        let queue = Queue::new(conn, path);
+        async move { queue.take().await.map(boxed) }.boxed()
+    }
+
+    fn others(&self, conn: Arc<dyn Conn>, path: &str) -> Vec<(&'static str, TryAcquire)> {
+        let queue = Queue::new(conn, path);
+        vec![("try", async move { Ok(queue.try_take().await?.map(boxed)) }.boxed())]
+    }
+
+    fn prepare(&self, conn: Arc<dyn Conn>, path: &str) -> BoxFuture<'static, ()> {
+        let queue = Queue::new(conn, path);
+        async move { queue.put("item").await.unwrap() }.boxed()
+    }
+
+    fn dir(&self, path: &str) -> String {
+        format!("{path}/claims")
+    }
+
+    fn create_op(&self) -> OpKind {
+        OpKind::Multi
+    }
+
+    fn release_op(&self) -> OpKind {
+        OpKind::Write
+    }
+
+    fn is_queue(&self) -> bool {
+        false
     }
 }
 

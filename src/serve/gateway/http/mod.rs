@@ -234,6 +234,7 @@ async fn who(State(app): State<AppState>, Path(path): Path<String>) -> Reply<Res
         Finding::Shards(workers) => vec![shards_item(path, workers)],
         Finding::Barrier(barrier) => vec![barrier.item(path)],
         Finding::Semaphore(semaphore) => vec![semaphore.item(path)],
+        Finding::Work(queue) => vec![queue.item(path)],
         Finding::Other(foreign) => foreign.items(path),
     });
     let failed = failed.iter().map(|err| {

@@ -246,6 +246,13 @@ const participants = (place, items) => {
     return [heading(`Semaphore, limit ${first.limit ?? "unknown"}: ${first.held} held, ${first.waiting} waiting`),
       table(["State", "Permits", "Host", "Process", "Since", "Node"], rows)];
   }
+  if (first.claims) {
+    const counts = [[first.items, first.items === 1 ? "item" : "items"], [first.claimed, "claimed"], [first.set_aside, "set aside"]]
+      .filter(([count]) => count !== undefined).map(([count, what]) => `${count.toLocaleString("en")} ${what}`);
+    const claims = first.claims.map((one) => ({ className: "holds", cells: [one.node, ...origin(one)] }));
+    return [heading(`A work queue: ${counts.join(", ")}`),
+      ...(claims.length > 0 ? [table(["Item", "Host", "Process", "Since"], claims)] : [])];
+  }
   if (first.members) {
     const kind = first.kind.replace("_", " ");
     const rest = first.broken ? `broken: ${first.broken}` : `${first.waiting} waiting, ${first.missing ?? 0} missing`;

@@ -1,0 +1,506 @@
+//! `zk queue`: adds items to a work queue, lists them, or runs a command for each.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::{Access, MemfdFlags, access, memfd_create};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::time::sleep;
+
+use crate::cli::child::guarded::{self, Ended, Job};
+use crate::cli::child::signals::{self, Signals};
+use crate::cli::child::supervisor::report_spawn_error;
+use crate::cli::context::Context;
+use crate::cli::exit::{NOT_EXECUTABLE, NOT_FOUND, Stop};
+use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
+use crate::cli::input::endpoint::Endpoint;
+use crate::cli::input::target;
+use crate::cli::term::describe::{counted, since, time};
+use crate::cli::term::names::display_name;
+use crate::cli::term::output::{print_message, table_with_header};
+use crate::conn::ConnExt as _;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, ZkPath};
+use crate::recipes::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
+
+/// How many lines one transaction stores.
+const MAX_BATCH_LINES: usize = 500;
+/// How much input is read at once. A transaction has no more than this and one more line.
+const READ_BYTES: usize = 64 << 10;
+/// The pause after an error that servers may recover from.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+/// The shortest `--retry-after`.
+const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// The subcommands of `zk queue`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum QueueCommand {
+    /// Add items: the arguments, or standard input
+    Put(PutArgs),
+    /// List the items in the order in which workers take them
+    Ls(LsArgs),
+    /// Run a command for each item, one at a time
+    Work(WorkArgs),
+}
+
+/// The options that select the nodes of another library.
+#[derive(Debug, clap::Args)]
+struct LayoutArgs {
+    /// Share the queue with Kazoo's LockingQueue
+    #[arg(long, conflicts_with = "curator")]
+    kazoo: bool,
+    /// Share the queue with Curator's DistributedQueue, whose consumers use this lock path
+    #[arg(long, value_name = "LOCK_PATH")]
+    curator: Option<String>,
+}
+
+/// The arguments of `zk queue put`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  zk queue put /zk/nyc/jobs/resize a.jpg b.jpg
+  find . -name '*.jpg' | zk queue put --lines /zk/nyc/jobs/resize
+
+Arguments are stored in one transaction: all of them or none. Lines are stored as
+they arrive; after an error, zk reports how many were stored.
+
+Exit codes: 0 all items are stored; 5 there was no room within --timeout; 1 another
+error.")]
+pub(crate) struct PutArgs {
+    /// The queue, without wildcards; created if missing
+    #[arg(value_name = "PATH")]
+    path: String,
+    /// The data of the items [default: all of standard input is one item]
+    #[arg(value_name = "ITEM")]
+    items: Vec<OsString>,
+    /// Make each line of standard input an item, without its newline. Empty lines are skipped
+    #[arg(long, conflicts_with = "items")]
+    lines: bool,
+    /// From 0 to 999; the lowest is taken first [default: 100; with --curator none, which is
+    /// taken before 0]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..=999))]
+    priority: Option<u16>,
+    /// Let no worker take the items before this time has passed
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    delay: Option<Duration>,
+    /// Wait for room if the queue would have more items than this
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    max_len: Option<u32>,
+    /// With --max-len, how long to wait for room; 0s tries once [default: no limit]. Otherwise the
+    /// timeout for each operation [default: 10s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    layout: LayoutArgs,
+}
+
+/// The arguments of `zk queue ls`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Columns: state, priority, attempts so far, bytes, creation time, node. The states
+are ready, delayed, claimed and set-aside. `zk cat` prints the data of a node, and
+`zk who` shows the workers that hold the claims.")]
+pub(crate) struct LsArgs {
+    /// The queue, without wildcards
+    #[arg(value_name = "PATH")]
+    path: String,
+    #[command(flatten)]
+    layout: LayoutArgs,
+}
+
+/// The arguments of `zk queue work`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  zk queue work --max-attempts 3 /zk/nyc/jobs/resize -- ./resize.sh
+
+The command reads the item from standard input. Its environment:
+  ZK_QUEUE_PATH    the path of the queue
+  ZK_ITEM          the name of the item
+  ZK_ATTEMPT       1 for the first attempt; empty with --kazoo or --curator
+  ZK_TOKEN         the fencing token of this claim
+  ZK_TOKEN_ZXID    the zxid in that token
+
+What happens to the item depends on the command's exit code:
+  0          it is removed
+  126, 127   the command could not be run: the item is given back, and zk exits
+  any other  it is given back after --retry-after, or set aside at --max-attempts
+
+An item that is given back keeps its position. So without --max-attempts, an item
+that always fails keeps one worker busy.
+
+If the claim is lost, zk terminates the command as `zk lock` does, and continues.
+That item is delivered again, as it is if zk is killed. So the command can run
+more than once for an item, even after it has succeeded.
+
+HUP, INT and TERM are forwarded to the command, followed by KILL after
+--kill-after. The item is removed if the command still exits with 0, and otherwise
+given back. Then zk exits.
+
+Exit codes:
+  0    --until-empty or --count was reached
+  3    the same, and an item was set aside after its command had failed
+  126  the command cannot be run
+  127  the command was not found
+  128 plus the number of the signal that stopped zk")]
+pub(crate) struct WorkArgs {
+    #[command(flatten)]
+    run: RunArgs,
+    /// Exit when no item is ready. Delayed items and other workers' claims are not waited for
+    #[arg(long)]
+    until_empty: bool,
+    /// Exit after this many items were removed or set aside
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Set an item aside after this many attempts by any worker, interrupted ones included [default: no limit]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    max_attempts: Option<u32>,
+    /// How long to keep the claim after a failure, so that no worker retries sooner; at least 10ms
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_retry_pause)]
+    retry_after: Duration,
+    #[command(flatten)]
+    layout: LayoutArgs,
+}
+
+fn parse_retry_pause(text: &str) -> Result<Duration, String> {
+    let pause = parse_timeout(text).map_err(|err| err.to_string())?;
+    if pause < MIN_RETRY_PAUSE { Err("it must be at least 10ms".into()) } else { Ok(pause) }
+}
+
+impl QueueCommand {
+    /// Whether `--timeout` limits the wait for room.
+    pub(super) fn waits(&self) -> bool {
+        matches!(self, QueueCommand::Put(args) if args.max_len.is_some())
+    }
+
+    pub(super) fn only_reads(&self) -> bool {
+        matches!(self, QueueCommand::Ls(_))
+    }
+}
+
+impl LayoutArgs {
+    fn open(&self, context: &Context, path: &ZkPath) -> Result<Queue, Stop> {
+        let layout = match &self.curator {
+            Some(lock_path) => QueueLayout::Curator { lock_path: target::literal(lock_path)? },
+            None if self.kazoo => QueueLayout::Kazoo,
+            None => QueueLayout::Native,
+        };
+        Ok(Queue::new(context.conn.clone(), path).with_layout(layout))
+    }
+}
+
+pub(super) async fn run(context: &mut Context, command: QueueCommand) -> Result<(), Stop> {
+    match command {
+        QueueCommand::Put(args) => put(context.named("queue put"), args).await,
+        QueueCommand::Ls(args) => ls(context.named("queue ls"), args).await,
+        QueueCommand::Work(args) => work(context.named("queue work"), args).await,
+    }
+}
+
+// --- put
+
+async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    let mut queue = args.layout.open(context, &path)?;
+    if let Some(max_len) = args.max_len {
+        queue = queue.with_max_len(max_len as usize);
+    }
+    let max_bytes = context.max_node_size();
+    if args.lines {
+        let mut stored = Stored { path: &path, lines: 0 };
+        put_lines(&queue, &args, max_bytes, &mut stored.lines).await?;
+        stored.lines = 0;
+        return Ok(());
+    }
+    let mut items: Vec<_> = args.items.drain(..).map(OsString::into_vec).collect();
+    if items.is_empty() {
+        items.push(Endpoint::Stream.read(max_bytes).await?.into());
+    }
+    Ok(args.store(&queue, items).await?)
+}
+
+/// Reports how far `--lines` has come, when an error or a signal stops it.
+struct Stored<'a> {
+    path: &'a ZkPath,
+    lines: usize,
+}
+
+impl Drop for Stored<'_> {
+    fn drop(&mut self) {
+        if self.lines > 0 {
+            let (path, lines) = (display_name(self.path), self.lines);
+            print_message(format_args!("queue put {path}: the input is stored up to line {lines}"));
+        }
+    }
+}
+
+/// Stores the lines of standard input. `stored` is the number of the last line that is confirmed.
+async fn put_lines(
+    queue: &Queue,
+    args: &PutArgs,
+    max_bytes: usize,
+    stored: &mut usize,
+) -> Result<(), Error> {
+    let failed = |kind| Error::new("", "standard input", kind);
+    // A batch would wait until there is room for all of it, while workers run out of items.
+    let max_lines = if args.max_len.is_some() { 1 } else { MAX_BATCH_LINES };
+    let mut input = BufReader::with_capacity(READ_BYTES, tokio::io::stdin());
+    let mut batch = Vec::new();
+    for number in 1.. {
+        let (mut line, mut limited) = (Vec::new(), (&mut input).take(max_bytes as u64 + 1));
+        let read = limited.read_until(b'\n', &mut line).await;
+        if read.map_err(|err| failed(ErrorKind::Input).with_cause(err))? == 0 {
+            break;
+        }
+        line.pop_if(|last| *last == b'\n');
+        if line.len() > max_bytes {
+            let why = format!("line {number} has more than {max_bytes} bytes");
+            return Err(failed(ErrorKind::TooLarge).with_detail(why));
+        }
+        batch.extend((!line.is_empty()).then_some(line));
+        // The next line may take long to arrive, or never come.
+        if batch.len() >= max_lines || !input.buffer().contains(&b'\n') {
+            args.store(queue, std::mem::take(&mut batch)).await?;
+            *stored = number;
+        }
+    }
+    Ok(())
+}
+
+impl PutArgs {
+    /// Stores `items` in one transaction.
+    async fn store(&self, queue: &Queue, items: Vec<Vec<u8>>) -> Result<(), Error> {
+        if items.is_empty() {
+            return Ok(());
+        }
+        let with_options = |data: Vec<u8>| {
+            let item = self.priority.into_iter().fold(NewItem::new(data), NewItem::with_priority);
+            self.delay.into_iter().fold(item, NewItem::with_delay)
+        };
+        let items: Vec<NewItem> = items.into_iter().map(with_options).collect();
+        with_timeout(queue.put_all(items), self.max_len.and(self.timeout)).await
+    }
+}
+
+// --- ls
+
+async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    let items = args.layout.open(context, &path)?.list().await?;
+    if items.is_empty() && context.conn.exists(&path).await?.is_none() {
+        return Err(Error::new("", &path, ErrorKind::NoNode).into());
+    }
+    for item in &items {
+        context.out.item(|| json(item))?;
+    }
+    let rows: Vec<_> = items.iter().map(row).collect();
+    let header = ["STATE", "PRIORITY", "ATTEMPTS", "BYTES", "SINCE", "NODE"];
+    table_with_header(&mut context.out, &header, &rows)
+}
+
+/// Returns the name of the item's state, and when a delayed item is due, in milliseconds since 1970.
+fn state(item: &QueueItem) -> (&'static str, Option<i64>) {
+    match item.state {
+        ItemState::Ready => ("ready", None),
+        ItemState::Delayed(due) => {
+            let due = due.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            ("delayed", Some(due.as_millis().try_into().unwrap_or(i64::MAX)))
+        }
+        ItemState::Claimed => ("claimed", None),
+        ItemState::SetAside => ("set-aside", None),
+    }
+}
+
+fn json(item: &QueueItem) -> Item {
+    let (state, due) = state(item);
+    Item::new(&item.path)
+        .with("name", &item.name)
+        .with("state", state)
+        .with("due", due)
+        .with("priority", item.priority)
+        .with("attempts", item.attempts)
+        .with("claim", item.claim.as_ref().map(ZkPath::as_str))
+        .with("data_length", item.stat.data_length)
+        .with("ctime", item.stat.ctime)
+}
+
+fn row(item: &QueueItem) -> Vec<String> {
+    let (state, due) = state(item);
+    let number = |number: Option<i64>| number.map_or("-".into(), |number| number.to_string());
+    let mut row = vec![
+        state.to_owned(),
+        number(item.priority),
+        number(item.attempts.map(i64::from)),
+        item.stat.data_length.to_string(),
+        since(&item.stat),
+        display_name(&item.path),
+    ];
+    row.extend(due.map(|due| format!("until {}", time(due, "%F %T"))));
+    row
+}
+
+// --- work
+
+/// What a worker does after an item.
+enum Next {
+    /// The item was removed or set aside.
+    Finished,
+    /// The item is delivered again.
+    Again,
+    Exit(u8),
+}
+
+async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
+    let path = target::literal(&args.run.path)?;
+    let queue = args.layout.open(context, &path)?;
+    let queue = args.max_attempts.into_iter().fold(queue, Queue::with_max_attempts);
+    // Before any claim: a worker that is restarted again and again would use up the attempts of all items.
+    if let Some(program) = args.run.command.first()
+        && let Err(err) = find_program(program)
+    {
+        context.exit_with(report_spawn_error(program, err));
+        return Ok(());
+    }
+    // A wrong address fails here. Later outages are waited out.
+    context.conn.exists(&path).await?;
+    let mut signals = guarded::claim_signals(context, &path).await?;
+    let mut finished = 0;
+    while args.count.is_none_or(|count| finished < count) {
+        let claim = tokio::select! {
+            biased;
+            signal = signals.recv() => {
+                context.exit_with(signals::exit_code(signal));
+                break;
+            }
+            claim = next_claim(context, &queue, &args) => claim?,
+        };
+        let Some(claim) = claim else { break };
+        match process(context, &path, &args, claim, &mut signals).await? {
+            Next::Finished => finished += 1,
+            Next::Again => {}
+            Next::Exit(code) => {
+                context.exit_with(code);
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Claims the next item, however long servers are down. `None` if `--until-empty` is reached.
+async fn next_claim(
+    context: &Context,
+    queue: &Queue,
+    args: &WorkArgs,
+) -> Result<Option<Claim>, Error> {
+    loop {
+        let taken =
+            if args.until_empty { queue.try_take().await } else { queue.take().await.map(Some) };
+        match taken {
+            Err(err) if is_transient(&err) => context.print(err),
+            taken => return taken,
+        }
+        sleep(OUTAGE_PAUSE).await;
+    }
+}
+
+/// Whether a worker continues after `err`.
+fn is_transient(err: &Error) -> bool {
+    match err.kind() {
+        ErrorKind::AuthFailed => false,
+        ErrorKind::Revoked | ErrorKind::OutcomeUnknown => true,
+        _ => err.is_unavailable(),
+    }
+}
+
+/// Runs the command for the item of `claim`, and removes the item, sets it aside or gives it back.
+async fn process(
+    context: &mut Context,
+    path: &ZkPath,
+    args: &WorkArgs,
+    claim: Claim,
+    signals: &mut Signals,
+) -> Result<Next, Error> {
+    let environment = vec![
+        ("ZK_QUEUE_PATH", display_name(path)),
+        ("ZK_ITEM", claim.name().to_owned()),
+        ("ZK_ATTEMPT", claim.attempt().map(|attempt| attempt.to_string()).unwrap_or_default()),
+    ];
+    let input = memory_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
+    let job = Job { args: &args.run, environment, input: Some(input) };
+    let Ended { code, lost, mut signal } =
+        guarded::supervise(context, claim.path(), &claim, job, signals).await?;
+    let name = display_name(claim.name());
+    let report = |consequence: &str| {
+        let path = display_name(path);
+        print_message(format_args!("queue work {path}: {name}: exit code {code}; {consequence}"));
+    };
+    let last_attempt = claim.attempt().filter(|n| args.max_attempts.is_some_and(|max| *n >= max));
+    let done = if lost.is_some() || code != 0 && signal.is_some() {
+        claim.release().await;
+        Ok(Next::Again)
+    } else if code == 0 {
+        claim.ack().await.map(|()| Next::Finished)
+    } else if code == NOT_EXECUTABLE || code == NOT_FOUND {
+        report("the command could not be run, so this worker stops");
+        claim.release().await;
+        Ok(Next::Exit(code))
+    } else {
+        let pause = async {
+            tokio::select! {
+                () = sleep(args.retry_after) => None,
+                signal = signals.recv() => Some(signal),
+            }
+        };
+        if let Some(attempts) = last_attempt {
+            let set_aside = claim.set_aside().await;
+            if set_aside.is_ok() {
+                report(&format!("set aside after {}", counted(attempts as usize, "attempt")));
+                context.count_difference();
+            }
+            set_aside.map(|()| Next::Finished)
+        } else {
+            report(&format!("retrying in {}", humantime::format_duration(args.retry_after)));
+            signal = pause.await;
+            claim.release().await;
+            Ok(Next::Again)
+        }
+    };
+    let next = match done {
+        Err(err) if is_transient(&err) => {
+            context.print(err);
+            Next::Again
+        }
+        done => done?,
+    };
+    Ok(signal.map_or(next, |signal| Next::Exit(signals::exit_code(signal))))
+}
+
+/// Returns a file in memory that holds `data`. Unlike a pipe, it does not need the command to read it.
+fn memory_file(data: &[u8]) -> io::Result<File> {
+    let mut file = File::from(memfd_create("item", MemfdFlags::CLOEXEC)?);
+    file.write_all(data)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Fails unless `program` is an executable file, searched as `execvp` does.
+fn find_program(program: &OsStr) -> io::Result<()> {
+    let check = |file: &Path| -> io::Result<()> {
+        access(file, Access::EXEC_OK)?;
+        if file.is_dir() { Err(io::ErrorKind::IsADirectory.into()) } else { Ok(()) }
+    };
+    if program.as_bytes().contains(&b'/') {
+        return check(Path::new(program));
+    }
+    let dirs = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+    let mut files = std::env::split_paths(&dirs).map(|dir: PathBuf| dir.join(program));
+    if files.any(|file| check(&file).is_ok()) {
+        return Ok(());
+    }
+    Err(rustix::io::Errno::NOENT.into())
+}

@@ -1,0 +1,174 @@
+//! Counts the items of a work queue and reads its claims, for `zk who` and `/v1/who`.
+//!
+//! Counts come from the stats of directories, so their cost does not grow with the queue. The exception is
+//! Curator's layout, whose items are the children of the queue itself.
+
+use super::Holder;
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
+use crate::recipes::Owner;
+
+/// How many claims are read.
+const MAX_CLAIMS: usize = 1000;
+
+/// The state of a work queue.
+#[derive(Debug, Default)]
+pub(crate) struct WorkQueue {
+    /// `native`, `kazoo` or `curator`.
+    pub(crate) layout: &'static str,
+    /// All items, except those that are set aside.
+    pub(crate) items: usize,
+    /// `None` in Curator's layout, whose queue does not name its lock path.
+    pub(crate) claimed: Option<usize>,
+    /// `None` in Curator's layout, too.
+    pub(crate) set_aside: Option<usize>,
+    /// The first `MAX_CLAIMS` claims by name.
+    pub(crate) claims: Vec<Holder>,
+}
+
+impl WorkQueue {
+    /// Reads the queue at `path`, whose children are `names`; `None` if it is no queue.
+    pub(super) async fn find(
+        conn: &dyn Conn,
+        path: &ZkPath,
+        names: &[String],
+    ) -> Result<Option<Self>, Error> {
+        let has = |wanted: &str| names.iter().any(|name| name == wanted);
+        let only = |known: &[&str]| names.iter().all(|name| known.contains(&name.as_str()));
+        let (layout, dirs, claims) = if has("items") && only(&NATIVE) {
+            let items = path.child("items");
+            let buckets = children(conn, &items).await?;
+            if !buckets.iter().all(|name| is_bucket(name)) || buckets.is_empty() && !has("claims") {
+                return Ok(None);
+            }
+            ("native", buckets.iter().map(|name| items.child(name)).collect(), "claims")
+        } else if has("entries") && has("taken") && only(&KAZOO) {
+            ("kazoo", vec![path.child("entries")], "taken")
+        } else {
+            return Self::find_curator(conn, path, names).await;
+        };
+        let claims = path.child(claims);
+        let (items, set_aside, mut names) = tokio::try_join!(
+            count_children(conn, dirs),
+            count_children(conn, vec![path.child("failed")]),
+            children(conn, &claims),
+        )?;
+        let (claimed, set_aside) = (Some(names.len()), Some(set_aside));
+        names.sort_unstable();
+        let paths: Vec<_> = names.iter().take(MAX_CLAIMS).map(|name| claims.child(name)).collect();
+        let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+        let claims = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
+            Ok(ReadReply::Node(node)) => Some(Ok(Holder::new(path, node))),
+            Err(err) if err.kind() != ErrorKind::NoNode => Some(Err(err)),
+            _ => None,
+        });
+        let claims = claims.collect::<Result<_, _>>()?;
+        Ok(Some(WorkQueue { layout, items, claimed, set_aside, claims }))
+    }
+
+    async fn find_curator(
+        conn: &dyn Conn,
+        path: &ZkPath,
+        names: &[String],
+    ) -> Result<Option<Self>, Error> {
+        let is_item = |name: &&String| {
+            let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count();
+            name.starts_with("queue-") && digits >= 10
+        };
+        let Some(last) = names.iter().filter(is_item).max() else { return Ok(None) };
+        // The claims in a lock path have the names of their items.
+        if conn.exists(path.child(last)).await?.is_none_or(|stat| stat.is_ephemeral()) {
+            return Ok(None);
+        }
+        let items = names.iter().filter(is_item).count();
+        Ok(Some(WorkQueue { layout: "curator", items, ..WorkQueue::default() }))
+    }
+
+    pub(crate) fn item(&self, path: &ZkPath) -> Item {
+        let claim = |Holder { path, node, .. }: &Holder| {
+            Item::default()
+                .with("node", path.name())
+                .with_owner_or_data(Owner::parse(&node.data).as_ref(), &node.data)
+                .with_origin(&node.stat)
+        };
+        Item::new(path)
+            .with("kind", "work_queue")
+            .with("layout", self.layout)
+            .with("items", self.items)
+            .with("claimed", self.claimed)
+            .with("set_aside", self.set_aside)
+            .with_list("claims", self.claims.iter().map(claim))
+    }
+}
+
+/// The children of a queue with the native layout.
+const NATIVE: [&str; 4] = ["items", "claims", "failed", "receipts"];
+/// The children of Kazoo's `LockingQueue`, and those that this crate adds.
+const KAZOO: [&str; 4] = ["entries", "taken", "failed", "receipts"];
+
+/// Whether `name` begins with a priority, as the directories of native items do.
+fn is_bucket(name: &str) -> bool {
+    let priority = name.strip_suffix("-delayed").unwrap_or(name);
+    priority.len() == 3 && priority.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Lists `dir`, which may be missing.
+async fn children(conn: &dyn Conn, dir: &ZkPath) -> Result<Vec<String>, Error> {
+    match conn.children(dir).await {
+        Err(err) if err.kind() == ErrorKind::NoNode => Ok(Vec::new()),
+        listed => Ok(listed?.names),
+    }
+}
+
+async fn count_children(conn: &dyn Conn, dirs: Vec<ZkPath>) -> Result<usize, Error> {
+    let stats = conn.read_many(dirs.into_iter().map(Read::Exists)).await?;
+    let counts = stats.into_iter().map(|reply| match reply? {
+        ReadReply::Exists(Some(stat)) => Ok(usize::try_from(stat.num_children).unwrap_or(0)),
+        _ => Ok(0),
+    });
+    counts.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::super::{Finding, WhoReport};
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::{Mode, Op};
+    use crate::recipes::Queue;
+    use crate::testing::Intercept;
+    use crate::tree;
+
+    #[tokio::test]
+    async fn items_are_counted_without_listing_or_reading_them() {
+        let conn = Arc::new(MemoryConn::new());
+        let queue = Queue::new(conn.clone(), "/a/q");
+        queue.put_all(vec!["x"; 300]).await.unwrap();
+        queue.take().await.unwrap().set_aside().await.unwrap();
+        let _claim = queue.take().await.unwrap();
+        let conn = Intercept::new(conn).on(|request| {
+            let is_inside = request.path.as_str().starts_with("/a/q/items/");
+            assert!(!(is_inside && matches!(request.op, Op::Children(_))), "{request:?}");
+            None
+        });
+        for top in ["/a", "/a/q"] {
+            let report = WhoReport::below(&*conn, &ZkPath::new(top).unwrap(), 5).await.unwrap();
+            let [(_, Finding::Work(found))] = &report.places[..] else { panic!("{report:?}") };
+            assert_eq!((found.items, found.claimed, found.set_aside), (299, Some(1), Some(1)));
+            assert!(found.claims.len() == 1 && report.failed.is_empty(), "{report:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_tree_with_the_same_directory_names_is_searched() {
+        let conn = MemoryConn::new();
+        tree::ensure_path(&conn, "/shop/claims").await.unwrap();
+        let lock = "/shop/items/chair/lock-";
+        tree::create_all(&conn, lock, "", Mode::EphemeralSequential).await.unwrap();
+        let report = WhoReport::below(&conn, &ZkPath::new("/shop").unwrap(), 100).await.unwrap();
+        assert!(matches!(report.places[..], [(_, Finding::Queue(_))]), "{report:?}");
+    }
+}

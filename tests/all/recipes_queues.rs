@@ -1,0 +1,293 @@
+//! Queues and counters shared with clients of Kazoo 2.11.0 and Curator 5.4.0, and the faults known of those.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use zkcells::recipes::{Counter, CounterEncoding, NewItem, Queue, QueueLayout, Released};
+use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells::{ConnExt as _, MemoryConn, Mode, Version, ZkConn, ZkPath};
+
+use crate::support::clients::{PATIENT, connect};
+use crate::support::command::Workdir;
+use crate::support::fleet::{Side, install, libraries};
+use crate::support::{soon, until};
+
+/// The layout of `library`, with the lock path that its test client uses.
+fn layout(library: &str, path: &str) -> QueueLayout {
+    match library {
+        "kazoo" => QueueLayout::Kazoo,
+        "curator" => {
+            QueueLayout::Curator { lock_path: ZkPath::new(format!("{path}-locks")).unwrap() }
+        }
+        _ => QueueLayout::Native,
+    }
+}
+
+/// Takes and acknowledges `count` items.
+async fn consume(queue: &Queue, count: usize) -> Vec<String> {
+    let mut items = Vec::new();
+    for _ in 0..count {
+        let claim = soon("an item", queue.take()).await.unwrap();
+        items.push(String::from_utf8(claim.data().to_vec()).unwrap());
+        claim.ack().await.unwrap();
+    }
+    items
+}
+
+fn item(data: &str, priority: u16) -> NewItem {
+    NewItem::new(data.to_owned()).with_priority(priority)
+}
+
+/// Curator 5.9.0 stores a failed item again without its priority, so that it overtakes all others.
+#[tokio::test]
+async fn an_item_that_is_given_back_keeps_its_priority() {
+    for library in ["zkcells", "kazoo", "curator"] {
+        let queue = Queue::new(MemoryConn::new(), "/q").with_layout(layout(library, "/q"));
+        queue.put(item("failed", 5)).await.unwrap();
+        let claim = queue.take().await.unwrap();
+        queue.put_all([item("later", 9), item("urgent", 1)]).await.unwrap();
+        assert_eq!(claim.release().await, Released::Released);
+        assert_eq!(consume(&queue, 3).await, ["urgent", "failed", "later"], "{library}");
+    }
+}
+
+/// After an expiry, the `LockingQueue` of Kazoo 2.11.0 returns the finished item on every call.
+#[tokio::test]
+async fn a_worker_continues_after_losing_a_claim() {
+    for library in ["zkcells", "kazoo", "curator"] {
+        let conn = Arc::new(MemoryConn::new());
+        let queue = Queue::new(conn.clone(), "/q").with_layout(layout(library, "/q"));
+        let other = Queue::new(conn.quorum().connect(), "/q").with_layout(layout(library, "/q"));
+        queue.put_all(["a", "b"]).await.unwrap();
+        let claim = queue.take().await.unwrap();
+        conn.expire();
+        assert_eq!(consume(&other, 1).await, ["a"], "{library}");
+        claim.ack().await.unwrap_err();
+        assert_eq!(consume(&queue, 1).await, ["b"], "{library}");
+        assert!(queue.try_take().await.unwrap().is_none(), "{library}");
+    }
+}
+
+/// A client of another library, and one of this crate.
+struct Peers {
+    library: &'static str,
+    side: Side,
+    conn: Arc<ZkConn>,
+    root: String,
+}
+
+impl Peers {
+    async fn start(library: &'static str) -> Peers {
+        let (line, servers) = (install(library), LocalCells::up().unwrap().addrs("nyc").unwrap());
+        let (conn, root) = (connect(&servers, PATIENT).await, format!("/{}", fresh_root()));
+        conn.create(&root, "", Mode::Persistent).await.unwrap();
+        Peers { library, side: Side::start(&line, &servers), conn, root }
+    }
+
+    fn queue(&self, name: &str) -> (String, Queue) {
+        let path = format!("{}/{name}", self.root);
+        let queue = Queue::new(self.conn.clone(), &path).with_layout(layout(self.library, &path));
+        (path, queue)
+    }
+
+    async fn ask(&mut self, command: String) -> Value {
+        self.side.send(&command).await;
+        self.side.receive().await
+    }
+
+    /// Starts Curator's consumer. Kazoo takes items on command.
+    async fn start_consumer(&mut self, path: &str, priority: &str) {
+        if self.library == "curator" {
+            self.ask(format!("queue-consume {path} {priority}")).await;
+        }
+    }
+
+    /// Lets the other library take and acknowledge `count` items.
+    async fn consume(&mut self, path: &str, count: usize) -> Vec<String> {
+        let mut items = Vec::new();
+        for _ in 0..count {
+            let reply = if self.library == "curator" {
+                self.ask("queue-next".into()).await
+            } else {
+                let reply = self.ask(format!("queue-take {path}")).await;
+                self.ask(format!("queue-ack {path}")).await;
+                reply
+            };
+            items.push(reply["item"].as_str().unwrap().to_owned());
+        }
+        items
+    }
+
+    async fn we_take_their_items(&mut self) {
+        let (path, queue) = self.queue("theirs");
+        let put = self.ask(format!("queue-put {path} - a b c"));
+        assert_eq!(tokio::join!(consume(&queue, 3), put).0, ["a", "b", "c"]);
+        for (priority, data) in [(300, "last"), (2, "first"), (17, "second")] {
+            self.ask(format!("queue-put {path} {priority} {data}")).await;
+        }
+        assert_eq!(consume(&queue, 3).await, ["first", "second", "last"]);
+        assert_eq!(queue.list().await.unwrap().len(), 0);
+    }
+
+    async fn they_take_our_items(&mut self) {
+        let (path, queue) = self.queue("ours");
+        queue.put_all(["a", "b", "c"]).await.unwrap();
+        self.start_consumer(&path, "-").await;
+        assert_eq!(self.consume(&path, 3).await, ["a", "b", "c"]);
+        until("an empty queue", || async { queue.list().await.unwrap().is_empty() }).await;
+    }
+
+    async fn they_take_by_the_priorities_of_both(&mut self) {
+        let (path, queue) = self.queue("priorities");
+        queue.put_all([item("last", 300), item("first", 2)]).await.unwrap();
+        self.ask(format!("queue-put {path} 17 second")).await;
+        self.start_consumer(&path, "0").await;
+        assert_eq!(self.consume(&path, 3).await, ["first", "second", "last"]);
+    }
+
+    /// Curator's consumers do not watch the claims. They look again only if the queue itself changes.
+    async fn they_skip_our_claim_and_take_the_item_that_we_give_back(&mut self) {
+        let (path, queue) = self.queue("given-back");
+        queue.put_all(["released", "dropped", "free"]).await.unwrap();
+        let (released, dropped) = (queue.take().await.unwrap(), queue.take().await.unwrap());
+        self.start_consumer(&path, "-").await;
+        assert_eq!(self.consume(&path, 1).await, ["free"]);
+        // The consumer becomes idle.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(released.release().await, Released::Released);
+        assert_eq!(self.consume(&path, 1).await, ["released"]);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        drop(dropped);
+        assert_eq!(self.consume(&path, 1).await, ["dropped"]);
+    }
+
+    async fn both_share_the_items(&mut self) {
+        const ITEMS: usize = 200;
+        let (path, queue) = self.queue("shared");
+        let mut items: Vec<String> = (0..ITEMS).map(|n| format!("{n:03}")).collect();
+        queue.put_all(items.clone()).await.unwrap();
+        self.start_consumer(&path, "-").await;
+        let mut ours = Vec::new();
+        // Curator's consumer takes what it can; Kazoo's takes its half.
+        let limit = if self.library == "curator" { ITEMS } else { ITEMS / 2 };
+        let work = async {
+            while ours.len() < limit
+                && let Some(claim) = queue.try_take().await.unwrap()
+            {
+                ours.push(String::from_utf8(claim.data().to_vec()).unwrap());
+                claim.ack().await.unwrap();
+            }
+        };
+        let mut theirs = tokio::join!(work, self.consume(&path, ITEMS - limit)).1;
+        theirs.extend(self.consume(&path, ITEMS - ours.len() - theirs.len()).await);
+        println!("{}: {} items, zkcells: {}", self.library, theirs.len(), ours.len());
+        for item in ours.iter().chain(&theirs) {
+            items.remove(items.binary_search(item).expect("an item was consumed twice"));
+        }
+        until("an empty queue", || async { queue.list().await.unwrap().is_empty() }).await;
+    }
+
+    async fn we_skip_kazoos_claim_and_take_the_item_that_it_gives_back(&mut self) {
+        let (path, queue) = self.queue("claimed");
+        queue.put_all(["a", "b"]).await.unwrap();
+        assert_eq!(self.ask(format!("queue-take {path}")).await["item"], "a");
+        assert_eq!(consume(&queue, 1).await, ["b"]);
+        assert!(queue.try_take().await.unwrap().is_none());
+        let release = self.ask(format!("queue-release {path}"));
+        assert_eq!(tokio::join!(consume(&queue, 1), release).0, ["a"]);
+    }
+
+    /// `putMulti` stores several items in one node.
+    async fn we_share_a_node_of_several_items_with_curator(&mut self) {
+        let (path, queue) = self.queue("multi");
+        self.ask(format!("queue-put-multi {path} a b c d")).await;
+        assert_eq!(consume(&queue, 2).await, ["a", "b"]);
+        self.start_consumer(&path, "-").await;
+        assert_eq!(self.consume(&path, 2).await, ["c", "d"]);
+    }
+
+    /// Both add 1 at the same time, on a counter that one of them has created.
+    async fn both_count(&mut self, kind: &str, encoding: CounterEncoding) {
+        for creator in ["ours", "theirs"] {
+            let path = format!("{}/{kind}-{creator}", self.root);
+            let counter = Counter::new(self.conn.clone(), &path).with_encoding(encoding);
+            if creator == "ours" {
+                assert_eq!(counter.add(1).await.unwrap(), 1);
+            } else {
+                self.ask(format!("counter-add {path} {kind} 1")).await;
+            }
+            let add = async {
+                for _ in 0..150 {
+                    counter.add(1).await.unwrap();
+                }
+            };
+            tokio::join!(add, self.ask(format!("counter-add {path} {kind} 150")));
+            assert_eq!(counter.get().await.unwrap(), 301, "{path}");
+            assert_eq!(counter.add(-1000).await.unwrap(), -699, "{path}");
+            assert_eq!(self.ask(format!("counter-add {path} {kind} 0")).await["value"], -699);
+            self.conn.delete(&path, Version::Any).await.unwrap();
+        }
+    }
+}
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test]
+    async fn other_libraries_and_zkcells_share_a_queue() {
+        for library in libraries() {
+            let mut peers = Peers::start(library).await;
+            peers.we_take_their_items().await;
+            peers.they_take_our_items().await;
+            peers.they_take_by_the_priorities_of_both().await;
+            peers.they_skip_our_claim_and_take_the_item_that_we_give_back().await;
+            peers.both_share_the_items().await;
+            if *library == "curator" {
+                peers.we_share_a_node_of_several_items_with_curator().await;
+            } else {
+                peers.we_skip_kazoos_claim_and_take_the_item_that_it_gives_back().await;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn other_libraries_and_zkcells_share_a_counter() {
+        use CounterEncoding::{Int32, Int64, Text};
+        for library in libraries() {
+            let mut peers = Peers::start(library).await;
+            peers.both_count("integer", Int32).await;
+            if *library == "curator" {
+                peers.both_count("long", Int64).await;
+                peers.both_count("shared", Int32).await;
+            } else {
+                peers.both_count("text", Text).await;
+            }
+        }
+    }
+
+    #[test]
+    fn an_item_that_kills_its_workers_is_set_aside() {
+        let (servers, root) = (LocalCells::up().unwrap().addrs("nyc").unwrap(), fresh_root());
+        let cell = format!(r#""addrs": "{servers}", "root": "/{root}", "session_timeout": "4s""#);
+        let zk = Workdir::new(&format!(r#"{{"nyc": {{{cell}}}}}"#));
+        assert_eq!(zk.run(&["queue", "put", "/zk/nyc/q", "poison"]).0, Some(0));
+        // The command's parent is the supervisor, whose parent is the worker.
+        let script =
+            "echo $(cat) $ZK_ATTEMPT; kill -KILL $(cut -d' ' -f4 /proc/$PPID/stat); sleep 1000";
+        let work = ["queue", "work", "--max-attempts=2", "/zk/nyc/q", "--", "sh", "-c", script];
+        for attempt in 1..=2 {
+            assert_eq!(zk.run(&work), (None, format!("poison {attempt}\n"), String::new()));
+        }
+        let mut worker = zk.zk(&work).spawn().unwrap();
+        let is_set_aside = || zk.run(&["queue", "ls", "/zk/nyc/q"]).1.starts_with("set-aside");
+        let was_set_aside = (0..300).any(|_| {
+            std::thread::sleep(Duration::from_millis(200));
+            is_set_aside()
+        });
+        let is_running = worker.try_wait().unwrap().is_none();
+        worker.kill().unwrap();
+        worker.wait().unwrap();
+        assert!(was_set_aside && is_running);
+    }
+}
