@@ -190,6 +190,16 @@ async fn who_lists_the_locks_below_a_path_and_says_when_it_stops() {
 }
 
 #[tokio::test]
+async fn who_names_the_members_of_a_group() {
+    let site = Site::new(|options| options).await;
+    let party = "/svc/web/0123456789abcdef0123456789abcdef__party__";
+    tree::create_all(&site.admin, party, "web-7", Mode::Ephemeral).await.unwrap();
+    let mut response = site.get("/v1/who/nyc/svc").await;
+    let text = response.until("]").await;
+    assert!(text.contains(r#""kind":"member","id":"web-7""#), "{text}");
+}
+
+#[tokio::test]
 async fn get_does_not_mix_cached_and_fresh_nodes() {
     let site = Site::new(|options| options).await;
     for path in ["/a/child", "/b"] {
