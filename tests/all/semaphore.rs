@@ -139,6 +139,8 @@ async fn a_higher_limit_wakes_the_waiters_that_fit() {
     for _ in 0..4 {
         waiters.push(waiter(client(&quorum, 1), 1).await);
     }
+    // After this, the first waiter has handled the arrivals, so only the limit can wake it.
+    assert_waits(&waiters[0]).await;
     operator.set_limit(3).await.unwrap();
     let last = waiters.pop().unwrap();
     let _held = join_all(waiters.into_iter().map(granted)).await;
@@ -176,6 +178,7 @@ async fn waiters_survive_an_invalid_limit() {
     assert_waits(&next).await;
     assert_refused(semaphore.acquire().await, "not a limit");
     assert_refused(semaphore.set_limit(1).await, "not a limit");
+    assert_waits(&next).await;
     operator.set("/s", "{\"permits\": 1}\n", Version::Any).await.unwrap();
     assert!(granted(next).await.is_valid());
 }
