@@ -1,4 +1,4 @@
-//! `examples/service.rs`, run as a user would run it.
+//! The examples `service` and `jobs`, run as a user would run them.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -10,18 +10,23 @@ use zkcells::testing::cells::{LocalCells, fresh_root};
 /// The time limit for each step.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Returns the command for an example, which cargo has built.
+fn example(name: &str) -> Command {
+    let tests = std::env::current_exe().unwrap();
+    let mut command = Command::new(tests.parent().unwrap().with_file_name("examples").join(name));
+    command.env_remove("ZK_CLIENT_CONFIG");
+    command
+}
+
 struct Service {
     child: Child,
     lines: Receiver<String>,
 }
 
 impl Service {
-    /// Starts the example, which cargo has built.
     fn start(environment: &[(&str, &str)]) -> Service {
-        let tests = std::env::current_exe().unwrap();
-        let program = tests.parent().unwrap().with_file_name("examples").join("service");
-        let mut command = Command::new(program);
-        command.env_remove("ZK_CLIENT_CONFIG").envs(environment.iter().copied());
+        let mut command = example("service");
+        command.envs(environment.iter().copied());
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
         let mut child = child.expect("build it before: cargo build --all-features --examples");
         let (print, lines) = mpsc::channel();
@@ -58,6 +63,16 @@ fn the_service_leads_and_stops_on_cells_in_memory() {
     service.until(" leading ");
     service.until("instances=1");
     service.stop();
+}
+
+#[test]
+fn the_jobs_are_done_once_and_the_bad_one_is_set_aside() {
+    let output =
+        example("jobs").output().expect("build it before: cargo build --all-features --examples");
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    let counts = ["is done", "has failed", "SetAside"].map(|what| text.matches(what).count());
+    assert_eq!(counts, [3, 3, 1], "{text}");
 }
 
 #[test]
