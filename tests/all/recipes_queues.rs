@@ -162,6 +162,21 @@ impl Peers {
         assert_eq!(self.consume(&path, 1).await, ["dropped"]);
     }
 
+    /// The control of the case above, and a limit: a claim that ends with its session does not wake Curator.
+    async fn curator_misses_a_claim_that_is_only_deleted(&mut self) {
+        let (path, queue) = self.queue("expired");
+        queue.put_all(["orphan", "free"]).await.unwrap();
+        let claim = queue.take().await.unwrap();
+        self.start_consumer(&path, "-").await;
+        assert_eq!(self.consume(&path, 1).await, ["free"]);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        self.conn.delete(claim.path(), Version::Any).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(queue.list().await.unwrap().len(), 1);
+        queue.put("next").await.unwrap();
+        assert_eq!(self.consume(&path, 2).await, ["orphan", "next"]);
+    }
+
     async fn both_share_the_items(&mut self) {
         const ITEMS: usize = 200;
         let (path, queue) = self.queue("shared");
@@ -244,6 +259,7 @@ mod real_time {
             peers.they_skip_our_claim_and_take_the_item_that_we_give_back().await;
             peers.both_share_the_items().await;
             if *library == "curator" {
+                peers.curator_misses_a_claim_that_is_only_deleted().await;
                 peers.we_share_a_node_of_several_items_with_curator().await;
             } else {
                 peers.we_skip_kazoos_claim_and_take_the_item_that_it_gives_back().await;

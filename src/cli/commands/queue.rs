@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::{Access, MemfdFlags, access, memfd_create};
@@ -19,7 +19,7 @@ use crate::cli::exit::{NOT_EXECUTABLE, NOT_FOUND, Stop};
 use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
 use crate::cli::input::endpoint::Endpoint;
 use crate::cli::input::target;
-use crate::cli::term::describe::{counted, since, time};
+use crate::cli::term::describe::{counted, time};
 use crate::cli::term::names::display_name;
 use crate::cli::term::output::{print_message, table_with_header};
 use crate::conn::ConnExt as _;
@@ -65,8 +65,10 @@ Examples:
   zk queue put /zk/nyc/jobs/resize a.jpg b.jpg
   find . -name '*.jpg' | zk queue put --lines /zk/nyc/jobs/resize
 
-Arguments are stored in one transaction: all of them or none. Lines are stored as
-they arrive; after an error, zk reports how many were stored.
+An item has at most 1,000,000 bytes. Up to 1,000 arguments are stored in one
+transaction: all of them or none. Lines are stored as they arrive. After an error or
+a signal, zk reports the last line that is confirmed; after a signal or an unknown
+outcome, up to 500 more may be stored.
 
 Exit codes: 0 all items are stored; 5 there was no room within --timeout; 1 another
 error.")]
@@ -101,9 +103,10 @@ pub(crate) struct PutArgs {
 /// The arguments of `zk queue ls`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Columns: state, priority, attempts so far, bytes, creation time, node. The states
-are ready, delayed, claimed and set-aside. `zk cat` prints the data of a node, and
-`zk who` shows the workers that hold the claims.")]
+Columns: state, priority, attempts so far, bytes, time, node. The states are ready,
+delayed, claimed and set-aside. The time is when a delayed item is due, and when any
+other item was stored. `zk cat` prints the data of a node, and `zk who` shows the
+workers that hold the claims.")]
 pub(crate) struct LsArgs {
     /// The queue, without wildcards
     #[arg(value_name = "PATH")]
@@ -298,7 +301,7 @@ async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
         context.out.item(|| json(item))?;
     }
     let rows: Vec<_> = items.iter().map(row).collect();
-    let header = ["STATE", "PRIORITY", "ATTEMPTS", "BYTES", "SINCE", "NODE"];
+    let header = ["STATE", "PRIORITY", "ATTEMPTS", "BYTES", "TIME", "NODE"];
     table_with_header(&mut context.out, &header, &rows)
 }
 
@@ -331,16 +334,14 @@ fn json(item: &QueueItem) -> Item {
 fn row(item: &QueueItem) -> Vec<String> {
     let (state, due) = state(item);
     let number = |number: Option<i64>| number.map_or("-".into(), |number| number.to_string());
-    let mut row = vec![
+    vec![
         state.to_owned(),
         number(item.priority),
         number(item.attempts.map(i64::from)),
         item.stat.data_length.to_string(),
-        since(&item.stat),
+        time(due.unwrap_or(item.stat.ctime), "%F %T"),
         display_name(&item.path),
-    ];
-    row.extend(due.map(|due| format!("until {}", time(due, "%F %T"))));
-    row
+    ]
 }
 
 // --- work
@@ -449,26 +450,21 @@ async fn process(
         report("the command could not be run, so this worker stops");
         claim.release().await;
         Ok(Next::Exit(code))
-    } else {
-        let pause = async {
-            tokio::select! {
-                () = sleep(args.retry_after) => None,
-                signal = signals.recv() => Some(signal),
-            }
-        };
-        if let Some(attempts) = last_attempt {
-            let set_aside = claim.set_aside().await;
-            if set_aside.is_ok() {
-                report(&format!("set aside after {}", counted(attempts as usize, "attempt")));
-                context.count_difference();
-            }
-            set_aside.map(|()| Next::Finished)
-        } else {
-            report(&format!("retrying in {}", humantime::format_duration(args.retry_after)));
-            signal = pause.await;
-            claim.release().await;
-            Ok(Next::Again)
+    } else if let Some(attempts) = last_attempt {
+        let set_aside = claim.set_aside().await;
+        if set_aside.is_ok() {
+            report(&format!("set aside after {}", counted(attempts as usize, "attempt")));
+            context.count_difference();
         }
+        set_aside.map(|()| Next::Finished)
+    } else {
+        report(&format!("retrying in {}", humantime::format_duration(args.retry_after)));
+        tokio::select! {
+            () = sleep(args.retry_after) => {}
+            received = signals.recv() => signal = Some(received),
+        }
+        claim.release().await;
+        Ok(Next::Again)
     };
     let next = match done {
         Err(err) if is_transient(&err) => {
@@ -498,7 +494,7 @@ fn find_program(program: &OsStr) -> io::Result<()> {
         return check(Path::new(program));
     }
     let dirs = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
-    let mut files = std::env::split_paths(&dirs).map(|dir: PathBuf| dir.join(program));
+    let mut files = std::env::split_paths(&dirs).map(|dir| dir.join(program));
     if files.any(|file| check(&file).is_ok()) {
         return Ok(());
     }

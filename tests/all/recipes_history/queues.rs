@@ -164,8 +164,9 @@ impl Site {
 
 /// Fails unless the faults of this module can cause `err`.
 fn assert_expected(err: &Error) {
-    use ErrorKind::{NotSent, OutcomeUnknown, Revoked, SessionExpired};
-    assert!(matches!(err.kind(), OutcomeUnknown | SessionExpired | Revoked | NotSent), "{err}");
+    use ErrorKind::{Contended, NotSent, OutcomeUnknown, Revoked, SessionExpired};
+    let kinds = [Contended, NotSent, OutcomeUnknown, Revoked, SessionExpired];
+    assert!(kinds.contains(&err.kind()), "{err}");
 }
 
 /// A defect of the callers, which the check must find.
@@ -278,7 +279,9 @@ impl Run<'_> {
         let marker = format!("{}/{item}-", self.markers_of(item));
         let marker = Multi::new().create(marker, "", Mode::PersistentSequential);
         if self.flaw == Flaw::AcksFirst {
-            if claim.ack().await.is_ok() && !is_killed {
+            let result = claim.ack().await;
+            self.acks.borrow_mut().push((item, told(&result)));
+            if result.is_ok() && !is_killed {
                 self.site.healthy.multi(marker).await.unwrap();
             }
             return None;
