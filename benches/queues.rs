@@ -1,9 +1,10 @@
 //! Work queues of this crate, of Kazoo (`LockingQueue`) and of Curator (with a lock path), on the same server.
 //!
-//! `cargo bench --bench queues`
+//! `cargo bench --bench queues`, or with `-- waste` for only the second part
 //!
 //! One worker takes and acknowledges items of a queue that is refilled between measurements. The rounds of the
 //! three libraries alternate, and the results are medians. Then 20 workers, each with a session, share a queue.
+//! The figures for idle workers include the put and the pings.
 //! Wasted requests are the packets that the server receives for each item, minus those with a single worker.
 
 #[path = "support/cells.rs"]
@@ -48,7 +49,9 @@ async fn run() -> Result<(), Failure> {
     let conn = connect(&server).await?;
     conn.create(&root, "", Mode::Persistent).await?;
     let done = async {
-        rates(&conn, &server, &root).await?;
+        if !std::env::args().any(|arg| arg == "waste") {
+            rates(&conn, &server, &root).await?;
+        }
         waste(&conn, &server, &root).await
     };
     let done = done.await;
@@ -148,8 +151,8 @@ async fn rates(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Failu
 enum Supply {
     /// All items are there before the workers start.
     Backlog,
-    /// One item at a time, while all workers are idle.
-    Trickle,
+    /// One item at a time, while all workers are idle, with this pause after each.
+    Trickle(Duration),
 }
 
 async fn waste(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Failure> {
@@ -157,8 +160,9 @@ async fn waste(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Failu
     let many = format!("{WORKERS} workers");
     println!("\n{:34} {:>10} {many:>10} {:>10}", "requests for each item", "1 worker", "wasted");
     let supplies = [
-        (Supply::Backlog, MEDIUM, "a backlog"),
-        (Supply::Trickle, 200, "idle workers, with the put"),
+        (Supply::Backlog, MEDIUM / 2, "a backlog"),
+        (Supply::Trickle(Duration::from_millis(20)), 400, "idle workers, a put every 20 ms"),
+        (Supply::Trickle(Duration::from_secs(3)), 3, "idle workers, a put every 3 s"),
     ];
     for (n, (supply, count, what)) in supplies.into_iter().enumerate() {
         let mut figures = [0.0; 2];
@@ -197,18 +201,18 @@ async fn requests(
         let report = timeout(Duration::from_secs(60), reports.recv()).await?;
         Ok(report.ok_or("all workers have ended")??)
     };
-    if supply == Supply::Trickle {
+    if let Supply::Trickle(pause) = supply {
         acknowledged().await?;
-        sleep(Duration::from_millis(500)).await;
+        sleep(pause.max(Duration::from_millis(500))).await;
         before = packets(server).await?;
     }
     for _ in 0..count {
-        if supply == Supply::Trickle {
+        if supply != Supply::Backlog {
             producer.put(ITEM).await?;
         }
         acknowledged().await?;
-        if supply == Supply::Trickle {
-            sleep(Duration::from_millis(30)).await;
+        if let Supply::Trickle(pause) = supply {
+            sleep(pause).await;
         }
     }
     let received = packets(server).await? - before;

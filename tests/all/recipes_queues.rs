@@ -1,7 +1,8 @@
 //! Queues and counters shared with clients of Kazoo 2.11.0 and Curator 5.4.0, and the faults known of those.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use zkcells::recipes::{Counter, CounterEncoding, NewItem, Queue, QueueLayout, Released};
@@ -11,6 +12,7 @@ use zkcells::{ConnExt as _, MemoryConn, Mode, Version, ZkConn, ZkPath};
 use crate::support::clients::{PATIENT, connect};
 use crate::support::command::Workdir;
 use crate::support::fleet::{Side, install, libraries};
+use crate::support::intercept::count_requests;
 use crate::support::{soon, until};
 
 /// The layout of `library`, with the lock path that its test client uses.
@@ -67,6 +69,27 @@ async fn a_worker_continues_after_losing_a_claim() {
         assert_eq!(consume(&queue, 1).await, ["b"], "{library}");
         assert!(queue.try_take().await.unwrap().is_none(), "{library}");
     }
+}
+
+#[tokio::test]
+async fn a_worker_that_is_woken_for_nothing_looks_at_most_twice_a_second() {
+    let (conn, requests) = (Arc::new(MemoryConn::new()), Arc::new(AtomicUsize::new(0)));
+    let producer = Queue::new(conn.clone(), "/q");
+    let worker = Queue::new(count_requests(Arc::new(conn.quorum().connect()), &requests), "/q");
+    producer.put("first").await.unwrap();
+    assert_eq!(consume(&worker, 1).await, ["first"]);
+    let (start, before) = (Instant::now(), requests.load(Ordering::SeqCst));
+    let wake = async {
+        while start.elapsed() < Duration::from_millis(1500) {
+            conn.create("/q/items/100/other", "", Mode::Persistent).await.unwrap();
+            conn.delete("/q/items/100/other", Version::Any).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let looks = requests.load(Ordering::SeqCst) - before;
+        assert!(looks as f64 <= 6.0 + 2.0 * start.elapsed().as_secs_f64(), "{looks} requests");
+        producer.put("second").await.unwrap();
+    };
+    assert_eq!(tokio::join!(consume(&worker, 1), wake).0, ["second"]);
 }
 
 /// A client of another library, and one of this crate.

@@ -34,7 +34,9 @@ const MAX_SPREAD: usize = 64;
 /// About how many names can be listed for the cost of probing one item.
 const NAMES_PER_PROBE: usize = 16;
 /// The most reads that are sent as one request.
-const MAX_READS_PER_REQUEST: usize = 256;
+const MAX_READS_PER_REQUEST: usize = 1024;
+/// A lane with no more names than this is listed again without a pause.
+const SHORT_LANE: usize = 256;
 
 /// Completes when a listing may be out of date.
 pub(super) type Stale = Shared<BoxFuture<'static, ()>>;
@@ -161,7 +163,7 @@ impl Backlog {
     pub(super) fn note_conflict(&mut self, was_probed: bool) {
         self.is_shared = true;
         if was_probed {
-            self.spread = (self.spread * 2).clamp(2, MAX_SPREAD);
+            self.spread = (self.spread * 4).clamp(4, MAX_SPREAD);
         }
     }
 
@@ -197,7 +199,8 @@ impl Backlog {
             let batches = (free.len() / want).clamp(1, self.spread.max(1));
             let chosen = free.into_iter().skip(fastrand::usize(..batches) * want).take(want);
             let tickets = chosen.map(|item| Ticket::new(item, &queue.shared.local)).collect();
-            self.spread -= self.spread.div_ceil(8);
+            // A conflict costs two requests, so the spread shrinks slowly while other workers are active.
+            self.spread -= self.spread.div_ceil(if self.behind == 0 { 2 } else { MAX_SPREAD });
             return Ok(Choice::Items { tickets, is_probed });
         }
         let mut reasons = self.reasons_to_look_again(queue, dirs, &claimed).await?;
@@ -273,7 +276,7 @@ impl Backlog {
         if !self.is_shared {
             return Ok((lane.first(queue, dirs, want), false));
         }
-        let mut reach = self.behind + self.behind / 4 + self.spread.max(1) * want;
+        let mut reach = 2 * self.behind + self.spread.max(1) * want;
         loop {
             let first = lane.first(queue, dirs, reach);
             if first.is_empty() {
@@ -294,7 +297,7 @@ impl Backlog {
                 return Ok((free, true));
             }
             if count == reach {
-                reach *= 2;
+                reach *= 4;
             } else if is_fresh || !lane.relist_if_stale(&queue.primary, dirs).await? {
                 claimed.extend(taken.iter().map(|item| item.name().to_owned()));
                 return Ok((free, true));
@@ -354,7 +357,7 @@ impl Lane {
 
     /// Lists the lane if it has changed and the pause since the last listing is over. Returns whether it did.
     async fn relist_if_stale(&mut self, conn: &dyn Conn, dirs: &Dirs) -> Result<bool, Error> {
-        let is_long = self.names.len() > MAX_READS_PER_REQUEST;
+        let is_long = self.names.len() > SHORT_LANE;
         if is_long && !self.relist_at().is_past() || !is_stale(self.listing.as_ref()) {
             return Ok(false);
         }
@@ -410,13 +413,17 @@ async fn read_at_once(
     path: &ZkPath,
     reads: Vec<Read>,
 ) -> Result<Vec<Result<ReadReply, Error>>, Error> {
-    if reads.len() <= MAX_READS_PER_REQUEST {
-        let request = Request::new(Op::ReadMany(reads.clone()), path.clone());
-        match conn.call(Request { is_atomic: true, ..request }).await {
-            Ok(Reply::Many(replies)) => return Ok(replies),
+    let requests = reads.chunks(MAX_READS_PER_REQUEST).map(|reads| {
+        let request = Request::new(Op::ReadMany(reads.to_vec()), path.clone());
+        conn.call(Request { is_atomic: true, ..request })
+    });
+    let mut all = Vec::with_capacity(reads.len());
+    for reply in requests.collect::<Vec<_>>() {
+        match reply.await {
+            Ok(Reply::Many(replies)) => all.extend(replies),
             Err(err) if err.kind() != ErrorKind::Unsupported => return Err(err),
-            _ => {}
+            _ => return conn.read_many(reads).await,
         }
     }
-    conn.read_many(reads).await
+    Ok(all)
 }

@@ -9,7 +9,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::{BoxFuture, FutureExt, try_join_all};
 
 use super::Queue;
 use super::backlog::Ticket;
@@ -431,7 +431,8 @@ impl Attempt {
         loop {
             let synced = self.conn.sync(&self.site.dirs.claims);
             let claims = paths.iter().map(|path| self.conn.get(path)).collect::<Vec<_>>();
-            let claims = try_join_all(claims.into_iter().map(async |claim| if_exists(claim.await)));
+            let claims =
+                try_join_all(claims.into_iter().map(|claim| FutureExt::map(claim, if_exists)));
             match synced.await.and(claims.await) {
                 Ok(claims) => {
                     let ours = |claim: Option<Node>| {

@@ -28,7 +28,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::select_all;
+use futures::future::{join, select_all};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, OnceCell, watch};
 use tracing::warn;
@@ -43,11 +43,16 @@ use super::common::{
     PrimaryAckConn, Wait, WaitLimit, may_retry, pause_or_reopen, wait_for_session,
 };
 use crate::conn::Conn;
-use crate::model::{Acl, Error, ErrorKind, IntoPath, ZkPath};
+use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, ZkPath};
+use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
 /// The most items in one transaction.
 const MAX_BATCH: usize = 1000;
+/// The pauses of a worker that is woken again and again, and finds that others have taken the items.
+const IDLE_PAUSES: [Duration; 3] = [Duration::ZERO, Duration::ZERO, Duration::from_millis(250)];
+/// The pause after `IDLE_PAUSES`. A wait of twice this length starts them again.
+const MAX_IDLE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A work queue: each item is stored exactly once, and stays until one worker acknowledges it.
 ///
@@ -81,6 +86,8 @@ const MAX_BATCH: usize = 1000;
 /// Taking and acknowledging an item costs three requests in two round trips, whatever the length of the queue.
 /// With other workers on the queue, one more request looks for free items. A worker keeps the item names in memory,
 /// and has one watch for each priority in use; so keep the `Queue`, or clone it, instead of creating one per item.
+/// A new item wakes all idle workers, for about five requests each. A worker that keeps finding the items taken by others
+/// looks less often, down to once a second, so it can be up to a second late for the next item.
 /// A put is one round trip, and three with a length limit. The servers keep all items in memory: a queue suits
 /// thousands of small jobs, not a stream of events.
 ///
@@ -299,7 +306,7 @@ impl Queue {
                 .error(ErrorKind::BadArguments)
                 .with_detail("a batch has 1 to 1,000 items"));
         }
-        let mut take = Take { queue: self, dirs, max, limit, misses: 0, is_fresh: false };
+        let mut take = Take { queue: self, dirs, max, limit, misses: 0, waits: 0, is_fresh: false };
         let mut may_wait_for_servers = limit.deadline.is_some();
         loop {
             match take.step().await {
@@ -324,8 +331,10 @@ struct Take<'a> {
     dirs: Dirs,
     max: usize,
     limit: &'a WaitLimit,
-    /// How many steps have claimed nothing. They slow this worker down, so idle workers cost little.
+    /// How many steps have claimed nothing since the last wait.
     misses: u32,
+    /// How many waits in a row have ended soon. They slow this worker down, so idle workers cost little.
+    waits: usize,
     /// Whether this call has discarded the backlog and listed the queue again.
     is_fresh: bool,
 }
@@ -362,10 +371,14 @@ impl Take<'_> {
                     return Err(timeout);
                 }
                 pause.await;
+                let pause = IDLE_PAUSES.get(self.waits).unwrap_or(&MAX_IDLE_PAUSE);
+                let pause = sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+                let quiet = Deadline::after(2 * MAX_IDLE_PAUSE);
                 tokio::select! {
-                    _ = select_all(reasons) => {}
-                    _ = local.changed() => {}
+                    _ = join(pause, select_all(reasons)) => self.misses = 0,
+                    _ = local.changed() => return Ok(Vec::new()),
                 }
+                self.waits = if quiet.is_past() { 0 } else { self.waits + 1 };
             }
             Err(err) if err.kind() == ErrorKind::NoNode => {
                 backlog.lock().await.note_deletion();
