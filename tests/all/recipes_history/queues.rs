@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use futures::future::join_all;
-use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 use zkcells::fault::OpKind;
@@ -301,7 +300,7 @@ impl Run<'_> {
     }
 
     /// Waits until the producers have ended and the queue is empty.
-    async fn drained(&self, produced: watch::Receiver<bool>) {
+    async fn drained(&self, has_produced: &Cell<bool>) {
         let queue = self.queue(self.site.healthy.clone());
         let (mut progress, mut since) = ((0, 0), Instant::now());
         loop {
@@ -310,7 +309,7 @@ impl Run<'_> {
             if std::mem::replace(&mut progress, now) != now {
                 since = Instant::now();
             } else if self.busy.get() == 0 || since.elapsed() > LIMIT {
-                let (is_complete, left) = (*produced.borrow(), queue.list().await.unwrap());
+                let (is_complete, left) = (has_produced.get(), queue.list().await.unwrap());
                 if is_complete && left.is_empty() && self.busy.get() == 0 {
                     return;
                 }
@@ -353,13 +352,13 @@ async fn pass_items(site: Site, count: usize, flaw: Flaw) -> Vec<String> {
     let run = Run { site: &site, flaw, puts, stored, acks, ended_sessions, busy };
     tree::ensure_path(&site.healthy, run.markers_of(0)).await.unwrap();
     let (producers, workers) = site.clients.split_at(2);
-    let (has_produced, produced) = watch::channel(false);
+    let has_produced = Cell::new(false);
     let produce = async {
         join_all(producers.iter().map(|client| run.produce(client, count))).await;
-        has_produced.send_replace(true);
+        has_produced.set(true);
     };
     tokio::select! {
-        _ = async { tokio::join!(produce, run.drained(produced)) } => {}
+        _ = async { tokio::join!(produce, run.drained(&has_produced)) } => {}
         _ = join_all(workers.iter().map(|client| run.work(client))) => {}
     }
     let unknown = run.puts.borrow().iter().filter(|put| **put == Told::Unknown).count();
