@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The time of an attempt is the `ctime` of its lock node. So only the servers' clock counts, and a host that
-//! has waited behind a long run still belongs to the period in which it arrived.
+//! has waited behind a long run still belongs to the period in which it arrived. The `mtime` of the record
+//! is the time at which the last run really started, and its period begins no earlier than that.
 //!
 //! Periods are not aligned to the clock, because cron fires exactly at such boundaries. An attempt is due if it
 //! comes at most a tenth of a period before the end of the last period. The next period then begins at that
@@ -126,13 +127,14 @@ async fn try_claim(
     let write = match if_exists(node.await)? {
         None => Multi::new().create(record, run_from(own_node.ctime), Mode::Persistent),
         Some(node) => {
-            let last = LastRun::from_json(&node.data).ok_or_else(|| {
+            let mut last = LastRun::from_json(&node.data).ok_or_else(|| {
                 let why = "it is not a record of --once-per; delete it to allow the next run";
                 Error::new("", record, ErrorKind::Input).with_detail(why)
             })?;
             if last.owner == *owner {
                 return Ok(None);
             }
+            last.period_start_ms = last.period_start_ms.max(node.stat.mtime);
             if own_node.ctime < last.next_due(period) {
                 return Ok(Some(last));
             }
@@ -152,7 +154,7 @@ fn is_transient(err: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::{MemoryConn, MemoryQuorum};
+    use crate::conn::{MemoryConn, MemoryQuorum, SessionOptions};
     use crate::model::fault::OpKind;
     use crate::recipes::Lock;
     use std::sync::Arc;
@@ -211,6 +213,29 @@ mod tests {
         let (second, ()) = tokio::join!(lock.acquire(), long_run);
         quorum.advance(HOUR);
         assert!(!is_due(second.unwrap()).await);
+    }
+
+    #[tokio::test]
+    async fn attempts_that_piled_up_for_several_periods_run_once() {
+        let quorum = MemoryQuorum::new();
+        let options = SessionOptions::default().with_session_timeout(HOUR * 100);
+        let lock = Lock::new(quorum.connect_with(options), "/job");
+        let maintenance = lock.acquire().await.unwrap();
+        let mut attempts = Vec::new();
+        for _ in 0..4 {
+            let mut attempt = lock.acquire();
+            assert!(futures::poll!(&mut attempt).is_pending());
+            attempts.push(attempt);
+            quorum.advance(HOUR);
+        }
+        maintenance.release().await;
+        // The last attempt is new, and comes just after the late run.
+        attempts.push(lock.acquire());
+        for (index, attempt) in attempts.into_iter().enumerate() {
+            assert_eq!(is_due(attempt.await.unwrap()).await, index == 0, "attempt {index}");
+        }
+        quorum.advance(HOUR);
+        assert!(is_due(lock.acquire().await.unwrap()).await);
     }
 
     #[tokio::test]
