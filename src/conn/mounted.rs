@@ -31,7 +31,8 @@ use crate::model::{
 /// caller's. Paths inside node data, and in the explanation of an error, are not changed. No path leads
 /// out of the subtree. [`close`](Conn::close) closes the inner connection, also for its other users.
 ///
-/// A root inside a cell must exist: creating `/` creates it, with its ancestors.
+/// A root inside a cell must exist: creating `/` creates it, with its ancestors. Below a mount of `/zk`
+/// itself, [views](crate::view) cannot follow a wildcard for the cell.
 #[derive(Clone, Debug)]
 #[doc(alias = "chroot")]
 #[doc(alias = "usingNamespace")]
@@ -110,13 +111,14 @@ impl Chroot {
         conn: &C,
         send: fn(&C, Request) -> Pending<Reply>,
     ) -> Pending<Reply> {
-        if self.exists.load(Ordering::Relaxed) {
+        let creates_root = request.path.is_root() && matches!(request.op, Op::Create { .. });
+        if self.exists.load(Ordering::Relaxed) && !creates_root {
             return rebase::call(&self.rebase, request, |request| send(conn, request));
         }
         let send_subrequest =
             |op: Op, path: &ZkPath| send(conn, request.subrequest(op, path.clone()));
         let mut ancestors = Vec::new();
-        if request.path.is_root() && matches!(request.op, Op::Create { .. }) {
+        if creates_root {
             let mut path = self.rebase.to().parent();
             while let Some(ancestor) = path.filter(|path| !path.is_root()) {
                 path = ancestor.parent();
@@ -190,6 +192,17 @@ mod tests {
         let ops = Multi::new().check("/a", Version::Any).delete("/a/b", Version::Any);
         let err = conn.multi(ops).await.unwrap_err();
         assert_eq!(err.to_string(), "multi[1] /a/b: no such node");
+    }
+
+    #[tokio::test]
+    async fn a_root_that_was_deleted_with_its_parent_can_be_created_again() {
+        let inner = Arc::new(MemoryConn::new());
+        let conn = MountedConn::new(inner.clone(), "/a/b");
+        for _ in 0..2 {
+            conn.create("/", "", Mode::Persistent).await.unwrap();
+            conn.get("/missing").await.unwrap_err();
+            crate::tree::remove_all(&inner, "/a").await.unwrap();
+        }
     }
 
     #[tokio::test]
