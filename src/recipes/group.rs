@@ -20,7 +20,10 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use sha1::{Digest as _, Sha1};
 
+pub(crate) use super::common::directory::GROUP_MARKER;
+use super::common::permits::PermitName;
 use super::pid_node::{PidGuard, PidLoss, PidNode, PidState};
+use super::semaphore_layout::{Directory, SemaphoreLayout};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Stat, ZkPath, if_exists};
 use crate::recipes::common::{
@@ -30,8 +33,8 @@ use crate::tree;
 use crate::view::{Change, MergedViews, State, ViewOptions};
 use crate::wildcard::{self, Failed, IntoPattern, Pattern};
 
-/// The data of a directory that a member has created. `zk who` recognizes a group by it.
-pub(crate) const GROUP_MARKER: &str = r#"{"recipe":"group"}"#;
+/// The limit of `set_data`. A rejoin must fit the data in a `create`, which is a larger request than a `set`.
+const MAX_DATA_BYTES: usize = 1_000_000;
 const PARTY_SUFFIX: &str = "__party__";
 /// How many children `join` checks for a session. Other recipes have few directories, or only persistent nodes.
 const CHECKED_CHILDREN: usize = 32;
@@ -57,6 +60,8 @@ impl GroupLayout {
             Ok(GroupLayout::Kazoo)
         } else if ContenderName::parse(name).is_some() {
             Err("a contender of a lock or election")
+        } else if PermitName::parse(name).is_some() {
+            Err("a contender of a semaphore")
         } else if name.split_once('-').is_some_and(|(head, _)| is_hex(head)) {
             Err("a member of Kazoo's ShallowParty")
         } else {
@@ -75,9 +80,13 @@ impl GroupLayout {
             Ok(GroupLayout::Kazoo) => "a member of Kazoo's Party (GroupLayout::Kazoo)",
             Ok(GroupLayout::Curator) => "a member of Curator's GroupMember (GroupLayout::Curator)",
         };
-        let why = format!("this looks like {what}; use one layout and one recipe for each path");
-        Err(Error::new("members", path, ErrorKind::BadArguments).with_detail(why))
+        Err(conflict_error(path, what))
     }
+}
+
+fn conflict_error(path: &ZkPath, what: &str) -> Error {
+    let why = format!("this looks like {what}; use one layout and one recipe for each path");
+    Error::new("members", path, ErrorKind::BadArguments).with_detail(why)
 }
 
 /// A member of a [`Group`].
@@ -203,6 +212,9 @@ impl Group {
     /// If another session has `id`, it may be this process before a restart. So `join` waits for up to one and
     /// a half session timeouts for that member to disappear. It never changes the other member's node.
     ///
+    /// Do not join twice at the same time with one `id` on one connection: after a lost reply, both calls can
+    /// take the same node for their own.
+    ///
     /// # Errors
     ///
     /// - `NodeExists` if another member has `id`.
@@ -258,10 +270,13 @@ impl Group {
     /// Creates the directory of `member`, or checks the layout of its children.
     async fn prepare(&self, member: &ZkPath) -> Result<(), Error> {
         let dir = member.parent().unwrap_or_else(ZkPath::root);
-        let Some(children) = if_exists(self.conn.children(&dir).await)? else {
+        let Some(found) = if_exists(Directory::read(&self.conn, &dir).await)? else {
             return directory::make(&self.conn, &dir, GROUP_MARKER, &[], Mode::Persistent).await;
         };
-        let paths: Vec<ZkPath> = children.names.iter().map(|name| dir.child(name)).collect();
+        if SemaphoreLayout::of_limit(&found.node.data).is_some() {
+            return Err(conflict_error(&dir, "a semaphore, because its data is a limit"));
+        }
+        let paths: Vec<ZkPath> = found.names.iter().map(|name| dir.child(name)).collect();
         let reads: Vec<Read> =
             paths.iter().take(CHECKED_CHILDREN).cloned().map(Read::Exists).collect();
         let replies = self.conn.read_many(reads).await?;
@@ -310,6 +325,9 @@ impl Group {
     }
 
     /// Follows the members. It needs one recursive watch in each cell, which servers before 3.6 do not have.
+    ///
+    /// A pattern for the cell matches only configured cells. So the list for `/zk/{nyc,typo}/web` is complete
+    /// without `typo`, whereas [`members`](Self::members) fails.
     ///
     /// # Errors
     ///
@@ -363,22 +381,27 @@ impl Membership {
 
     /// Replaces the data, also for later rejoins. Use [`Wait`] to set a timeout.
     ///
-    /// It retries after lost replies, and waits while the member is away.
+    /// It retries after lost replies, and waits while the member is away. If another client deletes the node and
+    /// creates its own during this call, that node can be overwritten: servers compare only versions.
     ///
     /// # Errors
     ///
-    /// `BadArguments` in Kazoo's layout, and `Revoked` if the membership is lost. Otherwise the errors of `set`
-    /// that a retry cannot fix.
+    /// `BadArguments` in Kazoo's layout, `TooLarge` above 1,000,000 bytes, and `Revoked` if the membership is
+    /// lost. Otherwise the errors of `set` that a retry cannot fix.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the member has the old data or the new data.
     pub fn set_data(&self, data: impl Into<Bytes>) -> Wait<'_, ()> {
+        let data: Bytes = data.into();
         let path = match self.layout {
+            GroupLayout::Curator if data.len() > MAX_DATA_BYTES => {
+                let why = format!("a member has at most {MAX_DATA_BYTES} bytes of data");
+                Err(Error::new("set_data", self.path(), ErrorKind::TooLarge).with_detail(why))
+            }
             GroupLayout::Curator => Ok(self.path().clone()),
             GroupLayout::Kazoo => Err(no_data_error("set_data", self.path())),
         };
-        let data = data.into();
         Wait::new("set_data", &path, async move |limit| self.guard.write(data, &limit).await)
     }
 

@@ -89,8 +89,8 @@
 //! - A session has room for about 15,000 guards with paths of 65 bytes. More need a larger
 //!   [`max_request`](crate::SessionOptions::max_request) and `jute.maxbuffer`; 100,000 were tested with 8 MiB.
 //!   Each guard watches its node, and after a reconnect, calls wait until all watches are set again.
-//! - Foreign children of a directory are ignored, except that locks and semaphores refuse each other's
-//!   paths. If another client deletes this client's node, the guard reports it.
+//! - Foreign children of a directory are ignored, except that semaphores refuse the paths of locks, and locks
+//!   those of native semaphores. If another client deletes this client's node, the guard reports it.
 //! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. Unreachable replicas do
 //!   not delay a recipe: they get its own writes later. The caller's writes through a guard wait for replicas
 //!   as configured.

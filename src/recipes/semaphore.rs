@@ -10,6 +10,7 @@
 //!
 //! Only the first waiter watches the directory and the limit. A waiter marks its node (`"waits":true`), and
 //! removes the mark when it acquires. So a waiter behind a marked node needs to watch only that node.
+//! A waiter that has died keeps its mark, so the waiter behind it also polls the stat of the directory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,9 @@ use super::common::{
 use super::semaphore_layout::{Directory, SemaphoreLayout, store_first_limit};
 use crate::change::retry_change;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Acl, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath, if_exists};
+use crate::model::{
+    Acl, Error, ErrorKind, IntoPath, Mode, Multi, Stat, Version, ZkPath, if_exists,
+};
 
 /// A semaphore at a path. The valid [`Guard`]s of it never have more permits than its limit.
 ///
@@ -45,14 +48,19 @@ use crate::model::{Acl, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath
 ///
 /// Permits are granted in the order of arrival: a contender for many permits delays later contenders for few.
 /// An uncontended permit costs three requests, including its release. A release wakes the first waiter. If that
-/// waiter acquires, it wakes the next one. Waiting costs two more writes.
+/// waiter acquires, it wakes the next one. Waiting costs two more writes, and behind another waiter one small
+/// read per second.
+///
+/// A contender that has died, is frozen or is not polled blocks only its own permits, until its session expires.
+/// The waiter behind it acquires about a second late.
 ///
 /// # The limit
 ///
 /// The first client stores its limit in the node at the path, as `{"permits":3}`, even if that node already
 /// exists without data. From then on **the stored limit applies to all clients**; a client that was given
 /// another one logs a warning. Change it with [`set_limit`](Self::set_limit) or `zk set`. If it is replaced by
-/// invalid data, new contenders fail, and waiters keep waiting until it is repaired.
+/// invalid data, such as an object with more fields, new contenders fail. Waiters keep waiting until it is
+/// repaired, unless their session expires.
 ///
 /// If the path was a container, such as the directory of an earlier [`Lock`](super::Lock), the servers delete it
 /// with its limit while it is not in use. The next client then stores its own limit.
@@ -66,7 +74,7 @@ use crate::model::{Acl, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath
 /// # Other recipes on the same path
 ///
 /// A semaphore refuses a path that a lock or a semaphore with another [`SemaphoreLayout`] uses. The locks of
-/// this crate refuse a semaphore with the native layout. Clients of other libraries check nothing.
+/// this crate refuse only a semaphore with the native layout. Clients of other libraries check nothing.
 #[derive(Clone, Debug)]
 #[doc(alias = "InterProcessSemaphoreV2")]
 pub struct Semaphore {
@@ -152,29 +160,32 @@ impl Semaphore {
     /// Same as [`acquire`](Self::acquire).
     pub fn acquire_many(&self, count: u32) -> Wait<'_, Guard> {
         Wait::new(self.queue.op, &self.queue.dir, async move |wait| {
-            let refusal = |why: String| wait.error(ErrorKind::BadArguments).with_detail(why);
-            match (self.layout, count) {
-                (_, 0) => Err(refusal("the number of permits must be at least 1".into())),
-                (SemaphoreLayout::Native, _) => {
-                    retry_after_expiry(&wait, || self.acquire_native(&wait, count)).await
-                }
-                (SemaphoreLayout::Curator, 1) => {
-                    retry_after_expiry(&wait, || self.acquire_as_curator(&wait)).await
-                }
-                (SemaphoreLayout::Kazoo, 1) => {
-                    retry_after_expiry(&wait, || self.acquire_as_kazoo(&wait)).await
-                }
-                (layout, _) => Err(refusal(format!(
-                    "the {layout} layout cannot grant {count} permits at once; use the native layout"
-                ))),
-            }
+            retry_after_expiry(&wait, || self.attempt(&wait, count)).await?
         })
+    }
+
+    /// Acquires in one session. A refusal is the inner error, so that an earlier expiry does not replace it.
+    async fn attempt(&self, wait: &WaitLimit, count: u32) -> Result<Result<Guard, Error>, Error> {
+        let refusal = |why: String| wait.error(ErrorKind::BadArguments).with_detail(why);
+        let acquired = match (self.layout, count) {
+            (_, 0) => Err(refusal("the number of permits must be at least 1".into())),
+            (SemaphoreLayout::Native, _) => self.acquire_native(wait, count).await,
+            (SemaphoreLayout::Curator, 1) => self.acquire_as_curator(wait).await,
+            (SemaphoreLayout::Kazoo, 1) => self.acquire_as_kazoo(wait).await,
+            (layout, _) => Err(refusal(format!(
+                "the {layout} layout cannot grant {count} permits at once; use the native layout"
+            ))),
+        };
+        match acquired {
+            Err(err) if err.kind() != ErrorKind::BadArguments => Err(err),
+            acquired => Ok(acquired),
+        }
     }
 
     /// Acquires one permit if that needs no waiting. Otherwise returns `None`.
     ///
     /// For several permits use `acquire_many(count).within(Duration::ZERO)`. With the layout of another library,
-    /// the result is also `None` while another client is acquiring.
+    /// it waits up to 2 s for other clients that are acquiring a free permit, and then returns `None`.
     ///
     /// # Errors
     ///
@@ -193,7 +204,11 @@ impl Semaphore {
     ///
     /// `BadArguments` if the path has another layout or other data. The errors of reads, except `NoNode`.
     pub async fn limit(&self) -> Result<u32, Error> {
-        let (_, found) = self.inspect("limit").await?;
+        const OP: &str = "limit";
+        let (dir, found) = self.read_directory(OP).await?;
+        if let Some(why) = found.as_ref().and_then(|found| self.layout.conflict(found)) {
+            return Err(Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why));
+        }
         Ok(found.and_then(|found| self.layout.stored_limit(&found.node.data)).unwrap_or(self.limit))
     }
 
@@ -201,7 +216,7 @@ impl Semaphore {
     ///
     /// A higher limit wakes the waiters that fit in it. **A lower limit revokes nothing**: contenders that were
     /// within the old limit may hold until they release, and all others wait for the new one. With a limit of 0
-    /// all contenders wait.
+    /// all contenders wait. While the semaphore has contenders, this also replaces an invalid limit.
     ///
     /// # Errors
     ///
@@ -213,7 +228,7 @@ impl Semaphore {
     /// If the future is dropped, the limit may or may not be changed.
     pub async fn set_limit(&self, limit: u32) -> Result<(), Error> {
         const OP: &str = "set_limit";
-        let (dir, found) = self.inspect(OP).await?;
+        let (dir, found) = self.read_directory(OP).await?;
         let refusal = |why| Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why);
         if self.layout != SemaphoreLayout::Native {
             return Err(refusal(format!(
@@ -222,26 +237,30 @@ impl Semaphore {
             )));
         }
         let (conn, record) = (&self.queue.conn, LimitRecord { permits: limit }.to_json());
+        let is_in_use = found.iter().flat_map(|it| &it.names).any(|it| self.layout.has_child(it));
+        let conflict = found.as_ref().and_then(|found| self.layout.conflict(found));
+        if let Some(why) = conflict.filter(|_| !is_in_use) {
+            return Err(refusal(why));
+        }
         if found.is_none() {
             let made = directory::make(conn, &dir, &record, &self.queue.acl, Mode::Persistent);
             made.await.map_err(|err| err.with_op(OP))?;
         }
+        // After a stale read, the write could be skipped as unchanged.
+        conn.sync(&dir).await.map_err(|err| err.with_op(OP))?;
         let changed = retry_change(conn, &dir, Mode::Persistent, |node| {
+            let node = node.filter(|_| !is_in_use);
             let conflict = node.and_then(|node| self.layout.data_conflict(&node.data));
             conflict.map_or_else(|| Ok(Some(record.clone())), |why| Err(refusal(why)))
         });
         changed.await.map(drop).map_err(|err| err.with_op(OP))
     }
 
-    /// Reads the directory, and checks its layout.
-    async fn inspect(&self, op: &'static str) -> Result<(ZkPath, Option<Directory>), Error> {
+    /// Returns the path of the directory, and its contents if it exists.
+    async fn read_directory(&self, op: &'static str) -> Result<(ZkPath, Option<Directory>), Error> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op(op))?;
         let found = if_exists(Directory::read(&self.queue.conn, &dir).await);
-        let found = found.map_err(|err| err.with_op(op))?;
-        match found.as_ref().and_then(|found| self.layout.conflict(found)) {
-            Some(why) => Err(Error::new(op, &dir, ErrorKind::BadArguments).with_detail(why)),
-            None => Ok((dir, found)),
-        }
+        Ok((dir, found.map_err(|err| err.with_op(op))?))
     }
 
     /// Enters the queue, and waits until `count` permits fit in the limit.
@@ -395,13 +414,42 @@ impl Turn {
         };
         match watched_read::get(&self.waiter.conn, wait.path.child(previous.name)).await {
             Ok((node, hint)) if PermitRecord::is_marked(&node.data) => {
-                self.until_due(vec![hint]).await
+                let largest = ahead.iter().map(|(one, _)| one.count).fold(1, u32::max);
+                let departures = (needed - u64::from(limit)).div_ceil(largest.into());
+                let due = async {
+                    tokio::select! {
+                        _ = hint.due() => Ok(()),
+                        polled = self.poll_directory(found, departures) => polled,
+                    }
+                };
+                self.waiter.until(due).await.map(|_| Step::ReadAgain)
             }
             // It acquired under a higher limit, or has only just arrived.
             Ok(_) => Ok(Step::WatchDirectory),
             Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Step::WatchDirectory),
             Err(err) if err.kind() == ErrorKind::NoNode => Ok(Step::ReadAgain),
             Err(err) => Err(err),
+        }
+    }
+
+    /// Polls until the limit has changed since `found` was read, or `departures` contenders have left.
+    ///
+    /// It reads only the stat, because a listing is large if many contenders wait.
+    async fn poll_directory(&self, found: &Directory, departures: u64) -> Result<(), Error> {
+        // `cversion` counts the creations and the deletions of children.
+        let twice_deleted = |stat: &Stat| stat.cversion.wrapping_sub(stat.num_children);
+        let old = &found.node.stat;
+        // The stat was read after the names, so it may already include a departure.
+        let is_consistent = usize::try_from(old.num_children) == Ok(found.names.len());
+        loop {
+            Hint::Poll.due().await;
+            let Some(new) = self.waiter.conn.exists(&self.waiter.limit.path).await? else {
+                return Ok(());
+            };
+            let deleted = twice_deleted(&new).wrapping_sub(twice_deleted(old)).unsigned_abs() / 2;
+            if !is_consistent || new.mzxid != old.mzxid || u64::from(deleted) >= departures {
+                return Ok(());
+            }
         }
     }
 

@@ -8,6 +8,7 @@
 //! ```
 
 use std::fmt;
+use std::time::Duration;
 
 use super::common::node_names::{distance, sequence_of};
 use super::common::permits::{LimitRecord, PermitName};
@@ -20,19 +21,23 @@ use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Multi, Node, Read, ReadReply, Stat, Version, ZkPath,
-    if_exists,
+    CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, Node, Read, ReadReply, Stat, Version,
+    ZkPath, if_exists,
 };
+use crate::runtime::backoff;
 
 /// The directory of Curator's holders and of its first waiter.
 pub(crate) const CURATOR_LEASES: &str = "leases";
 /// The directory of Curator's mutex.
 const CURATOR_MUTEX: &str = "locks";
+/// How long a contender that may not wait tries to get the mutex while a permit is free.
+const MUTEX_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The library whose nodes a [`Semaphore`] uses. The layouts exclude each other.
 ///
 /// With the layout of another library, a guard has one permit, the limit cannot be changed while the semaphore
-/// is in use, and a permit costs more requests.
+/// is in use, and a permit costs more requests. Waiters queue for a mutex, so a waiter that has died delays all
+/// later ones until its session expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum SemaphoreLayout {
@@ -44,6 +49,7 @@ pub enum SemaphoreLayout {
     Curator,
     /// `<path>/<id>` and the sibling `<path>-__lock__`, as in Kazoo's `Semaphore`. The limit is stored in `<path>`
     /// as a number, and a client with another limit is refused. Every child of the path counts as a holder.
+    /// If Kazoo was first on a path that already existed, no limit is stored, and a different one is not noticed.
     Kazoo,
 }
 
@@ -70,6 +76,11 @@ impl SemaphoreLayout {
         }
     }
 
+    /// The layout in whose format `data` stores a limit.
+    pub(super) fn of_limit(data: &[u8]) -> Option<Self> {
+        Self::ALL.into_iter().find(|layout| layout.stored_limit(data).is_some())
+    }
+
     /// Whether this layout has children with this `name` directly below the path.
     pub(crate) fn has_child(self, name: &str) -> bool {
         match self {
@@ -92,10 +103,16 @@ impl SemaphoreLayout {
 
     /// Explains why this layout cannot be used in the directory `found`.
     pub(super) fn conflict(self, found: &Directory) -> Option<String> {
-        let mut others = Self::ALL.into_iter().filter(|other| *other != self);
-        let has_children = |other: &Self| found.names.iter().any(|name| other.has_child(name));
-        if let Some(other) = others.find(has_children) {
-            return Some(other.refusal());
+        for other in Self::ALL.into_iter().filter(|other| *other != self) {
+            let Some(child) = found.names.iter().find(|name| other.has_child(name)) else {
+                continue;
+            };
+            if self.stored_limit(&found.node.data).is_none() {
+                return Some(other.refusal());
+            }
+            return Some(format!(
+                "its child {child} belongs to the {other} layout; delete that child if it is not in use"
+            ));
         }
         if let Some(lock) = found.names.iter().find_map(|name| ContenderName::parse(name)) {
             let names = lock.names.name();
@@ -106,15 +123,23 @@ impl SemaphoreLayout {
 
     /// Explains why this layout cannot be used in a directory with this `data`.
     pub(super) fn data_conflict(self, data: &[u8]) -> Option<String> {
-        match Self::ALL.into_iter().find(|layout| layout.stored_limit(data).is_some()) {
+        match Self::of_limit(data) {
+            Some(Self::Kazoo) if self == Self::Native => Some(
+                "its data is a number, as in the kazoo layout; set it to {\"permits\":N}, or join Kazoo's \
+                 clients with `--names kazoo` or `with_layout`".into(),
+            ),
             Some(layout) => (layout != self).then(|| layout.refusal()),
             None if GrantRecord::from_json(data).is_some() => {
                 Some("it is a queue lock or a lock with a delay; choose another path".into())
             }
+            None if data == directory::GROUP_MARKER.as_bytes() => {
+                Some("it is a group; choose another path".into())
+            }
             None if data.is_empty() || self == SemaphoreLayout::Curator => None,
-            None => Some(
-                "the node has data that is not a limit; empty it, or choose another path".into(),
-            ),
+            None => {
+                let limit = if self == Self::Native { r#"{"permits":N}"# } else { "a number" };
+                Some(format!("its data is not a limit; set it to {limit}, or choose another path"))
+            }
         }
     }
 
@@ -185,18 +210,20 @@ pub(super) async fn store_first_limit(
     }
 }
 
-/// Fails if Kazoo has used the path. On a path that already existed, it leaves only the directory of its mutex.
-async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<(), Error> {
-    let kazoo = SemaphoreLayout::Kazoo;
-    let Some(mutex) = kazoo.mutex_dir(&wait.path) else { return Ok(()) };
+/// The directory of Kazoo's mutex, if it exists. On a path that already existed, Kazoo leaves nothing else.
+async fn kazoo_mutex(conn: &dyn Conn, wait: &WaitLimit) -> Result<Option<ZkPath>, Error> {
+    let Some(mutex) = SemaphoreLayout::Kazoo.mutex_dir(&wait.path) else { return Ok(None) };
     match conn.exists(&mutex).await {
-        Ok(Some(_)) => {
-            let why = format!("{mutex} exists, so {}", kazoo.refusal());
-            Err(wait.error(ErrorKind::BadArguments).with_detail(why))
-        }
-        Err(err) if !matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => Err(err),
-        _ => Ok(()),
+        Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => Ok(None),
+        found => Ok(found?.map(|_| mutex)),
     }
+}
+
+/// Fails if Kazoo has used the path.
+async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<(), Error> {
+    let Some(mutex) = kazoo_mutex(conn, wait).await? else { return Ok(()) };
+    let why = format!("{mutex} exists, so {}", SemaphoreLayout::Kazoo.refusal());
+    Err(wait.error(ErrorKind::BadArguments).with_detail(why))
 }
 
 impl Semaphore {
@@ -208,6 +235,15 @@ impl Semaphore {
             refuse_idle_kazoo(&self.queue.conn, wait).await?;
         }
         let mutex = self.acquire_mutex(wait, layout, LockNames::Curator).await?;
+        // A client of another layout that arrives from now on sees the mutex. An earlier one is seen here.
+        if let Err(err) = self.checked_directory(&mutex.conn, wait, layout).await {
+            if err.kind() == ErrorKind::BadArguments {
+                // The empty directory would make that client refuse the path. If it stays, its error says so.
+                let _ = mutex.release().await;
+                let _ = self.queue.conn.delete(wait.path.child(CURATOR_MUTEX), Version::Any).await;
+            }
+            return Err(err);
+        }
         let (leases, in_leases) =
             self.queue_in(wait.path.child(CURATOR_LEASES), LockNames::Curator, wait);
         let dir = &in_leases.path;
@@ -272,6 +308,9 @@ impl Semaphore {
                     }
                     continue;
                 }
+                Some(Err(err)) if err.kind() == ErrorKind::NoNode => {
+                    return Err(wait.error(ErrorKind::Revoked));
+                }
                 Some(Err(err)) => Some(err),
                 _ => match self.create_kazoo_lease(&mutex, wait).await {
                     Ok(Some(waiter)) => return into_permit(waiter, mutex).await,
@@ -330,6 +369,8 @@ impl Semaphore {
                         self.limit
                     )));
                 }
+                // Kazoo's clients have a limit that they did not store, and would refuse a different one.
+                None if kazoo_mutex(conn, wait).await?.is_some() => return Ok(found),
                 None => match store_first_limit(conn, wait, layout, self.limit, &found.node.stat)
                     .await
                 {
@@ -354,6 +395,8 @@ impl Semaphore {
         }
     }
 
+    /// Acquires the mutex. Even a contender that may not wait tries again while a permit is free, because the
+    /// holder of the mutex is then about to release it.
     async fn acquire_mutex(
         &self,
         wait: &WaitLimit,
@@ -362,7 +405,29 @@ impl Semaphore {
     ) -> Result<Guard, Error> {
         let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
         let (queue, in_queue) = self.queue_in(dir, names, wait);
-        queue.acquire(&in_queue).await
+        if wait.may_wait {
+            return queue.acquire(&in_queue).await;
+        }
+        let leases = match layout {
+            SemaphoreLayout::Curator => wait.path.child(CURATOR_LEASES),
+            _ => wait.path.clone(),
+        };
+        let (deadline, mut conflicts) = (Deadline::after(MUTEX_PATIENCE), 0);
+        while !deadline.is_past() {
+            // A failure that is recorded in `wait` would end it.
+            let mut once = WaitLimit::none(wait.op, in_queue.path.clone());
+            once.may_wait = false;
+            match queue.acquire(&once).await {
+                Err(_) if once.has_waited() => conflicts += 1,
+                acquired => return acquired,
+            }
+            let holders = if_exists(self.queue.conn.children(&leases).await)?;
+            if !self.has_room(holders.map_or(0, |holders| holders.names.len())) {
+                return Err(wait.set_timeout_error(wait.error(ErrorKind::Timeout)));
+            }
+            backoff::after_conflicts(conflicts, deadline.remaining()).await;
+        }
+        Err(wait.set_wait_reason("another client is still acquiring"))
     }
 
     /// Returns the queue in another directory of this semaphore, and `wait` for that directory.

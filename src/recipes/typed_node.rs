@@ -4,10 +4,11 @@
 //! <path>    persistent; data: the value as JSON
 //! ```
 //!
-//! Each write is a [`retry_change`], and a `LiveValue` is a [`TreeView`] of one node.
+//! A conditional write is a [`retry_change`], and a `LiveValue` is a [`TreeView`] of one node.
 
 use std::any::type_name;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -18,7 +19,9 @@ use tracing::warn;
 
 use crate::change::retry_change;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, ZkPath};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, Version, ZkPath,
+};
 use crate::recipes::common::{Wait, directory};
 use crate::view::{State, TreeView, ViewOptions};
 
@@ -50,7 +53,8 @@ type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
 /// ```
 ///
 /// Data that is not a valid `T` is an error of the kind `Input`. The error has the position, and never the
-/// data, which may be secret. A value that could not be read back, such as a NaN, is not written.
+/// data, which may be secret. A value that could not be read back is not written. JSON has `null` for NaN and
+/// infinity: such an `f64` is refused, but such an `Option<f64>` is written, and reads back as `None`.
 ///
 /// A write replaces all data, so fields that `T` does not know are lost. If programs of different versions
 /// write the node, keep such fields with `#[serde(flatten)]`, or refuse them with
@@ -162,8 +166,11 @@ impl<T: DeserializeOwned> TypedNode<T> {
                 continue;
             }
             let decode = |node: Node| {
-                let value = Arc::new(self.decode("follow", &node.data)?);
-                Ok(Latest { value, mzxid: node.stat.mzxid, error: None })
+                // No caller would see a panic in this task.
+                let decoded = catch_unwind(AssertUnwindSafe(|| self.decode("follow", &node.data)));
+                let why = "the check or the deserializer panicked";
+                let value = decoded.map_err(|_| error(ErrorKind::Input).with_detail(why))??;
+                Ok(Latest { value: Arc::new(value), mzxid: node.stat.mzxid, error: None })
             };
             match node.and_then(decode) {
                 Ok(good) => drop(latest.send_replace(good)),
@@ -200,11 +207,19 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// If the future is dropped, the value may or may not be written.
     pub async fn set(&self, value: &T) -> Result<Stat, Error> {
         let data = self.encode("set", value)?;
-        self.write("set", |_| Ok(data.clone())).await
+        match self.conn.set(self.path("set")?, data.clone(), Version::Any).await {
+            Err(err) if err.kind() == ErrorKind::NoNode => {
+                self.write("set", |_| Ok(data.clone())).await
+            }
+            written => written,
+        }
     }
 
     /// Writes `value` if the node was not written since it had the stat `expected`. With `None`, the node must
     /// not exist. A value that equals the current data is not written again.
+    ///
+    /// Servers compare only versions. So if the node is deleted and created again during this call, and has the
+    /// same version, it is overwritten. This also applies to [`update`](Self::update).
     ///
     /// # Errors
     ///
@@ -216,8 +231,6 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     pub async fn compare_and_set(&self, expected: Option<&Stat>, value: &T) -> Result<Stat, Error> {
         const OP: &str = "compare_and_set";
         let (path, data) = (self.path(OP)?, self.encode(OP, value)?);
-        // A server that lags must not cause a conflict: `expected` may come from another connection.
-        self.conn.sync(path).await.map_err(|err| err.with_op(OP))?;
         self.write(OP, |node| {
             // Versions begin again if a node is deleted and created; zxids do not.
             if node.map(|node| node.stat.mzxid) != expected.map(|stat| stat.mzxid) {
@@ -264,7 +277,9 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ) -> Result<Stat, E> {
         let path = self.path(op)?;
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
-        let mut parent = path.parent();
+        // After a stale read, a write could be skipped as unchanged, or refused as a conflict.
+        self.conn.sync(path).await.map_err(|err| err.with_op(op))?;
+        let mut parent = path.parent().filter(|parent| !parent.is_root());
         loop {
             let mut failure = None;
             let change = retry_change(&*self.conn, path, options.clone(), |node| {
@@ -354,7 +369,9 @@ impl<T> LiveValue<T> {
     /// Why the value may be out of date: `Input` for bad data, `NoNode`, `NoAuth`, or an error of the
     /// connection. `None` while it is current. No I/O.
     pub fn error(&self) -> Option<Error> {
-        self.latest.borrow().error.clone()
+        let has_ended = self.latest.has_changed().is_err();
+        let error = self.latest.borrow().error.clone();
+        error.or_else(|| has_ended.then(|| Error::new("follow", &self.path, ErrorKind::Closed)))
     }
 
     /// Waits for a new value or a new [`error`](Self::error). When an error ends, the value is returned even if

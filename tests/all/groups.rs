@@ -14,7 +14,7 @@ use zkcells::testing::cells::fresh_root;
 use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryQuorum, MetaConn, Mode,
-    Perms, Version, WithTimeout, tree,
+    Multi, Perms, Version, WithTimeout, tree,
 };
 
 use crate::support::backends::Backend;
@@ -102,6 +102,24 @@ async fn a_member_joins_again_with_its_latest_data() {
         assert_eq!(texts(&group(&observer).members().await.unwrap()), [format!("a={data}")]);
     }
     assert_eq!((conn.fault_counts().swallowed, conn.fault_counts().dropped), (1, 1));
+}
+
+#[tokio::test]
+async fn data_that_a_rejoin_could_not_write_is_refused() {
+    let member = group(&Arc::new(MemoryConn::new())).join("a", "").await.unwrap();
+    // A `set` of this size fits in a request, and a `create` does not.
+    let err = member.set_data(vec![0; 1_048_544]).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::TooLarge);
+}
+
+#[tokio::test]
+async fn a_deleted_group_is_created_again_with_its_marker() {
+    let conn = Arc::new(MemoryConn::new());
+    let _member = group(&conn).join("a", "").await.unwrap();
+    let marker = conn.get("/g").await.unwrap().data;
+    conn.multi(Multi::new().delete("/g/a", Version::Any).delete("/g", Version::Any)).await.unwrap();
+    until("the rejoin", || async { conn.exists("/g/a").await.unwrap().is_some() }).await;
+    assert_eq!(conn.get("/g").await.unwrap().data, marker);
 }
 
 #[tokio::test]
@@ -246,6 +264,10 @@ async fn zk_who_shows_the_members() {
     assert!(lines[6].starts_with("web-8 "), "{output}");
     let (_, output, _) = workdir.run(&["--json", "who", &root]);
     assert!(output.contains(r#""id":"master""#) && output.contains(r#""id":"web-8""#), "{output}");
+    // A double barrier has a persistent node of this name.
+    let _ready = group("c").join("ready", "").await.unwrap();
+    let (_, output, _) = workdir.run(&["who", &format!("{root}/c")]);
+    assert!(output.starts_with("a group with 1 member"), "{output}");
 }
 
 /// Sends a command to a client of another library, and returns the members that it sees afterwards.

@@ -9,11 +9,11 @@ use futures::poll;
 use tokio::task::{JoinHandle, yield_now};
 use zkcells::fault::OpKind;
 use zkcells::recipes::SemaphoreLayout::{Curator, Kazoo, Native};
-use zkcells::recipes::{Guard, Lock, RwLock, Semaphore, SemaphoreLayout};
+use zkcells::recipes::{Group, Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
-    Acl, ConnExt as _, Error, ErrorKind, Lease, MemoryConn, MemoryQuorum, Mode, Perms,
+    Acl, ConnExt as _, Error, ErrorKind, Lease, MemoryConn, MemoryQuorum, Mode, Multi, Perms,
     SessionOptions, Version, tree,
 };
 
@@ -27,7 +27,7 @@ use crate::support::{LIMIT, all_answered, soon, until, within};
 const LAYOUTS: [SemaphoreLayout; 3] = [Native, Curator, Kazoo];
 /// The session timeout on real servers.
 const LONG: Duration = Duration::from_secs(30);
-/// The session timeout in memory. No waiter reads again without an event while a test runs.
+/// The session timeout in memory. The first waiter never reads again without an event while a test runs.
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn session(quorum: &MemoryQuorum) -> Arc<MemoryConn> {
@@ -177,10 +177,135 @@ async fn waiters_survive_an_invalid_limit() {
     held.release().await;
     assert_waits(&next).await;
     assert_refused(semaphore.acquire().await, "not a limit");
-    assert_refused(semaphore.set_limit(1).await, "not a limit");
     assert_waits(&next).await;
     operator.set("/s", "{\"permits\": 1}\n", Version::Any).await.unwrap();
     assert!(granted(next).await.is_valid());
+}
+
+#[tokio::test]
+async fn a_mistyped_limit_is_explained_and_can_be_repaired_while_in_use() {
+    for typo in ["5", r#"{"permits":"5"}"#, r#"{"permits":5,"a":1}"#] {
+        let quorum = MemoryQuorum::new();
+        let (semaphore, conn) = (client(&quorum, 1), session(&quorum));
+        let held = semaphore.acquire().await.unwrap();
+        let expiring = waiter(Semaphore::new(conn.clone(), "/s", 1), 1).await;
+        conn.set("/s", typo, Version::Any).await.unwrap();
+        assert_refused(semaphore.try_acquire().await, r#"set it to {"permits":N}"#);
+        conn.expire();
+        assert_refused(soon("the refusal", expiring).await.unwrap(), "set it to");
+        semaphore.set_limit(5).await.unwrap();
+        assert_eq!(semaphore.limit().await.unwrap(), 5);
+        held.release().await;
+        // Without a contender, nothing shows that the data was meant as a limit.
+        conn.set("/s", typo, Version::Any).await.unwrap();
+        assert_refused(semaphore.set_limit(5).await, "set it to");
+    }
+}
+
+#[tokio::test]
+async fn a_child_of_another_layout_is_named() {
+    let conn = session(&MemoryQuorum::new());
+    let semaphore = Semaphore::new(conn.clone(), "/s", 1);
+    semaphore.set_limit(1).await.unwrap();
+    conn.create("/s/locks", "", Mode::Persistent).await.unwrap();
+    assert_refused(semaphore.acquire().await, "its child locks belongs to the curator layout");
+}
+
+#[tokio::test]
+async fn a_frozen_waiter_costs_only_its_own_permits() {
+    // With waiters before it, the contender behind it is far from its turn when it begins to wait.
+    for earlier in [0, 3] {
+        let semaphore = client(&MemoryQuorum::new(), 2);
+        let held = semaphore.acquire_many(2).await.unwrap();
+        let mut waiters = Vec::new();
+        for _ in 0..earlier {
+            waiters.push(waiter(semaphore.clone(), 1).await);
+        }
+        let mut frozen = semaphore.acquire();
+        assert!(poll!(&mut frozen).is_pending());
+        let last = waiter(semaphore.clone(), 1).await;
+        held.release().await;
+        for waiter in waiters {
+            granted(waiter).await.release().await;
+        }
+        let _last = granted(last).await;
+        assert!(semaphore.try_acquire().await.unwrap().is_none());
+    }
+}
+
+#[tokio::test]
+async fn a_new_limit_reaches_the_waiters_behind_a_frozen_one() {
+    let semaphore = client(&MemoryQuorum::new(), 3);
+    let _held = semaphore.acquire_many(3).await.unwrap();
+    let mut frozen = semaphore.acquire();
+    assert!(poll!(&mut frozen).is_pending());
+    let large = waiter(semaphore.clone(), 3).await;
+    semaphore.set_limit(2).await.unwrap();
+    assert_refused(soon("the refusal", large).await.unwrap(), "limit of 2");
+}
+
+#[tokio::test]
+async fn a_try_waits_briefly_for_the_mutex_of_another_layout() {
+    for (layout, mutex) in [(Curator, "/s/locks"), (Kazoo, "/s-__lock__")] {
+        let conn = session(&MemoryQuorum::new());
+        let semaphore = Semaphore::new(conn.clone(), "/s", 2).with_layout(layout);
+        let _first = semaphore.acquire().await.unwrap();
+        let names = if layout == Kazoo { LockNames::Kazoo } else { LockNames::Curator };
+        let mutex = Lock::new(conn, mutex).with_names(names).acquire().await.unwrap();
+        let err = semaphore.acquire().within(Duration::ZERO).await.unwrap_err();
+        assert_eq!(err.to_string(), "acquire /s: timed out: another client is still acquiring");
+        let mut second = Box::pin(semaphore.try_acquire());
+        assert!(poll!(&mut second).is_pending(), "{layout}");
+        mutex.release().await;
+        assert!(second.await.unwrap().is_some(), "{layout}");
+    }
+}
+
+#[tokio::test]
+async fn deleting_the_directory_revokes_a_waiter_in_kazoos_layout() {
+    let conn = session(&MemoryQuorum::new());
+    let semaphore = Semaphore::new(conn.clone(), "/s", 1).with_layout(Kazoo);
+    let held = semaphore.acquire().await.unwrap();
+    let next = waiter(semaphore, 1).await;
+    let both = Multi::new().delete(held.path(), Version::Any).delete("/s", Version::Any);
+    conn.multi(both).await.unwrap();
+    assert_eq!(soon("the error", next).await.unwrap().unwrap_err().kind(), ErrorKind::Revoked);
+}
+
+#[tokio::test]
+async fn curators_layout_gives_way_to_a_layout_that_arrived_after_its_first_check() {
+    let conn = session(&MemoryQuorum::new());
+    let mutex = Lock::new(conn.clone(), "/s/locks").with_names(LockNames::Curator);
+    let mutex = mutex.acquire().await.unwrap();
+    let native = Semaphore::new(conn.clone(), "/s", 1);
+    let curator = waiter(native.clone().with_layout(Curator), 1).await;
+    conn.set("/s", r#"{"permits":1}"#, Version::Any).await.unwrap();
+    mutex.release().await;
+    assert_refused(soon("the refusal", curator).await.unwrap(), "the native layout");
+    assert!(native.try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn no_limit_is_stored_in_a_path_that_kazoo_2_11_uses_without_one() {
+    let quorum = MemoryQuorum::from_json(r#"{"/s": "", "/s-__lock__": ""}"#).unwrap();
+    let _held = client(&quorum, 1).with_layout(Kazoo).acquire().await.unwrap();
+    assert_eq!(session(&quorum).get("/s").await.unwrap().data, "");
+}
+
+#[tokio::test]
+async fn groups_and_semaphores_refuse_each_other() {
+    for layout in LAYOUTS {
+        let conn = session(&MemoryQuorum::new());
+        let semaphore = |path| Semaphore::new(conn.clone(), path, 2).with_layout(layout);
+        let _member = Group::new(conn.clone(), "/g").join("a", "").await.unwrap();
+        assert_refused(semaphore("/g").acquire().await, "it is a group");
+        let _held = semaphore("/s").acquire().await.unwrap();
+        let group = Group::new(conn.clone(), "/s");
+        assert_refused(group.join("a", "").await, "one recipe for each path");
+        if layout == Native {
+            assert_refused(group.members().await, "a contender of a semaphore");
+        }
+    }
 }
 
 #[tokio::test]
@@ -440,8 +565,8 @@ async fn share_with(library: &str, layout: SemaphoreLayout) {
     side.send("release").await;
     side.receive().await;
     if layout == Kazoo {
-        // Kazoo stores no limit in a path that existed before, and this crate stores it.
-        assert_eq!(conn.get(&*path).await.unwrap().data, "2");
+        // Kazoo stores no limit in a path that existed before.
+        assert_eq!(conn.get(&*path).await.unwrap().data, "");
     }
     first.release().await;
 

@@ -1,11 +1,15 @@
 //! `TypedNode` and `LiveValue` on each backend, and under faults.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{LiveValue, TypedNode};
-use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Version};
+use zkcells::recipes::{LiveValue, Semaphore, TypedNode};
+use zkcells::{
+    CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum,
+    Mode, MountedConn, Version,
+};
 
 use crate::support::backends::Backend;
 use crate::support::{soon, until};
@@ -109,4 +113,66 @@ async fn dropping_a_live_value_ends_its_tasks() {
     assert!(Arc::strong_count(&conn) > 1);
     drop(live);
     until("the end of the tasks", || async { Arc::strong_count(&conn) == 1 }).await;
+}
+
+#[tokio::test]
+async fn a_write_of_the_value_in_a_stale_cache_is_not_skipped() {
+    for op in ["set", "update", "set_limit"] {
+        let (quorum, zero) = (MemoryQuorum::new(), serde_json::json!({"permits": 0}));
+        let (conn, other) = (Arc::new(quorum.connect()), quorum.connect());
+        let cached = Arc::new(CachedConn::new(conn.clone(), CacheOptions::default()));
+        let node = TypedNode::new(cached.clone(), "/value");
+        other.create("/value", zero.to_string(), Mode::Persistent).await.unwrap();
+        cached.watched("/value").await;
+        node.get().await.unwrap();
+        conn.late_event(Duration::from_secs(3600));
+        other.set("/value", r#"{"permits":9}"#, Version::Any).await.unwrap();
+        assert_eq!(node.get().await.unwrap().value, zero, "the cache is not stale before {op}");
+        match op {
+            "set" => drop(node.set(&zero).await.unwrap()),
+            "update" => drop(node.update(|_| Ok::<_, Error>(zero.clone())).await.unwrap()),
+            _ => Semaphore::new(cached, "/value", 1).set_limit(0).await.unwrap(),
+        }
+        assert_eq!(other.get("/value").await.unwrap().data, zero.to_string(), "{op}");
+    }
+}
+
+#[tokio::test]
+async fn floats_are_read_back_exactly() {
+    let node = TypedNode::<Vec<f64>>::new(MemoryConn::new(), "/floats");
+    let floats: Vec<f64> = (1..100).map(|n| f64::from(n) / 7.0 * 1.1).collect();
+    node.set(&floats).await.unwrap();
+    assert_eq!(node.get().await.unwrap().value, floats);
+}
+
+#[tokio::test]
+async fn a_live_value_survives_a_panic_in_its_check() {
+    let conn = Arc::new(MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap().connect());
+    let node = TypedNode::<u32>::new(conn.clone(), "/value").with_check(|value| {
+        assert_ne!(*value, 0);
+        Ok(())
+    });
+    let mut live = node.follow().await.unwrap();
+    for (data, expected) in [("0", Err(ErrorKind::Input)), ("5", Ok(5))] {
+        conn.set("/value", data, Version::Any).await.unwrap();
+        assert_eq!(next(&mut live).await, expected);
+    }
+}
+
+#[test]
+fn a_live_value_that_outlives_its_runtime_is_not_current() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let live = runtime.block_on(async {
+        let conn = MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap().connect();
+        TypedNode::<u32>::new(conn, "/value").follow().await.unwrap()
+    });
+    drop(runtime);
+    assert_eq!(live.error().map(|err| err.kind()), Some(ErrorKind::Closed));
+}
+
+#[tokio::test]
+async fn a_write_does_not_create_a_missing_mounted_node() {
+    let node = TypedNode::<u32>::new(MountedConn::new(MemoryConn::new(), "/typo"), "/value");
+    let err = node.set(&1).await.unwrap_err();
+    assert!(err.to_string().contains("the mounted node /typo is missing"), "{err}");
 }

@@ -182,11 +182,9 @@ async fn describe_holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
     let queue = match who::find(conn, path).await.ok()? {
         Finding::Queue(queue) => queue,
         Finding::Semaphore(found) => {
-            return Some(format!(
-                "no permit is free: {} held, {} waiting",
-                found.held(),
-                found.waiting()
-            ));
+            let (held, waiting) = (found.held(), found.waiting());
+            let limit = found.limit.map(|limit| format!(", limit {limit}")).unwrap_or_default();
+            return Some(format!("no permit is free: {held} held, {waiting} waiting{limit}"));
         }
         _ => return None,
     };

@@ -57,9 +57,14 @@ impl SemaphoreState {
         let Some(mutex) = layout.mutex_dir(path) else {
             let queue = PermitName::queue(&names);
             let mut contenders = read_holders(conn, path, queue.iter().map(|it| it.0.name)).await?;
+            let mut sum = 0;
             for one in &mut contenders {
                 one.permits = PermitName::parse(one.path.name()).map_or(1, |name| name.count);
-                one.holds = !PermitRecord::is_marked(&one.node.data);
+                sum += u64::from(one.permits);
+                // A waiter may have no mark. Beyond the limit, only a contender under an earlier limit can hold.
+                let may_hold = limit.is_none_or(|limit| sum <= u64::from(limit))
+                    || one.node.stat.czxid < node.stat.mzxid;
+                one.holds = may_hold && !PermitRecord::is_marked(&one.node.data);
             }
             return Ok(Some(SemaphoreState { layout, limit, contenders }));
         };
@@ -143,4 +148,27 @@ async fn read_holders<'a>(
         }
     }
     Ok(holders)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::{Acl, Perms};
+    use crate::recipes::Semaphore;
+
+    #[tokio::test]
+    async fn a_waiter_without_a_mark_is_told_from_a_holder_under_an_earlier_limit() {
+        let (conn, path) = (Arc::new(MemoryConn::new()), ZkPath::new("/s").unwrap());
+        let semaphore =
+            Semaphore::new(conn.clone(), &path, 2).with_acl(vec![Acl::world(Perms::READ)]);
+        let _held = semaphore.acquire_many(2).await.unwrap();
+        semaphore.set_limit(1).await.unwrap();
+        let mut waiter = semaphore.acquire();
+        assert!(futures::poll!(&mut waiter).is_pending());
+        let state = SemaphoreState::find(&*conn, &path).await.unwrap().unwrap();
+        assert_eq!((state.held(), state.waiting()), (2, 1));
+    }
 }

@@ -174,7 +174,8 @@ impl WaitLimit {
         err
     }
 
-    fn has_waited(&self) -> bool {
+    /// Whether the recipe has found that it must wait.
+    pub(crate) fn has_waited(&self) -> bool {
         self.error.borrow().is_some()
     }
 

@@ -4,6 +4,9 @@ use crate::conn::Conn;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Perms, ZkPath};
 use crate::tree;
 
+/// The data of a directory that a member of a group has created. `zk who` recognizes a group by it.
+pub(crate) const GROUP_MARKER: &str = r#"{"recipe":"group"}"#;
+
 /// Creates `dir` with `data`, and its missing ancestors. The identities in `acl` get `Perms::DIRECTORY`.
 ///
 /// Without support for containers the directory is persistent. `NodeExists`, `OutcomeUnknown` and

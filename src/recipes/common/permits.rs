@@ -13,6 +13,7 @@ const MAX_RECORD_BYTES: i32 = 40;
 
 /// The data of the semaphore's directory.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct LimitRecord {
     pub(crate) permits: u32,
 }
@@ -22,7 +23,9 @@ impl LimitRecord {
     pub(crate) fn parse(data: &[u8]) -> Option<u32> {
         // Serde would also accept the list `[3]`.
         let is_object = data.trim_ascii_start().starts_with(b"{");
-        LimitRecord::from_json(data).filter(|_| is_object).map(|record| record.permits)
+        // Locks do not read larger data, so they would not notice the semaphore.
+        let is_small = i32::try_from(data.len()).is_ok_and(|size| size <= MAX_RECORD_BYTES);
+        LimitRecord::from_json(data).filter(|_| is_object && is_small).map(|record| record.permits)
     }
 }
 

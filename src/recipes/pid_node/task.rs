@@ -309,7 +309,8 @@ impl PidTask {
         self.is_create_in_doubt |= may_be_applied(err.kind());
         match (err.kind(), path.parent()) {
             (ErrorKind::NoNode, Some(dir)) if other.is_none() => {
-                directory::make(conn, &dir, "", &[], Mode::Persistent).await?;
+                let data = if self.node.is_member { directory::GROUP_MARKER } else { "" };
+                directory::make(conn, &dir, data, &[], Mode::Persistent).await?;
                 Ok(())
             }
             // The next read shows the other node, or none.
