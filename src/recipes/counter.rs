@@ -6,6 +6,7 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -20,7 +21,7 @@ use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 use crate::tree;
 
-/// Abandoned receipts are looked for once in this many versions of the node.
+/// Abandoned receipts are looked for by a client's first add, and once in this many versions of the node.
 const VERSIONS_PER_SWEEP: i32 = 256;
 
 /// How a [`Counter`] stores its value. All clients of a counter must use the same encoding.
@@ -77,8 +78,12 @@ impl CounterEncoding {
 /// [`CounterEncoding`]. Their own adds count twice after a lost reply.
 ///
 /// An add takes two round trips. It also creates a child of the node, the receipt, and deletes it in the
-/// background. Only one add succeeds for each version of the node, so many clients slow each other down:
-/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding.
+/// background. If the process exits without [closing](Conn::close) its connection, the receipt can stay until an
+/// add a day later.
+///
+/// Only one add succeeds for each version of the node, so many clients slow each other down:
+/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding. A node has 2³¹
+/// versions; after that many adds, they fail until the node is created again with its value.
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedAtomicLong", alias = "DistributedAtomicInteger", alias = "SharedCount")]
 pub struct Counter {
@@ -87,6 +92,7 @@ pub struct Counter {
     encoding: CounterEncoding,
     acl: Vec<Acl>,
     turn: Arc<tokio::sync::Mutex<()>>,
+    has_written: Arc<AtomicBool>,
 }
 
 impl Counter {
@@ -98,6 +104,7 @@ impl Counter {
             encoding: CounterEncoding::default(),
             acl: Vec::new(),
             turn: Arc::default(),
+            has_written: Arc::default(),
         }
     }
 
@@ -207,7 +214,8 @@ impl Counter {
 
     /// Sets `data` if the node is still `old`.
     async fn write(&self, path: &ZkPath, data: Bytes, old: &Node) -> Result<(), Error> {
-        if old.stat.num_children > 0 && old.stat.version % VERSIONS_PER_SWEEP == 0 {
+        let is_first = !self.has_written.swap(true, Ordering::Relaxed);
+        if old.stat.num_children > 0 && (is_first || old.stat.version % VERSIONS_PER_SWEEP == 0) {
             sweep(&self.conn, path).await;
         }
         let version = Version::Exact(old.stat.version);

@@ -14,6 +14,9 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
+
+use regex::Regex;
 
 /// Runs the transcript in `file`, and compares the output. `prepare` sets up each command.
 pub(crate) fn check(file: &Path, dir: &Path, prepare: impl Fn(&mut Command)) {
@@ -101,9 +104,13 @@ pub(crate) fn run(command: &str, dir: &Path, prepare: &impl Fn(&mut Command)) ->
     text
 }
 
-/// Replaces what differs from run to run: the directory, times, durations and zxids.
+/// The random part of the name of a queue's item, after its priority or due time.
+static ITEM_ID: LazyLock<Regex> = LazyLock::new(|| Regex::new("([0-9]{3})_[0-9a-f]{8}-").unwrap());
+
+/// Replaces what differs from run to run: the directory, times, durations, zxids and ids.
 fn masked(text: &str, dir: &Path) -> String {
     let text = text.replace(&*dir.to_string_lossy(), "$DIR");
+    let text = ITEM_ID.replace_all(&text, "${1}_<id>-");
     let mut masked = String::new();
     let mut rest = &*text;
     while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {

@@ -2,7 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -29,7 +29,7 @@ use crate::recipes::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
 
 /// How many lines one transaction stores.
 const MAX_BATCH_LINES: usize = 500;
-/// How much input is read at once. A transaction has no more than this and one more line.
+/// How much input is read at once. A transaction has no more than twice this, or a single line.
 const READ_BYTES: usize = 64 << 10;
 /// The pause after an error that servers may recover from.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
@@ -121,6 +121,8 @@ pub(crate) struct LsArgs {
 Example:
   zk queue work --max-attempts 3 /zk/nyc/jobs/resize -- ./resize.sh
 
+The queue is created if it is missing.
+
 The command reads the item from standard input. Its environment:
   ZK_QUEUE_PATH    the path of the queue
   ZK_ITEM          the name of the item
@@ -147,6 +149,7 @@ given back. Then zk exits.
 Exit codes:
   0    --until-empty or --count was reached
   3    the same, and an item was set aside after its command had failed
+  1    an error that waiting cannot fix
   126  the command cannot be run
   127  the command was not found
   128 plus the number of the signal that stopped zk")]
@@ -214,9 +217,9 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
     }
     let max_bytes = context.max_node_size();
     if args.lines {
-        let mut stored = Stored { path: &path, lines: 0 };
-        put_lines(&queue, &args, max_bytes, &mut stored.lines).await?;
-        stored.lines = 0;
+        let mut stored = Stored { path: &path, lines: 0, sent: 0 };
+        put_lines(&queue, &args, max_bytes, &mut stored).await?;
+        (stored.lines, stored.sent) = (0, 0);
         return Ok(());
     }
     let mut items: Vec<_> = args.items.drain(..).map(OsString::into_vec).collect();
@@ -229,24 +232,52 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
 /// Reports how far `--lines` has come, when an error or a signal stops it.
 struct Stored<'a> {
     path: &'a ZkPath,
+    /// The number of the last line that is confirmed.
     lines: usize,
+    /// The number of the last line that may be stored.
+    sent: usize,
+}
+
+impl Stored<'_> {
+    /// Stores `batch`, which ends with line `last`.
+    async fn store(
+        &mut self,
+        queue: &Queue,
+        args: &PutArgs,
+        batch: &mut Vec<Vec<u8>>,
+        last: usize,
+    ) -> Result<(), Error> {
+        self.sent = last;
+        let stored = args.store(queue, std::mem::take(batch)).await;
+        match stored.as_ref().map_err(Error::kind) {
+            Ok(()) | Err(ErrorKind::NotReplicated) => self.lines = last,
+            Err(ErrorKind::OutcomeUnknown) => {}
+            Err(_) => self.sent = self.lines,
+        }
+        stored
+    }
 }
 
 impl Drop for Stored<'_> {
     fn drop(&mut self) {
-        if self.lines > 0 {
-            let (path, lines) = (display_name(self.path), self.lines);
+        let (path, lines, sent) = (display_name(self.path), self.lines, self.sent);
+        if lines > 0 {
             print_message(format_args!("queue put {path}: the input is stored up to line {lines}"));
+        }
+        if sent > lines {
+            let unknown =
+                format!("of lines {} to {sent}, either all or none are stored", lines + 1);
+            print_message(format_args!("queue put {path}: {unknown}"));
         }
     }
 }
 
-/// Stores the lines of standard input. `stored` is the number of the last line that is confirmed.
+/// Stores the lines of standard input.
 async fn put_lines(
     queue: &Queue,
     args: &PutArgs,
     max_bytes: usize,
-    stored: &mut usize,
+    stored: &mut Stored<'_>,
 ) -> Result<(), Error> {
     let failed = |kind| Error::new("", "standard input", kind);
     // A batch would wait until there is room for all of it, while workers run out of items.
@@ -264,11 +295,14 @@ async fn put_lines(
             let why = format!("line {number} has more than {max_bytes} bytes");
             return Err(failed(ErrorKind::TooLarge).with_detail(why));
         }
+        let is_long = line.len() > READ_BYTES;
+        if is_long {
+            stored.store(queue, args, &mut batch, number - 1).await?;
+        }
         batch.extend((!line.is_empty()).then_some(line));
         // The next line may take long to arrive, or never come.
-        if batch.len() >= max_lines || !input.buffer().contains(&b'\n') {
-            args.store(queue, std::mem::take(&mut batch)).await?;
-            *stored = number;
+        if is_long || batch.len() >= max_lines || !input.buffer().contains(&b'\n') {
+            stored.store(queue, args, &mut batch, number).await?;
         }
     }
     Ok(())
@@ -467,6 +501,10 @@ async fn process(
         Ok(Next::Again)
     };
     let next = match done {
+        Err(err) if err.kind() == ErrorKind::NotReplicated => {
+            context.print(err);
+            Next::Finished
+        }
         Err(err) if is_transient(&err) => {
             context.print(err);
             Next::Again
@@ -488,7 +526,11 @@ fn memory_file(data: &[u8]) -> io::Result<File> {
 fn find_program(program: &OsStr) -> io::Result<()> {
     let check = |file: &Path| -> io::Result<()> {
         access(file, Access::EXEC_OK)?;
-        if file.is_dir() { Err(io::ErrorKind::IsADirectory.into()) } else { Ok(()) }
+        if file.is_dir() {
+            Err(io::ErrorKind::IsADirectory.into())
+        } else {
+            check_interpreter(file)
+        }
     };
     if program.as_bytes().contains(&b'/') {
         return check(Path::new(program));
@@ -499,4 +541,17 @@ fn find_program(program: &OsStr) -> io::Result<()> {
         return Ok(());
     }
     Err(rustix::io::Errno::NOENT.into())
+}
+
+/// Fails if `file` is a script whose `#!` line names a program that cannot be executed.
+fn check_interpreter(file: &Path) -> io::Result<()> {
+    let mut start = Vec::new();
+    // A binary need not be readable.
+    let _ = File::open(file).and_then(|file| file.take(256).read_to_end(&mut start));
+    let Some(line) = start.strip_prefix(b"#!") else { return Ok(()) };
+    let mut words = line.split(|byte| b" \t\n".contains(byte)).filter(|word| !word.is_empty());
+    let Some(interpreter) = words.next().map(OsStr::from_bytes) else { return Ok(()) };
+    access(interpreter, Access::EXEC_OK).map_err(|err| {
+        io::Error::new(err.kind(), format!("its interpreter {interpreter:?}: {err}"))
+    })
 }

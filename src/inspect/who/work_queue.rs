@@ -76,13 +76,14 @@ impl WorkQueue {
             let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count();
             name.starts_with("queue-") && digits >= 10
         };
-        let Some(last) = names.iter().filter(is_item).max() else { return Ok(None) };
+        // Other children may be locks, which a queue would hide.
+        let is_queue = names.iter().all(|name| is_item(&name));
+        let Some(last) = names.iter().max().filter(|_| is_queue) else { return Ok(None) };
         // The claims in a lock path have the names of their items.
         if conn.exists(path.child(last)).await?.is_none_or(|stat| stat.is_ephemeral()) {
             return Ok(None);
         }
-        let items = names.iter().filter(is_item).count();
-        Ok(Some(WorkQueue { layout: "curator", items, ..WorkQueue::default() }))
+        Ok(Some(WorkQueue { layout: "curator", items: names.len(), ..WorkQueue::default() }))
     }
 
     pub(crate) fn item(&self, path: &ZkPath) -> Item {

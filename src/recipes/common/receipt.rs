@@ -7,12 +7,14 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
+
 use super::node_names::random_id;
 use super::retry::{LONG_PAUSE, is_unreachable};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Ack, Acl, CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Op, Read, ReadReply,
-    Request, Version, ZkPath,
+    Request, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, sleep};
 use crate::runtime::backoff::Backoff;
@@ -38,18 +40,27 @@ pub(crate) async fn write_once(
     acl: &[Acl],
     ops: Vec<MultiOp>,
 ) -> Result<(), Error> {
-    let path = dir.child(&format!("{PREFIX}{}", random_id()));
-    let options = CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec());
-    let mut steps = Multi::new().create(&path, "", options);
+    let mut receipt = Receipt::new(conn.clone(), dir);
+    let mut steps = receipt.creation(acl);
     steps.extend(ops);
-    let mut receipt = Receipt { conn: conn.clone(), path, may_exist: true };
     let give_up = Deadline::after(RESEND_FOR);
     let mut pauses = Backoff::new(Duration::from_millis(10), LONG_PAUSE);
     let mut unknown = None;
     loop {
-        let Err(err) = conn.multi(steps.clone()).await else { return Ok(()) };
+        let err = match conn.multi(steps.clone()).await {
+            Ok(_) => return Ok(()),
+            Err(err) if err.kind() == ErrorKind::NodeExists && err.index() == Some(0) => {
+                match receipt.is_committed().await {
+                    Ok(true) => return Ok(()),
+                    // A failover has undone the transaction.
+                    Ok(false) => err,
+                    Err(err) => err.at_index(None),
+                }
+            }
+            Err(err) => err,
+        };
         let unknown = match (err.kind(), err.index(), &mut unknown) {
-            (ErrorKind::NodeExists, Some(0), _) => return Ok(()),
+            (ErrorKind::NodeExists, Some(0), Some(unknown)) => unknown,
             (ErrorKind::NotReplicated, ..) => return Err(err),
             (ErrorKind::OutcomeUnknown, _, unknown) => unknown.insert(err),
             // The receipt could have been created, so no earlier attempt was applied.
@@ -68,11 +79,37 @@ pub(crate) async fn write_once(
     }
 }
 
-/// Deletes the receipt when dropped.
-struct Receipt {
+/// The receipt of one transaction. Its node is deleted when this is dropped.
+pub(crate) struct Receipt {
     conn: Arc<dyn Conn>,
     path: ZkPath,
     may_exist: bool,
+}
+
+impl Receipt {
+    pub(crate) fn new(conn: impl Conn, dir: &ZkPath) -> Self {
+        let path = dir.child(&format!("{PREFIX}{}", random_id()));
+        Receipt { conn: Arc::new(conn), path, may_exist: true }
+    }
+
+    /// Returns the start of the transaction.
+    pub(crate) fn creation(&self, acl: &[Acl]) -> Multi {
+        Multi::new().create(
+            &self.path,
+            "",
+            CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec()),
+        )
+    }
+
+    /// Whether the transaction was applied.
+    ///
+    /// It writes the receipt. A write is ordered after the transaction, and on a replicated cell it waits for the
+    /// replicas, as the transaction would have.
+    pub(crate) async fn is_committed(&self) -> Result<bool, Error> {
+        let set = Op::Set { data: Bytes::new(), version: Version::Any };
+        let request = Request { ack: Some(Ack::Replicas), ..Request::new(set, self.path.clone()) };
+        Ok(if_exists(self.conn.call(request).await)?.is_some())
+    }
 }
 
 impl Drop for Receipt {
@@ -88,7 +125,7 @@ impl Drop for Receipt {
 
 /// Deletes the abandoned receipts in `dir`. Errors are ignored: receipts only take up space.
 pub(crate) async fn sweep(conn: &dyn Conn, dir: &ZkPath) {
-    sweep_at(conn, dir, SystemTime::now()).await;
+    sweep_at(conn, dir, SystemTime::UNIX_EPOCH + wall_clock()).await;
 }
 
 async fn sweep_at(conn: &dyn Conn, dir: &ZkPath, now: SystemTime) {

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, OptionFuture, Shared};
+use futures::future::{BoxFuture, OptionFuture, Shared, try_join_all};
 use tokio::sync::watch;
 
 use super::Queue;
-use super::layout::Dirs;
+use super::layout::{Dirs, ItemName};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Deadline, Error, ErrorKind, Lease, Op, Read, ReadReply, Reply, Request, ZkPath,
+    Deadline, Error, ErrorKind, Lease, Op, Read, ReadReply, Reply, Request, ZkPath, wall_clock,
 };
 use crate::recipes::common::watched_read::{self, Hint};
 use crate::runtime::background::{or_pending, sleep};
@@ -62,6 +62,8 @@ pub(super) struct Local {
     /// For each name with a `Ticket`: the ticket's number, and the lease of its claim once there is one.
     reserved: HashMap<String, (u64, Option<Lease>)>,
     last_ticket: u64,
+    /// The names that should have been set aside, and cannot be. They are not chosen again.
+    pub(super) stuck: HashSet<String>,
     /// The items that were removed since the last choice.
     removed: Vec<ZkPath>,
     /// The lanes that got items since the last choice. Their watch events may still be on the way.
@@ -78,7 +80,11 @@ impl Local {
 
     /// Whether a clone is claiming the item `name`, or holds it. A claim that is lost reserves nothing.
     fn is_reserved(&self, name: &str) -> bool {
-        self.reserved.get(name).is_some_and(|(_, lease)| lease.as_ref().is_none_or(Lease::is_valid))
+        self.stuck.contains(name)
+            || self
+                .reserved
+                .get(name)
+                .is_some_and(|(_, lease)| lease.as_ref().is_none_or(Lease::is_valid))
     }
 }
 
@@ -153,7 +159,7 @@ pub(super) struct Backlog {
 
 struct Lane {
     dir: ZkPath,
-    names: BTreeSet<String>,
+    names: BTreeSet<ItemName>,
     listing: Option<Stale>,
     listed: Deadline,
 }
@@ -190,6 +196,9 @@ impl Backlog {
         if is_stale(self.lanes_listing.as_ref()) {
             self.list_lanes(queue, dirs).await?;
         }
+        // Most lanes are empty, so they are listed together.
+        let empty = self.lanes.iter_mut().filter(|lane| lane.names.is_empty());
+        try_join_all(empty.map(|lane| lane.relist_if_stale(&queue.primary, dirs))).await?;
         let mut claimed = HashSet::new();
         for index in 0..self.lanes.len() {
             let (free, is_probed) = self.free_items(queue, dirs, index, want, &mut claimed).await?;
@@ -222,7 +231,7 @@ impl Backlog {
         });
         for lane in &mut self.lanes {
             for item in removed.iter().filter(|item: &&ZkPath| item.is_in(&lane.dir)) {
-                lane.names.remove(item.name());
+                lane.names.remove(&item.into());
             }
             if changed.remove(&lane.dir) {
                 lane.listing = None;
@@ -286,7 +295,7 @@ impl Backlog {
             let claims = lane.probe(&queue.primary, dirs, &first).await?;
             let (taken, free): (Vec<_>, Vec<_>) = first
                 .into_iter()
-                .filter(|item| lane.names.contains(item.name()))
+                .filter(|item| lane.names.contains(&item.into()))
                 .partition(|item| claims.contains(item.name()));
             if !free.is_empty() {
                 self.behind = count - free.len();
@@ -314,7 +323,7 @@ impl Backlog {
         claimed: &HashSet<String>,
     ) -> Result<Vec<BoxFuture<'static, ()>>, Error> {
         let mut reasons: Vec<_> = self.lanes_listing.iter().map(|it| it.clone().boxed()).collect();
-        let now = SystemTime::now();
+        let now = SystemTime::UNIX_EPOCH + wall_clock();
         for lane in &self.lanes {
             let (listing, relist_at) = (lane.listing.clone(), lane.relist_at());
             let relist = async move {
@@ -326,7 +335,9 @@ impl Backlog {
             let is_open = |name: &&String| {
                 !claimed.contains(*name) && !queue.shared.local.borrow().is_reserved(name)
             };
-            if let Some(due) = lane.names.iter().find(is_open).and_then(|name| dirs.due(name)) {
+            if let Some(due) =
+                lane.names.iter().map(|name| &name.0).find(is_open).and_then(|name| dirs.due(name))
+            {
                 reasons.push(sleep(due.duration_since(now).unwrap_or_default()).boxed());
             }
         }
@@ -345,8 +356,12 @@ impl Backlog {
 impl Lane {
     /// Returns the first `count` items that are due and have no ticket.
     fn first(&self, queue: &Queue, dirs: &Dirs, count: usize) -> Vec<ZkPath> {
-        let (local, now) = (queue.shared.local.borrow(), SystemTime::now());
-        let due = self.names.iter().take_while(|name| dirs.due(name).is_none_or(|due| due <= now));
+        let (local, now) = (queue.shared.local.borrow(), SystemTime::UNIX_EPOCH + wall_clock());
+        let due = self
+            .names
+            .iter()
+            .map(|name| &name.0)
+            .take_while(|name| dirs.due(name).is_none_or(|due| due <= now));
         let open = due.filter(|name| !local.is_reserved(name));
         open.take(count).map(|name| self.dir.child(name)).collect()
     }
@@ -371,7 +386,7 @@ impl Lane {
         if dirs.is_curator() {
             dirs.check(&names)?;
         }
-        self.names = names.into_iter().filter(|name| dirs.is_item(&self.dir, name)).collect();
+        self.names = dirs.items(&self.dir, names);
         Ok(())
     }
 
@@ -398,7 +413,7 @@ impl Lane {
                 Ok(ReadReply::Children(names)) if lists_lane => self.set_names(dirs, names)?,
                 Ok(_) => {}
                 Err(err) if lists_lane => return Err(err),
-                Err(err) if err.kind() == ErrorKind::NoNode => drop(self.names.remove(path.name())),
+                Err(err) if err.kind() == ErrorKind::NoNode => _ = self.names.remove(&path.into()),
                 // The claim reports any other error.
                 Err(_) => {}
             }

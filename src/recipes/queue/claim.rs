@@ -1,4 +1,4 @@
-//! `Claim`: the guard of one item, from the transaction that creates it to the one that removes the item.
+//! `Claim`: the guard of one item, and the transaction that creates it.
 //!
 //! A claim's node is named after its item, so only one worker can create it. In the native layout, the same
 //! transaction creates and deletes a child of the item. The item's `cversion` thus counts its claims, also those
@@ -14,16 +14,17 @@ use futures::future::{BoxFuture, FutureExt, try_join_all};
 use super::Queue;
 use super::backlog::Ticket;
 use super::layout::{Dirs, create_dir};
+use super::removal::{Removal, remove};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
-    Acl, CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply,
-    Session, Stat, Version, ZkPath, if_exists,
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Session,
+    Stat, Version, ZkPath, if_exists,
 };
 use crate::recipes::common::{
     Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, is_session_over,
-    loss_error, may_be_applied, pause_after, random_id,
+    may_be_applied, pause_after, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 
@@ -53,33 +54,34 @@ use crate::runtime::background::{BACKGROUND, or_pending};
 #[must_use = "dropping it gives the item back"]
 pub struct Claim {
     /// Declared before `ticket`, so that the deletion is queued before another task can choose the item.
-    guard: ClaimGuard,
-    ticket: Ticket,
+    pub(super) guard: ClaimGuard,
+    pub(super) ticket: Ticket,
     data: Bytes,
     /// The later messages in the same node, in Curator's layout.
-    rest: Vec<Bytes>,
+    pub(super) rest: Vec<Bytes>,
     /// The item's stat after it was claimed.
-    stat: Stat,
-    queue: Arc<Site>,
+    pub(super) stat: Stat,
+    pub(super) site: Arc<Site>,
 }
 
 /// What all claims of one transaction share.
-struct Site {
-    conn: PrimaryAckConn,
-    dirs: Dirs,
-    acl: Vec<Acl>,
+pub(super) struct Site {
+    pub(super) conn: PrimaryAckConn,
+    pub(super) dirs: Dirs,
+    pub(super) acl: Vec<Acl>,
 }
 
 /// A `Guard` whose node may have been deleted by a transaction without a reply.
-struct ClaimGuard {
-    guard: Option<Guard>,
-    grant: Arc<Grant>,
-    is_in_doubt: bool,
+pub(super) struct ClaimGuard {
+    /// `None` once the item is removed.
+    pub(super) guard: Option<Guard>,
+    pub(super) grant: Arc<Grant>,
+    pub(super) removal: Removal,
 }
 
 impl Drop for ClaimGuard {
     fn drop(&mut self) {
-        if let Some(guard) = self.guard.as_mut().filter(|_| self.is_in_doubt) {
+        if let (Some(guard), Removal::InDoubt(_)) = (&mut self.guard, &self.removal) {
             // The name may be another worker's by now.
             guard.own_node_mut().confirm_gone();
         }
@@ -99,7 +101,7 @@ impl Claim {
 
     /// How often the item has been claimed, this claim included. `None` unless the layout is native.
     pub fn attempt(&self) -> Option<u32> {
-        self.queue.dirs.is_native().then(|| attempts(&self.stat))
+        self.site.dirs.is_native().then(|| attempts(&self.stat))
     }
 
     /// Removes the item. Of all claims on an item, at most one is acknowledged.
@@ -125,13 +127,16 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// The errors of [`ack`](Self::ack), and the errors of [`ConnExt::multi`] with indexes into `ops`. If `ops` are
-    /// rejected, for example with `BadVersion`, the claim is still held, and can be acknowledged with others.
+    /// - The errors of [`ConnExt::multi`], with indexes into `ops`. If `ops` are rejected, for example with
+    ///   `BadVersion`, the claim is still held, and can be acknowledged with others.
+    /// - `BadArguments` without an index if the claim has already been acknowledged.
+    /// - The errors of [`ack`](Self::ack). `OutcomeUnknown` needs an outage here: the transaction has a receipt, which
+    ///   shows its outcome even after an expiry. Deleting the receipt costs one more request.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the transaction is applied or not. A later call finds out which, and fails with
-    /// `Revoked` if it was.
+    /// `BadArguments` if it was.
     pub async fn ack_with(&mut self, ops: impl Into<Multi>) -> Result<(), Error> {
         let ops = ops.into().into_ops().map_err(|err| err.with_op("ack"))?;
         remove(std::slice::from_mut(self), ops).await.map_err(|err| err.with_op("ack"))
@@ -148,13 +153,13 @@ impl Claim {
     /// If the future is dropped, the item is either set aside or given back.
     #[doc(alias = "dead letter")]
     pub async fn set_aside(mut self) -> Result<(), Error> {
-        let queue = self.queue.clone();
-        let path = queue.dirs.failed.child(&format!("{}-", self.name()));
-        let options = CreateOptions::from(Mode::PersistentSequential).with_acl(queue.acl.clone());
+        let site = self.site.clone();
+        let path = site.dirs.failed.child(&format!("{}-", self.name()));
+        let options = CreateOptions::from(Mode::PersistentSequential).with_acl(site.acl.clone());
         let copy = vec![MultiOp::Create { path, data: self.data.clone(), options }];
         let mut moved = remove(std::slice::from_mut(&mut self), copy.clone()).await;
         if moved.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode) {
-            create_dir(&queue.conn, &queue.dirs.failed, &queue.acl).await?;
+            create_dir(&site.conn, &site.dirs.failed, &site.acl).await?;
             moved = remove(std::slice::from_mut(&mut self), copy).await;
         }
         moved.map_err(|err| err.at_index(None).with_op("set_aside"))
@@ -163,60 +168,18 @@ impl Claim {
     /// Gives the item back, and waits for that as [`Guard::release`] does.
     #[doc(alias = "nack")]
     pub async fn release(mut self) -> Released {
-        match self.guard.guard.take_if(|_| !self.guard.is_in_doubt) {
-            Some(guard) => guard.release().await,
-            None if self.guard.is_in_doubt => Released::Unconfirmed,
-            None => Released::WasLost,
+        if matches!(self.guard.removal, Removal::InDoubt(_)) {
+            return Released::Unconfirmed;
         }
+        let Some(guard) = self.guard.guard.take() else { return Released::WasLost };
+        guard.release().await
     }
 
     /// Unpacks the node's data. Returns `false`, and keeps the data as it is, if it cannot be decoded.
     pub(super) fn decode(&mut self) -> bool {
-        let Some((first, rest)) = self.queue.dirs.decode(self.data.clone()) else { return false };
+        let Some((first, rest)) = self.site.dirs.decode(self.data.clone()) else { return false };
         (self.data, self.rest) = (first, rest);
         true
-    }
-
-    /// The operations that delete the claim and remove its message.
-    fn removal(&self) -> [MultiOp; 2] {
-        let (path, version) = (self.ticket.item.clone(), Version::Exact(self.stat.version));
-        let item = if self.rest.is_empty() {
-            MultiOp::Delete { path, version }
-        } else {
-            MultiOp::Set { path, data: self.queue.dirs.encode(&self.rest), version }
-        };
-        [MultiOp::Delete { path: self.path().clone(), version: Version::Any }, item]
-    }
-
-    /// Finds out whether the last removal, which got no reply, was applied.
-    async fn was_removed(&self) -> Result<bool, Error> {
-        let give_up = Deadline::after(self.session().timeout() * 2);
-        loop {
-            let err = match self.check_removal().await {
-                Ok(was_removed) => return Ok(was_removed),
-                Err(err) => err,
-            };
-            if give_up.is_past() || pause_after(err.clone()).await.is_err() {
-                let unknown = Error::new("ack", &self.ticket.item, ErrorKind::OutcomeUnknown);
-                return Err(unknown.with_cause(err));
-            }
-        }
-    }
-
-    async fn check_removal(&self) -> Result<bool, Error> {
-        let (conn, item) = (&self.queue.conn, &self.ticket.item);
-        let (synced, item, claim) = (conn.sync(item), conn.exists(item), conn.exists(self.path()));
-        synced.await?;
-        let is_unremoved = |item: Stat| {
-            item.czxid == self.stat.czxid && (self.rest.is_empty() || item.mzxid == self.stat.mzxid)
-        };
-        let is_ours = |claim: Stat| claim.czxid == self.token().zxid();
-        if item.await?.is_some_and(is_unremoved) || claim.await?.is_some_and(is_ours) {
-            return Ok(false);
-        }
-        // If the session still commits, it has not lost the claim to a worker that removed the item.
-        self.conn.multi(Multi::new().check(&self.queue.dirs.claims, Version::Any)).await?;
-        Ok(true)
     }
 }
 
@@ -240,69 +203,6 @@ impl fmt::Debug for Claim {
 /// How often the item with this `stat` has been claimed, in the native layout.
 pub(super) fn attempts(stat: &Stat) -> u32 {
     stat.cversion.cast_unsigned() / 2
-}
-
-/// Removes the items of `claims` and applies `extra`, in one transaction.
-pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<(), Error> {
-    for claim in claims.iter_mut().filter(|claim| claim.guard.is_in_doubt) {
-        if claim.was_removed().await? {
-            mark_removed(claim);
-        }
-        claim.guard.is_in_doubt = false;
-    }
-    let own = claims.len() * 2;
-    let ops: Multi = claims.iter().flat_map(Claim::removal).chain(extra).collect();
-    loop {
-        let Some(grant) = claims.first().map(|claim| claim.guard.grant.clone()) else {
-            return Ok(());
-        };
-        for claim in claims.iter() {
-            if let Some(loss) = claim.loss() {
-                return Err(loss_error("ack", claim.path(), loss));
-            }
-            if claim.session().id() != grant.session().id() {
-                let why = "the claims belong to different sessions; acknowledge them separately";
-                return Err(
-                    Error::new("ack", claim.path(), ErrorKind::BadArguments).with_detail(why)
-                );
-            }
-        }
-        claims.iter_mut().for_each(|claim| claim.guard.is_in_doubt = true);
-        let written = match grant.multi(ops.clone()).await {
-            Err(err) if err.kind() == ErrorKind::OutcomeUnknown => {
-                let Some(first) = claims.first() else { return Err(err) };
-                if !first.was_removed().await? {
-                    claims.iter_mut().for_each(|claim| claim.guard.is_in_doubt = false);
-                    continue;
-                }
-                Ok(())
-            }
-            written => written.map(drop),
-        };
-        claims.iter_mut().for_each(|claim| claim.guard.is_in_doubt = false);
-        let err = written.err();
-        if err.as_ref().is_none_or(|err| err.kind() == ErrorKind::NotReplicated) {
-            claims.iter_mut().for_each(mark_removed);
-        }
-        let Some(err) = err else { return Ok(()) };
-        return Err(match err.index() {
-            Some(index) if index >= own => err.with_index(index - own),
-            Some(_) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
-                Error::new("ack", err.path(), ErrorKind::Revoked)
-                    .with_detail("another client has deleted or changed it")
-            }
-            _ => err.at_index(None),
-        });
-    }
-}
-
-fn mark_removed(claim: &mut Claim) {
-    if claim.rest.is_empty() {
-        claim.ticket.note_removal();
-    }
-    if let Some(mut guard) = claim.guard.guard.take() {
-        guard.own_node_mut().disown();
-    }
 }
 
 /// Claims all items of `tickets`, or none. Their data is not decoded yet.
@@ -400,20 +300,23 @@ impl Attempt {
             ticket.set_lease(&lease);
             let token = Token::of(&self.session, LockMode::Exclusive, claim_stat.czxid);
             let guard = Guard::new(Grant { conn: self.conn.clone(), lease, token }, node);
-            let guard =
-                ClaimGuard { grant: guard.held().clone(), guard: Some(guard), is_in_doubt: false };
-            Claim { guard, ticket, data, rest: Vec::new(), stat, queue: self.site.clone() }
+            let guard = ClaimGuard {
+                grant: guard.held().clone(),
+                guard: Some(guard),
+                removal: Removal::NotDone,
+            };
+            Claim { guard, ticket, data, rest: Vec::new(), stat, site: self.site.clone() }
         });
         Ok(claims.collect())
     }
 
     fn ops(&self, tickets: &[Ticket], claims: &[ZkPath]) -> Multi {
         let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.site.acl.clone());
-        let mut ops = Multi::new();
+        let (mut ops, mark_name) = (Multi::new(), format!("attempt-{:x}", fastrand::u32(..)));
         for (Ticket { item, .. }, claim) in tickets.iter().zip(claims) {
             ops = ops.create(claim, &self.owner, options(Mode::Ephemeral));
             ops = if self.site.dirs.is_native() {
-                let mark = item.child("attempt");
+                let mark = item.child(&mark_name);
                 ops.create(&mark, "", options(Mode::Persistent)).delete(&mark, Version::Any)
             } else {
                 ops.check(item, Version::Any)
@@ -450,12 +353,7 @@ impl Attempt {
         let mut node = OwnedNode::new(self.conn.clone(), &self.session, claim, &stat);
         let dirs = &self.site.dirs;
         if dirs.is_curator() {
-            // Curator's consumers watch only the items' directory, so a release changes that too.
-            let mark = dirs.items.child("released");
-            node.on_release_write(
-                Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any),
-                None,
-            );
+            node.on_release_write(dirs.wake_consumers(), None);
         }
         (node, stat)
     }

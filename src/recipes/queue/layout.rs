@@ -1,14 +1,16 @@
 //! The nodes of a queue in each layout: directories, item names, and Curator's framing of data.
 //!
-//! In every layout, items wait in *lanes*: directories whose names sort as text in taking order. A claim is an
+//! In every layout, items wait in *lanes*: directories whose names sort in taking order ([`ItemName`]). A claim is an
 //! ephemeral node in another directory, with the name of its item.
 
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, ZkPath, if_exists};
+use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Version, ZkPath, if_exists};
 use crate::recipes::common::{ContenderName, may_be_applied};
 use crate::tree;
 
@@ -44,6 +46,35 @@ pub enum QueueLayout {
         /// be detected. Items that are set aside are in `<lock_path>/failed`.
         lock_path: ZkPath,
     },
+}
+
+/// The name of an item. Names sort in taking order: as text, but without the random part `_<id>` of native names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ItemName(pub(super) String);
+
+impl ItemName {
+    fn sort_key(&self) -> (&str, &str, &str) {
+        let (head, rest) = self.0.split_once('_').unwrap_or((&self.0, ""));
+        (head, rest.get(8..).unwrap_or_default(), &self.0)
+    }
+}
+
+impl Ord for ItemName {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.sort_key().cmp(&other.sort_key())
+    }
+}
+
+impl PartialOrd for ItemName {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl From<&ZkPath> for ItemName {
+    fn from(item: &ZkPath) -> Self {
+        ItemName(item.name().to_owned())
+    }
 }
 
 /// The directories of one queue.
@@ -109,6 +140,12 @@ impl Dirs {
 
     /// Checks the layout, and creates the directories that are missing.
     pub(super) async fn prepare(&self, conn: &dyn Conn, acl: &[Acl]) -> Result<(), Error> {
+        if self.is_curator()
+            && conn.session(&self.root).await?.cell() != conn.session(&self.claims).await?.cell()
+        {
+            let why = "the lock path must be in the cell of the queue";
+            return Err(Error::new("queue", &self.claims, ErrorKind::CrossCell).with_detail(why));
+        }
         let dirs = [&self.items, &self.claims, &self.failed, &self.receipts];
         let (children, stats) = (conn.children(&self.root), dirs.map(|dir| conn.exists(dir)));
         self.check(&if_exists(children.await)?.unwrap_or_default().names)?;
@@ -140,7 +177,7 @@ impl Dirs {
     }
 
     /// Whether the child `name` of `lane` is an item.
-    pub(super) fn is_item(&self, lane: &ZkPath, name: &str) -> bool {
+    fn is_item(&self, lane: &ZkPath, name: &str) -> bool {
         match self.layout {
             QueueLayout::Native => {
                 lane.name().get(..3) == name.get(..3)
@@ -151,17 +188,30 @@ impl Dirs {
         }
     }
 
+    /// Returns the items among `names`, the children of `lane`.
+    pub(super) fn items(&self, lane: &ZkPath, names: Vec<String>) -> BTreeSet<ItemName> {
+        names.into_iter().filter(|name| self.is_item(lane, name)).map(ItemName).collect()
+    }
+
+    /// Returns writes that make Curator's consumers look for free items. They watch only the items' directory.
+    pub(super) fn wake_consumers(&self) -> Multi {
+        let mark = self.items.child("released");
+        Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any)
+    }
+
     /// Returns the path of a new item without its sequence number; `None` if `due` is too late.
     pub(super) fn prefix(&self, priority: Option<u16>, due: Option<Duration>) -> Option<ZkPath> {
+        // The random part keeps a name from repeating after its directory was deleted.
+        let id = format!("_{:08x}-", fastrand::u32(..));
         let number = format!("{:03}", priority.unwrap_or(DEFAULT_PRIORITY));
         Some(match (&self.layout, priority, due) {
             (QueueLayout::Native, _, None) => {
-                self.items.child(&number).child(&format!("{number}-"))
+                self.items.child(&number).child(&format!("{number}{id}"))
             }
             (QueueLayout::Native, _, Some(due)) => {
                 let due = format!("{:0DUE_DIGITS$}", due.as_nanos().div_ceil(1_000_000));
                 let lane = self.items.child(&format!("{number}{DELAYED}"));
-                is_number(&due, DUE_DIGITS).then(|| lane.child(&format!("{number}-{due}-")))?
+                is_number(&due, DUE_DIGITS).then(|| lane.child(&format!("{number}-{due}{id}")))?
             }
             (QueueLayout::Kazoo, ..) => self.items.child(&format!("entry-{number}-")),
             (QueueLayout::Curator { .. }, None, _) => self.items.child("queue-"),
@@ -173,7 +223,7 @@ impl Dirs {
 
     /// Returns the time before which the item `name` must not be taken.
     pub(super) fn due(&self, name: &str) -> Option<SystemTime> {
-        let (millis, _) = name.get(4..)?.split_once('-')?;
+        let (millis, _) = name.get(3..)?.strip_prefix('-')?.split_once('_')?;
         if !self.is_native() || !is_number(millis, DUE_DIGITS) {
             return None;
         }

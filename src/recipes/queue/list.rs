@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use super::claim::attempts;
 use super::layout::Dirs;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath, if_exists};
+use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath, if_exists, wall_clock};
 
 /// An item as [`Queue::list`](super::Queue::list) shows it. Its data is at `path`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,16 +53,14 @@ pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>,
     };
     let mut paths = Vec::new();
     for lane in lanes {
-        let items = names(&lane).await?;
-        paths.extend(
-            items.iter().filter(|name| dirs.is_item(&lane, name)).map(|name| lane.child(name)),
-        );
+        let items = dirs.items(&lane, names(&lane).await?);
+        paths.extend(items.iter().map(|name| lane.child(&name.0)));
     }
     let waiting = paths.len();
     paths.extend(names(&dirs.failed).await?.iter().map(|name| dirs.failed.child(name)));
     let claims: HashSet<String> = names(&dirs.claims).await?.into_iter().collect();
     let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
-    let (mut items, now) = (Vec::with_capacity(paths.len()), SystemTime::now());
+    let (mut items, now) = (Vec::with_capacity(paths.len()), SystemTime::UNIX_EPOCH + wall_clock());
     for (index, (path, stat)) in paths.into_iter().zip(stats).enumerate() {
         let stat = match stat {
             Ok(ReadReply::Exists(Some(stat))) => stat,

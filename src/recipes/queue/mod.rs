@@ -1,11 +1,11 @@
 //! `Queue`: work items that are stored once, claimed by one worker at a time, and removed once.
 //!
 //! ```text
-//!   <path>/items/100/100-N                  an item of priority 100; persistent
-//!   <path>/items/100-delayed/100-<due>-N    a delayed item; <due> is in Unix milliseconds
-//!   <path>/claims/100-N                     its claim; ephemeral, with the worker's `Owner`
-//!   <path>/failed/100-N-M                   an item that was set aside
-//!   <path>/receipts/receipt-<id>            exists for a moment after each put
+//!   <path>/items/100/100_<id>-N                 an item of priority 100; persistent
+//!   <path>/items/100-delayed/100-<due>_<id>-N   a delayed item; <due> is in Unix milliseconds
+//!   <path>/claims/100_<id>-N                    its claim; ephemeral, with the worker's `Owner`
+//!   <path>/failed/100_<id>-N-M                  an item that was set aside
+//!   <path>/receipts/receipt-<id>                exists for a moment after each put
 //!
 //!   put ──▶ (delayed ──▶) ready ──take──▶ claimed ──ack──▶ removed
 //!                           ▲───────────────┤ dropped, or the session expired
@@ -14,13 +14,14 @@
 //!
 //! An item stays in its node until it is removed, so it keeps its position when it is given back. Of two workers
 //! that claim one item, the one whose transaction creates the claim wins. `layout` has the nodes of other
-//! libraries, `backlog` chooses items, and `claim` has the transactions.
+//! libraries, `backlog` chooses items, and `claim` and `removal` have the transactions.
 
 mod backlog;
 mod claim;
 mod layout;
 mod list;
 mod put;
+mod removal;
 #[cfg(test)]
 mod tests;
 
@@ -85,9 +86,11 @@ const MAX_IDLE_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// Taking and acknowledging an item costs three requests in two round trips, whatever the length of the queue.
 /// With other workers on the queue, one more request looks for free items. A worker keeps the item names in memory,
-/// and has one watch for each priority in use; so keep the `Queue`, or clone it, instead of creating one per item.
-/// A new item wakes all idle workers, for about five requests each. A worker that keeps finding the items taken by others
-/// looks less often, down to once a second, so it can be up to a second late for the next item.
+/// and has one watch for each priority ever used; so keep the `Queue`, or clone it, instead of creating one per item.
+///
+/// A new item wakes all idle workers, for about five requests each. A worker that keeps finding the items taken by
+/// others looks less often, down to once a second, so it can be up to a second late for the next item.
+///
 /// A put is one round trip, and three with a length limit. The servers keep all items in memory: a queue suits
 /// thousands of small jobs, not a stream of events.
 ///
@@ -208,7 +211,8 @@ impl Queue {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, no item is lost or stays claimed.
+    /// If the future is dropped, no item is lost or stays claimed. Do not keep it without polling it: the takes of
+    /// this queue's clones may have to wait for it.
     pub fn take(&self) -> Wait<'_, Claim> {
         Wait::new("take", &self.path, async |limit| self.take_one(&limit).await)
     }
@@ -255,7 +259,7 @@ impl Queue {
                 if let Ok(value) = serde_json::from_slice(claim.data()) {
                     return Ok((value, claim));
                 }
-                set_aside(claim, "it is not JSON of the expected type").await?;
+                self.set_aside(claim, "it is not JSON of the expected type").await?;
             }
         })
     }
@@ -264,7 +268,7 @@ impl Queue {
     ///
     /// Errors and cancel safety are the same as for [`Claim::ack`]. If one claim is lost, all items are given back.
     pub async fn ack_all(&self, mut claims: Vec<Claim>) -> Result<(), Error> {
-        claim::remove(&mut claims, Vec::new()).await.map_err(|err| err.with_op("ack"))
+        removal::remove(&mut claims, Vec::new()).await.map_err(|err| err.with_op("ack"))
     }
 
     /// Returns all items in taking order, then the items that are set aside. It is not one snapshot.
@@ -292,6 +296,23 @@ impl Queue {
             _ => return Ok(dirs),
         };
         Err(Error::new("queue", &dirs.root, ErrorKind::BadArguments).with_detail(why))
+    }
+
+    /// Sets an item aside during a take. After a transient error the item is free again, and a later take retries.
+    async fn set_aside(&self, claim: Claim, reason: &str) -> Result<(), Error> {
+        use ErrorKind::{NoAuth, NotEmpty, NotReplicated, QuotaExceeded, TooLarge};
+        let item = claim.ticket.item.clone();
+        let warning = match claim.set_aside().await {
+            Err(err) if may_retry(err.kind()) => return Ok(()),
+            Err(err) if matches!(err.kind(), NoAuth | NotEmpty | QuotaExceeded | TooLarge) => {
+                self.shared.local.send_modify(|local| _ = local.stuck.insert(item.name().into()));
+                format!("{reason}, and is skipped because it cannot be set aside: {err}")
+            }
+            Err(err) if err.kind() != NotReplicated => return Err(err),
+            _ => format!("{reason}, so it is set aside"),
+        };
+        warn!(target: "zkcells::recipes", path = item.as_str(), warning, "a queue item is not delivered");
+        Ok(())
     }
 
     async fn take_one(&self, limit: &WaitLimit) -> Result<Claim, Error> {
@@ -357,6 +378,7 @@ impl Take<'_> {
                         backlog.lock().await.note_conflict(is_probed);
                         pause.await;
                     }
+                    Err(err) if err.kind() == ErrorKind::TooLarge && self.max > 1 => self.max /= 2,
                     Err(err) => return Err(err.at_index(None)),
                 }
             }
@@ -395,26 +417,15 @@ impl Take<'_> {
         let mut usable = Vec::with_capacity(claims.len());
         for mut claim in claims {
             if !claim.decode() {
-                set_aside(claim, "its data is not in Curator's format").await?;
+                self.queue.set_aside(claim, "its data is not in Curator's format").await?;
             } else if self.queue.max_attempts.is_some_and(|max| claim.attempt() > Some(max)) {
-                set_aside(claim, "it has used up its attempts").await?;
+                self.queue.set_aside(claim, "it has used up its attempts").await?;
             } else {
                 usable.push(claim);
             }
         }
         Ok(usable)
     }
-}
-
-/// Sets an item aside during a take. After a transient error the item is free again, and a later take retries.
-async fn set_aside(claim: Claim, reason: &str) -> Result<(), Error> {
-    let item = claim.name().to_owned();
-    match claim.set_aside().await {
-        Ok(()) => warn!(target: "zkcells::recipes", item, reason, "a queue item is set aside"),
-        Err(err) if may_retry(err.kind()) || err.kind() == ErrorKind::NotReplicated => {}
-        Err(err) => return Err(err),
-    }
-    Ok(())
 }
 
 impl fmt::Debug for Queue {

@@ -104,7 +104,8 @@ pub(super) async fn put(
     let dirs = queue.dirs()?;
     let most = queue.max_len.unwrap_or(MAX_BATCH).min(MAX_BATCH);
     if items.len() > most {
-        let why = format!("one put stores at most {most} items in this queue; split the batch");
+        let why =
+            format!("the batch exceeds the limit of {most} for one put to this queue; split it");
         return Err(limit.error(ErrorKind::TooLarge).with_detail(why));
     }
     let (mut conflicts, mut creations) = (0, 0);
@@ -175,7 +176,7 @@ async fn wait_for_room(
             }
             if let Some(hint) = hint {
                 limit.set_wait_reason(format!(
-                    "the queue is full: {len} items, at a limit of {max_len}"
+                    "the queue is full: its length is {len}, and the limit {max_len}"
                 ));
                 backoff::after_conflicts(has_waited, Deadline::DEFAULT).await;
                 wait_for_change(&conn.session(&dirs.root).await?, [hint]).await;

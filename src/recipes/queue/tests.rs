@@ -5,7 +5,7 @@ use futures::{FutureExt as _, join};
 use super::*;
 use crate::conn::{ConnExt, MemoryConn};
 use crate::model::fault::OpKind;
-use crate::model::{Mode, Multi, Op, Version};
+use crate::model::{Mode, Multi, MultiOp, Op, Version};
 use crate::recipes::Released;
 use crate::spy::{Spy, refuse};
 use crate::tree;
@@ -78,7 +78,8 @@ async fn a_put_is_not_repeated_if_its_item_is_consumed_before_the_lost_reply_is_
             return None;
         }
         other.multi(ops.clone()).now_or_never().unwrap().unwrap();
-        other.delete("/q/items/100/100-0000000001", Version::Any).now_or_never().unwrap().unwrap();
+        let item = format!("{}0000000001", ops[1].path());
+        other.delete(item, Version::Any).now_or_never().unwrap().unwrap();
         refuse(request, ErrorKind::OutcomeUnknown)
     });
     Queue::new(producer, "/q").put("second").await.unwrap();
@@ -110,7 +111,7 @@ async fn a_claim_survives_rejected_writes_and_is_acknowledged_once() {
     let err = claim.ack_with(create("/q")).await.unwrap_err();
     assert_eq!((err.kind(), err.index()), (ErrorKind::NodeExists, Some(0)));
     claim.ack_with(create("/once")).await.unwrap();
-    assert_eq!(claim.ack_with(create("/twice")).await.unwrap_err().kind(), ErrorKind::Revoked);
+    assert_eq!(claim.ack_with(create("/twice")).await.unwrap_err().kind(), ErrorKind::BadArguments);
     assert_eq!(conn.children("/").await.unwrap().names, ["once", "q", "zookeeper"]);
 }
 
@@ -133,11 +134,11 @@ async fn an_item_is_set_aside_after_its_attempts_even_if_its_workers_died() {
 #[tokio::test]
 async fn a_delayed_item_is_taken_when_it_is_due_and_not_before() {
     let (_, queue, _) = pair(&QueueLayout::Native);
-    let (delay, start) = (Duration::from_millis(30), std::time::SystemTime::now());
+    let (delay, start) = (Duration::from_millis(30), std::time::Instant::now());
     let later = NewItem::new("later").with_delay(Duration::from_secs(3600));
     queue.put_all([later, NewItem::new("soon").with_delay(delay)]).await.unwrap();
     let claim = queue.take().await.unwrap();
-    assert!(claim.data() == "soon" && start.elapsed().unwrap() >= delay);
+    assert!(claim.data() == "soon" && start.elapsed() >= delay);
     assert!(queue.try_take().await.unwrap().is_none());
     assert!(matches!(states(&queue).await[..], [ItemState::Claimed, ItemState::Delayed(_)]));
     let err = queue.put(NewItem::new("never").with_delay(Duration::MAX)).await.unwrap_err();
@@ -235,4 +236,67 @@ async fn a_deleted_queue_is_created_again() {
         put.unwrap();
         assert_eq!(claim.unwrap().data(), "c");
     }
+}
+
+#[tokio::test]
+async fn after_a_purge_an_old_claim_does_not_remove_a_new_item() {
+    for layout in layouts() {
+        let (conn, queue, other) = pair(&layout);
+        queue.put("old").await.unwrap();
+        let old = queue.take().await.unwrap();
+        tree::remove_all(&conn, &queue.dirs().unwrap().items).await.unwrap();
+        queue.put("new").await.unwrap();
+        assert_eq!(old.ack().await.unwrap_err().kind(), ErrorKind::Revoked, "{layout:?}");
+        assert_eq!(other.take().await.unwrap().data(), "new");
+    }
+}
+
+#[tokio::test]
+async fn writes_that_were_lost_are_not_reported_as_applied_when_the_item_is_gone() {
+    let conn = Spy::meddling(MemoryConn::new(), |request, other| {
+        let Op::Multi(ops) = &request.op else { return None };
+        ops.iter().find(|op| *op.path() == "/result")?;
+        // An operator deletes the claim, and another worker removes the item.
+        for op in ops.iter().filter(|op| matches!(op, MultiOp::Delete { .. })) {
+            other.delete(op.path(), Version::Any).now_or_never()?.ok()?;
+        }
+        refuse(request, ErrorKind::OutcomeUnknown)
+    });
+    let queue = Queue::new(conn, "/q");
+    queue.put("a").await.unwrap();
+    let mut claim = queue.take().await.unwrap();
+    let acked = claim.ack_with(Multi::new().create("/result", "", Mode::Persistent)).await;
+    assert_eq!(acked.unwrap_err().kind(), ErrorKind::Revoked);
+}
+
+#[tokio::test]
+async fn an_item_that_cannot_be_set_aside_does_not_stop_the_others() {
+    let (conn, queue, _) = pair(&QueueLayout::Native);
+    let queue = queue.with_max_attempts(1);
+    queue.put_all(["stuck", "good"]).await.unwrap();
+    let item = queue.list().await.unwrap().remove(0).path;
+    conn.create(item.child("attempt"), "", Mode::Persistent).await.unwrap();
+    assert_eq!(queue.take().await.unwrap().ack().await.unwrap_err().kind(), ErrorKind::NotEmpty);
+    assert_eq!(drain(&queue).await, ["good"]);
+}
+
+#[tokio::test]
+async fn curator_5_4_is_woken_for_the_rest_of_a_node() {
+    let [.., layout] = layouts();
+    let (conn, queue, _) = pair(&layout);
+    let two = queue.dirs().unwrap().encode(&["a".into(), "b".into()]);
+    tree::create_all(&conn, "/q/queue-", two, Mode::PersistentSequential).await.unwrap();
+    let claim = queue.take().await.unwrap();
+    let (_, watch) = conn.children_watch("/q").await.unwrap();
+    claim.ack().await.unwrap();
+    assert!(watch.now_or_never().is_some());
+}
+
+#[tokio::test]
+async fn a_batch_that_is_too_large_for_one_request_shrinks() {
+    let queue = Queue::new(MemoryConn::new(), format!("/{}", "q".repeat(400)));
+    queue.put_all(vec!["a"; 1000]).await.unwrap();
+    let claims = queue.take_batch(1000).await.unwrap();
+    assert_eq!(claims.len(), 500);
+    queue.ack_all(claims).await.unwrap();
 }

@@ -1,9 +1,10 @@
 //! Recipes wait for the primary alone.
 
 use futures::FutureExt as _;
+use zkcells::fault::OpKind;
 use zkcells::recipes::{
-    Barrier, CyclicBarrier, DoubleBarrier, Election, FencedRegister, Lock, PidNode, PidState,
-    QueueLock, Released, RwLock, ShardLock,
+    Barrier, Counter, CyclicBarrier, DoubleBarrier, Election, FencedRegister, Lock, PidNode,
+    PidState, Queue, QueueLock, Released, RwLock, ShardLock,
 };
 
 use super::*;
@@ -103,4 +104,25 @@ async fn writes_through_guards_and_registers_wait_for_replicas() {
     assert_fails(by_guard, ErrorKind::NotReplicated, "ensemble 3");
     assert_fails(by_register, ErrorKind::NotReplicated, "/values/of/mine");
     assert_eq!(register.read().await.unwrap().unwrap().data, "1");
+}
+
+#[tokio::test]
+async fn puts_adds_and_acks_wait_for_replicas_also_after_a_lost_reply() {
+    let client = Client::new(requiring(2)).await;
+    Queue::new(client.conn.clone(), "/q").put_all(["a", "b"]).await.unwrap();
+    Counter::new(client.conn.clone(), "/n").add(1).await.unwrap();
+    let (queue, counter) = (Queue::new(client.brief(), "/q"), Counter::new(client.brief(), "/n"));
+    let (plain, mut with_writes) = (queue.take().await.unwrap(), queue.take().await.unwrap());
+    client.line(2).lose_connection();
+    let lose_reply = |path: &str| client.line(0).swallow_reply(OpKind::Multi.below(path));
+    lose_reply("/q/items");
+    assert_fails(queue.put("c").await, ErrorKind::NotReplicated, "ensemble 3");
+    lose_reply("/n");
+    assert_fails(counter.add(1).await, ErrorKind::NotReplicated, "ensemble 3");
+    lose_reply("/q/items");
+    assert_fails(plain.ack().await, ErrorKind::NotReplicated, "ensemble 3");
+    lose_reply("/q/items");
+    let acked = with_writes.ack_with(Multi::new().set("/a", "1", Version::Any)).await;
+    assert_fails(acked, ErrorKind::NotReplicated, "ensemble 3");
+    assert_eq!((queue.list().await.unwrap().len(), counter.get().await.unwrap()), (1, 2));
 }

@@ -1,0 +1,162 @@
+//! Removes claimed items, and finds out after a lost reply whether that was done.
+//!
+//! While a session has the claim, nobody else removes the item. So for a plain acknowledgement the item itself
+//! shows the outcome. A transaction with other writes also creates a receipt, which shows it in every case.
+
+use super::claim::Claim;
+use super::layout::create_dir;
+use crate::conn::ConnExt as _;
+use crate::model::{Ack, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Stat, Version};
+use crate::recipes::common::receipt::Receipt;
+use crate::recipes::common::{loss_error, pause_after, random_id};
+
+/// How far the removal of a claim's item has come.
+pub(super) enum Removal {
+    NotDone,
+    /// A transaction was sent, and its outcome is not known.
+    InDoubt(Option<Receipt>),
+    Done,
+}
+
+/// Removes the items of `claims` and applies `extra`, in one transaction.
+pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<(), Error> {
+    for claim in claims.iter_mut() {
+        settle(std::slice::from_mut(claim)).await?;
+        if matches!(claim.guard.removal, Removal::Done) {
+            let err = Error::new("ack", &claim.ticket.item, ErrorKind::BadArguments);
+            return Err(err.with_detail("this claim has already been acknowledged"));
+        }
+    }
+    let mut has_created_dir = false;
+    loop {
+        check_held(claims).await?;
+        let Some(first) = claims.first() else { return Ok(()) };
+        let (site, grant) = (first.site.clone(), first.guard.grant.clone());
+        let mut receipt =
+            (!extra.is_empty()).then(|| Receipt::new(site.conn.clone(), &site.dirs.receipts));
+        let mut ops = receipt.as_ref().map(|it| it.creation(&site.acl)).unwrap_or_default();
+        ops.extend(claims.iter().flat_map(operations));
+        let (has_receipt, own) = (receipt.is_some(), ops.len());
+        ops.extend(extra.iter().cloned());
+        for claim in claims.iter_mut() {
+            claim.guard.removal = Removal::InDoubt(receipt.take());
+        }
+        let Err(err) = grant.multi(ops).await else {
+            claims.iter_mut().for_each(mark_removed);
+            return Ok(());
+        };
+        match err.kind() {
+            ErrorKind::NotReplicated => claims.iter_mut().for_each(mark_removed),
+            ErrorKind::OutcomeUnknown if settle(claims).await? => return Ok(()),
+            ErrorKind::OutcomeUnknown => continue,
+            _ => claims.iter_mut().for_each(|claim| claim.guard.removal = Removal::NotDone),
+        }
+        return Err(match (err.index(), err.kind()) {
+            (Some(index), _) if index >= own => err.with_index(index - own),
+            (Some(0), ErrorKind::NoNode) if has_receipt && !has_created_dir => {
+                has_created_dir = true;
+                create_dir(&site.conn, &site.dirs.receipts, &site.acl).await?;
+                continue;
+            }
+            (Some(_), ErrorKind::NoNode | ErrorKind::BadVersion) => changed_by_others(err.path()),
+            _ => err.at_index(None),
+        });
+    }
+}
+
+/// Fails unless all `claims` are held, in one session.
+async fn check_held(claims: &[Claim]) -> Result<(), Error> {
+    let Some(first) = claims.first() else { return Ok(()) };
+    for claim in claims {
+        if let Some(loss) = claim.loss() {
+            return Err(loss_error("ack", claim.path(), loss));
+        }
+        if claim.session().id() != first.session().id() {
+            let why = "the claims belong to different sessions; acknowledge them separately";
+            return Err(Error::new("ack", claim.path(), ErrorKind::BadArguments).with_detail(why));
+        }
+    }
+    // Other libraries' item names repeat if their directory is deleted and created again.
+    let foreign = claims.iter().filter(|claim| !claim.site.dirs.is_native());
+    let reads: Vec<_> =
+        foreign.map(|claim| (claim, claim.conn.exists(&claim.ticket.item))).collect();
+    for (claim, item) in reads {
+        if item.await?.is_none_or(|item| item.czxid != claim.stat.czxid) {
+            return Err(changed_by_others(claim.ticket.item.as_str()));
+        }
+    }
+    Ok(())
+}
+
+fn changed_by_others(path: &str) -> Error {
+    Error::new("ack", path, ErrorKind::Revoked)
+        .with_detail("another client has deleted or changed it")
+}
+
+/// Returns the operations that delete `claim` and remove its message.
+fn operations(claim: &Claim) -> Vec<MultiOp> {
+    let (item, version) = (&claim.ticket.item, Version::Exact(claim.stat.version));
+    let dirs = &claim.site.dirs;
+    let ops = if claim.rest.is_empty() {
+        Multi::new().delete(item, version)
+    } else {
+        dirs.wake_consumers().set(item, dirs.encode(&claim.rest), version)
+    };
+    // The paths are valid, so there is no error.
+    ops.delete(claim.path(), Version::Any).into_ops().unwrap_or_default()
+}
+
+fn mark_removed(claim: &mut Claim) {
+    claim.guard.removal = Removal::Done;
+    if claim.rest.is_empty() {
+        claim.ticket.note_removal();
+    }
+    if let Some(mut guard) = claim.guard.guard.take() {
+        guard.own_node_mut().disown();
+    }
+}
+
+/// Finds out whether the transaction in doubt for `claims`, if there is one, was applied, and records that.
+async fn settle(claims: &mut [Claim]) -> Result<bool, Error> {
+    let Some(first) = claims.first() else { return Ok(false) };
+    let Removal::InDoubt(receipt) = &first.guard.removal else { return Ok(false) };
+    let give_up = Deadline::after(first.session().timeout() * 2);
+    let applied = loop {
+        match was_applied(first, receipt.as_ref()).await {
+            Err(err) if err.kind() != ErrorKind::NotReplicated => {
+                if give_up.is_past() || pause_after(err.clone()).await.is_err() {
+                    let unknown = Error::new("ack", &first.ticket.item, ErrorKind::OutcomeUnknown);
+                    return Err(unknown.with_cause(err));
+                }
+            }
+            applied => break applied,
+        }
+    };
+    if matches!(applied, Ok(false)) {
+        claims.iter_mut().for_each(|claim| claim.guard.removal = Removal::NotDone);
+    } else {
+        claims.iter_mut().for_each(mark_removed);
+    }
+    applied
+}
+
+/// Whether the removal was applied. If so, waits for replicas as the removal itself would have.
+async fn was_applied(claim: &Claim, receipt: Option<&Receipt>) -> Result<bool, Error> {
+    if let Some(receipt) = receipt {
+        return receipt.is_committed().await;
+    }
+    let (conn, item) = (&claim.site.conn, &claim.ticket.item);
+    let (synced, item, own) = (conn.sync(item), conn.exists(item), conn.exists(claim.path()));
+    synced.await?;
+    let is_unremoved = |item: Stat| {
+        item.czxid == claim.stat.czxid && (claim.rest.is_empty() || item.mzxid == claim.stat.mzxid)
+    };
+    let is_ours = |own: Stat| own.czxid == claim.token().zxid();
+    if item.await?.is_some_and(is_unremoved) || own.await?.is_some_and(is_ours) {
+        return Ok(false);
+    }
+    // If the session still commits, no worker got the item through its expiry.
+    let mark = claim.site.dirs.claims.child(&random_id());
+    let write = Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any);
+    claim.conn.clone().with_ack(Ack::Replicas).multi(write).await.map(|_| true)
+}
