@@ -76,6 +76,8 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
     let RunMode { give_up_after, is_single_ensemble, waits, .. } = mode;
     warnings::install(match args.subcommand {
         Subcommand::Watch(_) => WarningFilter::All,
+        // A worker reports the items that it sets aside in this way.
+        Subcommand::Queue(ref queue) if queue.is_worker() => WarningFilter::Early,
         _ if give_up_after.is_none() => WarningFilter::Early,
         _ => WarningFilter::Off,
     });

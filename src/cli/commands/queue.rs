@@ -183,6 +183,10 @@ impl QueueCommand {
         matches!(self, QueueCommand::Put(args) if args.max_len.is_some())
     }
 
+    pub(crate) fn is_worker(&self) -> bool {
+        matches!(self, QueueCommand::Work(_))
+    }
+
     pub(super) fn only_reads(&self) -> bool {
         matches!(self, QueueCommand::Ls(_))
     }
