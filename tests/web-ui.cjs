@@ -199,6 +199,28 @@ const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
     await once(worker, "exit");
     zk("rm", "-r", `${root}-jobs`);
 
+    // A semaphore, and its holder.
+    const permit = spawn("zk", ["lock", "--permits", "3", `${root}-permits`, "--", "sh", "-c", "echo; exec sleep 1000"]);
+    children.push(permit);
+    await once(permit.stdout, "data");
+    await page.goto(`${readOnly}/#${root}-permits`);
+    await shows("Semaphore, limit 3: 1 held, 0 waiting");
+    await shows(String(permit.pid));
+    permit.kill();
+    await once(permit, "exit");
+    zk("rm", "-r", `${root}-permits`);
+
+    // A group, and its member.
+    zk("create", `${root}-group`, '{"recipe":"group"}');
+    const member = spawn("zk", ["elock", `${root}-group/web-7`]);
+    children.push(member);
+    await page.goto(`${readOnly}/#${root}-group`);
+    await page.locator("#who").getByText("Group", { exact: true }).waitFor();
+    await page.locator("#who").getByText("web-7").waitFor();
+    member.kill();
+    await once(member, "exit");
+    zk("rm", "-r", `${root}-group`);
+
     // The ranges of a shard lock. The example takes a second, so it is stopped while its workers hold them.
     const shards = spawn("target/debug/examples/shards");
     children.push(shards);
