@@ -44,7 +44,7 @@ use super::common::{
     PrimaryAckConn, Wait, WaitLimit, may_retry, pause_or_reopen, wait_for_session,
 };
 use crate::conn::Conn;
-use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, ZkPath};
+use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, Session, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
@@ -117,6 +117,8 @@ struct SharedState {
     local: Arc<watch::Sender<Local>>,
     /// Set once a put has checked the layout.
     prepared: OnceCell<()>,
+    /// The session of the last successful claim. Asking the connection would cost a switch of threads.
+    session: parking_lot::Mutex<Option<Session>>,
 }
 
 impl Queue {
@@ -371,9 +373,16 @@ impl Take<'_> {
         let choice = backlog.lock().await.choose(queue, &self.dirs, self.max).await;
         match choice {
             Ok(Choice::Items { tickets, is_probed }) => {
-                let session = wait_for_session(&queue.primary, limit).await?;
-                match claim::claim(queue, &self.dirs, session, tickets, is_probed).await {
-                    Ok(claims) => return self.usable(claims).await,
+                let cached = queue.shared.session.lock().take();
+                let session = match cached.filter(|session| !session.state().is_over()) {
+                    Some(session) => session,
+                    None => wait_for_session(&queue.primary, limit).await?,
+                };
+                match claim::claim(queue, &self.dirs, session.clone(), tickets, is_probed).await {
+                    Ok(claims) => {
+                        *queue.shared.session.lock() = Some(session);
+                        return self.usable(claims).await;
+                    }
                     Err(err) if matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::NoNode) => {
                         backlog.lock().await.note_conflict(is_probed);
                         pause.await;
