@@ -8,7 +8,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{
-    Group, GroupLayout, LiveMembers, Lock, Member, Members, PidLoss, PidState, Released,
+    Group, GroupLayout, LiveMembers, Lock, Member, Members, PidLoss, PidState, Released, Semaphore,
+    SemaphoreLayout,
 };
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::proxy::FaultProxy;
@@ -180,6 +181,22 @@ async fn a_path_with_another_layout_is_refused_by_name() {
     let conn = Arc::new(MemoryConn::new());
     let _guard = Lock::new(conn.clone(), "/g").acquire().await.unwrap();
     assert!(group(&conn).join("a", "").await.unwrap_err().to_string().contains("a lock"));
+}
+
+#[tokio::test]
+async fn groups_and_semaphores_refuse_each_other() {
+    for layout in [SemaphoreLayout::Native, SemaphoreLayout::Curator, SemaphoreLayout::Kazoo] {
+        let conn = Arc::new(MemoryConn::new());
+        let semaphore = |path| Semaphore::new(conn.clone(), path, 2).with_layout(layout);
+        let _member = group(&conn).join("a", "").await.unwrap();
+        let err = semaphore("/g").acquire().await.unwrap_err();
+        assert!(err.to_string().contains("it is a group"), "{err}");
+        let _held = semaphore("/s").acquire().await.unwrap();
+        let group = Group::new(conn.clone(), "/s");
+        assert_eq!(group.join("a", "").await.unwrap_err().kind(), ErrorKind::BadArguments);
+        // The name of a Kazoo lease is also a valid id.
+        assert_eq!(group.members().await.is_err(), layout != SemaphoreLayout::Kazoo);
+    }
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use futures::poll;
 use tokio::task::{JoinHandle, yield_now};
 use zkcells::fault::OpKind;
 use zkcells::recipes::SemaphoreLayout::{Curator, Kazoo, Native};
-use zkcells::recipes::{Group, Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
+use zkcells::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
@@ -290,22 +290,6 @@ async fn no_limit_is_stored_in_a_path_that_kazoo_2_11_uses_without_one() {
     let quorum = MemoryQuorum::from_json(r#"{"/s": "", "/s-__lock__": ""}"#).unwrap();
     let _held = client(&quorum, 1).with_layout(Kazoo).acquire().await.unwrap();
     assert_eq!(session(&quorum).get("/s").await.unwrap().data, "");
-}
-
-#[tokio::test]
-async fn groups_and_semaphores_refuse_each_other() {
-    for layout in LAYOUTS {
-        let conn = session(&MemoryQuorum::new());
-        let semaphore = |path| Semaphore::new(conn.clone(), path, 2).with_layout(layout);
-        let _member = Group::new(conn.clone(), "/g").join("a", "").await.unwrap();
-        assert_refused(semaphore("/g").acquire().await, "it is a group");
-        let _held = semaphore("/s").acquire().await.unwrap();
-        let group = Group::new(conn.clone(), "/s");
-        assert_refused(group.join("a", "").await, "one recipe for each path");
-        if layout == Native {
-            assert_refused(group.members().await, "a contender of a semaphore");
-        }
-    }
 }
 
 #[tokio::test]

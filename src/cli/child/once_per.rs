@@ -154,7 +154,8 @@ fn is_transient(err: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::{MemoryConn, MemoryQuorum, SessionOptions};
+    use crate::SessionOptions;
+    use crate::conn::{MemoryConn, MemoryQuorum};
     use crate::model::fault::OpKind;
     use crate::recipes::Lock;
     use std::sync::Arc;
