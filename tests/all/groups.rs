@@ -228,7 +228,7 @@ async fn an_unreadable_group_does_not_look_empty() {
 async fn an_unreachable_cell_does_not_look_empty() {
     let (proxy, root) = (FaultProxy::to(&addrs("sjc")).await.unwrap(), fresh_root());
     let meta = |sjc: &str| {
-        let cells = Cells::builder().cell("nyc", &nyc()).cell("sjc", sjc).build().unwrap();
+        let cells = Cells::builder().cell("nyc", nyc()).cell("sjc", sjc).build().unwrap();
         Arc::new(MetaConn::new(cells))
     };
     let (direct, conn) = (meta(&addrs("sjc")), meta(&proxy.addr()));

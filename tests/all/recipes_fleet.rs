@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use zkcells::recipes::{LockNames, Released};
 use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{FaultProxy, OpKind};
+use zkcells::testing::proxy::{FaultProxy, LogEntry, OpKind};
+use zkcells::wire::OpCode;
 use zkcells::{ConnExt as _, Mode, ZkConn};
 
 use crate::support::all_answered;
@@ -49,7 +50,7 @@ async fn wake(recipe: &dyn Recipe, conns: &[Arc<ZkConn>], proxy: &FaultProxy) ->
         assert_eq!(holder.release().await, Released::Released);
         holder = acquired(waiters.next().unwrap()).await;
         settle(conns, proxy).await;
-        let log = proxy.log();
+        let log = if recipe.name() == "semaphore" { without_polls(proxy) } else { proxy.log() };
         let events = log.iter().filter(|entry| entry.is_event()).count();
         let reads = log.iter().filter(|entry| entry.is_request(OpKind::Read)).count();
         counts.push((events, reads));
@@ -60,12 +61,20 @@ async fn wake(recipe: &dyn Recipe, conns: &[Arc<ZkConn>], proxy: &FaultProxy) ->
     [counts[0].0, counts[0].1, most]
 }
 
+/// The log without the stat reads of the recipe's path. A semaphore's waiters send one each second, release or not.
+fn without_polls(proxy: &FaultProxy) -> Vec<LogEntry> {
+    let is_poll = |entry: &LogEntry| {
+        entry.op == Some(OpCode::Exists) && entry.paths.iter().any(|path| path.ends_with("/it"))
+    };
+    proxy.log().into_iter().filter(|entry| !is_poll(entry)).collect()
+}
+
 /// Waits until all events have been delivered, and all reads that follow from them.
 async fn settle(conns: &[Arc<ZkConn>], proxy: &FaultProxy) {
     for _ in 0..3 {
         let synced = join_all(conns.iter().map(|conn| conn.sync("/"))).await;
         synced.into_iter().for_each(|synced| synced.unwrap());
-        until("the replies", || async { all_answered(&proxy.log()) }).await;
+        until("the replies", || async { all_answered(&without_polls(proxy)) }).await;
     }
 }
 

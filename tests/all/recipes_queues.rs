@@ -38,7 +38,7 @@ async fn consume(queue: &Queue, count: usize) -> Vec<String> {
 }
 
 fn item(data: &str, priority: u16) -> NewItem {
-    NewItem::new(data.to_owned()).with_priority(priority)
+    NewItem::new(data).with_priority(priority)
 }
 
 /// Curator 5.9.0 stores a failed item again without its priority, so that it overtakes all others.
