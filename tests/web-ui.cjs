@@ -197,7 +197,7 @@ const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
     await shows(String(worker.pid));
     worker.kill();
     await once(worker, "exit");
-    zk("rm", "-r", `${root}-jobs`);
+    zk("rm", "-r", "--force-top", `${root}-jobs`);
 
     // A semaphore, and its holder.
     const permit = spawn("zk", ["lock", "--permits", "3", `${root}-permits`, "--", "sh", "-c", "echo; exec sleep 1000"]);
@@ -208,7 +208,7 @@ const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
     await shows(String(permit.pid));
     permit.kill();
     await once(permit, "exit");
-    zk("rm", "-r", `${root}-permits`);
+    zk("rm", "-r", "--force-top", `${root}-permits`);
 
     // A group, and its member.
     zk("create", `${root}-group`, '{"recipe":"group"}');
@@ -219,7 +219,7 @@ const a_tour_shows_cells_nodes_locks_and_outages = async (browser) => {
     await page.locator("#who").getByText("web-7").waitFor();
     member.kill();
     await once(member, "exit");
-    zk("rm", "-r", `${root}-group`);
+    zk("rm", "-r", "--force-top", `${root}-group`);
 
     // The ranges of a shard lock. The example takes a second, so it is stopped while its workers hold them.
     const shards = spawn("target/debug/examples/shards");
