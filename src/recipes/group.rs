@@ -381,7 +381,7 @@ impl Membership {
 
     /// Replaces the data, also for later rejoins. Use [`Wait`] to set a timeout.
     ///
-    /// It retries after lost replies, and waits while the member is away. If another client deletes the node and
+    /// It retries after lost replies, and waits while the member rejoins. If another client deletes the node and
     /// creates its own during this call, that node can be overwritten: servers compare only versions.
     ///
     /// # Errors

@@ -104,7 +104,10 @@ impl Claim {
         self.site.dirs.is_native().then(|| attempts(&self.stat))
     }
 
-    /// Removes the item. Of all claims on an item, at most one is acknowledged.
+    /// Removes the item. Of all claims on an item, at most one removes it.
+    ///
+    /// If an operator deletes this claim while the request is lost, the call can succeed although another worker
+    /// has removed the item. [`ack_with`](Self::ack_with) tells the two apart if it has writes.
     ///
     /// # Errors
     ///

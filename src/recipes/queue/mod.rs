@@ -85,6 +85,7 @@ const MAX_IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// # Cost
 ///
 /// Taking and acknowledging an item costs three requests in two round trips, whatever the length of the queue.
+/// Other libraries' layouts need one more round trip, and list the queue again from time to time.
 /// With other workers on the queue, one more request looks for free items. A worker keeps the item names in memory,
 /// and has one watch for each priority ever used; so keep the `Queue`, or clone it, instead of creating one per item.
 ///
