@@ -31,6 +31,15 @@ install_packages() {
         -o DPkg::Lock::Timeout=120 "$@" >&2 9>&- </dev/null || die "cannot install $*"
 }
 
+# Installs the Debian packages among the arguments that are not installed yet.
+install_missing() {
+    local package missing=()
+    for package; do
+        [[ $(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] || missing+=("$package")
+    done
+    install_packages "${missing[@]}"
+}
+
 # Prints the path of a Java binary, from PATH or from the directories of Debian.
 find_program() {
     local candidate

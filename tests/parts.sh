@@ -5,7 +5,7 @@ logs=target/test-logs
 # Builds the tests. Sets `units` and `all` to the two test binaries.
 build_tests() {
     local built
-    built=$(cargo test --all-features --no-run --message-format=json-render-diagnostics)
+    built=$(cargo test --features testing --no-run --message-format=json-render-diagnostics)
     binary() { sed -n "s|.*\"executable\":\"\([^\"]*/deps/$1-[0-9a-f]*\)\".*|\1|p" <<<"$built"; }
     [[ $(binary '[^/"]*' | wc -l) == 2 ]] || {
         echo "$0: expected two test binaries; put new tests into tests/all" >&2

@@ -1,6 +1,6 @@
 //! Every test that uses the public interface: one binary, so that the library is linked once.
 //!
-//! `cargo test --all-features --test all NAME` runs the tests whose names contain `NAME`.
+//! `cargo test --features testing --test all NAME` runs the tests whose names contain `NAME`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail here")]
 
 #[macro_use]
