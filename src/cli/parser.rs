@@ -161,9 +161,13 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     })?;
     let mut args = Args::from_arg_matches(&matches)?;
     args.options.path_servers = path_servers;
-    args.check_offline().map_err(|why| {
-        clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, format!("{why}\n"))
-    })?;
+    let conflict =
+        |why: &str| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, format!("{why}\n"));
+    args.check_offline().map_err(conflict)?;
+    #[cfg(feature = "serve")]
+    if let Subcommand::Serve(serve) = &args.subcommand {
+        serve.check_access().map_err(|why| conflict(&why))?;
+    }
     Ok(args)
 }
 

@@ -28,12 +28,16 @@ impl AllowedHosts {
 
     /// Whether the value of a `Host` header, which may have a port, is allowed.
     fn allows(&self, host: &str) -> bool {
-        let name = match host.rsplit_once(':') {
-            Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-            _ => host,
-        };
-        name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-            || self.0.contains(&normalized(name))
+        let name = name_of(host);
+        name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || self.0.contains(&name)
+    }
+}
+
+/// Returns `host` without its port, in the form in which names are compared.
+pub(super) fn name_of(host: &str) -> String {
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => normalized(name),
+        _ => normalized(host),
     }
 }
 

@@ -18,6 +18,7 @@ use crate::cli::child::supervisor::report_spawn_error;
 #[cfg(feature = "dns")]
 use crate::cli::connect;
 use crate::cli::exit::FAILED;
+use crate::cli::input::access::{AccessArgs, Listeners};
 #[cfg(feature = "dns")]
 use crate::cli::input::args::parse_zone;
 use crate::cli::input::saved;
@@ -76,7 +77,7 @@ pub(crate) struct ServeArgs {
     /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
     port: Vec<PortArg>,
-    /// The IP address to listen on. Traffic is not encrypted, so expose it only to trusted networks
+    /// The IP address to listen on. Any other than loopback needs TLS or --insecure
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
     /// Start with these nodes: a JSON object such as {"/app/motd": "hello"}, a backup, or a data directory
@@ -108,7 +109,7 @@ pub(crate) struct ServeArgs {
     /// Serve HTTP at this address: the web UI, nodes as JSON (/v1/zk/nyc/path), and /metrics
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", conflicts_with = "memory")]
     http: Option<SocketAddr>,
-    /// Allow writes through --http, for anyone who can connect to it
+    /// Allow writes through --http, for everyone who can use it
     #[arg(long, help_heading = GATEWAY_HEADING, requires = "http")]
     write: bool,
     /// Answer DNS queries at this address, over UDP and TCP
@@ -160,6 +161,8 @@ pub(crate) struct ServeArgs {
     /// grant permissions to this machine's address or certificate, and so to all clients; and exit
     #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     check: bool,
+    #[command(flatten)]
+    access: AccessArgs,
     /// A command to run against the server
     #[arg(last = true)]
     command: Vec<OsString>,
@@ -185,6 +188,17 @@ impl ServeArgs {
     /// Whether this process runs the gateway. With a COMMAND, a child process runs the server instead.
     pub(crate) fn is_gateway(&self) -> bool {
         !self.memory && self.command.is_empty()
+    }
+
+    /// Rejects ports that other machines can reach unprotected.
+    pub(crate) fn check_access(&self) -> Result<(), String> {
+        self.access.check(&Listeners {
+            zookeeper: self.address,
+            http: self.http,
+            control: self.control,
+            is_memory: self.memory,
+            has_tls: false,
+        })
     }
 
     fn limits(&self) -> Limits {
@@ -309,7 +323,8 @@ async fn run_gateway(
     stop: &mut StopSignals,
 ) -> Result<u8, Error> {
     // Connections create their metrics once, so the recorder comes first.
-    let metrics = args.http.and_then(|_| PrometheusBuilder::new().install_recorder().ok());
+    let metrics = args.http.or(args.access.metrics);
+    let metrics = metrics.and_then(|_| PrometheusBuilder::new().install_recorder().ok());
     let cache = CacheOptions::default()
         .with_max_bytes(args.cache_bytes)
         .with_max_stale(args.max_stale)
@@ -326,6 +341,7 @@ async fn run_gateway(
     let options = root.into_iter().fold(options, GatewayOptions::with_root);
     let options = args.allow_host.iter().fold(options, GatewayOptions::with_allowed_host);
     let options = if args.write { options.with_http_writes() } else { options };
+    let options = args.access.apply(options);
     if args.check {
         let cells = options.cells().known().len();
         let errors = tokio::select! {
@@ -355,9 +371,12 @@ async fn run_gateway(
             lines += &format!("{cell} on {address}\n");
         }
     }
+    let render = move || metrics.as_ref().map(PrometheusHandle::render).unwrap_or_default();
     if let Some(address) = args.http {
-        let render = move || metrics.as_ref().map(PrometheusHandle::render).unwrap_or_default();
-        lines += &format!("http on {}\n", gateway.http(address, render).await?);
+        lines += &format!("http on {}\n", gateway.http(address, render.clone()).await?);
+    }
+    if let Some(address) = args.access.metrics {
+        lines += &format!("metrics on {}\n", gateway.bind_metrics(address, render).await?);
     }
     #[cfg(feature = "dns")]
     let _dns = match args.dns {

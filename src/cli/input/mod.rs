@@ -1,5 +1,7 @@
 //! The input of subcommands: shared arguments, paths and patterns, and the nodes and files that they name.
 
+#[cfg(feature = "serve")]
+pub(crate) mod access;
 pub(crate) mod acl;
 pub(crate) mod address;
 pub(crate) mod args;

@@ -161,7 +161,8 @@ impl Gateway {
     /// | `GET /metrics`, `/healthz`, `/readyz` | for Prometheus and health checks |
     ///
     /// Responses contain what an unauthenticated client may read. The `Host` of a request must be
-    /// [allowed](GatewayOptions::with_allowed_host), except for `/healthz` and `/readyz`.
+    /// [allowed](GatewayOptions::with_allowed_host), except for `/healthz` and `/readyz`. The same holds for the
+    /// [login](GatewayOptions::with_http_token_file), if there is one; a request without it gets status 401 or 403.
     ///
     /// In a reply of `/v1/get`, no node is older than a node of the same cell before it. The reply is not a
     /// snapshot: a write may fall between two nodes. Reads come from a [`CachedConn`](crate::CachedConn), and
@@ -183,19 +184,52 @@ impl Gateway {
         metrics: impl Fn() -> String + Send + Sync + 'static,
     ) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let serving = http::serve(listener, self.core.clone(), Arc::new(metrics));
+        let routes = http::routes(self.core.clone(), Arc::new(metrics));
+        let serving = http::serve(listener, self.core.clone(), routes);
         self.tasks.push(tokio::spawn(serving).abort_handle());
         Ok(address)
     }
 
-    /// Reloads the configuration. Clients of cells that have changed must reconnect.
+    /// Serves only `/metrics`, `/healthz` and `/readyz` at `address`. Returns the address.
+    ///
+    /// This port needs no login, and accepts any `Host`. It shows the names of cells, but no paths or clients.
+    /// The [HTTP port](Self::http) then has no `/metrics`.
+    ///
+    /// `metrics` returns the metrics of this process, in Prometheus format.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").build()?;
+    /// let mut gateway = zkcells::serve::Gateway::to(cells).bind("127.0.0.1:0").await?;
+    /// let address = gateway.bind_metrics("127.0.0.1:0", String::new).await?;
+    /// println!("scrape http://{address}/metrics");
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
-    /// `Config`. The old configuration stays in effect.
+    /// `Input` if the address cannot be used.
+    pub async fn bind_metrics(
+        &mut self,
+        address: impl ToSocketAddrs,
+        metrics: impl Fn() -> String + Send + Sync + 'static,
+    ) -> Result<SocketAddr, Error> {
+        let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
+        let routes = http::monitoring::routes(self.core.clone(), Arc::new(metrics));
+        let serving = http::serve(listener, self.core.clone(), routes);
+        self.tasks.push(tokio::spawn(serving).abort_handle());
+        Ok(address)
+    }
+
+    /// Reloads the configuration and the files of the HTTP login. Clients of cells that have changed must reconnect.
+    ///
+    /// # Errors
+    ///
+    /// `Config`. What the invalid file configures stays as it was; the other files take effect.
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
-        self.core.replace_cells(self.core.cells().reload()?)
+        let login = self.core.login.reload();
+        self.core.replace_cells(self.core.cells().reload()?).and(login)
     }
 
     /// Stops the gateway without failing requests in flight.
@@ -241,8 +275,8 @@ impl GatewayOptions {
     ///
     /// # Errors
     ///
-    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), or `Input` if the address cannot be
-    /// used.
+    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), `Config` for an invalid HTTP login, or
+    /// `Input` if the address cannot be used.
     pub async fn bind(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         if let Some(root) = &mut self.root {
             *root = self.cells.cell(root)?.name;

@@ -1,8 +1,11 @@
 //! `GatewayOptions`: the builder that configures and starts a gateway.
 
+use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::check;
+use super::http::login::{Login, LoginOptions};
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
 use crate::model::{CellName, Error};
@@ -36,6 +39,7 @@ pub struct GatewayOptions {
     pub(super) root: Option<CellName>,
     pub(super) allows_http_writes: bool,
     pub(super) allowed_hosts: Vec<String>,
+    pub(super) login: LoginOptions,
     pub(super) max_per_address: usize,
     pub(super) broken_rule: Option<u8>,
 }
@@ -53,6 +57,7 @@ impl GatewayOptions {
             root: None,
             allows_http_writes: false,
             allowed_hosts: Vec::new(),
+            login: LoginOptions::default(),
             max_per_address: 20_000,
             broken_rule: None,
         }
@@ -108,7 +113,7 @@ impl GatewayOptions {
 
     /// Allows writes through [HTTP](super::Gateway::http) and the web UI.
     ///
-    /// Anyone who can connect may then write the nodes that unauthenticated clients may write.
+    /// Every user of the port may then write the nodes that unauthenticated clients may write.
     pub fn with_http_writes(mut self) -> Self {
         self.allows_http_writes = true;
         self
@@ -120,6 +125,51 @@ impl GatewayOptions {
     /// which prevents DNS rebinding. `name` has no port.
     pub fn with_allowed_host(mut self, name: impl Into<String>) -> Self {
         self.allowed_hosts.push(name.into());
+        self
+    }
+
+    /// Requires a login on the [HTTP port](super::Gateway::http), and accepts the bearer tokens in `file`.
+    ///
+    /// Each line is `TOKEN` or `NAME:TOKEN`; empty lines and lines that start with `#` are ignored. The file is read
+    /// by [`bind`](Self::bind) and by [`reload`](super::Gateway::reload). Only its owner may have write permission.
+    ///
+    /// With several kinds of login, any of them admits a request. A login gives no identity in the cells, and
+    /// `/healthz` and `/readyz` need none.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// use zkcells::serve::Gateway;
+    /// use zkcells::{Cells, ErrorKind};
+    /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
+    /// let started = Gateway::to(cells).with_http_token_file("missing").bind("127.0.0.1:0").await;
+    /// assert_eq!(started.unwrap_err().kind(), ErrorKind::Config);
+    /// # Ok(()) }
+    /// ```
+    pub fn with_http_token_file(mut self, file: impl Into<PathBuf>) -> Self {
+        self.login.token_file = Some(file.into());
+        self
+    }
+
+    /// Requires a login on the [HTTP port](super::Gateway::http), and accepts Basic authentication, which browsers
+    /// support.
+    ///
+    /// Each line of `file` is `USER:PASSWORD`, not hashed. Otherwise it is like a
+    /// [token file](Self::with_http_token_file).
+    pub fn with_http_password_file(mut self, file: impl Into<PathBuf>) -> Self {
+        self.login.password_file = Some(file.into());
+        self
+    }
+
+    /// Requires a login on the [HTTP port](super::Gateway::http), and accepts the user name in the header `name`
+    /// on connections from `proxies`.
+    ///
+    /// The proxies must authenticate users, and replace a header of that name from a client.
+    pub fn with_http_user_header(
+        mut self,
+        name: impl Into<String>,
+        proxies: impl IntoIterator<Item = IpAddr>,
+    ) -> Self {
+        self.login.user_header = Some((name.into(), proxies.into_iter().collect()));
         self
     }
 
@@ -142,11 +192,13 @@ impl GatewayOptions {
     /// | kind | reason |
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
-    /// | `Config` | The cell would reject session records, or clients could delete them. |
+    /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
     /// The check takes a few seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
-        check::check(&self.cells).await
+        let mut problems = check::check(&self.cells).await;
+        problems.extend(Login::load(&self.login).err());
+        problems
     }
 }

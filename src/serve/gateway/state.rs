@@ -11,6 +11,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, broadcast};
 
 use super::cell::{GatewaySettings, RunningCell, Upstream};
+use super::http::login::Login;
 use super::http_source::{HttpSource, LazyHttpSource};
 use super::options::{GatewayOptions, GatewayRule};
 use super::peer::{Mail, Peer};
@@ -45,6 +46,8 @@ pub(super) struct Core {
     pub(super) unsent: AtomicU64,
     is_draining: AtomicBool,
     http: LazyHttpSource,
+    pub(super) login: Login,
+    pub(super) has_metrics_port: AtomicBool,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
 }
@@ -115,6 +118,8 @@ impl Core {
             unsent: AtomicU64::new(0),
             is_draining: AtomicBool::new(false),
             http: LazyHttpSource::default(),
+            login: Login::load(&options.login)?,
+            has_metrics_port: AtomicBool::new(false),
             changes: broadcast::Sender::new(MAX_BUFFERED_CHANGES),
             options,
             settings,

@@ -5,10 +5,13 @@
 
 mod listable;
 mod listener;
+pub(super) mod login;
+pub(super) mod monitoring;
 mod reads;
 mod streams;
 mod writes;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,6 +20,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
+use axum::serve::ListenerExt as _;
 use axum::{Json, Router, middleware};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -83,17 +87,24 @@ struct NodeQuery {
 
 type Reply<T> = Result<T, (StatusCode, Json<Value>)>;
 
-/// Serves HTTP for as long as the gateway exists.
-pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metrics) {
-    let streams = Arc::new(Semaphore::new(MAX_STREAMS));
+/// Serves `routes` for as long as the gateway exists.
+pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, routes: Router) {
+    let listener = listener::Bounded::new(listener, core.settings.clone());
+    // axum passes on the client's address only for its own listeners, such as the result of `tap_io`.
+    let service = routes.into_make_service_with_connect_info::<SocketAddr>();
+    // `axum::serve` never returns; dropping the gateway aborts this task.
+    let _ = axum::serve(listener.tap_io(|_| {}), service).await;
+}
+
+/// Returns the routes of the HTTP port.
+pub(super) fn routes(core: Arc<Core>, metrics: Metrics) -> Router {
     let writes = if core.options.allows_http_writes {
         Router::new().route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
     } else {
         Router::new()
     };
-    let listener = listener::Bounded::new(listener, core.settings.clone());
     let hosts = AllowedHosts::new(&core.options.allowed_hosts);
-    let routes = Router::new()
+    Router::new()
         .route("/", get(async || file("text/html", include_str!("page/index.html"))))
         .route("/page.css", get(async || file("text/css", include_str!("page/page.css"))))
         .route("/page.js", get(async || file("text/javascript", include_str!("page/page.js"))))
@@ -105,14 +116,12 @@ pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, metrics: Metri
         .route("/v1/zk/{*path}", get(node))
         .route("/v1/get", post(nodes))
         .route("/v1/watch", get(streams::watch))
-        .route("/metrics", get(metrics_of))
+        .route("/metrics", get(monitoring::metrics_unless_moved))
+        .fallback(async || StatusCode::NOT_FOUND)
+        .layer(middleware::from_fn_with_state(core.clone(), login::check))
         .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
-        // Health checks use any host name, and these responses reveal nothing.
-        .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(readiness))
-        .with_state(AppState { core, metrics, streams });
-    // `axum::serve` never returns; dropping the gateway aborts this task.
-    let _ = axum::serve(listener, routes).await;
+        .merge(monitoring::probes())
+        .with_state(AppState::new(core, metrics))
 }
 
 /// Serves a static file of the web UI. Its security policy forbids external resources and framing.
@@ -140,6 +149,10 @@ fn error_reply(err: &Error) -> (StatusCode, Json<Value>) {
 }
 
 impl AppState {
+    fn new(core: Arc<Core>, metrics: Metrics) -> Self {
+        AppState { core, metrics, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
+    }
+
     fn source(&self) -> Arc<HttpSource> {
         self.core.http_source()
     }
