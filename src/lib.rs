@@ -75,6 +75,7 @@
 //! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `session timeout shortened`; `leases lost` |
 //! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
+//! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
 //! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::LockNames`]; `member data overwritten`; `last good value kept`, with the `reason` |

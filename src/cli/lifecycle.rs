@@ -18,13 +18,14 @@ use super::context::{Context, RunMode};
 use super::exit::{FAILED, LOST};
 use super::input::saved;
 use super::parser::Args;
+use super::term::log::{self, DefaultEvents};
 use super::term::output::print_message;
-use super::term::warnings::{self, WarningFilter};
 use super::term::{names, prompt, suggest};
 use crate::cells::Cells;
 use crate::conn::Conn;
 use crate::conn::timeout::WithTimeout;
 use crate::model::{Deadline, Error, ErrorKind};
+use crate::runtime::reports;
 use crate::tree::{Consistency, Source};
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
@@ -35,6 +36,7 @@ const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the command line, and returns the exit code.
 pub(super) fn run(args: Args) -> Result<u8, Error> {
+    log::install(&args.options.log, default_events(&args));
     match args.subcommand {
         Subcommand::Supervise(args) => return Ok(supervisor::run(args)),
         Subcommand::Completion(args) => return completion::run(&args, Args::command()).map(|()| 0),
@@ -47,19 +49,33 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     #[cfg(feature = "serve")]
     if let Subcommand::Serve(serve) = &args.subcommand {
         let cells = if serve.is_gateway() { Some(args.cells()?) } else { None };
-        warnings::install(WarningFilter::All);
         let root = args.options.only_server().map(|_| crate::model::CellName::local());
         if let Subcommand::Serve(serve) = args.subcommand {
             let files = args.options.files.options();
-            return runtime.block_on(super::commands::serve::run(*serve, cells, root, files));
+            let code = runtime.block_on(super::commands::serve::run(*serve, cells, root, files));
+            runtime.block_on(reports::flush());
+            return code;
         }
     }
     let cells = args.cells()?;
     let code = runtime.block_on(run_subcommand(args, cells));
+    runtime.block_on(reports::flush());
     prompt::restore_terminal();
     // Does not wait for threads that block on standard input or output.
     runtime.shutdown_background();
     code
+}
+
+fn default_events(args: &Args) -> DefaultEvents {
+    match &args.subcommand {
+        #[cfg(feature = "serve")]
+        Subcommand::Serve(_) => DefaultEvents::Server,
+        Subcommand::Watch(_) => DefaultEvents::Warnings,
+        // A worker reports the items that it sets aside in this way.
+        Subcommand::Queue(queue) if queue.is_worker() => DefaultEvents::Early,
+        _ if args.run_mode().give_up_after.is_none() => DefaultEvents::Early,
+        _ => DefaultEvents::Off,
+    }
 }
 
 fn start_error(err: std::io::Error) -> Error {
@@ -74,13 +90,6 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
     let mut signals = Signals::new().map_err(start_error)?;
     let mode = args.run_mode();
     let RunMode { give_up_after, is_single_ensemble, waits, .. } = mode;
-    warnings::install(match args.subcommand {
-        Subcommand::Watch(_) => WarningFilter::All,
-        // A worker reports the items that it sets aside in this way.
-        Subcommand::Queue(ref queue) if queue.is_worker() => WarningFilter::Early,
-        _ if give_up_after.is_none() => WarningFilter::Early,
-        _ => WarningFilter::Off,
-    });
     let tree = match &offline {
         Some(offline) => Arc::new(offline.clone()),
         None => connect::open(cells.clone(), is_single_ensemble, give_up_after)?,

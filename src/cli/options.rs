@@ -7,6 +7,7 @@ use clap::builder::{FalseyValueParser, Resettable};
 
 use super::connect::with_single_ensemble;
 use super::input::saved::OfflineArgs;
+use super::term::log::LogArgs;
 use super::term::names::NameStyle;
 use crate::cells::{Cells, CellsBuilder};
 use crate::model::{Auth, Error, ErrorKind, Secret, Tls};
@@ -66,6 +67,9 @@ pub(super) struct CommonOptions {
 
     #[command(flatten)]
     pub(super) files: OfflineArgs,
+
+    #[command(flatten)]
+    pub(super) log: LogArgs,
 }
 
 /// What a subcommand needs from the configuration.

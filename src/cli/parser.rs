@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 
 use super::commands::Subcommand;
 use super::context::RunMode;
@@ -81,6 +81,10 @@ const FOREIGN_COMMANDS: [(&str, &str); 11] = [
     ("setquota", "quota set"),
 ];
 
+/// Subcommands whose namesakes have another `-v`: grep inverts the match, and zkCli checks a version. If they
+/// took it for `--verbose`, they would silently do something else than the user expects.
+const WITHOUT_SHORT_VERBOSE: [&str; 3] = ["grep", "rm", "set"];
+
 /// How long an interactive command waits for a cell that refuses connections. This is long enough for a
 /// starting server, yet a wrong address fails fast.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
@@ -153,7 +157,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
             *word = format!("{ours}{value}").into();
         }
     }
-    let command = ignore_empty_variables(Args::command());
+    let command = ignore_empty_variables(Args::command()).mut_subcommands(without_short_verbose);
     let command = grouped(address::accept_in_paths(command));
     let matches = command.try_get_matches_from(words).map_err(suggest)?;
     let path_servers = address::servers_of_paths(&matches).map_err(|err| {
@@ -169,6 +173,16 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         serve.check_access().map_err(|why| conflict(&why))?;
     }
     Ok(args)
+}
+
+/// Replaces the global `-v` by a long option in the subcommands of `WITHOUT_SHORT_VERBOSE`.
+fn without_short_verbose(subcommand: Command) -> Command {
+    if !WITHOUT_SHORT_VERBOSE.contains(&subcommand.get_name()) {
+        return subcommand;
+    }
+    let verbose = Arg::new("verbose").long("verbose").action(ArgAction::Count);
+    let help = "Log on stderr; may be repeated. The short form goes before the subcommand: zk -v";
+    subcommand.arg(verbose.help(help).help_heading("Logging"))
 }
 
 /// Replaces the list of subcommands in the help by `GROUPS`.

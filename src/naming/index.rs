@@ -46,8 +46,10 @@ impl Index {
         node: &Node,
     ) {
         let (service, bad) = Service::parse(&node.data);
-        for why in bad {
-            tracing::warn!(path = path.as_str(), reason = why, "bad entry of a name");
+        if !bad.is_empty() {
+            // The reasons quote the node's data.
+            let (path, entries) = (path.as_str(), bad.len());
+            tracing::warn!(path, entries, "bad entries of a name; zk dns get shows them");
         }
         self.remove(cell, root, path);
         let (labels, mut names) = (labels_of(path.name()), names_of(root, path));

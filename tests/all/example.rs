@@ -67,8 +67,9 @@ fn the_service_leads_and_stops_on_cells_in_memory() {
 
 #[test]
 fn the_jobs_are_done_once_and_the_bad_one_is_set_aside() {
-    let output =
-        example("jobs").output().expect("build it before: cargo build --features testing --examples");
+    let output = example("jobs")
+        .output()
+        .expect("build it before: cargo build --features testing --examples");
     assert!(output.status.success(), "{output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     let counts = ["is done", "has failed", "SetAside"].map(|what| text.matches(what).count());

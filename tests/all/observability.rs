@@ -95,10 +95,11 @@ fn listen() {
     });
 }
 
-/// The events of one cell.
+/// The events of one cell, except those of single requests.
 fn events(cell: &str) -> Vec<Event> {
     let all = ALL.lock().unwrap();
-    all.iter().filter(|event| event.get("cell") == cell).cloned().collect()
+    let is_wanted = |event: &&Event| event.get("cell") == cell && event.level != Level::TRACE;
+    all.iter().filter(is_wanted).cloned().collect()
 }
 
 fn lines(cell: &str) -> Vec<String> {

@@ -12,6 +12,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rustix::process::{Resource, Rlimit, getppid, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing::{Level, warn};
 
 use crate::cells::Cells;
 use crate::cli::child::supervisor::report_spawn_error;
@@ -22,12 +23,13 @@ use crate::cli::input::access::{AccessArgs, Listeners};
 #[cfg(feature = "dns")]
 use crate::cli::input::args::parse_zone;
 use crate::cli::input::saved;
-use crate::cli::term::output::{print_error, print_message};
+use crate::cli::term::output::{print_error, print_message, with_causes};
 use crate::conn::cached::CacheOptions;
 use crate::model::{CellName, Error, ErrorKind, Secret};
 #[cfg(feature = "dns")]
 use crate::naming::{Zone, ZoneOptions};
 use crate::offline::{self, OfflineOptions};
+use crate::runtime::reports;
 #[cfg(feature = "dns")]
 use crate::serve::Dns;
 use crate::serve::{Gateway, GatewayOptions, Limits, Server, ServerOptions};
@@ -243,6 +245,10 @@ fn exec_with_server(program: &OsString, args: &ServeArgs) -> io::Result<u8> {
     if !args.exit_with_parent {
         server.arg("--exit-with-parent");
     }
+    if std::env::var_os("RUST_LOG").is_none() {
+        // The server shares stderr with the command.
+        server.env("RUST_LOG", "warn");
+    }
     let mut server = server.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
     let mut command = Command::new(program);
     command.args(args.command.iter().skip(1));
@@ -399,7 +405,7 @@ async fn run_gateway(
     let mut check = std::pin::pin!(async {
         if !args.no_acl_check {
             let problems = options.check().await;
-            problems.into_iter().for_each(|err| print_error(&err.with_op("serve")));
+            problems.iter().for_each(|err| log_problem("the check found a problem", err));
         }
         std::future::pending().await
     });
@@ -408,7 +414,7 @@ async fn run_gateway(
             () = &mut check => {}
             _ = hangups.recv() => {
                 if let Err(err) = gateway.reload() {
-                    print_error(&err);
+                    log_problem("reload failed; the old settings of that file stay", &err);
                 }
             }
             () = stop.recv() => break,
@@ -422,8 +428,15 @@ async fn run_gateway(
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
 fn notify_systemd(state: NotifyState<'_>) {
     if let Err(err) = sd_notify::notify(&[state]) {
-        print_error(&Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err));
+        let err = Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err);
+        log_problem("systemd was not notified", &err);
     }
+}
+
+/// Logs an error that does not stop the server.
+fn log_problem(what: &'static str, err: &Error) {
+    let error = with_causes(err);
+    reports::send(Level::WARN, move || warn!(error, "{what}"));
 }
 
 /// Returns the options of a server with the nodes of `--tree`.

@@ -1,6 +1,7 @@
-//! The terminal side of `zk`: output, formatting, progress, warnings and prompts.
+//! The terminal side of `zk`: output, formatting, progress, the log and prompts.
 
 pub(crate) mod describe;
+pub(crate) mod log;
 pub(crate) mod names;
 pub(crate) mod observed;
 pub(crate) mod output;
@@ -9,4 +10,3 @@ pub(crate) mod prompt;
 pub(crate) mod snapshot_report;
 pub(crate) mod suggest;
 pub(crate) mod sync_report;
-pub(crate) mod warnings;

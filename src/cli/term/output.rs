@@ -11,7 +11,9 @@ use std::os::unix::fs::FileTypeExt as _;
 use clap::builder::styling::AnsiColor;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
+use tracing::Level;
 
+use super::log;
 use super::names::{display_name, is_node};
 use super::progress;
 use crate::cli::exit::Stop;
@@ -278,7 +280,7 @@ pub(crate) fn print_error(err: &Error) {
 
 /// Like [`print_error`], for an error with text from the command line in place of a path.
 pub(crate) fn print_error_as_typed(err: &Error) {
-    print_message(with_causes(err));
+    log::print(Level::ERROR, &with_causes(err));
 }
 
 /// Returns the text of an error and of its causes.
@@ -288,10 +290,7 @@ pub(crate) fn with_causes(err: &Error) -> String {
 
 /// Prints a line on stderr.
 pub(crate) fn print_message(line: impl Display) {
-    let line = line.to_string().replace(char::is_control, " ");
-    let _hidden = progress::hide();
-    // If stderr is closed, the message cannot be shown.
-    let _ = writeln!(io::stderr(), "zk: {line}");
+    log::print(Level::WARN, &line.to_string());
 }
 
 #[cfg(test)]

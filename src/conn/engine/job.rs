@@ -3,13 +3,17 @@
 //! A job outlives a broken connection, so that its request can be resolved or sent again.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use tracing::level_filters::LevelFilter;
+use tracing::{Level, trace};
 
 use super::meters::Meters;
 use super::outcome::{self, WriteOutcome};
 use super::owned_node::{Call, unclaimed};
 use crate::conn::{Pending, Responder};
 use crate::model::{Error, ErrorKind, Reply, Request};
+use crate::runtime::reports;
 
 /// A request in progress. `S` is extra state that is specific to the kind of connection.
 pub(crate) struct Job<S = ()> {
@@ -57,7 +61,11 @@ impl<S> Job<S> {
                 result
             };
             if let Some((meters, called)) = &self.meter {
-                meters.answered(self.request.op.name(), called.elapsed(), &result);
+                let took = called.elapsed();
+                meters.answered(self.request.op.name(), took, &result);
+                if LevelFilter::current() == LevelFilter::TRACE {
+                    log_request(meters, &self.request, took, &result);
+                }
             }
             responder.send(result);
         }
@@ -108,4 +116,14 @@ impl<S> Job<S> {
     pub(crate) fn is_needed(&self) -> bool {
         !self.is_withdrawn() || self.abandon.is_some()
     }
+}
+
+/// Logs a request with its result, and without its data.
+fn log_request(meters: &Meters, request: &Request, took: Duration, result: &Result<Reply, Error>) {
+    let (cell, op, path) = (meters.cell.clone(), request.op.name(), request.path.clone());
+    let result = result.as_ref().map_or_else(|err| format!("{:?}", err.kind()), |_| "ok".into());
+    let took_ms = took.as_micros() as f64 / 1000.0;
+    reports::send(Level::TRACE, move || {
+        trace!(target: "zkcells::conn::zk", cell, op, %path, result, took_ms, "request");
+    });
 }

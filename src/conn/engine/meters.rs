@@ -12,7 +12,7 @@ use crate::model::{Error, ErrorKind};
 
 /// The meters of one connection.
 pub(crate) struct Meters {
-    cell: String,
+    pub(super) cell: String,
     pub(crate) connected: Gauge,
     pub(crate) disconnected: Gauge,
     pub(crate) opened: Counter,
