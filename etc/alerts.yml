@@ -1,0 +1,78 @@
+# Prometheus alert rules for gateways that are scraped as the job `zkcells`. Adapt the thresholds to your site.
+groups:
+  - name: zkcells
+    rules:
+      - alert: ZkcellsGatewayDown
+        expr: up{job="zkcells"} == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The gateway {{ $labels.instance }} cannot be scraped."
+
+      - alert: ZkcellsNoGateway
+        expr: absent(up{job="zkcells"} == 1)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "No gateway can be scraped."
+
+      - alert: ZkcellsCellDown
+        expr: zkcells_gateway_cell_up == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach the cell {{ $labels.cell }}."
+
+      - alert: ZkcellsStaleReplies
+        expr: rate(zkcells_gateway_stale_replies_total[2m]) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "Clients of {{ $labels.instance }} read stale data of {{ $labels.cell }}."
+
+      - alert: ZkcellsSlowRequests
+        expr: >-
+          histogram_quantile(0.99,
+            sum by (instance, kind, le) (rate(zkcells_gateway_request_duration_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "1 % of the {{ $labels.kind }} requests at {{ $labels.instance }} take more than 0.5 s."
+
+      # NoNode, NodeExists and BadVersion are part of normal operation.
+      - alert: ZkcellsRequestsFail
+        expr: >-
+          sum by (instance) (rate(zkcells_gateway_errors_total{
+            code=~"ConnectionLoss|SystemError|OperationTimeout|MarshallingError|ThrottledOp"}[5m]))
+          / sum by (instance) (rate(zkcells_gateway_request_duration_seconds_count[5m])) > 0.01
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "More than 1 % of the requests at {{ $labels.instance }} fail."
+
+      - alert: ZkcellsConnectionsRefused
+        expr: rate(zkcells_gateway_refused_connections_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses connections; its log has the reason."
+
+      - alert: ZkcellsClientThrottled
+        expr: rate(zkcells_gateway_throttled_requests_total[5m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A client of {{ $labels.instance }} is at the rate limit; zk top names it."
+
+      - alert: ZkcellsAuditLinesDropped
+        expr: increase(zkcells_gateway_audit_dropped_total[10m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The audit log of {{ $labels.instance }} is incomplete."
+
+      - alert: ZkcellsUnmovableSessions
+        expr: zkcells_gateway_unmovable_sessions > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A restart of {{ $labels.instance }} would expire sessions; run zk serve --check."

@@ -1,0 +1,85 @@
+# For `promtool test rules`: each alert fires for a gateway with its fault, and none for a healthy gateway.
+rule_files: [../../etc/alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'up{instance="a",job="zkcells"}', values: 1x30 }
+      - { series: 'zkcells_gateway_cell_up{instance="a",cell="nyc"}', values: 1x30 }
+      - { series: 'zkcells_gateway_stale_replies_total{instance="a",cell="nyc"}', values: 0x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="0.1"}', values: 0+600x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="+Inf"}', values: 0+600x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_count{instance="a",kind="read"}', values: 0+600x30 }
+      - { series: 'zkcells_gateway_errors_total{instance="a",code="NoNode"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_refused_connections_total{instance="a"}', values: 0x30 }
+      - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0x30 }
+      - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0x30 }
+      - { series: 'zkcells_gateway_unmovable_sessions{instance="a"}', values: 0x30 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 25m, exp_samples: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'up{instance="a",job="zkcells"}', values: 0x30 }
+      - { series: 'zkcells_gateway_cell_up{instance="a",cell="nyc"}', values: 0x30 }
+      - { series: 'zkcells_gateway_stale_replies_total{instance="a",cell="nyc"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="0.1"}', values: 0+540x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="+Inf"}', values: 0+600x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_count{instance="a",kind="read"}', values: 0+600x30 }
+      - { series: 'zkcells_gateway_errors_total{instance="a",code="ConnectionLoss"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_refused_connections_total{instance="a"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_unmovable_sessions{instance="a"}', values: 0+60x30 }
+    alert_rule_test:
+      - alertname: ZkcellsGatewayDown
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, job: zkcells, severity: warning }
+            exp_annotations: { summary: "The gateway a cannot be scraped." }
+      - alertname: ZkcellsNoGateway
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations: { summary: "No gateway can be scraped." }
+      - alertname: ZkcellsCellDown
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, cell: nyc, severity: critical }
+            exp_annotations: { summary: "a cannot reach the cell nyc." }
+      - alertname: ZkcellsStaleReplies
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, cell: nyc, severity: warning }
+            exp_annotations: { summary: "Clients of a read stale data of nyc." }
+      - alertname: ZkcellsSlowRequests
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, kind: read, severity: warning }
+            exp_annotations: { summary: "1 % of the read requests at a take more than 0.5 s." }
+      - alertname: ZkcellsRequestsFail
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, severity: critical }
+            exp_annotations: { summary: "More than 1 % of the requests at a fail." }
+      - alertname: ZkcellsConnectionsRefused
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, severity: warning }
+            exp_annotations: { summary: "a refuses connections; its log has the reason." }
+      - alertname: ZkcellsClientThrottled
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, severity: warning }
+            exp_annotations: { summary: "A client of a is at the rate limit; zk top names it." }
+      - alertname: ZkcellsAuditLinesDropped
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, severity: critical }
+            exp_annotations: { summary: "The audit log of a is incomplete." }
+      - alertname: ZkcellsUnmovableSessions
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, severity: warning }
+            exp_annotations: { summary: "A restart of a would expire sessions; run zk serve --check." }
