@@ -115,7 +115,7 @@
 //! | `dns` (default) | a DNS server for service names: `serve::Dns` |
 //! | `sasl` (default) | SASL authentication with DIGEST-MD5 |
 //! | `serve` (default) | [`serve`]: an in-memory ZooKeeper server, and a gateway to all cells |
-//! | `tls` (default) | TLS connections to servers: see [`Tls`] |
+//! | `tls` (default) | TLS connections to servers and to the gateway: see [`Tls`] |
 //! | `testing` | `testing`: the contract suite for implementations of [`Conn`], local cells, faults, and history checkers |
 //!
 //! Without features this is a lean library. [`promises`] says what each operation guarantees under each fault,
@@ -176,8 +176,8 @@ pub use conn::{Conn, ConnExt, MemoryConn, MemoryQuorum, Pending};
 pub use model::{
     Acl, Auth, CellName, Children, CreateOptions, Deadline, Error, ErrorKind, Event, EventKind,
     Hosts, IntoPath, Lease, Loss, Mode, Multi, MultiOp, MultiReply, Node, Perms, Read, ReadReply,
-    Secret, Session, SessionState, Stat, Tls, TreeEvent, TreeWatch, Version, Watch, ZkPath, fault,
-    is_directory, null,
+    Secret, Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Version, Watch,
+    ZkPath, fault, is_directory, null,
 };
 
 #[cfg(test)]

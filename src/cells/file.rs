@@ -5,7 +5,9 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::model::{Acl, Auth, CellName, Error, Perms, Secret, Tls, ZkPath, without_password};
+use crate::model::{
+    Acl, Auth, CellName, Error, Perms, Secret, StorePassword, Tls, ZkPath, without_password,
+};
 
 use super::CellConfig;
 use super::address::{self, Address};
@@ -34,8 +36,8 @@ const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\
 
 const EXPECTED_ACL: &str =
     "expected \"world\", \"creator\" or a list such as [\"auth::cdrwa\", \"world:anyone:r\"]";
-const EXPECTED_TLS: &str =
-    "expected true, or an object with ca, cert, key and server_name, each optional";
+const EXPECTED_TLS: &str = "expected true, or an object with ca, cert, key, password, \
+    ca_password, server_name and properties, each optional";
 
 /// The longest session timeout. ZooKeeper's protocol has 31 bits for milliseconds.
 pub(crate) const MAX_SESSION_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
@@ -190,7 +192,7 @@ fn read_cell(
                 }
             }
             "acl" => acl = Some(read_acl(value)?),
-            "tls" => tls = read_tls(value, context.directory)?,
+            "tls" => tls = read_tls(value, context)?,
             other => {
                 return Err(format!("unknown key \"{}\"; {EXPECTED_FIELDS}", display_key(other)));
             }
@@ -240,32 +242,49 @@ fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {
     items.into_iter().map(parse).collect()
 }
 
-fn read_tls(value: ConfigValue, directory: &Path) -> Result<Option<Tls>, String> {
+fn read_tls(value: ConfigValue, context: &FileContext<'_>) -> Result<Option<Tls>, String> {
     let fields = match value {
         ConfigValue::Bool(on) => return Ok(on.then(Tls::default)),
         ConfigValue::Object(fields) => fields,
         other => return Err(format!("tls: found {}; {EXPECTED_TLS}", other.describe())),
     };
-    let mut tls = Tls::default();
+    let (mut tls, mut from_java) = (Tls::default(), Tls::default());
     for (name, value) in fields {
-        let ConfigValue::Text(text) = value else {
-            return Err(format!(
-                "tls: {}: found {}; {EXPECTED_TLS}",
-                display_key(&name),
-                value.describe()
-            ));
-        };
+        let shown = display_key(&name);
+        let text = |value| read_string(&format!("tls: {shown}"), value, "a string");
+        let file = |value| text(value).map(|text| context.directory.join(text));
+        let password =
+            |value| read_password(value, context).map_err(|why| format!("tls: {shown}: {why}"));
         match name.as_str() {
-            "ca" => tls.ca = Some(directory.join(text)),
-            "cert" => tls.cert = Some(directory.join(text)),
-            "key" => tls.key = Some(directory.join(text)),
-            "server_name" => tls.server_name = Some(text),
-            other => {
-                return Err(format!("tls: unknown key \"{}\"; {EXPECTED_TLS}", display_key(other)));
+            "ca" => tls.ca = Some(file(value)?),
+            "cert" => tls.cert = Some(file(value)?),
+            "key" => tls.key = Some(file(value)?),
+            "password" => tls.password = Some(password(value)?),
+            "ca_password" => tls.ca_password = Some(password(value)?),
+            "server_name" => tls.server_name = Some(text(value)?),
+            "properties" => {
+                let file = file(value)?;
+                let read = super::properties::read(&file);
+                from_java = read.map_err(|why| format!("tls: {}: {why}", file.display()))?;
             }
+            _ => return Err(format!("tls: unknown key \"{shown}\"; {EXPECTED_TLS}")),
         }
     }
-    Ok(Some(tls))
+    Ok(Some(tls.or(from_java)))
+}
+
+/// Parses the source of a password. The value may be the password itself, so no message shows it.
+fn read_password(value: ConfigValue, context: &FileContext<'_>) -> Result<StorePassword, String> {
+    let fields = if let ConfigValue::Object(fields) = &value { &fields[..] } else { &[] };
+    match fields {
+        [(source, ConfigValue::Text(file))] if source == "file" => {
+            Ok(StorePassword::File(context.directory.join(file)))
+        }
+        [(source, ConfigValue::Text(variable))] if source == "env" => {
+            secret::from_variable(variable, context.environment).map(StorePassword::Text)
+        }
+        _ => Err("expected {\"file\": \"path\"} or {\"env\": \"VARIABLE\"}".into()),
+    }
 }
 
 fn read_string(name: &str, value: ConfigValue, expected: &str) -> Result<String, String> {

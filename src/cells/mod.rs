@@ -30,8 +30,9 @@
 //! * `<cell>` is a cell. The default port is 2181.
 //! * `root` mounts an existing tree: `/zk/<cell>/x` is the node `<root>/x`. Without `root`, the
 //!   servers store the whole path `/zk/<cell>/x`, as with Vitess.
-//! * `tls` encrypts the connections: `true`, or an object with `ca`, `cert`, `key` and `server_name`.
-//!   See [`Tls`].
+//! * `tls` encrypts the connections: `true`, or an object with `ca`, `cert`, `key`, `password`, `ca_password` and
+//!   `server_name`; see [`Tls`]. A password is `{"file": "path"}` or `{"env": "VARIABLE"}`. `properties` names a
+//!   file for [`Tls::from_properties`], which the other keys override.
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -41,8 +42,7 @@
 //!   path.
 //! * `<cell>:_zkocc` is the read server of a cell: a `zk serve` through which
 //!   [`MetaConn`](crate::MetaConn) reads. A cell that has only a read server is not a known cell, and cannot
-//!   be used. The cell's `auth` and `tls` apply to its read server, too. `zk serve` does not accept TLS
-//!   itself, so it then needs a proxy that does.
+//!   be used. The cell's `auth` and `tls` apply to its read server, too.
 //! * `memory:` is an empty ensemble in this process. `memory:<file>` starts with the tree in the file. All
 //!   connections that are made from the same [`Cells`] share it.
 //! * `replicas` replaces `addrs` for a replicated cell: several ensembles with the same tree, the initial
@@ -64,6 +64,7 @@ mod file;
 mod json;
 mod local;
 mod missing;
+mod properties;
 mod replicas;
 mod secret;
 mod subprocess;

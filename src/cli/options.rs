@@ -10,7 +10,7 @@ use super::input::saved::OfflineArgs;
 use super::term::log::LogArgs;
 use super::term::names::NameStyle;
 use crate::cells::{Cells, CellsBuilder};
-use crate::model::{Auth, Error, ErrorKind, Secret, Tls};
+use crate::model::{Auth, Error, ErrorKind, Secret, StorePassword, Tls};
 
 /// The options that all subcommands accept.
 #[derive(Debug, clap::Parser)]
@@ -127,7 +127,7 @@ impl CommonOptions {
         if needs.null_data {
             builder = builder.null_data();
         }
-        if let Some(tls) = self.security.tls() {
+        if let Some(tls) = self.security.tls()? {
             builder = builder.tls(tls);
         }
         self.security.credentials()?.into_iter().fold(builder, CellsBuilder::auth).build()
@@ -143,20 +143,35 @@ struct SecurityOptions {
     #[arg(env = "ZK_TLS", hide_env_values = true)]
     tls: bool,
 
-    /// The trusted CA certificates, in PEM [default: the system trust store]
+    /// The trusted CA certificates: PEM, PKCS12 or JKS [default: the system trust store]
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "ZK_TLS_CA", hide_env_values = true)]
     tls_ca: Option<PathBuf>,
 
-    /// The client certificate, in PEM
+    /// The client certificate: PEM, or a PKCS12 or JKS key store
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "ZK_TLS_CERT", hide_env_values = true)]
     tls_cert: Option<PathBuf>,
 
-    /// The private key for --tls-cert, in PEM
+    /// The private key for --tls-cert, unless that file contains it
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "ZK_TLS_KEY", hide_env_values = true)]
     tls_key: Option<PathBuf>,
+
+    /// A file with the password of the key store or of the encrypted key
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "ZK_TLS_PASSWORD_FILE", hide_env_values = true)]
+    tls_password_file: Option<PathBuf>,
+
+    /// A file with the password of --tls-ca
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "ZK_TLS_CA_PASSWORD_FILE", hide_env_values = true)]
+    tls_ca_password_file: Option<PathBuf>,
+
+    /// Use the TLS settings (zookeeper.ssl.*) of a Java client or of Kafka
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "ZK_CLIENT_PROPERTIES", hide_env_values = true)]
+    client_properties: Option<PathBuf>,
 
     /// The name to verify in server certificates, if it differs from the host name
     #[arg(long, global = true, value_name = "NAME")]
@@ -170,13 +185,20 @@ struct SecurityOptions {
 }
 
 impl SecurityOptions {
-    fn tls(&self) -> Option<Tls> {
-        let mut tls = Tls::default();
-        tls.ca.clone_from(&self.tls_ca);
-        tls.cert.clone_from(&self.tls_cert);
-        tls.key.clone_from(&self.tls_key);
-        tls.server_name.clone_from(&self.tls_server_name);
-        (self.tls || tls != Tls::default()).then_some(tls)
+    fn tls(&self) -> Result<Option<Tls>, Error> {
+        let tls = Tls {
+            ca: self.tls_ca.clone(),
+            cert: self.tls_cert.clone(),
+            key: self.tls_key.clone(),
+            password: self.tls_password_file.clone().map(StorePassword::File),
+            ca_password: self.tls_ca_password_file.clone().map(StorePassword::File),
+            server_name: self.tls_server_name.clone(),
+            ..Tls::default()
+        };
+        Ok(match &self.client_properties {
+            Some(file) => Some(tls.or(Tls::from_properties(file)?)),
+            None => (self.tls || tls != Tls::default()).then_some(tls),
+        })
     }
 
     /// Reads the credentials. Errors never quote the option values, which may be passwords typed by mistake.
@@ -211,6 +233,15 @@ pub(crate) struct SideOptions {
     /// Like --tls-key, for the source only
     #[arg(long, value_name = "FILE", hide_short_help = true)]
     source_tls_key: Option<PathBuf>,
+    /// Like --tls-password-file, for the source only
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
+    source_tls_password_file: Option<PathBuf>,
+    /// Like --tls-ca-password-file, for the source only
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
+    source_tls_ca_password_file: Option<PathBuf>,
+    /// Like --client-properties, for the source only
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
+    source_client_properties: Option<PathBuf>,
     /// Like --tls-server-name, for the source only
     #[arg(long, value_name = "NAME", hide_short_help = true)]
     source_tls_server_name: Option<String>,
@@ -229,6 +260,15 @@ pub(crate) struct SideOptions {
     /// Like --tls-key, for the target only
     #[arg(long, value_name = "FILE", hide_short_help = true)]
     target_tls_key: Option<PathBuf>,
+    /// Like --tls-password-file, for the target only
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
+    target_tls_password_file: Option<PathBuf>,
+    /// Like --tls-ca-password-file, for the target only
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
+    target_tls_ca_password_file: Option<PathBuf>,
+    /// Like --client-properties, for the target only
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
+    target_client_properties: Option<PathBuf>,
     /// Like --tls-server-name, for the target only
     #[arg(long, value_name = "NAME", hide_short_help = true)]
     target_tls_server_name: Option<String>,
@@ -241,6 +281,9 @@ impl SideOptions {
             tls_ca: self.source_tls_ca.clone(),
             tls_cert: self.source_tls_cert.clone(),
             tls_key: self.source_tls_key.clone(),
+            tls_password_file: self.source_tls_password_file.clone(),
+            tls_ca_password_file: self.source_tls_ca_password_file.clone(),
+            client_properties: self.source_client_properties.clone(),
             tls_server_name: self.source_tls_server_name.clone(),
             auth: self.source_auth.clone(),
         };
@@ -253,6 +296,9 @@ impl SideOptions {
             tls_ca: self.target_tls_ca.clone(),
             tls_cert: self.target_tls_cert.clone(),
             tls_key: self.target_tls_key.clone(),
+            tls_password_file: self.target_tls_password_file.clone(),
+            tls_ca_password_file: self.target_tls_ca_password_file.clone(),
+            client_properties: self.target_client_properties.clone(),
             tls_server_name: self.target_tls_server_name.clone(),
             auth: self.target_auth.clone(),
         };
@@ -270,13 +316,13 @@ pub(crate) struct SideSecurity {
 
 impl SideSecurity {
     pub(super) fn is_set(&self) -> bool {
-        self.options.tls().is_some() || !self.options.auth.is_empty()
+        !matches!(self.options.tls(), Ok(None)) || !self.options.auth.is_empty()
     }
 
     /// Returns `cells` with these settings in place of the global options.
     pub(super) fn apply(&self, cells: &Cells) -> Result<Cells, Error> {
         let credentials = self.options.credentials().map_err(|err| err.at(self.flag))?;
-        cells.with_security(self.options.tls(), credentials)
+        cells.with_security(self.options.tls()?, credentials)
     }
 }
 

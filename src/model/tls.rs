@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use super::auth::Secret;
+
 /// How to encrypt the connections to an ensemble: trusted CAs, and a client certificate.
 ///
-/// All files are PEM. They are read again for each new connection, so replaced certificates need no restart;
-/// open connections continue. The default trusts the operating system's CAs.
+/// Files are PEM, PKCS12 or JKS, whatever their names. They are read again for each new connection, so replaced
+/// certificates need no restart; open connections continue. The default trusts the operating system's CAs.
 ///
 /// There is no fallback to plain text. Servers are verified by the host name in the address, or by
 /// [`server_name`](Self::server_name).
@@ -24,20 +26,49 @@ pub struct Tls {
     /// The client certificate, followed by its intermediate certificates, for servers that require client
     /// authentication.
     pub cert: Option<PathBuf>,
-    /// The private key of [`cert`](Self::cert).
+    /// The private key of [`cert`](Self::cert), unless that file contains it, as a key store does.
     pub key: Option<PathBuf>,
+    /// The password of the key store, or of the encrypted private key.
+    pub password: Option<StorePassword>,
+    /// The password of [`ca`](Self::ca), if it is a PKCS12 or JKS trust store.
+    pub ca_password: Option<StorePassword>,
     /// The name in the certificates of the servers, if it is not the host name in the address.
     pub server_name: Option<String>,
+    /// The allowed protocols, by Java's names. Empty allows all.
+    pub(crate) protocols: Vec<String>,
+    /// The allowed cipher suites, by Java's names. Empty allows all.
+    pub(crate) cipher_suites: Vec<String>,
+}
+
+/// The password of a key store, a trust store or a private key. It prints as `***`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum StorePassword {
+    /// The password itself.
+    Text(Secret),
+    /// A file that contains the password. It is read whenever the store is, so both can be replaced together.
+    File(PathBuf),
+}
+
+impl From<Secret> for StorePassword {
+    fn from(secret: Secret) -> Self {
+        StorePassword::Text(secret)
+    }
 }
 
 impl Tls {
-    /// These settings, with missing values taken from `other`.
+    /// These settings, with missing values taken from `other`. A certificate never gets the key of another.
     pub(crate) fn or(self, other: Tls) -> Tls {
+        let either = |own: Vec<String>, other| if own.is_empty() { other } else { own };
         Tls {
             ca: self.ca.or(other.ca),
+            key: self.key.or(other.key.filter(|_| self.cert.is_none())),
             cert: self.cert.or(other.cert),
-            key: self.key.or(other.key),
+            password: self.password.or(other.password),
+            ca_password: self.ca_password.or(other.ca_password),
             server_name: self.server_name.or(other.server_name),
+            protocols: either(self.protocols, other.protocols),
+            cipher_suites: either(self.cipher_suites, other.cipher_suites),
         }
     }
 
@@ -52,6 +83,37 @@ impl Tls {
     #[must_use]
     pub fn with_identity(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         (self.cert, self.key) = (Some(cert.into()), Some(key.into()));
+        self
+    }
+
+    /// Sets a file with both the client certificate and its private key: PKCS12, JKS or PEM.
+    ///
+    /// ```
+    /// use zkcells::{Secret, StorePassword, Tls};
+    /// let tls = Tls::default()
+    ///     .with_key_store("client.p12")
+    ///     .with_password(StorePassword::File("client.password".into()))
+    ///     .with_ca("trust.jks")
+    ///     .with_ca_password(Secret::new("changeit"));
+    /// assert!(!format!("{tls:?}").contains("changeit"));
+    /// ```
+    #[must_use]
+    pub fn with_key_store(mut self, store: impl Into<PathBuf>) -> Self {
+        (self.cert, self.key) = (Some(store.into()), None);
+        self
+    }
+
+    /// Sets the password of the key store, or of the encrypted private key.
+    #[must_use]
+    pub fn with_password(mut self, password: impl Into<StorePassword>) -> Self {
+        self.password = Some(password.into());
+        self
+    }
+
+    /// Sets the password of the trust store.
+    #[must_use]
+    pub fn with_ca_password(mut self, password: impl Into<StorePassword>) -> Self {
+        self.ca_password = Some(password.into());
         self
     }
 

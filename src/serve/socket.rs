@@ -9,7 +9,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{sleep, timeout};
@@ -24,7 +23,7 @@ const READ_BYTES: usize = 64 << 10;
 pub(super) const HANDSHAKE_BYTES: usize = 4096;
 
 /// How long a connection may be open without a handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to send the last frames and drain the input before closing.
 const LINGER: Duration = Duration::from_millis(500);
@@ -56,12 +55,6 @@ pub(super) fn listen_error(err: std::io::Error) -> Error {
     Error::new("listen", "", ErrorKind::Input).with_cause(err)
 }
 
-/// Whether the client has closed its side, even if requests are still unread.
-pub(super) fn has_left(socket: &Socket<TcpStream>) -> bool {
-    let mut polled = [PollFd::new(&socket.stream, PollFlags::RDHUP)];
-    poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
-}
-
 /// Waits for the next client.
 pub(super) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
@@ -85,6 +78,10 @@ pub(super) struct Socket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     pub(super) fn new(stream: S) -> Self {
         Socket { stream, input: BytesMut::new(), skipped: 0, output: BytesMut::new() }
+    }
+
+    pub(super) fn stream(&self) -> &S {
+        &self.stream
     }
 
     /// Returns the number of bytes that have arrived and were not taken as frames.

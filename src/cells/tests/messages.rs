@@ -67,7 +67,8 @@ fn bad_values_are_errors() {
     let cell = "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
     let auth = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                 {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
-    let tls = "expected true, or an object with ca, cert, key and server_name, each optional";
+    let tls = "expected true, or an object with ca, cert, key, password, \
+        ca_password, server_name and properties, each optional";
     let duration = "expected a duration such as \"15s\" or \"500ms\"";
     let fields = "expected addrs, root, auth, tls, acl, session_timeout or max_request, or for a replicated cell \
                   replicas, require and reads instead of addrs";

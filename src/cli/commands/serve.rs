@@ -22,6 +22,7 @@ use crate::cli::exit::FAILED;
 use crate::cli::input::access::{AccessArgs, Listeners};
 #[cfg(feature = "dns")]
 use crate::cli::input::args::parse_zone;
+use crate::cli::input::listen_tls::ListenTlsArgs;
 use crate::cli::input::saved;
 use crate::cli::term::output::{print_error, print_message, with_causes};
 use crate::conn::cached::CacheOptions;
@@ -79,7 +80,7 @@ pub(crate) struct ServeArgs {
     /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
     port: Vec<PortArg>,
-    /// The IP address to listen on. Any other than loopback needs TLS or --insecure
+    /// The IP address to listen on. Any other than loopback needs --listen-cert or --insecure
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
     /// Start with these nodes: a JSON object such as {"/app/motd": "hello"}, a backup, or a data directory
@@ -168,6 +169,8 @@ pub(crate) struct ServeArgs {
     /// A command to run against the server
     #[arg(last = true)]
     command: Vec<OsString>,
+    #[command(flatten)]
+    listen_tls: ListenTlsArgs,
 }
 
 /// A port for all cells, or for one.
@@ -199,7 +202,7 @@ impl ServeArgs {
             http: self.http,
             control: self.control,
             is_memory: self.memory,
-            has_tls: false,
+            has_tls: self.listen_tls.tls().is_some(),
         })
     }
 
@@ -345,6 +348,7 @@ async fn run_gateway(
         .with_max_per_address(args.max_per_address)
         .with_max_watches(args.max_watches);
     let options = root.into_iter().fold(options, GatewayOptions::with_root);
+    let options = args.listen_tls.tls().into_iter().fold(options, GatewayOptions::with_tls);
     let options = args.allow_host.iter().fold(options, GatewayOptions::with_allowed_host);
     let options = if args.write { options.with_http_writes() } else { options };
     let options = args.access.apply(options);

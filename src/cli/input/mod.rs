@@ -7,6 +7,8 @@ pub(crate) mod address;
 pub(crate) mod args;
 pub(crate) mod directory;
 pub(crate) mod endpoint;
+#[cfg(feature = "serve")]
+pub(crate) mod listen_tls;
 pub(crate) mod location;
 pub(crate) mod new_file;
 pub(crate) mod new_node;

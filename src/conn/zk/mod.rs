@@ -34,6 +34,8 @@ use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request};
 use crate::runtime::background::SESSION_IO;
 use dial::resolve::Lookup;
+#[cfg(all(feature = "serve", feature = "tls"))]
+pub(crate) use dial::tls;
 #[cfg(feature = "serve")]
 pub(crate) use dial::{servers, stream::Stream};
 use driver::Driver;

@@ -16,6 +16,7 @@ use super::paths::Mount;
 use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
 use super::shared_link::{Phase, SharedLink};
+use super::tls::ListenerTls;
 use super::warnings::Warnings;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::CacheOptions;
@@ -48,6 +49,7 @@ pub(super) struct GatewaySettings {
     pub(super) max_timeout: Duration,
     pub(super) local: Option<CellName>,
     pub(super) broken_rule: Option<u8>,
+    pub(super) tls: Option<Arc<ListenerTls>>,
     /// The total size of all caches, in bytes.
     pub(super) cached_bytes: Arc<AtomicU64>,
     pub(super) upstreams: Mutex<Vec<Weak<Upstream>>>,

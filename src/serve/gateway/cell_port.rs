@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::net::TcpStream;
-
 use super::cell::Upstream;
 use super::paths::Translation;
 use super::peer::Peer;
 use super::relay::{Incoming, Relay};
 use super::state::Core;
+use super::stream::{ClientStream, has_left};
 use crate::model::Deadline;
-use crate::serve::socket::{Socket, has_left};
+use crate::serve::socket::Socket;
 use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 
 /// How long the servers may take for a handshake.
@@ -31,7 +30,7 @@ enum PortPurpose {
 struct CellPortConnection {
     core: Arc<Core>,
     peer: Arc<Peer>,
-    socket: Socket<TcpStream>,
+    socket: Socket<ClientStream>,
     translation: Translation,
     relay: Relay<PortPurpose>,
     /// How many bytes of the output may be sent. The rest waits for the replicas of a replicated cell.
@@ -43,7 +42,7 @@ pub(super) async fn serve(
     core: Arc<Core>,
     upstream: Arc<Upstream>,
     peer: Arc<Peer>,
-    mut socket: Socket<TcpStream>,
+    mut socket: Socket<ClientStream>,
     mut request: ConnectRequest,
 ) {
     let _subscription = upstream.subscribe(&peer, 0);

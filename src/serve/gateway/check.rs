@@ -14,7 +14,7 @@ use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::meta::{MetaConn, dialer};
 use crate::conn::zk::servers::Servers;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{Acl, CellName, Deadline, Error, ErrorKind, Perms, ZkPath, if_exists};
+use crate::model::{Acl, CellName, Deadline, Error, ErrorKind, Perms, Tls, ZkPath, if_exists};
 use crate::tree;
 use crate::wire::rules::in_network;
 
@@ -64,6 +64,39 @@ async fn check_cell(
         let _ = ensemble.close().await;
     }
     Ok(())
+}
+
+/// Returns an error for each cell that rejects anonymous clients, but admits the gateway by its certificate alone.
+pub(super) async fn check_admission(cells: &Cells) -> Vec<Error> {
+    let check_one = async |cell: &CellName| {
+        let config = cells.cell(cell).ok()?;
+        let own = config.tls.clone().filter(|tls| tls.cert.is_some())?;
+        let none = Tls { cert: None, key: None, ..own.clone() };
+        read_anonymously(&config, own).await.ok()?;
+        read_anonymously(&config, none)
+            .await
+            .err()
+            .filter(|it| it.kind() == ErrorKind::AuthFailed)?;
+        Some(Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config).with_detail(
+            "its servers admit only clients with a certificate, but this gateway lends its own to \
+             anyone; demand one with --listen-cert and --client-ca",
+        ))
+    };
+    join_all(cells.known().iter().map(check_one)).await.into_iter().flatten().collect()
+}
+
+/// Sends a request to the first ensemble of a cell, with `tls` and without credentials.
+async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
+    let address = match &config.address {
+        Address::Replicated(replicas) => replicas.quorums.first().unwrap_or(&config.address),
+        address => address,
+    };
+    let (address, tls) = (address.clone(), Some(tls));
+    let conn = dialer::ensemble(&CellConfig { address, tls, auth: Vec::new(), ..config.clone() })?;
+    let read = conn.exists("/").await;
+    // If the server is unreachable, the session expires.
+    let _ = conn.close().await;
+    read.map(drop)
 }
 
 /// Fails if a server accepts no more connections from this machine.

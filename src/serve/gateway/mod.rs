@@ -5,6 +5,7 @@
 //! | module | question |
 //! |---|---|
 //! | `port`, `state`, `peer` | Who is connected, and is the gateway healthy? |
+//! | `stream`, `tls` | How are the connections of clients encrypted? |
 //! | `cell`, `link` | How is a cell reached? |
 //! | `shared_link`, `cache` | How do readers share one session with a cell? |
 //! | `client` | How is a connection to the main port served? |
@@ -30,6 +31,9 @@ mod record;
 mod relay;
 mod shared_link;
 mod state;
+mod stream;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+mod tls;
 mod warnings;
 
 use std::net::SocketAddr;
@@ -45,6 +49,7 @@ use self::cell::Upstream;
 pub use self::options::GatewayOptions;
 use self::shared_link::Phase;
 use self::state::{Core, PortKind};
+use self::stream::Service;
 use super::socket::{self, listen_error};
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error};
@@ -111,6 +116,9 @@ impl Gateway {
         let (runtime, tasks) = (Handle::current(), vec![tokio::spawn(tidy).abort_handle()]);
         let mut gateway =
             Gateway { address, core: core.clone(), runtime, ports: Vec::new(), tasks };
+        if let Some(tls) = core.settings.tls.clone() {
+            gateway.tasks.push(tokio::spawn(tls.watch()).abort_handle());
+        }
         // The cells limit the session timeouts, which cannot change without a reconnect.
         let deadline = Deadline::after(START_TIMEOUT);
         let is_starting =
@@ -185,7 +193,7 @@ impl Gateway {
     ) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let routes = http::routes(self.core.clone(), Arc::new(metrics));
-        let serving = http::serve(listener, self.core.clone(), routes);
+        let serving = http::serve(listener, self.core.clone(), routes, Service::Http);
         self.tasks.push(tokio::spawn(serving).abort_handle());
         Ok(address)
     }
@@ -216,12 +224,13 @@ impl Gateway {
     ) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let routes = http::monitoring::routes(self.core.clone(), Arc::new(metrics));
-        let serving = http::serve(listener, self.core.clone(), routes);
+        let serving = http::serve(listener, self.core.clone(), routes, Service::Monitoring);
         self.tasks.push(tokio::spawn(serving).abort_handle());
         Ok(address)
     }
 
-    /// Reloads the configuration and the files of the HTTP login. Clients of cells that have changed must reconnect.
+    /// Reloads the configuration, the certificates and the files of the HTTP login. Clients of cells that have
+    /// changed must reconnect.
     ///
     /// # Errors
     ///
@@ -229,7 +238,8 @@ impl Gateway {
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
         let login = self.core.login.reload();
-        self.core.replace_cells(self.core.cells().reload()?).and(login)
+        let certificates = self.core.settings.tls.as_ref().map_or(Ok(()), |tls| tls.reload());
+        self.core.replace_cells(self.core.cells().reload()?).and(login).and(certificates)
     }
 
     /// Stops the gateway without failing requests in flight.
@@ -275,8 +285,8 @@ impl GatewayOptions {
     ///
     /// # Errors
     ///
-    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), `Config` for an invalid HTTP login, or
-    /// `Input` if the address cannot be used.
+    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), `Config` for an invalid HTTP login or
+    /// certificate, or `Input` if the address cannot be used.
     pub async fn bind(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         if let Some(root) = &mut self.root {
             *root = self.cells.cell(root)?.name;

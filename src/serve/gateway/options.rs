@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::check;
 use super::http::login::{Login, LoginOptions};
+use super::tls::ListenerTls;
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
-use crate::model::{CellName, Error};
+use crate::model::{CellName, Error, Tls};
 use crate::serve::limits::Limits;
 use crate::wire::frame;
 
@@ -37,6 +38,7 @@ pub struct GatewayOptions {
     pub(super) max_watches: usize,
     pub(super) tick: Duration,
     pub(super) root: Option<CellName>,
+    pub(super) tls: Option<Tls>,
     pub(super) allows_http_writes: bool,
     pub(super) allowed_hosts: Vec<String>,
     pub(super) login: LoginOptions,
@@ -55,6 +57,7 @@ impl GatewayOptions {
             max_watches: 1_000_000,
             tick: Duration::from_secs(2),
             root: None,
+            tls: None,
             allows_http_writes: false,
             allowed_hosts: Vec::new(),
             login: LoginOptions::default(),
@@ -173,6 +176,30 @@ impl GatewayOptions {
         self
     }
 
+    /// Makes all ZooKeeper and HTTP ports accept only TLS 1.2 and 1.3. Needs the feature `tls`.
+    ///
+    /// `tls.cert` and `tls.key` are the gateway's own. With `tls.ca`, clients need a certificate that this file
+    /// trusts, except on the [metrics port](super::Gateway::bind_metrics); without it,
+    /// they need none. A certificate admits a client, and
+    /// gives it no `x509` identity. `tls.server_name` has no effect.
+    ///
+    /// The files are checked for changes every second, and read by [`reload`](super::Gateway::reload). If they
+    /// are unusable, the old certificates stay in use. Open connections continue in any case.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), zkcells::Error> {
+    /// use zkcells::serve::Gateway;
+    /// use zkcells::{Cells, Tls};
+    /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
+    /// let tls = Tls::default().with_identity("gateway.pem", "gateway.key").with_ca("clients.pem");
+    /// let options = Gateway::to(cells).with_tls(tls);
+    /// # Ok(drop(options)) }
+    /// ```
+    pub fn with_tls(mut self, tls: Tls) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
     /// Makes the main port show only the nodes of `cell`, with `/` as its root.
     pub fn with_root(mut self, cell: CellName) -> Self {
         self.root = Some(cell);
@@ -193,11 +220,18 @@ impl GatewayOptions {
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
     /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid. |
+    /// | `Config` | The cell admits only clients with a certificate, but the gateway demands none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
     /// The check takes a few seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
-        let mut problems = check::check(&self.cells).await;
+        let demands_certificates = self.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
+        let mut problems =
+            Vec::from_iter(self.tls.iter().find_map(|it| ListenerTls::load(it).err()));
+        problems.extend(check::check(&self.cells).await);
+        if !demands_certificates {
+            problems.extend(check::check_admission(&self.cells).await);
+        }
         problems.extend(Login::load(&self.login).err());
         problems
     }

@@ -10,6 +10,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer::Peer;
 use super::state::{Core, PortKind};
+use super::stream::{ClientStream, Service};
 use super::{cell_port, client};
 use crate::serve::four_letter_words::{self, Health};
 use crate::serve::socket::{self, Socket};
@@ -70,7 +71,9 @@ pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKin
 }
 
 async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: PortKind) {
-    let (core, mut socket) = (admission.core.clone(), Socket::new(stream));
+    let core = admission.core.clone();
+    let tls = core.settings.tls.as_ref();
+    let mut socket = Socket::new(ClientStream::new(stream, address.ip(), tls, Service::ZooKeeper));
     let answer =
         |word: &str| four_letter_words::answer(word, core.port_health(&port), || status(&core));
     let Some(request) = Box::pin(socket.handshake(answer)).await else { return };

@@ -17,6 +17,7 @@ use super::options::{GatewayOptions, GatewayRule};
 use super::peer::{Mail, Peer};
 use super::record::SessionRecord;
 use super::shared_link::Phase;
+use super::tls::ListenerTls;
 use super::warnings::Warnings;
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error, ZkPath};
@@ -102,6 +103,7 @@ impl Core {
             max_timeout: options.tick.saturating_mul(20),
             local: cells.local().ok(),
             broken_rule: options.broken_rule,
+            tls: options.tls.as_ref().map(ListenerTls::load).transpose()?.map(Arc::new),
             cached_bytes: Arc::default(),
             upstreams: Mutex::default(),
             files: Arc::new(Semaphore::new(files - http_files)),

@@ -3,13 +3,17 @@
 //! The client crate gets one address at a time. It would use only the first address of a name, and
 //! wait for a silent one for 2/5 of a session timeout.
 
+#[cfg(feature = "tls")]
+mod key_store;
 pub(super) mod probe;
 pub(super) mod resolve;
 #[cfg(feature = "serve")]
 pub(crate) mod servers;
 pub(super) mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
-mod tls;
+pub(crate) mod tls;
+#[cfg(feature = "tls")]
+mod verifier;
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,23 +1,30 @@
 //! TLS for `ZkConn` and the gateway: loads certificates, does the handshake, and explains its failures.
 
-use std::fs;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::crypto::{self, CryptoProvider};
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig, Error as TlsError, RootCertStore, crypto,
+    AlertDescription, ClientConfig, Error as TlsError, SupportedProtocolVersion, version,
 };
 
-use crate::model::{Secret, Tls};
+use super::key_store::read_trusted;
+pub(crate) use super::key_store::{Unlock, read_identity};
+use super::verifier::TrustStore;
+pub(crate) use super::verifier::explain_certificate;
+use crate::model::Tls;
 
-/// A larger file is not a list of certificates.
-const MAX_FILE_BYTES: u64 = 4 << 20;
+pub(crate) const INCOMPATIBLE: &str = "it has no TLS version or cipher suite in common with this side, which needs TLS 1.3, \
+    or TLS 1.2 with ECDHE and either GCM or ChaCha20";
+
+pub(crate) const NO_ALGORITHMS: &str = "none of the configured protocols and cipher suites is supported; expected TLSv1.3, \
+    or TLSv1.2 with ECDHE and either GCM or ChaCha20";
 
 /// Makes encrypted connections to the servers of one ensemble.
 #[derive(Clone)]
@@ -66,48 +73,49 @@ impl Encryption {
                 "its name cannot be in a certificate; set tls.server_name".into()
             }
             None => super::resolve::error_text(err),
-            Some(TlsError::InvalidCertificate(why)) => self.explain_certificate(why),
-            Some(TlsError::AlertReceived(alert)) => match alert {
-                AlertDescription::CertificateRequired
-                | AlertDescription::BadCertificate
-                | AlertDescription::HandshakeFailure
-                    if self.settings.cert.is_none() =>
-                {
-                    "it demands a client certificate; set tls.cert and tls.key".into()
+            Some(TlsError::InvalidCertificate(why)) => match &self.settings.ca {
+                Some(ca) => explain_certificate(why, &format!("in {}", ca.display())),
+                None => explain_certificate(why, "of this system; set tls.ca"),
+            },
+            Some(TlsError::AlertReceived(alert)) => match (alert, &self.settings.cert) {
+                (
+                    AlertDescription::CertificateRequired
+                    | AlertDescription::BadCertificate
+                    | AlertDescription::HandshakeFailure,
+                    None,
+                ) => "it demands a client certificate; set tls.cert and tls.key".into(),
+                (
+                    AlertDescription::BadCertificate
+                    | AlertDescription::CertificateExpired
+                    | AlertDescription::CertificateUnknown
+                    | AlertDescription::UnknownCA
+                    | AlertDescription::UnsupportedCertificate,
+                    Some(cert),
+                ) => {
+                    let (cert, alert) = (cert.display(), describe_alert(*alert));
+                    format!("it rejected the client certificate in {cert}: {alert}")
                 }
-                alert => format!("it rejected the TLS handshake: {alert:?}"),
+                _ => format!("it rejected the TLS handshake: {}", describe_alert(*alert)),
             },
             Some(TlsError::InvalidMessage(_)) => "it does not speak TLS".into(),
-            Some(err) => format!("TLS: {err}"),
+            Some(TlsError::PeerIncompatible(_)) => INCOMPATIBLE.into(),
+            Some(_) => "it does not follow the TLS protocol".into(),
         }
     }
+}
 
-    fn explain_certificate(&self, why: &CertificateError) -> String {
-        match why {
-            // The second error means another CA with the same name.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => match &self
-                .settings
-                .ca
-            {
-                Some(ca) => format!("its certificate is not signed by a CA in {}", ca.display()),
-                None => "its certificate is not signed by a CA of this system; set tls.ca".into(),
-            },
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "its certificate has expired".into()
-            }
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "its certificate is not valid yet".into()
-            }
-            CertificateError::NotValidForNameContext { expected, presented } => {
-                // Each name is written as `DnsName("zk.example")`.
-                let name = |text: &String| text.split('"').nth(1).unwrap_or(text).to_string();
-                let names = presented.iter().map(name).collect::<Vec<_>>().join(", ");
-                let expected = expected.to_str();
-                format!("its certificate is for {names}, not for {expected}; see tls.server_name")
-            }
-            why => format!("its certificate is not valid: {why}"),
+/// Returns the name of an alert in words, such as "unknown ca".
+pub(crate) fn describe_alert(alert: AlertDescription) -> String {
+    let Some(name) = alert.as_str() else { return format!("number {}", u8::from(alert)) };
+    let (mut words, mut is_in_word) = (String::new(), false);
+    for letter in name.chars() {
+        if letter.is_ascii_uppercase() && is_in_word {
+            words.push(' ');
         }
+        is_in_word = letter.is_ascii_lowercase();
+        words.push(letter.to_ascii_lowercase());
     }
+    words
 }
 
 fn without_port(host: &str) -> &str {
@@ -115,65 +123,65 @@ fn without_port(host: &str) -> &str {
     name.trim_start_matches('[').trim_end_matches(']')
 }
 
-fn client_config(settings: &Tls) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    match &settings.ca {
-        Some(file) => {
-            for certificate in certificates(file)? {
-                let added = roots.add(certificate);
-                added.map_err(|err| format!("tls.ca: {}: {err}", file.display()))?;
-            }
-        }
-        None => {
-            let found = rustls_native_certs::load_native_certs();
-            let (added, _) = roots.add_parsable_certificates(found.certs);
-            if added == 0 {
-                return Err("this system has no trusted certificates; set tls.ca".into());
-            }
-        }
-    }
+/// Returns the cipher suites and protocol versions that `settings` allow.
+pub(crate) fn algorithms(
+    settings: &Tls,
+) -> (Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>) {
+    let allows = |list: &[String], name: &str| list.is_empty() || list.iter().any(|it| it == name);
     #[expect(
         deprecated,
         reason = "it has no post-quantum algorithms, and nor do ZooKeeper's servers"
     )]
-    let provider = Arc::new(crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|err| err.to_string())?
-        .with_root_certificates(roots);
-    match (&settings.cert, &settings.key) {
-        (None, None) => Ok(builder.with_no_client_auth()),
-        (Some(cert), Some(key)) => {
-            let chain = certificates(cert)?;
-            let text = Secret::from_file(key)?;
-            if text.expose().contains("ENCRYPTED") {
-                let shown = key.display();
-                return Err(format!(
-                    "the private key {shown} is encrypted; decrypt it: openssl pkey -in {shown} \
-                     -out FILE"
-                ));
-            }
-            let read = PrivateKeyDer::from_pem_slice(text.expose().as_bytes());
-            let read = read.map_err(|_| format!("{}: no private key in PEM", key.display()))?;
-            let with = builder.with_client_auth_cert(chain, read);
-            with.map_err(|err| format!("{} and {}: {err}", cert.display(), key.display()))
-        }
-        _ => Err("tls.cert and tls.key must be set together".into()),
-    }
+    let mut provider = crypto::ring::default_provider();
+    provider.cipher_suites.retain(|suite| {
+        let name = suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
+        allows(&settings.cipher_suites, &name)
+    });
+    let versions = [("TLSv1.3", &version::TLS13), ("TLSv1.2", &version::TLS12)].into_iter();
+    let allowed = versions.filter(|(name, version)| {
+        allows(&settings.protocols, name)
+            && provider.cipher_suites.iter().any(|suite| suite.version() == *version)
+    });
+    let versions = allowed.map(|(_, version)| version).collect();
+    (Arc::new(provider), versions)
 }
 
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let shown = file.display();
-    let mut text = Vec::new();
-    fs::File::open(file)
-        .and_then(|open| open.take(MAX_FILE_BYTES).read_to_end(&mut text))
-        .map_err(|err| format!("the file {shown} cannot be read: {err}"))?;
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    match read {
-        Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(format!("{shown}: no certificate in PEM")),
-        Err(err) => Err(format!("{shown}: {err}")),
+/// Returns a verifier that trusts the certificates in `file`.
+pub(crate) fn read_trust_store(
+    file: &Path,
+    unlock: Unlock<'_>,
+    provider: &CryptoProvider,
+) -> Result<Arc<TrustStore>, String> {
+    let store = TrustStore::new(read_trusted(file, unlock)?, provider);
+    store.map(Arc::new).ok_or_else(|| format!("{}: its certificates are damaged", file.display()))
+}
+
+fn client_config(settings: &Tls) -> Result<ClientConfig, String> {
+    let (provider, versions) = algorithms(settings);
+    let verifier = match &settings.ca {
+        Some(file) => {
+            let setting = "tls.ca_password or --tls-ca-password-file";
+            let unlock = Unlock { password: settings.ca_password.as_ref(), setting };
+            read_trust_store(file, unlock, &provider)?
+        }
+        None => TrustStore::new(rustls_native_certs::load_native_certs().certs, &provider)
+            .ok_or("this system has no trusted certificates; set tls.ca")?
+            .into(),
+    };
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&versions)
+        .map_err(|_| NO_ALGORITHMS)?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    match (&settings.cert, settings.key.as_deref()) {
+        (None, None) => Ok(builder.with_no_client_auth()),
+        (None, Some(_)) => Err("tls.key is set without tls.cert".into()),
+        (Some(cert), key) => {
+            let setting = "tls.password or --tls-password-file";
+            let unlock = Unlock { password: settings.password.as_ref(), setting };
+            let identity = read_identity(cert, key, unlock, &provider)?;
+            Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+        }
     }
 }
 

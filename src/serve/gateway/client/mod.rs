@@ -19,7 +19,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
 use self::dispatch::{QueuedStep, StepAction};
@@ -30,6 +29,7 @@ use super::peer::{Mail, Peer};
 use super::record::{ClientPosition, Password};
 use super::relay::{Incoming, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
 use super::state::Core;
+use super::stream::ClientStream;
 use crate::model::{CellName, Deadline};
 use crate::serve::four_letter_words::Health;
 use crate::serve::socket::Socket;
@@ -60,7 +60,7 @@ struct MainPortClient {
     /// The cell that the port shows as `/`, if it does not show all cells.
     root: Option<CellName>,
     peer: Arc<Peer>,
-    socket: Socket<TcpStream>,
+    socket: Socket<ClientStream>,
     password: Password,
     id: i64,
     timeout: Duration,
@@ -113,7 +113,7 @@ pub(super) async fn serve(
     core: Arc<Core>,
     root: Option<CellName>,
     peer: Arc<Peer>,
-    mut socket: Socket<TcpStream>,
+    mut socket: Socket<ClientStream>,
     request: ConnectRequest,
 ) {
     let (session, read_only) = (request.session_id, request.read_only.map(|_| false));
@@ -139,7 +139,7 @@ impl MainPortClient {
         core: Arc<Core>,
         root: Option<CellName>,
         peer: Arc<Peer>,
-        socket: Socket<TcpStream>,
+        socket: Socket<ClientStream>,
         password: Password,
         request: &ConnectRequest,
     ) -> Box<MainPortClient> {

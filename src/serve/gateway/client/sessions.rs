@@ -21,7 +21,7 @@ use crate::serve::gateway::options::GatewayRule;
 use crate::serve::gateway::record::{ClientPosition, Password, SessionRecord, Tag};
 use crate::serve::gateway::relay::Relay;
 use crate::serve::gateway::shared_link::Phase;
-use crate::serve::socket::has_left;
+use crate::serve::gateway::stream::has_left;
 use crate::wire::raw::RawReply;
 use crate::wire::rules::create_flags;
 use crate::wire::server::watch_table::WatchTable;

@@ -8,11 +8,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::serve::gateway::cell::GatewaySettings;
+use crate::serve::gateway::stream::{ClientStream, Service};
 use crate::serve::socket;
 
 /// How long a connection may go without output: longer than the usual scrape interval. Event
@@ -22,11 +23,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 pub(super) struct Bounded {
     listener: TcpListener,
     settings: Arc<GatewaySettings>,
+    service: Service,
 }
 
 impl Bounded {
-    pub(super) fn new(listener: TcpListener, settings: Arc<GatewaySettings>) -> Self {
-        Bounded { listener, settings }
+    pub(super) fn new(
+        listener: TcpListener,
+        settings: Arc<GatewaySettings>,
+        service: Service,
+    ) -> Self {
+        Bounded { listener, settings, service }
     }
 }
 
@@ -40,6 +46,8 @@ impl axum::serve::Listener for Bounded {
         }
         let _file = self.settings.http_files.clone().acquire_owned().await.ok();
         let (stream, address) = socket::accept(&self.listener).await;
+        let tls = self.settings.tls.as_ref();
+        let stream = ClientStream::new(stream, address.ip(), tls, self.service);
         (HttpConnection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file }, address)
     }
 
@@ -50,7 +58,7 @@ impl axum::serve::Listener for Bounded {
 
 /// A connection that fails when it is idle.
 pub(super) struct HttpConnection {
-    stream: TcpStream,
+    stream: ClientStream,
     idle: Pin<Box<Sleep>>,
     _file: Option<OwnedSemaphorePermit>,
 }

@@ -35,6 +35,7 @@ use tokio::time::timeout;
 use super::http_source::HttpSource;
 use super::port;
 use super::state::{Core, PortKind};
+use super::stream::Service;
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
@@ -88,8 +89,8 @@ struct NodeQuery {
 type Reply<T> = Result<T, (StatusCode, Json<Value>)>;
 
 /// Serves `routes` for as long as the gateway exists.
-pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, routes: Router) {
-    let listener = listener::Bounded::new(listener, core.settings.clone());
+pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, routes: Router, kind: Service) {
+    let listener = listener::Bounded::new(listener, core.settings.clone(), kind);
     // axum passes on the client's address only for its own listeners, such as the result of `tap_io`.
     let service = routes.into_make_service_with_connect_info::<SocketAddr>();
     // `axum::serve` never returns; dropping the gateway aborts this task.

@@ -1,0 +1,413 @@
+//! Verifies the certificates of servers, and of the gateway's clients.
+//!
+//! `webpki` verifies ordinary certificates. It refuses some that Java accepts, and those are verified here:
+//!
+//! | certificate | rule |
+//! |---|---|
+//! | is itself in the trust store | needs no issuer |
+//! | version 1, or `CA:TRUE` | needs a chain of CAs without name constraints |
+//! | names its host only in the CN | the same, because `webpki` applies name constraints only to alternative names |
+//!
+//! Validity and key usage are checked for all of them, and the handshake proves that the peer has the key.
+
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::verify_server_name;
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
+};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
+    TrustAnchor, UnixTime,
+};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
+};
+use x509_cert::der::oid::db::{rfc4519, rfc5280};
+use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
+use x509_cert::der::{AnyRef, Decode, Encode};
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectAltName};
+use x509_cert::{Certificate, Version};
+
+/// How many intermediate certificates of a peer are considered. It bounds the signatures to check.
+const MAX_INTERMEDIATES: usize = 6;
+
+/// The extensions that are checked here. Any other must not be critical.
+const CHECKED_EXTENSIONS: [ObjectIdentifier; 4] =
+    [BasicConstraints::OID, KeyUsage::OID, ExtendedKeyUsage::OID, SubjectAltName::OID];
+
+type Verdict<T = ()> = Result<T, CertificateError>;
+
+/// The role of the peer.
+#[derive(Clone, Copy, PartialEq)]
+enum PeerRole {
+    Server,
+    Client,
+}
+
+/// The content of a trust store, as a verifier for either side.
+#[derive(Debug)]
+pub(crate) struct TrustStore {
+    certificates: Vec<CertificateDer<'static>>,
+    /// The certificates that may sign others.
+    authorities: Vec<TrustAnchor<'static>>,
+    subjects: Vec<DistinguishedName>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl TrustStore {
+    /// Trusts those of `certificates` that can be parsed. Returns `None` if there are none.
+    pub(crate) fn new(
+        certificates: Vec<CertificateDer<'static>>,
+        provider: &CryptoProvider,
+    ) -> Option<Self> {
+        let (mut authorities, mut subjects) = (Vec::new(), Vec::new());
+        for der in &certificates {
+            let Ok(anchor) = webpki::anchor_from_trusted_cert(der) else { continue };
+            subjects.push(DistinguishedName::in_sequence(&anchor.subject));
+            // As in Java, trusting a certificate that is no CA does not trust what its owner signs.
+            if Certificate::from_der(der).ok().is_none_or(|it| is_root(&it)) {
+                authorities.push(anchor.to_owned());
+            }
+        }
+        let algorithms = provider.signature_verification_algorithms;
+        let store = TrustStore { certificates, authorities, subjects, algorithms };
+        (!store.subjects.is_empty()).then_some(store)
+    }
+
+    /// Verifies everything except the name. Returns the CN if it names the host.
+    fn verify(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        role: PeerRole,
+        now: UnixTime,
+    ) -> Verdict<Option<String>> {
+        let Ok(leaf) = Certificate::from_der(der) else {
+            return self.verify_ordinary(der, intermediates, role, now).map(|()| None);
+        };
+        check_validity_and_purpose(&leaf, role, now)?;
+        if extension::<KeyUsage>(&leaf)?.is_some_and(|usage| !usage.digital_signature()) {
+            return Err(CertificateError::InvalidPurpose);
+        }
+        let name = if role == PeerRole::Server { host_in_subject(&leaf)? } else { None };
+        let is_unusual = leaf.tbs_certificate().version() == Version::V1
+            || extension::<BasicConstraints>(&leaf)?.is_some_and(|it| it.ca)
+            || name.is_some();
+        if self.certificates.iter().any(|trusted| trusted == der) {
+            return Ok(name);
+        }
+        if is_unusual {
+            self.verify_unusual(leaf, intermediates, role, now)?;
+        } else {
+            self.verify_ordinary(der, intermediates, role, now)?;
+        }
+        Ok(name)
+    }
+
+    fn verify_ordinary(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        role: PeerRole,
+        now: UnixTime,
+    ) -> Verdict {
+        let usage = match role {
+            PeerRole::Server => webpki::KeyUsage::server_auth(),
+            PeerRole::Client => webpki::KeyUsage::client_auth(),
+        };
+        let leaf = webpki::EndEntityCert::try_from(der).map_err(convert)?;
+        let (algorithms, roots) = (self.algorithms.all, &self.authorities);
+        let path = leaf.verify_for_usage(algorithms, roots, intermediates, now, usage, None, None);
+        path.map(drop).map_err(convert)
+    }
+
+    /// Follows the issuers of `leaf` up to a trusted CA.
+    fn verify_unusual(
+        &self,
+        leaf: Certificate,
+        intermediates: &[CertificateDer<'_>],
+        role: PeerRole,
+        now: UnixTime,
+    ) -> Verdict {
+        let mut current = leaf;
+        for depth in 0..=MAX_INTERMEDIATES {
+            check_critical_extensions(&current)?;
+            let is_issuer = self.issuer_test(&current)?;
+            if self.authorities.iter().any(&is_issuer) {
+                return Ok(());
+            }
+            let mut candidates = intermediates.iter().take(MAX_INTERMEDIATES);
+            let issuer = candidates
+                .find(|der| webpki::anchor_from_trusted_cert(der).is_ok_and(|it| is_issuer(&it)));
+            let Some(issuer) = issuer else { break };
+            current = Certificate::from_der(issuer).map_err(bad_encoding)?;
+            check_validity_and_purpose(&current, role, now)?;
+            if !may_sign(&current, depth) {
+                break;
+            }
+        }
+        Err(CertificateError::UnknownIssuer)
+    }
+
+    /// Returns a test of whether a CA without name constraints has signed `certificate`.
+    fn issuer_test(
+        &self,
+        certificate: &Certificate,
+    ) -> Verdict<impl Fn(&TrustAnchor<'_>) -> bool + use<>> {
+        let body = certificate.tbs_certificate();
+        let (signed, issuer) = (body.to_der().map_err(bad_encoding)?, content(body.issuer())?);
+        let (id, signature) = (content(body.signature())?, certificate.signature().clone());
+        let all = self.algorithms.all.iter().copied();
+        let algorithms: Vec<_> = all.filter(|it| *it.signature_alg_id() == *id).collect();
+        if algorithms.is_empty() {
+            return Err(unsupported_algorithm());
+        }
+        Ok(move |authority: &TrustAnchor<'_>| {
+            *authority.subject == *issuer && authority.name_constraints.is_none() && {
+                let key = webpki::spki_for_anchor(authority);
+                is_signed(&key, &algorithms, &signed, signature.raw_bytes())
+            }
+        })
+    }
+
+    fn verify_tls12(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let found = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+        let (_, algorithms) = found.ok_or_else(unsupported_algorithm)?;
+        if !is_signed(&public_key(leaf)?, algorithms, message, signed.signature()) {
+            return Err(CertificateError::BadSignature.into());
+        }
+        Ok(HandshakeSignatureValid::assertion())
+    }
+}
+
+impl ServerCertVerifier for TrustStore {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        match self.verify(leaf, intermediates, PeerRole::Server, now)? {
+            None => verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?,
+            Some(pattern) if matches_host(&pattern, name) => {}
+            Some(pattern) => {
+                let (expected, presented) = (name.to_owned(), vec![pattern]);
+                return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_tls12(message, leaf, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature_with_raw_key(message, &public_key(leaf)?, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for TrustStore {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.subjects
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify(leaf, intermediates, PeerRole::Client, now)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_tls12(message, leaf, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature_with_raw_key(message, &public_key(leaf)?, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// Returns the public key of a certificate of any version.
+pub(super) fn public_key(der: &CertificateDer<'_>) -> Verdict<SubjectPublicKeyInfoDer<'static>> {
+    Ok(webpki::spki_for_anchor(&webpki::anchor_from_trusted_cert(der).map_err(convert)?))
+}
+
+fn is_signed(
+    key: &SubjectPublicKeyInfoDer<'_>,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    let Ok(key) = webpki::RawPublicKeyEntity::try_from(key) else { return false };
+    algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
+}
+
+/// Returns the DER of a sequence without its tag and length, as `webpki` keeps names and algorithms.
+fn content(sequence: &impl Encode) -> Verdict<Vec<u8>> {
+    let der = sequence.to_der().map_err(bad_encoding)?;
+    Ok(AnyRef::from_der(&der).map_err(bad_encoding)?.value().to_vec())
+}
+
+fn extension<'a, T: Decode<'a> + AssociatedOid>(of: &'a Certificate) -> Verdict<Option<T>> {
+    let found = of.tbs_certificate().get_extension::<T>().map_err(bad_encoding)?;
+    Ok(found.map(|(_is_critical, extension)| extension))
+}
+
+/// Whether a trusted certificate may sign others. Version 1 cannot say so, and counts if it is self-signed.
+fn is_root(certificate: &Certificate) -> bool {
+    let body = certificate.tbs_certificate();
+    may_sign(certificate, 0) || (body.version() == Version::V1 && body.subject() == body.issuer())
+}
+
+/// Whether `certificate` is a CA that allows `depth` more CAs below it.
+fn may_sign(certificate: &Certificate, depth: usize) -> bool {
+    let Ok(Some(basic)) = extension::<BasicConstraints>(certificate) else { return false };
+    basic.ca
+        && basic.path_len_constraint.is_none_or(|limit| depth <= usize::from(limit))
+        && extension::<KeyUsage>(certificate).is_ok_and(|it| it.is_none_or(|it| it.key_cert_sign()))
+}
+
+fn check_validity_and_purpose(certificate: &Certificate, role: PeerRole, now: UnixTime) -> Verdict {
+    let validity = certificate.tbs_certificate().validity();
+    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+        return Err(CertificateError::Expired);
+    }
+    let purpose = match role {
+        PeerRole::Server => rfc5280::ID_KP_SERVER_AUTH,
+        PeerRole::Client => rfc5280::ID_KP_CLIENT_AUTH,
+    };
+    if extension::<ExtendedKeyUsage>(certificate)?.is_some_and(|it| !it.0.contains(&purpose)) {
+        return Err(CertificateError::InvalidPurpose);
+    }
+    Ok(())
+}
+
+fn check_critical_extensions(certificate: &Certificate) -> Verdict {
+    let mut extensions = certificate.tbs_certificate().extensions().into_iter().flatten();
+    if extensions.any(|it| it.critical && !CHECKED_EXTENSIONS.contains(&it.extn_id)) {
+        return Err(CertificateError::UnhandledCriticalExtension);
+    }
+    Ok(())
+}
+
+/// Returns the most specific CN, which may be empty, unless an alternative name is a host name or address.
+fn host_in_subject(certificate: &Certificate) -> Verdict<Option<String>> {
+    let is_host = |name: &_| matches!(name, GeneralName::DnsName(_) | GeneralName::IpAddress(_));
+    if extension::<SubjectAltName>(certificate)?.is_some_and(|names| names.0.iter().any(is_host)) {
+        return Ok(None);
+    }
+    let subject = certificate.tbs_certificate().subject();
+    let last = subject.iter().filter(|part| part.oid == rfc4519::CN).last();
+    Ok(Some(last.map(|cn| String::from_utf8_lossy(cn.value.value()).into()).unwrap_or_default()))
+}
+
+/// Whether a CN names `host`. `*.a.b` stands for one label before `a.b`.
+fn matches_host(pattern: &str, host: &ServerName<'_>) -> bool {
+    let text = host.to_str();
+    let text = text.trim_end_matches('.');
+    match (pattern.strip_prefix("*."), host) {
+        (Some(domain), ServerName::DnsName(_)) if domain.contains('.') => {
+            text.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain))
+        }
+        _ => pattern.eq_ignore_ascii_case(text),
+    }
+}
+
+fn bad_encoding<E>(_: E) -> CertificateError {
+    CertificateError::BadEncoding
+}
+
+fn unsupported_algorithm() -> CertificateError {
+    CertificateError::UnsupportedSignatureAlgorithmContext {
+        signature_algorithm_id: Vec::new(),
+        supported_algorithms: Vec::new(),
+    }
+}
+
+fn convert(err: webpki::Error) -> CertificateError {
+    use webpki::Error as Found;
+    match err {
+        Found::CertExpired { .. } => CertificateError::Expired,
+        Found::CertNotValidYet { .. } => CertificateError::NotValidYet,
+        Found::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
+        Found::UnsupportedCriticalExtension => CertificateError::UnhandledCriticalExtension,
+        Found::UnsupportedSignatureAlgorithmContext(_) => unsupported_algorithm(),
+        Found::BadDer | Found::BadDerTime | Found::TrailingData(_) => CertificateError::BadEncoding,
+        // Such as another CA with the same name, or a CA that may not sign this certificate.
+        _ => CertificateError::UnknownIssuer,
+    }
+}
+
+/// Explains why a peer's certificate was refused. `authorities` names the trusted CAs.
+pub(crate) fn explain_certificate(why: &CertificateError, authorities: &str) -> String {
+    use CertificateError as Found;
+    let problem = match why {
+        Found::UnknownIssuer => &format!("is not signed by a CA {authorities}"),
+        Found::BadSignature => "does not match its private key",
+        Found::Expired => "has expired",
+        Found::NotValidYet => "is not valid yet",
+        Found::InvalidPurpose => "has a key usage that forbids this use",
+        Found::UnhandledCriticalExtension => "has a critical extension that is not supported",
+        Found::UnsupportedSignatureAlgorithmContext { .. }
+        | Found::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "uses an algorithm that is not supported, such as SHA-1, DSA or P-521"
+        }
+        Found::NotValidForNameContext { expected, presented } => {
+            // An alternative name is written as `DnsName("zk.example")` or `IpAddress(10.0.0.1)`.
+            let names = presented.iter().map(|text| text.split(['(', ')']).nth(1).unwrap_or(text));
+            let names = names.map(|name| name.trim_matches('"').escape_debug().to_string());
+            let names = names.collect::<Vec<_>>().join(", ");
+            let names = if names.is_empty() { "no host" } else { &names };
+            &format!("is for {names}, not for {}; see tls.server_name", expected.to_str())
+        }
+        _ => "is malformed",
+    };
+    format!("its certificate {problem}")
+}

@@ -1,0 +1,35 @@
+//! Replaces `tls` in builds without that feature.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tokio::net::TcpStream;
+
+use super::stream::{ClientStream, Service};
+use crate::model::{Error, ErrorKind, Tls};
+
+pub(super) type Encrypted = TcpStream;
+
+pub(super) fn tcp_of(stream: &Encrypted) -> &TcpStream {
+    stream
+}
+
+/// Cannot be created in this build.
+pub(super) enum ListenerTls {}
+
+impl ListenerTls {
+    pub(super) fn load(_: &Tls) -> Result<Self, Error> {
+        let err = Error::new("load", "TLS certificates", ErrorKind::Config);
+        Err(err.with_detail("this build has no TLS; enable the feature `tls` of zkcells"))
+    }
+
+    pub(super) fn reload(&self) -> Result<(), Error> {
+        match *self {}
+    }
+
+    pub(super) async fn watch(self: Arc<Self>) {}
+
+    pub(super) fn accept(self: Arc<Self>, _: TcpStream, _: IpAddr, _: Service) -> ClientStream {
+        match *self {}
+    }
+}
