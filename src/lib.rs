@@ -72,7 +72,7 @@
 //!
 //! | target | level | events |
 //! |---|---|---|
-//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `session timeout shortened`; `leases lost` |
+//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `session expired`; `session timeout shortened`; `read-only session`; `leases lost` |
 //! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
@@ -113,6 +113,8 @@
 //! | `cli` (default) | the `zk` command |
 //! | `decode` (default) | [`decode`]: compressed and binary data as text |
 //! | `dns` (default) | a DNS server for service names: `serve::Dns` |
+//! | `dns-srv` (default) | addresses such as `dns-srv://zk.example`: see [`Hosts`] |
+//! | `kerberos` | [`Auth::kerberos`]; building it needs the Debian packages `libkrb5-dev` and `libclang-dev` |
 //! | `sasl` (default) | SASL authentication with DIGEST-MD5 |
 //! | `serve` (default) | [`serve`]: an in-memory ZooKeeper server, and a gateway to all cells |
 //! | `tls` (default) | TLS connections to servers and to the gateway: see [`Tls`] |
@@ -175,9 +177,9 @@ pub use conn::zk::ZkConn;
 pub use conn::{Conn, ConnExt, MemoryConn, MemoryQuorum, Pending};
 pub use model::{
     Acl, Auth, CellName, Children, CreateOptions, Deadline, Error, ErrorKind, Event, EventKind,
-    Hosts, IntoPath, Lease, Loss, Mode, Multi, MultiOp, MultiReply, Node, Perms, Read, ReadReply,
-    Secret, Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Version, Watch,
-    ZkPath, fault, is_directory, null,
+    Hosts, Identity, IntoPath, Lease, Loss, Mode, Multi, MultiOp, MultiReply, Node, Perms, Read,
+    ReadReply, Secret, Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch,
+    Version, Watch, ZkPath, fault, is_directory, null,
 };
 
 #[cfg(test)]

@@ -269,13 +269,23 @@ impl<'a> Cut<'a> {
         let mut stale = Vec::new();
         for _ in 0..MAX_CHECKS {
             let changes = match tracker.cut(conn).await {
-                Err(err) if matches!(err.kind(), ErrorKind::Contended | ErrorKind::Unsupported) => {
+                Err(err)
+                    if matches!(
+                        err.kind(),
+                        ErrorKind::Contended | ErrorKind::Unsupported | ErrorKind::ReadOnly
+                    ) =>
+                {
                     return Ok(Err(err.detail().map_or_else(|| err.to_string(), String::from)));
                 }
                 changes => changes?,
             };
             // The end of a session is not among the recorded events, and a gap may be reported late.
-            try_join_all(cell.roots.first().map(|root| conn.sync(root))).await?;
+            match try_join_all(cell.roots.first().map(|root| conn.sync(root))).await {
+                Err(err) if err.kind() == ErrorKind::ReadOnly => {
+                    return Ok(Err("the server is in read-only mode".into()));
+                }
+                synced => synced?,
+            };
             let has_ended = cell.watches.iter_mut().any(|it| it.next().now_or_never().is_some());
             if has_ended || tracker.check_events().is_err() {
                 return Ok(Err("the connection was interrupted while the tree was read".into()));

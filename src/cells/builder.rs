@@ -43,6 +43,7 @@ pub struct CellsBuilder {
     pub(super) session_timeout: Option<Duration>,
     pub(super) max_request: Option<usize>,
     pub(super) null_data: bool,
+    pub(super) allow_read_only: bool,
     pub(super) tls: Option<Tls>,
     pub(super) auth: Vec<Auth>,
     environment: Environment,
@@ -67,6 +68,7 @@ impl CellsBuilder {
             session_timeout: None,
             max_request: None,
             null_data: false,
+            allow_read_only: false,
             tls: None,
             auth: Vec::new(),
             environment: Environment::real(),
@@ -149,6 +151,12 @@ impl CellsBuilder {
     /// Adds credentials for all cells.
     pub fn auth(mut self, auth: Auth) -> Self {
         self.auth.push(auth);
+        self
+    }
+
+    /// Lets all cells but replicated ones [read from servers in read-only mode](crate::SessionOptions::allow_read_only).
+    pub fn allow_read_only(mut self) -> Self {
+        self.allow_read_only = true;
         self
     }
 

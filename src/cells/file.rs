@@ -6,7 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::model::{
-    Acl, Auth, CellName, Error, Perms, Secret, StorePassword, Tls, ZkPath, without_password,
+    Acl, Auth, CellName, Error, KERBEROS, Perms, Secret, StorePassword, Tls, ZkPath,
+    without_password,
 };
 
 use super::CellConfig;
@@ -29,7 +30,7 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout or max_request, or for a replicated cell \
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request or allow_read_only, or for a replicated cell \
                       replicas, require and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
@@ -145,6 +146,7 @@ fn read_cell(
     let (mut auth, mut tls, mut acl) = (Vec::new(), None, None);
     let (mut session_timeout, mut max_request) = (None, None);
     let (mut replicas, mut require, mut reads) = (None, None, None);
+    let mut allow_read_only = false;
     for (key, value) in fields {
         match key.as_str() {
             "addrs" => {
@@ -191,6 +193,15 @@ fn read_cell(
                     auth.push(one.map_err(|why| format!("auth[{index}]: {why}"))?);
                 }
             }
+            "allow_read_only" => {
+                let ConfigValue::Bool(is_allowed) = value else {
+                    return Err(format!(
+                        "{key}: found {}; expected true or false",
+                        value.describe()
+                    ));
+                };
+                allow_read_only = is_allowed;
+            }
             "acl" => acl = Some(read_acl(value)?),
             "tls" => tls = read_tls(value, context)?,
             other => {
@@ -207,6 +218,11 @@ fn read_cell(
                 "require and reads are for replicated cells; use replicas instead of addrs".into(),
             );
         }
+        (None, Some(_)) if allow_read_only => {
+            return Err(
+                "a replicated cell cannot use read-only servers; remove allow_read_only".into()
+            );
+        }
         (Some(address), None) => address,
         (None, Some(replicas)) => Address::Replicated(Replicas {
             require: require.unwrap_or_default(),
@@ -216,7 +232,7 @@ fn read_cell(
         (None, None) => return Err(format!("addrs is missing; {EXPECTED_CELL}")),
     };
     let cell = CellConfig::new(name, address);
-    Ok(CellConfig { root, auth, tls, acl, session_timeout, max_request, ..cell })
+    Ok(CellConfig { root, auth, tls, acl, session_timeout, max_request, allow_read_only, ..cell })
 }
 
 fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {
@@ -331,12 +347,13 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         // The value may be the secret, so the message has only its type.
         return Err(format!("found {}; {EXPECTED_AUTH}", item.kind()));
     };
-    let (mut scheme, mut file, mut env) = (None, None, None);
+    let (mut scheme, mut file, mut env, mut principal) = (None, None, None, None);
     for (name, value) in fields {
         let slot = match name.as_str() {
             "scheme" => &mut scheme,
             "file" => &mut file,
             "env" => &mut env,
+            "server_principal" => &mut principal,
             // The value may be the secret, so the message has only the key.
             other => {
                 return Err(format!("unknown key \"{}\"; {EXPECTED_AUTH}", display_key(other)));
@@ -348,6 +365,19 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         *slot = Some(text);
     }
     let scheme = scheme.ok_or_else(|| format!("scheme is missing; {EXPECTED_AUTH}"))?;
+    if scheme == KERBEROS {
+        if file.is_some() || env.is_some() {
+            return Err(
+                "kerberos takes no file or env; run kinit, or name a keytab in KRB5_CLIENT_KTNAME"
+                    .into(),
+            );
+        }
+        return principal
+            .map_or(Ok(Auth::kerberos()), |name| Auth::with_secret(KERBEROS, Secret::new(name)));
+    }
+    if principal.is_some() {
+        return Err(format!("server_principal is for the scheme kerberos; {EXPECTED_AUTH}"));
+    }
     let secret = match (file, env) {
         (Some(file), None) => Secret::from_file(&context.directory.join(file))?,
         (None, Some(variable)) => secret::from_variable(&variable, context.environment)?,

@@ -27,12 +27,16 @@
 //! }
 //! ```
 //!
-//! * `<cell>` is a cell. The default port is 2181.
+//! * `<cell>` is a cell. The default port is 2181. `dns-srv://name` takes the servers from SRV records: see
+//!   [`Hosts`](crate::Hosts).
 //! * `root` mounts an existing tree: `/zk/<cell>/x` is the node `<root>/x`. Without `root`, the
 //!   servers store the whole path `/zk/<cell>/x`, as with Vitess.
 //! * `tls` encrypts the connections: `true`, or an object with `ca`, `cert`, `key`, `password`, `ca_password` and
 //!   `server_name`; see [`Tls`]. A password is `{"file": "path"}` or `{"env": "VARIABLE"}`. `properties` names a
 //!   file for [`Tls::from_properties`], which the other keys override.
+//! * `auth` lists credentials. `{"scheme": "kerberos"}` has no secret, but may have a `server_principal`: see
+//!   [`Auth::kerberos_for`].
+//! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::allow_read_only).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -136,6 +140,8 @@ pub struct CellConfig {
     pub max_request: Option<usize>,
     /// Whether sessions distinguish [null data](crate::model::null) from empty data.
     pub null_data: bool,
+    /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::allow_read_only).
+    pub allow_read_only: bool,
     /// The index of this ensemble in a replicated cell, from 0.
     pub(crate) replica: usize,
     /// The in-memory ensembles of this configuration.
@@ -155,6 +161,7 @@ impl CellConfig {
             session_timeout: None,
             max_request: None,
             null_data: false,
+            allow_read_only: false,
             replica: 0,
             embedded: Embedded::default(),
         }
@@ -325,6 +332,7 @@ impl Cells {
             session_timeout: settings.session_timeout.or(entry.session_timeout),
             max_request: settings.max_request.or(entry.max_request),
             null_data: settings.null_data,
+            allow_read_only: settings.allow_read_only || entry.allow_read_only,
             embedded: embedded.clone(),
             auth: [&entry.auth[..], &settings.auth].concat(),
             tls: match (settings.tls.clone(), entry.tls) {

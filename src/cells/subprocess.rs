@@ -45,6 +45,9 @@ impl Cells {
                 child.args.extend([option.to_string(), value]);
             }
         }
+        if settings.allow_read_only {
+            child.args.push("--allow-read-only".into());
+        }
         if let Some(file) = settings.explicit_file() {
             child.env.push((FILE_VARIABLE.into(), file.to_string_lossy().into_owned()));
         }

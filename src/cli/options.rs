@@ -10,7 +10,7 @@ use super::input::saved::OfflineArgs;
 use super::term::log::LogArgs;
 use super::term::names::NameStyle;
 use crate::cells::{Cells, CellsBuilder};
-use crate::model::{Auth, Error, ErrorKind, Secret, StorePassword, Tls};
+use crate::model::{Auth, Error, ErrorKind, KERBEROS, Secret, StorePassword, Tls};
 
 /// The options that all subcommands accept.
 #[derive(Debug, clap::Parser)]
@@ -43,6 +43,11 @@ pub(super) struct CommonOptions {
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     #[arg(env = "ZK_TIMEOUT", hide_env_values = true)]
     pub(super) timeout: Option<Duration>,
+
+    /// Accept stale reads from a server in read-only mode while its ensemble has no quorum
+    #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
+    #[arg(env = "ZK_ALLOW_READ_ONLY", hide_env_values = true)]
+    allow_read_only: bool,
 
     /// Print JSON; for most commands, an array with one object per node
     #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
@@ -124,6 +129,9 @@ impl CommonOptions {
         if let Some(timeout) = self.session_timeout {
             builder = builder.session_timeout(timeout);
         }
+        if self.allow_read_only {
+            builder = builder.allow_read_only();
+        }
         if needs.null_data {
             builder = builder.null_data();
         }
@@ -178,7 +186,8 @@ struct SecurityOptions {
     #[arg(env = "ZK_TLS_SERVER_NAME", hide_env_values = true)]
     tls_server_name: Option<String>,
 
-    /// Credentials for all cells, such as digest:FILE. FILE contains user:password
+    /// Credentials for all cells: digest:FILE or sasl:FILE, where FILE contains user:password;
+    /// or kerberos, or kerberos:SERVICE/HOST to name the principal of the servers
     #[arg(long, global = true, value_name = "SCHEME:FILE", value_delimiter = ',')]
     #[arg(env = "ZK_AUTH", hide_env_values = true)]
     auth: Vec<String>,
@@ -204,6 +213,8 @@ impl SecurityOptions {
     /// Reads the credentials. Errors never quote the option values, which may be passwords typed by mistake.
     fn credentials(&self) -> Result<Vec<Auth>, Error> {
         let read = |text: &String| match text.split_once(':') {
+            None if text == KERBEROS => Ok(Auth::kerberos()),
+            Some((KERBEROS, principal)) => Auth::with_secret(KERBEROS, Secret::new(principal)),
             Some((scheme, file)) if Path::new(file).is_file() => {
                 Auth::with_secret(scheme, Secret::from_file(Path::new(file))?)
             }

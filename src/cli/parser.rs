@@ -22,6 +22,7 @@ Paths:
   /zk/global/app      the same node in the cell that spans all sites
   '/zk/*/app'         the same node in every cell
   zk://host:2181/app  the node `app` on these servers; needs no configuration
+  dns-srv://name/app  the same, on the servers in the SRV records of `name`
 
 Commands that read, and `rm`, accept the wildcards * ? [a-z] {a,b}. Quote them
 so that the shell does not expand them.
@@ -49,7 +50,7 @@ const GROUPS: [(&str, &str); 6] = [
     ("Read and search", "ls cat stat tree find grep du sessions orphans watch wait log"),
     ("Write", "create touch set edit rm multi"),
     ("Copy, compare and back up", "cp mv diff sync backup restore zip unzip"),
-    ("ACLs and quotas", "acl chmod quota"),
+    ("ACLs and quotas", "acl chmod whoami quota"),
     ("Locks, leaders, barriers and queues", "lock elect who barrier queue shards elock qlock"),
     ("Cells and servers", "cells global serve dns pdns load"),
 ];

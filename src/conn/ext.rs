@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Conn, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, Deadline, Error, ErrorKind, IntoPath, Lease, LeaseFrom,
+    Acl, Children, CreateOptions, Deadline, Error, ErrorKind, Identity, IntoPath, Lease, LeaseFrom,
     LeaveWatch, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request, Session,
     Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
 };
@@ -220,6 +220,27 @@ pub trait ConnExt: Conn {
     /// `Unsupported` before ZooKeeper 3.6.
     fn ephemerals(&self, path: impl IntoPath) -> Pending<Vec<ZkPath>> {
         send(self, Op::Ephemerals, path.into_path(), expect!(Reply::Paths(paths) => paths))
+    }
+
+    /// Returns the identities that the server has given to this connection's session, sorted.
+    ///
+    /// `path` selects the cell; the node need not exist. An anonymous session has only its `ip` identity.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// use zkcells::{Auth, ConnExt, Identity, MemoryQuorum, SessionOptions};
+    /// let options = SessionOptions::default().with_auth(Auth::digest("app", "secret"));
+    /// let conn = MemoryQuorum::new().connect_with(options);
+    /// assert!(conn.who_am_i("/").await?.contains(&Identity::new("digest", "app")));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` before ZooKeeper 3.7.
+    #[doc(alias = "whoAmI")]
+    fn who_am_i(&self, path: impl IntoPath) -> Pending<Vec<Identity>> {
+        send(self, Op::WhoAmI, path.into_path(), expect!(Reply::Identities(all) => all))
     }
 
     /// Sends many reads in few round trips. They may be in different cells. Results are in the same

@@ -24,7 +24,8 @@ pub struct SessionOptions {
     /// A request must reach its server within two fifths of this time: at 100 kB a second, a write
     /// of 1 MB needs 30 s. Replies may take any time, except with [`null_data`](Self::null_data).
     pub session_timeout: Duration,
-    /// The credentials; all of them apply.
+    /// The credentials. All of them apply, except that a session has one SASL identity: the last entry with the
+    /// scheme `sasl` or `kerberos`. Calls fail with `AuthFailed` if a server leaves that session anonymous.
     pub auth: Vec<Auth>,
     /// The ACL of nodes that are created without an ACL; by default open to all clients.
     ///
@@ -61,6 +62,15 @@ pub struct SessionOptions {
     ///
     /// All requests then pass through a port of this process, which costs some microseconds each.
     pub null_data: bool,
+    /// Whether to read from a server in read-only mode while no quorum is reachable. Default: no.
+    ///
+    /// Such a server may have stale data, even older than earlier reads of this connection. Writes, `sync` and
+    /// leases fail there with `ReadOnly`. The [read-only session](crate::Session::is_read_only) expires when a
+    /// writable server is reachable again, and the next call opens an ordinary session.
+    ///
+    /// An ordinary session cannot move to a read-only server. It is given up after it has been disconnected for its
+    /// whole timeout. Has no effect in memory.
+    pub allow_read_only: bool,
 }
 
 impl Default for SessionOptions {
@@ -75,6 +85,7 @@ impl Default for SessionOptions {
             label: None,
             tick: None,
             null_data: false,
+            allow_read_only: false,
         }
     }
 }
@@ -173,6 +184,14 @@ impl SessionOptions {
     #[must_use]
     pub fn with_label(mut self, label: impl Into<String>) -> Self {
         self.label = Some(label.into());
+        self
+    }
+
+    /// Sets [`allow_read_only`](Self::allow_read_only).
+    #[must_use]
+    #[doc(alias = "canBeReadOnly")]
+    pub fn with_read_only_allowed(mut self) -> Self {
+        self.allow_read_only = true;
         self
     }
 

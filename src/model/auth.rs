@@ -6,6 +6,11 @@ use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use super::error::{Error, ErrorKind};
+
+/// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
+pub(crate) const KERBEROS: &str = "kerberos";
+
 /// A larger file is not a password or a key.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
@@ -73,7 +78,7 @@ impl fmt::Display for Secret {
 pub struct Auth {
     /// The scheme, for example `digest`.
     pub scheme: String,
-    /// The secret; for `digest` it is `user:password`.
+    /// The secret; for `digest` it is `user:password`. For `kerberos` it is the server principal.
     pub secret: Secret,
 }
 
@@ -86,9 +91,13 @@ impl Auth {
     /// Like [`new`](Self::new), but checks what the known schemes need. The error is one line.
     pub(crate) fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
         match scheme {
-            "" => Err("the scheme is empty; expected digest or sasl".into()),
+            "" => Err("the scheme is empty; expected digest, sasl or kerberos".into()),
             "digest" | "sasl" if !secret.expose().contains(':') => {
                 Err(format!("the secret of {scheme} has no colon; expected user:password"))
+            }
+            KERBEROS => {
+                service_and_host(secret.expose())?;
+                Ok(Auth::new(scheme, secret))
             }
             _ => Ok(Auth::new(scheme, secret)),
         }
@@ -97,5 +106,80 @@ impl Auth {
     /// Credentials of a user with a password.
     pub fn digest(user: &str, password: &str) -> Self {
         Auth::new("digest", Secret::new(format!("{user}:{password}")))
+    }
+
+    /// Kerberos (SASL with GSSAPI), for servers with the principal `zookeeper/HOST`. Needs the feature `kerberos`.
+    ///
+    /// The tickets come from the credential cache that `kinit` fills, or from the keytab that `KRB5_CLIENT_KTNAME`
+    /// names. Without a ticket, calls fail with `AuthFailed`.
+    ///
+    /// ```
+    /// use zkcells::{Auth, SessionOptions};
+    /// let options = SessionOptions::default().with_auth(Auth::kerberos());
+    /// assert_eq!(options.auth[0].scheme, "kerberos");
+    /// ```
+    pub fn kerberos() -> Self {
+        Auth::new(KERBEROS, Secret::new("zookeeper"))
+    }
+
+    /// Like [`kerberos`](Self::kerberos), for servers with another principal.
+    ///
+    /// `server_principal` is `SERVICE/HOST` if all servers share it. It is `SERVICE` or `SERVICE/_HOST` if each
+    /// server has its own host name in it.
+    ///
+    /// ```
+    /// use zkcells::Auth;
+    /// assert!(Auth::kerberos_for("zookeeper/zk.example").is_ok());
+    /// assert!(Auth::kerberos_for("zookeeper/zk.example@EXAMPLE").is_err());
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Config` for any other form. The realm follows from `krb5.conf`, and cannot be named.
+    pub fn kerberos_for(server_principal: &str) -> Result<Self, Error> {
+        Auth::with_secret(KERBEROS, Secret::new(server_principal))
+            .map_err(|why| Error::new(KERBEROS, "", ErrorKind::Config).with_detail(why))
+    }
+}
+
+/// Splits a server principal into its service and its host, if it names one. The error is one line.
+pub(crate) fn service_and_host(principal: &str) -> Result<(&str, Option<&str>), String> {
+    let (service, host) = principal.split_once('/').unwrap_or((principal, "_HOST"));
+    let is_name = |name: &str| {
+        !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "._-".contains(c))
+    };
+    if principal.contains('@') {
+        Err("the server principal has a realm; leave it out, and map the host to its realm in \
+             [domain_realm] of krb5.conf"
+            .into())
+    } else if is_name(service) && is_name(host) {
+        Ok((service, Some(host).filter(|host| *host != "_HOST")))
+    } else {
+        Err("the server principal is not valid; expected SERVICE or SERVICE/HOST, such as \
+             zookeeper/zk.example"
+            .into())
+    }
+}
+
+/// An identity that a server has given to a session: see [`who_am_i`](crate::ConnExt::who_am_i).
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub struct Identity {
+    /// The scheme: `ip`, `digest`, `x509`, or `sasl` for both DIGEST-MD5 and Kerberos.
+    pub scheme: String,
+    /// The id as an ACL must spell it. For `digest` it is the user alone, without the hash of the password.
+    pub user: String,
+}
+
+impl Identity {
+    /// An identity, for implementations of [`Conn`](crate::Conn).
+    pub fn new(scheme: impl Into<String>, user: impl Into<String>) -> Self {
+        Identity { scheme: scheme.into(), user: user.into() }
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.scheme, self.user)
     }
 }

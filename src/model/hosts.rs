@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use super::error::{Error, ErrorKind};
@@ -15,6 +15,9 @@ pub(crate) const UNNAMED_CELL: &str = "server";
 ///
 /// Hosts are separated by commas. The default port is 2181. IPv6 addresses are written in brackets.
 /// The chroot comes once, after the last host; `/` means none. The text may begin with `zk://`.
+///
+/// `dns-srv://NAME/chroot` takes the servers from the SRV records of `NAME`, as in ZooKeeper 3.10. It needs the
+/// feature `dns-srv`. `dns-srv://NAME,dns=IP:PORT/chroot` also names the DNS server to query.
 ///
 /// ```
 /// use zkcells::Hosts;
@@ -36,22 +39,34 @@ impl Hosts {
     /// The optional start of a connect string.
     pub(crate) const SCHEME: &str = "zk://";
 
+    /// The start of a connect string whose servers are listed by SRV records.
+    pub(crate) const SRV_SCHEME: &str = "dns-srv://";
+
     /// Parses a connect string. The error is the reason, and contains no password.
     pub(crate) fn parse(text: &str) -> Result<Hosts, String> {
-        let text = text.strip_prefix(Self::SCHEME).unwrap_or(text);
-        Hosts::parse_without_scheme(text).map_err(|why| safe_reason(text, why))
+        Hosts::parse_parts(text).map_err(|why| safe_reason(text, why))
     }
 
-    fn parse_without_scheme(text: &str) -> Result<Hosts, String> {
+    fn parse_parts(text: &str) -> Result<Hosts, String> {
+        let srv = text.strip_prefix(Self::SRV_SCHEME);
+        let text = srv.or(text.strip_prefix(Self::SCHEME)).unwrap_or(text);
         let (list, chroot) = text.split_at(text.find('/').unwrap_or(text.len()));
-        let hosts = hosts_and_ports(list, Some(Self::PORT))?;
+        let hosts = match srv {
+            Some(_) => vec![SrvName::parse(list)?.to_string()],
+            None => hosts_and_ports(list, Some(Self::PORT))?,
+        };
         let chroot = if chroot.is_empty() { ZkPath::root() } else { chroot_path(chroot)? };
         Ok(Hosts { hosts, chroot })
     }
 
-    /// Each server as `host:port`; never empty.
+    /// Each server as `host:port`; never empty. For SRV records, the only entry is the `dns-srv://` address.
     pub fn hosts(&self) -> &[String] {
         &self.hosts
+    }
+
+    /// The name whose SRV records list the servers, if this is a `dns-srv://` address.
+    pub(crate) fn srv_name(&self) -> Option<SrvName> {
+        SrvName::parse(self.hosts.first()?.strip_prefix(Self::SRV_SCHEME)?).ok()
     }
 
     pub(crate) fn without_chroot(&self) -> Hosts {
@@ -91,6 +106,48 @@ impl FromStr for Hosts {
             Error::new("address", format!("\"{shown}\""), ErrorKind::Config)
                 .with_detail(format!("{why}; expected host:port,host:port/chroot"))
         })
+    }
+}
+
+/// A name with SRV records, and the DNS server to query.
+#[derive(Clone, Debug)]
+pub(crate) struct SrvName {
+    pub(crate) name: String,
+    /// `None` for the servers in `/etc/resolv.conf`.
+    pub(crate) dns_server: Option<SocketAddr>,
+}
+
+impl SrvName {
+    /// Parses `NAME` or `NAME,dns=IP:PORT`.
+    fn parse(text: &str) -> Result<SrvName, String> {
+        if !cfg!(feature = "dns-srv") {
+            return Err(
+                "this build has no dns-srv://; enable the feature `dns-srv` of zkcells".into()
+            );
+        }
+        let (name, server) =
+            text.split_once(",dns=").map_or((text, None), |(name, server)| (name, Some(server)));
+        let is_label = |label: &str| {
+            let is_plain = |c: u8| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_');
+            (1..64).contains(&label.len()) && label.bytes().all(is_plain)
+        };
+        if name.len() > 253 || !name.strip_suffix('.').unwrap_or(name).split('.').all(is_label) {
+            return Err(format!("dns-srv:// takes one DNS name without a port, not {name:?}"));
+        }
+        let parse_server = |text: &str| {
+            let with_default_port = |_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53));
+            let parsed = text.parse().or_else(with_default_port);
+            parsed
+                .map_err(|_| format!("dns= takes the IP or IP:PORT of a DNS server, not {text:?}"))
+        };
+        Ok(SrvName { name: name.into(), dns_server: server.map(parse_server).transpose()? })
+    }
+}
+
+impl fmt::Display for SrvName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", Hosts::SRV_SCHEME, self.name)?;
+        self.dns_server.map_or(Ok(()), |server| write!(f, ",dns={server}"))
     }
 }
 
@@ -192,6 +249,24 @@ mod tests {
             "address \"a:1,b:0\": bad configuration: \"0\" is not a port from 1 to 65535; \
              expected host:port,host:port/chroot"
         );
+    }
+
+    #[cfg(feature = "dns-srv")]
+    #[test]
+    fn an_srv_address_has_one_name_and_perhaps_a_dns_server() {
+        for (given, shown) in [
+            ("dns-srv://_zk._tcp.example./", "dns-srv://_zk._tcp.example."),
+            ("dns-srv://zk/app", "dns-srv://zk/app"),
+            ("dns-srv://zk,dns=::1/app", "dns-srv://zk,dns=[::1]:53/app"),
+        ] {
+            let hosts: Hosts = given.parse().unwrap();
+            assert_eq!(hosts.to_string(), shown);
+            assert!(hosts.srv_name().is_some() && shown.parse::<Hosts>().unwrap() == hosts);
+        }
+        for bad in ["", "zk:2181", "a,b", "a..b", "zk,dns=name", "app:hunter2@zk"] {
+            let err = format!("dns-srv://{bad}").parse::<Hosts>().unwrap_err();
+            assert!(!err.to_string().contains("hunter2"), "{err}");
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub use super::limits::MAX_REQUEST;
 pub(crate) use super::limits::largest_request;
 pub use super::multi::{Multi, MultiOp, MultiReply};
 
+use super::auth::Identity;
 use super::deadline::Deadline;
 use super::error::{Error, ErrorKind};
 use super::lease::Lease;
@@ -122,6 +123,8 @@ pub enum Op {
     },
     /// Lists the ephemeral nodes of this session at or below the path.
     Ephemerals,
+    /// Lists the identities of the session that serves the path.
+    WhoAmI,
     /// Several reads, each with its own result.
     ReadMany(Vec<Read>),
     /// Several writes, applied together or not at all.
@@ -159,6 +162,7 @@ impl Op {
             Op::Delete { .. } => "delete",
             Op::SetAcl { .. } => "set_acl",
             Op::Ephemerals => "ephemerals",
+            Op::WhoAmI => "who_am_i",
             Op::ReadMany(_) => "read_many",
             Op::Multi(_) => "multi",
             Op::Sync => "sync",
@@ -279,6 +283,8 @@ pub enum Reply {
     Done,
     /// Reply to [`Op::Ephemerals`], sorted.
     Paths(Vec<ZkPath>),
+    /// Reply to [`Op::WhoAmI`], sorted.
+    Identities(Vec<Identity>),
     /// Reply to [`Op::ReadMany`], in the order of the reads.
     Many(Vec<Result<ReadReply, Error>>),
     /// Reply to [`Op::Multi`], in the order of the operations.

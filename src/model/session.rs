@@ -56,6 +56,7 @@ struct SessionData {
     commits: Arc<Mutex<Commits>>,
     ask_version: Arc<Mutex<Option<AskVersion>>>,
     is_keeper: Arc<AtomicBool>,
+    is_read_only: Arc<AtomicBool>,
     /// Becomes `true` when the connection of one cell is closed, while others still use the
     /// session.
     cell_ended: Option<watch::Receiver<bool>>,
@@ -83,6 +84,7 @@ impl Session {
             commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
             ask_version: Arc::default(),
             is_keeper: Arc::default(),
+            is_read_only: Arc::default(),
             cell_ended: None,
         }));
         (SessionSender { state: sender, session: session.clone() }, session)
@@ -150,6 +152,13 @@ impl Session {
         self.0.is_keeper.load(Ordering::Relaxed)
     }
 
+    /// Whether the session is with a server in read-only mode, whose data may be stale.
+    ///
+    /// See [`SessionOptions::allow_read_only`](crate::SessionOptions::allow_read_only).
+    pub fn is_read_only(&self) -> bool {
+        self.0.is_read_only.load(Ordering::Relaxed)
+    }
+
     /// The current state, as far as this process knows.
     pub fn state(&self) -> SessionState {
         let state = *self.0.state.borrow();
@@ -170,8 +179,11 @@ impl Session {
     ///
     /// Reads and pings prove nothing. A follower that has lost its leader still replies to them, while the
     /// leader may expire the session.
+    ///
+    /// No quorum knows a [read-only](Self::is_read_only) session, so its time is always in the past.
     pub fn valid_until(&self) -> Deadline {
-        self.0.commits.lock().until
+        let commits = self.0.commits.lock();
+        if self.is_read_only() { commits.last_sent } else { commits.until }
     }
 
     /// When the last committed write was sent, or else the request that opened the session.
@@ -264,6 +276,11 @@ impl SessionSender {
     /// Notes that the servers are ClickHouse Keeper.
     pub(crate) fn mark_keeper(&self) {
         self.session.0.is_keeper.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that the server is in read-only mode.
+    pub(crate) fn mark_read_only(&self) {
+        self.session.0.is_read_only.store(true, Ordering::Relaxed);
     }
 
     /// Adds a committed write that was sent at `sent`. Call it when the reply arrives.

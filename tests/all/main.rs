@@ -7,6 +7,7 @@
 mod support;
 mod transcript;
 
+mod authentication;
 mod backups;
 mod barriers;
 mod blocked_log;
@@ -22,6 +23,7 @@ mod copies;
 mod cuts;
 mod data_directories;
 mod deadlines;
+mod dns_srv;
 mod example;
 mod failover;
 mod faults;
@@ -44,6 +46,7 @@ mod moves;
 mod naming;
 mod observability;
 mod outcomes;
+mod read_only;
 mod recipes;
 mod recipes_cancel;
 mod recipes_faults;

@@ -19,6 +19,12 @@ struct Probe {
     version: Option<String>,
 }
 
+impl Probe {
+    fn state(&self) -> &'static str {
+        if self.session.is_read_only() { "read-only" } else { "connected" }
+    }
+}
+
 /// The arguments of `zk cells`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -76,7 +82,15 @@ async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Resul
     let (path, start) = (Cells::path_of(&cell.name), Instant::now());
     let session = conn.session(&path).await?;
     let (left, sent) = (wait.saturating_sub(start.elapsed()), Instant::now());
-    let Ok(synced) = tokio::time::timeout(left, conn.sync(&path)).await else {
+    let round_trip = async {
+        // A read-only server rejects `sync`.
+        if session.is_read_only() {
+            conn.exists(&path).await.map(drop)
+        } else {
+            conn.sync(&path).await
+        }
+    };
+    let Ok(synced) = tokio::time::timeout(left, round_trip).await else {
         let err = Error::new("sync", &path, ErrorKind::Timeout);
         return Err(err.with_detail("a server opened a session, but the ensemble did not respond"));
     };
@@ -111,7 +125,7 @@ fn item(
     match state {
         None => item,
         Some(Ok(probe)) => item
-            .with("state", "connected")
+            .with("state", probe.state())
             .with("latency_ms", (probe.latency.as_secs_f64() * 1e6).round() / 1e3)
             .with("session", format!("{:#x}", probe.session.id()))
             .with("granted_timeout_ms", probe.session.timeout().as_millis())
@@ -133,7 +147,7 @@ fn row(cell: &CellConfig, is_local: bool, state: Option<Result<Probe, Error>>) -
     match state {
         None => {}
         Some(Ok(probe)) => row.extend([
-            "connected".to_string(),
+            probe.state().to_string(),
             format!("{:>7}", format!("{:.1}ms", probe.latency.as_secs_f64() * 1e3)),
             format!("{:#x}", probe.session.id()),
             humantime::format_duration(probe.session.timeout()).to_string(),

@@ -45,6 +45,7 @@ mod tree;
 mod wait;
 mod watch;
 mod who;
+mod whoami;
 mod zip;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
@@ -123,6 +124,8 @@ pub(super) enum Subcommand {
     Elect(elect::ElectArgs),
     /// Show who holds a lock, who is the leader, and who is waiting
     Who(who::WhoArgs),
+    /// Show the identities that the servers give to this client
+    Whoami(whoami::WhoamiArgs),
     /// Hold an ephemeral node until interrupted
     Elock(elock::ElockArgs),
     /// Wait until a node is first in its queue
@@ -295,6 +298,7 @@ impl Subcommand {
             Self::Lock(args) => lock::run(context.named("lock"), args).boxed(),
             Self::Elect(args) => elect::run(context.named("elect"), args).boxed(),
             Self::Who(args) => who::run(context.named("who"), args).boxed(),
+            Self::Whoami(args) => whoami::run(context.named("whoami"), args).boxed(),
             Self::Elock(args) => elock::run(context.named("elock"), args).boxed(),
             Self::Qlock(args) => qlock::run(context.named("qlock"), args).boxed(),
             Self::Watch(args) => watch::run(context.named("watch"), args).boxed(),

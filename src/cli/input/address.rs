@@ -1,4 +1,4 @@
-//! Node addresses of the form `zk://SERVERS/PATH`, which need no configuration.
+//! Node addresses of the form `zk://SERVERS/PATH` or `dns-srv://NAME/PATH`, which need no configuration.
 //!
 //! Subcommands with PATH arguments work on one ensemble, so the servers of these addresses replace `--server`,
 //! and the subcommands get plain paths. `cp`, `sync`, `diff` and `restore` connect to each side themselves.
@@ -13,7 +13,7 @@ use crate::model::{Error, ErrorKind, Hosts, without_credentials};
 const PATH_IDS: [&str; 2] = ["path", "paths"];
 
 pub(crate) fn is_address(text: &str) -> bool {
-    text.starts_with(Hosts::SCHEME)
+    parts(text).is_some()
 }
 
 /// Returns a file name for a message. An address in place of a file may contain a password.
@@ -37,8 +37,12 @@ pub(crate) fn path(text: &str) -> &str {
 }
 
 fn parts(text: &str) -> Option<(&str, &str)> {
-    let rest = text.strip_prefix(Hosts::SCHEME)?;
-    Some(rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash)))
+    let srv = text.strip_prefix(Hosts::SRV_SCHEME);
+    let rest = srv.or(text.strip_prefix(Hosts::SCHEME))?;
+    let path = rest.find('/').map_or("", |slash| &rest[slash..]);
+    // `dns-srv://` is part of the connect string.
+    let servers = if srv.is_some() { text } else { rest }.strip_suffix(path)?;
+    Some((servers, if path.is_empty() { "/" } else { path }))
 }
 
 /// Returns the servers that all of `texts` name, or `None` if none of them is an address.

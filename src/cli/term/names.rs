@@ -66,7 +66,10 @@ pub(crate) fn display_name(name: impl AsRef<str>) -> String {
         wildcard::escape(name)
     };
     match &style().servers {
-        Some(servers) if text.starts_with('/') => format!("{}{servers}{text}", Hosts::SCHEME),
+        Some(servers) if text.starts_with('/') => {
+            let scheme = if servers.starts_with(Hosts::SRV_SCHEME) { "" } else { Hosts::SCHEME };
+            format!("{scheme}{servers}{text}")
+        }
         _ => text,
     }
 }

@@ -213,7 +213,13 @@ pub(crate) fn replicated(
     };
     let quorums = set.quorums.iter().enumerate().map(|(replica, address)| {
         dial_ensemble(
-            &CellConfig { address: address.clone(), replica, null_data: true, ..cell.clone() },
+            &CellConfig {
+                address: address.clone(),
+                replica,
+                null_data: true,
+                allow_read_only: false,
+                ..cell.clone()
+            },
             give_up_after,
         )
     });
@@ -253,6 +259,7 @@ fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions
         give_up_after,
         tls: cell.tls.clone(),
         null_data: cell.null_data,
+        allow_read_only: cell.allow_read_only,
         acl: cell.acl.clone().unwrap_or(options.acl),
         ..options
     }

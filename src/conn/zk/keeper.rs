@@ -56,6 +56,7 @@ impl Keeper {
             Op::ReadMany(_) => self.missing("multiRead", MULTI_READ),
             Op::WatchTree => self.missing("addWatch", PERSISTENT_WATCHES),
             Op::Ephemerals => Some("ClickHouse Keeper lacks getEphemerals".into()),
+            Op::WhoAmI => Some("ClickHouse Keeper lacks whoAmI".into()),
             _ => None,
         };
         missing.map_or(Ok(()), |why| Err(request.error(ErrorKind::Unsupported).with_detail(why)))

@@ -120,6 +120,12 @@ impl SessionReporter {
         report!(self, INFO, "server silent", session = id(session), server = server);
     }
 
+    /// Reports that the new session is with `server`, which is in read-only mode.
+    pub(super) fn read_only(&self, session: &Session, server: &str) {
+        let server = server.to_string();
+        report!(self, WARN, "read-only session", session = id(session), server = server);
+    }
+
     /// Reports that a server has granted a shorter session timeout than before.
     pub(super) fn shortened(&self, session: &Session) {
         let timeout_ms = session.timeout().as_millis();

@@ -57,6 +57,8 @@ pub(super) async fn serve(
             request.last_zxid_seen = 0;
         }
     }
+    // The server may have lost its quorum since the last probe, and a read-only session could never move.
+    request.read_only = request.read_only.map(|_| false);
     // After a pause of this process, the client may use another gateway, and must keep its session there.
     if has_left(&socket) {
         return;

@@ -196,20 +196,15 @@ fn check_acl(
 
 /// Returns the local IP addresses from which this machine reaches the servers of a cell.
 async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
-    let servers: Vec<String> = match &config.address {
-        Address::Zk(hosts) => hosts.hosts().to_vec(),
-        Address::Replicated(set) => {
-            let quorums = set.quorums.iter().filter_map(|quorum| match quorum {
-                Address::Zk(hosts) => Some(hosts.hosts()),
-                _ => None,
-            });
-            quorums.flatten().cloned().collect()
-        }
+    let ensembles = match &config.address {
+        Address::Zk(_) => std::slice::from_ref(&config.address),
+        Address::Replicated(set) => &set.quorums[..],
         Address::Memory(_) => return vec![IpAddr::from([127, 0, 0, 1])],
     };
     let mut own = Vec::new();
-    for server in servers {
-        for server in tokio::net::lookup_host(&server).await.into_iter().flatten() {
+    for ensemble in ensembles {
+        let Address::Zk(hosts) = ensemble else { continue };
+        for server in Servers::new(hosts, None).addresses().await {
             let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
             // Connecting a UDP socket selects the local address without sending a packet.
             let address = UdpSocket::bind(any).and_then(|socket| {

@@ -40,6 +40,14 @@ impl ClientIdentity {
         ClientIdentity { scheme: "digest", id: digest_id(credential) }
     }
 
+    /// The id as `whoAmI` reports it: without the hash of a password.
+    pub(crate) fn user(&self) -> &str {
+        match self.scheme {
+            "digest" => self.id.split(':').next().unwrap_or_default(),
+            _ => &self.id,
+        }
+    }
+
     /// Whether the scheme `auth` in an ACL includes this identity.
     fn is_authenticated(&self) -> bool {
         matches!(self.scheme, "digest" | "sasl")

@@ -16,8 +16,8 @@ use super::transaction::Transaction;
 use super::tree::{DataNode, DataTree, TxnStamp};
 use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
 use crate::model::{
-    Children, Deadline, Error, ErrorKind, Lease, LeaseFrom, MultiOp, Op, Perms, Reply, Session,
-    SessionSender, TreeWatch, Watch, ZkPath, null,
+    Children, Deadline, Error, ErrorKind, Identity, Lease, LeaseFrom, MultiOp, Op, Perms, Reply,
+    Session, SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
 /// A session on the ensemble.
@@ -142,6 +142,12 @@ impl QuorumState {
             Op::Ephemerals => {
                 let own = self.tree.expiry.ephemerals(session);
                 Reply::Paths(own.filter(|own| own.is_in(path)).cloned().collect())
+            }
+            Op::WhoAmI => {
+                let own = identities(&self.clients, session).iter();
+                let mut own: Vec<_> = own.map(|it| Identity::new(it.scheme, it.user())).collect();
+                own.sort_unstable();
+                Reply::Identities(own)
             }
             Op::ReadMany(reads) => {
                 let each = reads.iter().map(|read| {

@@ -206,7 +206,7 @@ impl QuorumState {
             Request::WhoAmI {} => {
                 let known = caller.identities.iter().map(|identity| ClientInfo {
                     scheme: identity.scheme.to_string(),
-                    user: Some(user(identity).to_string()),
+                    user: Some(identity.user().to_string()),
                 });
                 Response::WhoAmI { identities: known.collect() }
             }
@@ -461,14 +461,6 @@ fn create_mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
 
 fn expected_version(version: i32) -> Version {
     if version == -1 { Version::Any } else { Version::Exact(version) }
-}
-
-/// Returns the id without its password hash.
-fn user(identity: &ClientIdentity) -> &str {
-    match identity.scheme {
-        "digest" => identity.id.split(':').next().unwrap_or_default(),
-        _ => &identity.id,
-    }
 }
 
 /// Converts the error of a write to its wire code.

@@ -11,8 +11,8 @@ use super::convert::{self, ConnectError, connect_error, error};
 use super::null_data;
 use super::watchers::{OneShotWatcher, ServerWatch, TreeWatcher};
 use crate::model::{
-    Children, Error, ErrorKind, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request,
-    ZkPath,
+    Children, Error, ErrorKind, Identity, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
+    Request, ZkPath,
 };
 
 /// A reply, and the watcher that the client crate returned with it.
@@ -61,7 +61,15 @@ impl ClientHandle {
 
     /// Whether the connection is up. This turns `false` before `Transport::broken` resolves.
     pub(crate) fn is_connected(&self) -> bool {
-        self.client.state() == zk::SessionState::SyncConnected
+        matches!(
+            self.client.state(),
+            zk::SessionState::SyncConnected | zk::SessionState::ConnectedReadOnly
+        )
+    }
+
+    /// Whether the server is in read-only mode. The session then ends with its connection.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.client.session().is_readonly()
     }
 
     /// Waits for a quorum commit. Later reads of this session show all writes that were acknowledged before.
@@ -202,6 +210,13 @@ async fn run_other(
             let mut paths = paths?;
             paths.retain(|found| found.is_in(&request.path));
             Ok(Reply::Paths(paths).into())
+        }
+        Op::WhoAmI => {
+            let users = client.list_auth_users().await.map_err(error)?;
+            let mut all: Vec<_> =
+                users.iter().map(|it| Identity::new(it.scheme(), it.user())).collect();
+            all.sort_unstable();
+            Ok(Reply::Identities(all).into())
         }
         Op::ReadMany(reads) => read_many(client, reads).await,
         Op::Multi(ops) => multi(client, ops).await,

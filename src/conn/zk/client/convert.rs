@@ -9,6 +9,8 @@ use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Stat};
 pub(crate) enum ConnectError {
     /// The server rejected the credentials.
     AuthFailed,
+    /// The server did not reject the SASL exchange, but gave the session no identity.
+    Anonymous,
     /// The session has expired or moved. The text says which.
     SessionEnded(String),
     /// The server closed the connection before there was a session.

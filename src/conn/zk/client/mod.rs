@@ -12,6 +12,8 @@
 //! | reports complete replies only, so a slow connection looks like a silent one | the wake-ups of its task are counted | `traffic` |
 //! | cannot verify a TLS name other than the host, and hides why a handshake failed | it connects to a local port that forwards to our own TLS connection | `tunnel` |
 //! | connects by TCP only, so other users could reach that port | the tunnel accepts only sockets of the same user | `socket_owner` |
+//! | hides why Kerberos failed, and blocks its thread while it waits for the KDC | the ticket is fetched first, on another thread | `sasl` |
+//! | reports success if a server ignores SASL | `whoAmI` must show a SASL identity | `transport` |
 //! | reads and writes null data as empty data | it gets a placeholder, which the tunnel exchanges for null | `null_data` |
 //! | reports a broken connection by many different errors | all of them become `ConnectionLoss` | `convert` |
 //! | panics if a watcher is polled after its last event | a batch of events says whether it is the last | `watchers` |
@@ -32,6 +34,7 @@
 mod adapter;
 mod convert;
 mod null_data;
+mod sasl;
 mod socket;
 mod socket_owner;
 mod traffic;
@@ -41,7 +44,8 @@ mod watchers;
 
 pub(super) use adapter::{ClientHandle, ResumeToken, ServerReply};
 pub(super) use convert::ConnectError;
+pub(super) use sasl::{Sasl, Unprepared};
 pub(super) use traffic::TrafficMark;
-pub(super) use transport::{BreakCause, Transport};
+pub(super) use transport::{BreakCause, Handshake, Transport};
 pub(super) use tunnel::Tunnel;
 pub(super) use watchers::{NodeEvent, OneShotWatcher, PendingEvent, ServerWatch, TreeWatcher};

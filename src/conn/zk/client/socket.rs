@@ -55,7 +55,7 @@ mod tests {
 
     use super::*;
     use crate::conn::options::SessionOptions;
-    use crate::conn::zk::client::Transport;
+    use crate::conn::zk::client::{Handshake, Transport};
     use crate::testing::cells::LocalCells;
     use crate::testing::proxy::FaultProxy;
 
@@ -70,7 +70,8 @@ mod tests {
         let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
         let peer = proxy.addr().parse().unwrap();
         let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
-        let _transport = Transport::connect(peer, None, &options, timeout, None).await.unwrap();
+        let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
+        let _transport = Transport::connect(peer, None, &options, handshake).await.unwrap();
         assert!((0..4096).find_map(|number| socket_to(peer, number)).unwrap().nodelay().unwrap());
     }
 

@@ -20,6 +20,7 @@ use zookeeper_client as zk;
 
 use super::adapter::{ClientHandle, ResumeToken, commit};
 use super::convert::{ConnectError, connect_error, local_error};
+use super::sasl::Sasl;
 use super::socket::NextSocket;
 use super::traffic::Traffic;
 use super::tunnel::Tunnel;
@@ -35,6 +36,16 @@ pub(crate) struct Transport {
     allow_reconnect: oneshot::Sender<()>,
     _task: ClientTask,
     _tunnel: Option<Tunnel>,
+}
+
+/// What a connection asks its server for.
+#[derive(Clone, Copy)]
+pub(crate) struct Handshake<'a> {
+    pub(crate) timeout: Duration,
+    /// The session to resume; `None` for a new session.
+    pub(crate) resume: Option<&'a ResumeToken>,
+    pub(crate) sasl: Option<&'a Sasl>,
+    pub(crate) allow_read_only: bool,
 }
 
 /// Why a connection has ended.
@@ -80,22 +91,20 @@ async fn run_until_break(
 }
 
 impl Transport {
-    /// Connects to `server`, directly or through `tunnel`, and asks for a session with `timeout`. It is a new
-    /// session unless `resume` names one. Makes one attempt.
+    /// Connects to `server`, directly or through `tunnel`, and opens or resumes a session. Makes one attempt.
     pub(crate) async fn connect(
         server: SocketAddr,
         tunnel: Option<Tunnel>,
         options: &SessionOptions,
-        timeout: Duration,
-        resume: Option<&ResumeToken>,
+        Handshake { timeout, resume, sasl, allow_read_only }: Handshake<'_>,
     ) -> Result<Transport, ConnectError> {
-        let mut connector = zk::Client::connector().with_session_timeout(timeout);
-        for auth in &options.auth {
-            let secret = auth.secret.expose();
-            connector = match (auth.scheme.as_str(), secret.split_once(':')) {
-                ("sasl", Some((user, password))) => sasl(connector, user, password)?,
-                (scheme, _) => connector.with_auth(scheme, secret.as_bytes()),
-            };
+        let mut connector =
+            zk::Client::connector().with_session_timeout(timeout).with_readonly(allow_read_only);
+        for auth in options.auth.iter().filter(|auth| !Sasl::uses(auth)) {
+            connector = connector.with_auth(&auth.scheme, auth.secret.expose().as_bytes());
+        }
+        if let Some(sasl) = sasl {
+            connector = sasl.apply(connector);
         }
         if let Some(ResumeToken(session)) = resume {
             connector = connector.with_session(session.clone());
@@ -135,6 +144,21 @@ impl Transport {
             biased;
             committed = commit(&self.client.client, "/") => committed.map_err(connect_error),
             // The client crate does not fail a request that it has not sent yet.
+            _ = self.states.changed() => Err(connect_error(zk::Error::ConnectionLoss)),
+        }
+    }
+
+    /// Asks whether the session has a SASL identity, as part of a dial.
+    ///
+    /// Returns `None` for a server before 3.7, which has no `whoAmI` and closes the connection.
+    pub(crate) async fn has_sasl_identity(&mut self) -> Result<Option<bool>, ConnectError> {
+        tokio::select! {
+            biased;
+            users = self.client.client.list_auth_users() => match users {
+                Ok(users) => Ok(Some(users.iter().any(|user| user.scheme() == "sasl"))),
+                Err(zk::Error::Unimplemented) => Ok(None),
+                Err(err) => Err(connect_error(err)),
+            },
             _ = self.states.changed() => Err(connect_error(zk::Error::ConnectionLoss)),
         }
     }
@@ -189,21 +213,6 @@ impl Transport {
     }
 }
 
-/// Makes `connector` authenticate by DIGEST-MD5.
-#[cfg(feature = "sasl")]
-fn sasl(
-    connector: zk::Connector,
-    user: &str,
-    password: &str,
-) -> Result<zk::Connector, ConnectError> {
-    Ok(connector.with_sasl(zk::SaslOptions::digest_md5(user.to_string(), password.to_string())))
-}
-
-#[cfg(not(feature = "sasl"))]
-fn sasl(_: zk::Connector, _: &str, _: &str) -> Result<zk::Connector, ConnectError> {
-    Err(local_error("this build has no SASL; enable the feature `sasl` of zkcells"))
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
@@ -218,8 +227,8 @@ mod tests {
         let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
         let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
         let address = proxy.addr().parse().unwrap();
-        let mut transport =
-            Transport::connect(address, None, &options, timeout, None).await.unwrap();
+        let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
+        let mut transport = Transport::connect(address, None, &options, handshake).await.unwrap();
         assert_eq!(transport.broken().now_or_never(), None);
 
         let mut states = transport.client.client.state_watcher();

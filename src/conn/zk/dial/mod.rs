@@ -9,6 +9,8 @@ pub(super) mod probe;
 pub(super) mod resolve;
 #[cfg(feature = "serve")]
 pub(crate) mod servers;
+#[cfg_attr(not(feature = "dns-srv"), path = "no_srv.rs")]
+mod srv;
 pub(super) mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 pub(crate) mod tls;
@@ -23,7 +25,9 @@ use futures::FutureExt as _;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::client::{ClientHandle, ConnectError, ResumeToken, Transport, Tunnel};
+use super::client::{
+    ClientHandle, ConnectError, Handshake, ResumeToken, Sasl, Transport, Tunnel, Unprepared,
+};
 use super::keeper::Keeper;
 use crate::conn::options::SessionOptions;
 use crate::model::{Deadline, ErrorKind};
@@ -51,6 +55,8 @@ const AVOIDING_ROUNDS: usize = 2;
 const NEW_SESSION_FACTOR: u32 = 3;
 /// How long to probe the servers of a silent connection.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time between two searches for a writable server, and the limit for each.
+const WRITABLE_SEARCH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 /// How long to wait for the versions of the servers.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -76,6 +82,8 @@ pub(super) struct DialError {
     pub(super) advice: &'static str,
     /// Whether every host refuses connections or has no address.
     pub(super) is_refusal: bool,
+    /// Whether a server is in read-only mode.
+    pub(super) has_read_only: bool,
 }
 
 impl DialError {
@@ -85,11 +93,12 @@ impl DialError {
             why: failures.to_string(),
             advice: failures.advice(),
             is_refusal: failures.are_all_refused(),
+            has_read_only: failures.has_read_only(),
         }
     }
 
     fn of_session(kind: ErrorKind, why: String) -> Self {
-        DialError { kind, why, advice: "", is_refusal: false }
+        DialError { kind, why, advice: "", is_refusal: false, has_read_only: false }
     }
 
     /// Makes a failure of TLS or of a proxy transient, unless this is the first session. The settings have
@@ -129,21 +138,17 @@ impl WantedSession {
 
 /// Gets a session from one of the hosts.
 ///
-/// Except for the first session, it waits for a quorum commit. So later reads never show older data than
-/// earlier reads, even on another server.
+/// Except for the first session and read-only sessions, it waits for a quorum commit. So later reads never show
+/// older data than earlier reads, even on another server.
 pub(super) async fn dial(
     resolver: &HostResolver,
     options: &SessionOptions,
     wanted: WantedSession,
     avoided: &Avoided,
 ) -> Result<Dialled, DialError> {
-    timeout(DIAL_TIMEOUT, dial_untimed(resolver, options, wanted, avoided)).await.unwrap_or_else(
-        |_| {
-            let mut failures = HostFailures::default();
-            resolver.hosts().for_each(|host| failures.add(host, ProbeResult::Silent));
-            Err(DialError::not_sent(&failures))
-        },
-    )
+    timeout(DIAL_TIMEOUT, dial_untimed(resolver, options, wanted, avoided))
+        .await
+        .unwrap_or_else(|_| Err(DialError::not_sent(&HostFailures::all_silent(resolver))))
 }
 
 async fn dial_untimed(
@@ -166,8 +171,9 @@ async fn dial_untimed(
                 None
             };
             let (host, address) = only?;
-            let server = Candidate { host: host.into(), address, took: Duration::ZERO };
-            open(&server, encryption, options, &wanted).await.ok()
+            let sasl = Sasl::prepare(&options.auth, &host).await.ok()?;
+            let server = Candidate { host, address, took: Duration::ZERO, is_read_only: false };
+            open(&server, encryption, sasl.as_ref(), options, &wanted).await.ok()
         }
         .fuse()
     );
@@ -192,22 +198,40 @@ async fn dial_untimed(
             if may_find_better && avoided.contains(server) {
                 continue;
             }
+            let sasl = match Sasl::prepare(&options.auth, host).await {
+                Ok(sasl) => sasl,
+                Err(Unprepared::Failed(why)) => {
+                    failures.add(host, ProbeResult::Unauthenticated(why));
+                    continue;
+                }
+                Err(Unprepared::TimedOut(why)) => {
+                    let err = DialError::of_session(ErrorKind::NotSent, why);
+                    return Err(DialError { advice: "check that the KDC and DNS respond", ..err });
+                }
+            };
             let wait = match wanted {
                 WantedSession::Resume(..) => wait,
                 WantedSession::First | WantedSession::Next => wait * NEW_SESSION_FACTOR,
             };
             // The client crate would give up later than this, without a reason.
             let wait = (wait + *took * 4).min(wanted.timeout(options) / 3);
-            let result = match timeout(wait, open(server, encryption, options, &wanted)).await {
+            let opening = open(server, encryption, sasl.as_ref(), options, &wanted);
+            let result = match timeout(wait, opening).await {
                 Ok(Ok(dialled)) => return Ok(dialled),
                 Ok(Err(ConnectError::AuthFailed)) => {
-                    let why = format!("{host} rejected the credentials");
+                    let why = explain_rejection(host, sasl.as_ref(), options);
                     return Err(DialError::of_session(ErrorKind::AuthFailed, why));
                 }
                 Ok(Err(ConnectError::SessionEnded(why))) => {
                     let why = format!("{host}: {why}");
                     return Err(DialError::of_session(ErrorKind::SessionExpired, why));
                 }
+                Ok(Err(ConnectError::Anonymous)) => ProbeResult::Unauthenticated(
+                    "SASL left the session anonymous: the server has no SASL, or it rejected the \
+                     credentials and has allowSaslFailedClients; check its JAAS file and its log"
+                        .into(),
+                ),
+                Ok(Err(ConnectError::HungUp)) if server.is_read_only => ProbeResult::ReadOnly,
                 Ok(Err(ConnectError::HungUp)) => ProbeResult::HungUp,
                 Ok(Err(ConnectError::Other(why))) => ProbeResult::Failed(why),
                 Err(_) => {
@@ -222,7 +246,45 @@ async fn dial_untimed(
             break;
         }
     }
-    Err(DialError::not_sent(&failures).transient_unless_first(&wanted))
+    let mut err = DialError::not_sent(&failures).transient_unless_first(&wanted);
+    if failures.has_unauthenticated() {
+        err.advice = "calls continue when authentication works again";
+    } else if err.has_read_only && options.allow_read_only {
+        err.advice = match wanted {
+            WantedSession::Resume(..) => "reads continue there after the session timeout",
+            _ => "read-only sessions need localSessionsEnabled=true on the servers",
+        };
+    }
+    Err(err)
+}
+
+/// Returns the message for a server that has closed the connection for lack of valid credentials.
+fn explain_rejection(host: &str, sasl: Option<&Sasl>, options: &SessionOptions) -> String {
+    match sasl.and_then(|sasl| sasl.server_principal.as_ref()) {
+        Some(principal) => format!(
+            "{host} rejected the Kerberos ticket for {principal}; check that this is the principal \
+             of the server"
+        ),
+        None if options.auth.is_empty() => {
+            format!("{host} requires authentication; use --auth, or \"auth\" in the configuration")
+        }
+        None => format!("{host} rejected the credentials"),
+    }
+}
+
+/// Probes the servers until one of them has a quorum.
+pub(super) async fn until_writable(resolver: &HostResolver, options: &SessionOptions) {
+    let (pause, limit) = WRITABLE_SEARCH;
+    loop {
+        sleep(pause).await;
+        if let Ok(encryption) = encryption(options).await
+            && let Ok(found) =
+                timeout(limit, survey(resolver, encryption.as_ref(), &Avoided::default())).await
+            && found.is_serving
+        {
+            return;
+        }
+    }
 }
 
 /// What probes show about the server of a silent connection.
@@ -300,25 +362,56 @@ async fn encryption(options: &SessionOptions) -> Result<Option<Encryption>, Stri
 async fn open(
     server: &Candidate,
     encryption: Option<&Encryption>,
+    sasl: Option<&Sasl>,
     options: &SessionOptions,
     wanted: &WantedSession,
 ) -> Result<Dialled, ConnectError> {
+    let resume = if let WantedSession::Resume(token, _) = wanted { Some(token) } else { None };
+    let allow_read_only = options.allow_read_only && server.is_read_only && resume.is_none();
+    let handshake = Handshake { timeout: wanted.timeout(options), resume, sasl, allow_read_only };
+    let (mut transport, mut sent) = connect(server, encryption, options, handshake).await?;
+    if sasl.is_some() && !wanted.is_shortened_by(&transport.client) {
+        match transport.has_sasl_identity().await? {
+            Some(true) => {}
+            Some(false) => {
+                // A resumed session must stay alive for the other servers.
+                if resume.is_none() {
+                    transport.close().await;
+                }
+                return Err(ConnectError::Anonymous);
+            }
+            None => {
+                let token = transport.client.resume_token();
+                let resume = (!transport.client.is_read_only()).then_some(&token);
+                drop(transport);
+                (transport, sent) =
+                    connect(server, encryption, options, Handshake { resume, ..handshake }).await?;
+            }
+        }
+    }
+    let is_shortened = wanted.is_shortened_by(&transport.client);
+    if !matches!(wanted, WantedSession::First) && !is_shortened && !transport.client.is_read_only()
+    {
+        sent = Deadline::now();
+        transport.commit().await?;
+    }
+    let keeper = if is_shortened { None } else { Keeper::detect(&transport.client).await? };
+    Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
+}
+
+/// Connects to `server`, through a tunnel if necessary. Also returns when the handshake began.
+async fn connect(
+    server: &Candidate,
+    encryption: Option<&Encryption>,
+    options: &SessionOptions,
+    handshake: Handshake<'_>,
+) -> Result<(Transport, Deadline), ConnectError> {
     let mut tunnel = None;
     if encryption.is_some() || options.null_data {
         let (server, encryption) = (server.clone(), encryption.cloned());
         let connect = move || stream::connect(server.clone(), encryption.clone());
         tunnel = Some(Tunnel::open(connect, options.null_data).await?);
     }
-    let resume = if let WantedSession::Resume(token, _) = wanted { Some(token) } else { None };
-    let mut sent = Deadline::now();
-    let mut transport =
-        Transport::connect(server.address, tunnel, options, wanted.timeout(options), resume)
-            .await?;
-    let is_shortened = wanted.is_shortened_by(&transport.client);
-    if !matches!(wanted, WantedSession::First) && !is_shortened {
-        sent = Deadline::now();
-        transport.commit().await?;
-    }
-    let keeper = if is_shortened { None } else { Keeper::detect(&transport.client).await? };
-    Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
+    let sent = Deadline::now();
+    Ok((Transport::connect(server.address, tunnel, options, handshake).await?, sent))
 }

@@ -46,6 +46,10 @@ pub(super) enum ProbeResult {
     Silent,
     /// A ZooKeeper server without a quorum.
     NoQuorum,
+    /// A server in read-only mode, or a gateway that serves from its cache only.
+    ReadOnly,
+    /// SASL cannot begin, or has left the session anonymous.
+    Unauthenticated(String),
     /// The encrypted connection failed: a certificate, or another protocol.
     TlsFailed(String),
     /// Speaks another protocol. The text says which.
@@ -66,6 +70,8 @@ impl fmt::Display for ProbeResult {
             ProbeResult::HungUp => f.write_str("hung up at once"),
             ProbeResult::Silent => f.write_str("no response"),
             ProbeResult::NoQuorum => f.write_str("has no quorum"),
+            ProbeResult::ReadOnly => f.write_str("has no quorum, and is in read-only mode"),
+            ProbeResult::Unauthenticated(why) => f.write_str(why),
             ProbeResult::Foreign(what) => f.write_str(what),
             ProbeResult::TlsFailed(why) => f.write_str(why),
             ProbeResult::Refused(why) | ProbeResult::Unresolved(why) | ProbeResult::Failed(why) => {
@@ -80,6 +86,11 @@ impl fmt::Display for ProbeResult {
 pub(super) struct HostFailures(Vec<(String, ProbeResult)>);
 
 impl HostFailures {
+    /// The result of a survey or dial that ran out of time.
+    pub(super) fn all_silent(resolver: &HostResolver) -> Self {
+        HostFailures(resolver.hosts().into_iter().map(|host| (host, ProbeResult::Silent)).collect())
+    }
+
     pub(super) fn add(&mut self, host: &str, result: ProbeResult) {
         let failure = (host.to_string(), result);
         if !self.0.contains(&failure) {
@@ -96,18 +107,30 @@ impl HostFailures {
     }
 
     /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
-    /// protocol. A retry would fail in the same way.
+    /// protocol. Or whether authentication has failed. A retry would fail in the same way.
     pub(super) fn are_final(&self) -> bool {
         let is_final = |result: &ProbeResult| {
             matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
         };
-        !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
+        self.has_unauthenticated()
+            || !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
+    }
+
+    pub(super) fn has_unauthenticated(&self) -> bool {
+        self.0.iter().any(|(_, result)| matches!(result, ProbeResult::Unauthenticated(_)))
+    }
+
+    pub(super) fn has_read_only(&self) -> bool {
+        self.0.iter().any(|(_, result)| *result == ProbeResult::ReadOnly)
     }
 
     /// Returns advice for the user that fits these failures.
     pub(super) fn advice(&self) -> &'static str {
         let any = |wanted| self.0.iter().any(|(_, result)| *result == wanted);
-        if any(ProbeResult::HungUp) {
+        if self.has_read_only() {
+            "start more servers of this ensemble, or accept stale reads with --allow-read-only or \
+             \"allow_read_only\" in the configuration"
+        } else if any(ProbeResult::HungUp) {
             "the connection limit per client address (maxClientCnxns) may be reached, or there is \
              no quorum: open fewer connections, or raise the limit"
         } else if any(ProbeResult::NoQuorum) {
@@ -136,6 +159,8 @@ pub(crate) struct Candidate {
     pub(crate) address: SocketAddr,
     /// How long the probe took.
     pub(super) took: Duration,
+    /// Whether it reported read-only mode. Then no other server reported a quorum.
+    pub(super) is_read_only: bool,
 }
 
 /// Servers that may still hold a write of the session, most recent last. They are tried only if others fail.
@@ -172,6 +197,8 @@ pub(super) struct ProbeSummary {
     /// addresses that accept connections.
     pub(super) candidates: Vec<Candidate>,
     pub(super) failures: HostFailures,
+    /// Whether a server confirmed that it has a quorum.
+    pub(super) is_serving: bool,
     /// The hosts that closed the probe's connection without a reply.
     #[cfg_attr(not(feature = "serve"), expect(dead_code))]
     pub(super) hung_up: Vec<String>,
@@ -188,8 +215,8 @@ pub(super) async fn survey(
     encryption: Option<&Encryption>,
     avoided: &Avoided,
 ) -> ProbeSummary {
+    let mut looked_up: FuturesUnordered<_> = resolver.addresses().await.collect();
     let start = Instant::now();
-    let mut looked_up: FuturesUnordered<_> = resolver.addresses().collect();
     let (mut probes, mut known) = (FuturesUnordered::new(), HashSet::new());
     let (mut results, mut is_serving, mut stop_at) = (Vec::new(), false, None);
     let (mut failures, mut recovering) = (HostFailures::default(), FuturesUnordered::new());
@@ -203,7 +230,7 @@ pub(super) async fn survey(
                     let host = host.clone();
                     probes.push(async move {
                         let result = probe_address(address, &host, encryption).await;
-                        (Candidate { host, address, took: start.elapsed() }, result)
+                        (Candidate { host, address, took: start.elapsed(), is_read_only: false }, result)
                     });
                 },
                 Err(why) => failures.add(&host, ProbeResult::Unresolved(why)),
@@ -218,7 +245,7 @@ pub(super) async fn survey(
                         is_serving = true;
                         stop_at = Some(Instant::now() + SERVING_GRACE);
                     }
-                    ProbeResult::Listens | ProbeResult::HungUp if !is_serving => {
+                    ProbeResult::Listens | ProbeResult::HungUp | ProbeResult::ReadOnly if !is_serving => {
                         stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
                     }
                     ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
@@ -248,6 +275,9 @@ pub(super) async fn survey(
                 versions.extend(version);
             }
             ProbeResult::Listens if !is_serving => candidates.push(found),
+            ProbeResult::ReadOnly if !is_serving => {
+                candidates.push(Candidate { is_read_only: true, ..found });
+            }
             // Some proxies do not forward the probe.
             ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
             result => failures.add(&found.host, result),
@@ -260,6 +290,7 @@ pub(super) async fn survey(
     ProbeSummary {
         candidates,
         failures,
+        is_serving,
         hung_up,
         version: (!versions.is_empty()).then(|| versions.join(",")),
     }
@@ -273,7 +304,7 @@ async fn probe_until_up(
     loop {
         sleep(PROBE_INTERVAL).await;
         let result = probe_address(found.address, &found.host, encryption).await;
-        if matches!(result, ProbeResult::Serves(_) | ProbeResult::Listens) {
+        if matches!(result, ProbeResult::Serves(_) | ProbeResult::Listens | ProbeResult::ReadOnly) {
             return (found, result);
         }
     }
@@ -325,7 +356,9 @@ pub(super) async fn probe_once(
             Err(err) => return tls_failure(encryption, &err),
         },
     };
-    if reply.contains("Mode:") {
+    if reply.contains("Mode: read-only") {
+        ProbeResult::ReadOnly
+    } else if reply.contains("Mode:") {
         ProbeResult::Serves(version(&reply))
     } else if reply.contains("not currently serving") {
         ProbeResult::NoQuorum
@@ -423,6 +456,7 @@ mod tests {
         let server = |host: &str, port| Candidate {
             host: host.into(),
             address: ([127, 0, 0, 1], port).into(),
+            is_read_only: false,
             took: Duration::ZERO,
         };
         let mut servers = [server("a", 1), server("b", 2), server("a", 3), server("c", 4)];

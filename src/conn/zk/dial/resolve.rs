@@ -1,4 +1,4 @@
-//! DNS lookups for `ZkConn`: resolves the hosts at each dial, and keeps old addresses if the resolver fails.
+//! DNS lookups for `ZkConn`: resolves SRV records and hosts at each dial, and keeps old results if the resolver fails.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::model::Hosts;
+use super::srv;
+use crate::model::{Hosts, SrvName};
 
 /// How long to wait for a lookup before using the previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,17 +27,21 @@ pub(crate) fn system() -> Lookup {
 
 /// The hosts of one ensemble, and the function that resolves them.
 pub(crate) struct HostResolver {
-    hosts: Vec<Arc<ResolvedHost>>,
+    /// The listed hosts, or the targets of the SRV records at the last lookup.
+    hosts: Mutex<Vec<Arc<ResolvedName<SocketAddr>>>>,
+    srv: Option<(SrvName, Arc<ResolvedName<String>>)>,
     lookup: Lookup,
 }
 
+/// A host, and its addresses or a message for the user.
+type Resolved = (String, Result<Vec<SocketAddr>, String>);
+
 impl HostResolver {
     pub(crate) fn new(hosts: &Hosts, lookup: Lookup) -> Arc<Self> {
-        let name = |host: &String| {
-            let (host, last_lookup) = (host.clone(), watch::Sender::default());
-            Arc::new(ResolvedHost { host, is_resolving: AtomicBool::new(false), last_lookup })
-        };
-        Arc::new(HostResolver { hosts: hosts.hosts().iter().map(name).collect(), lookup })
+        let srv = hosts.srv_name().map(|name| (name.clone(), ResolvedName::new(name.to_string())));
+        let listed = if srv.is_some() { &[] } else { hosts.hosts() };
+        let hosts = Mutex::new(listed.iter().cloned().map(ResolvedName::new).collect());
+        Arc::new(HostResolver { hosts, srv, lookup })
     }
 
     /// Returns a resolver for other `hosts`, with the same lookup function.
@@ -43,57 +49,122 @@ impl HostResolver {
         Self::new(hosts, self.lookup.clone())
     }
 
-    pub(super) fn hosts(&self) -> impl Iterator<Item = &str> {
-        self.hosts.iter().map(|name| name.host.as_str())
+    /// Returns the known hosts, or else the name that lists them.
+    pub(super) fn hosts(&self) -> Vec<String> {
+        let known: Vec<_> = self.hosts.lock().iter().map(|host| host.name.clone()).collect();
+        match &self.srv {
+            Some((name, _)) if known.is_empty() => vec![name.to_string()],
+            _ => known,
+        }
     }
 
-    /// Resolves each host. An error is a message for the user.
-    pub(super) fn addresses(
-        &self,
-    ) -> impl Iterator<Item = impl Future<Output = (String, Result<Vec<SocketAddr>, String>)>> {
-        self.hosts
-            .iter()
-            .map(|name| async { (name.host.clone(), name.addresses(&self.lookup).await) })
+    /// Looks up the SRV records, if they list the hosts. Returns one lookup for each host.
+    pub(super) async fn addresses(&self) -> impl Iterator<Item = BoxFuture<'_, Resolved>> {
+        let failed = self.update_hosts().await.err();
+        let failed = failed.map(|(name, why)| ready((name, Err(why))).boxed());
+        let hosts = self.hosts.lock().clone();
+        let resolve = move |host: Arc<ResolvedName<SocketAddr>>| {
+            async move { (host.name.clone(), self.resolve(&host).await) }.boxed()
+        };
+        failed.into_iter().chain(hosts.into_iter().map(resolve))
     }
 
-    /// The only address, and its host. `None` if there are several or none.
-    pub(super) async fn only_address(&self) -> Option<(&str, SocketAddr)> {
-        let [name] = &self.hosts[..] else { return None };
-        match name.addresses(&self.lookup).await.as_deref() {
-            Ok([address]) => Some((&name.host, *address)),
+    /// The only address, and its host. `None` if there are several or none, or if SRV records list the hosts.
+    pub(super) async fn only_address(&self) -> Option<(String, SocketAddr)> {
+        let hosts = self.hosts.lock().clone();
+        let ([host], None) = (&hosts[..], &self.srv) else { return None };
+        match self.resolve(host).await.as_deref() {
+            Ok([address]) => Some((host.name.clone(), *address)),
             _ => None,
         }
     }
+
+    /// Replaces the hosts by the targets of the SRV records. Fails with the name and the reason if the records were
+    /// never found. Like ZooKeeper's client, it keeps the hosts if a lookup fails or finds no records.
+    async fn update_hosts(&self) -> Result<(), (String, String)> {
+        let Some((name, records)) = &self.srv else { return Ok(()) };
+        let start = || {
+            let keep = |why| LookupError { why, keeps_previous: true };
+            srv::targets(name.clone()).map_err(keep).boxed()
+        };
+        let targets = records.resolve(start).await.map_err(|why| (name.to_string(), why))?;
+        let mut hosts = self.hosts.lock();
+        let known_or_new = |target: String| {
+            let known = hosts.iter().find(|host| host.name == target).cloned();
+            known.unwrap_or_else(|| ResolvedName::new(target))
+        };
+        *hosts = targets.into_iter().map(known_or_new).collect();
+        Ok(())
+    }
+
+    async fn resolve(
+        &self,
+        host: &Arc<ResolvedName<SocketAddr>>,
+    ) -> Result<Vec<SocketAddr>, String> {
+        if let Ok(address) = host.name.parse() {
+            return Ok(vec![address]);
+        }
+        let dns_server = self.srv.as_ref().and_then(|(name, _)| name.dns_server);
+        let start = || {
+            let (name, system) = (host.name.clone(), (self.lookup)(host.name.clone()));
+            let lookup = async move {
+                if let Some(server) = dns_server
+                    && let Some(found) = srv::addresses(&name, server).await?
+                {
+                    return Ok(found);
+                }
+                let failed =
+                    |err| LookupError { why: error_text(&err), keeps_previous: is_temporary(&err) };
+                system.await.map_err(failed)
+            };
+            lookup.boxed()
+        };
+        host.resolve(start).await
+    }
 }
 
-/// One host, with the state of its lookup.
-struct ResolvedHost {
-    host: String,
+/// Why a lookup has failed.
+pub(super) struct LookupError {
+    pub(super) why: String,
+    /// Whether the previous result is still good, as after a temporary failure. The addresses of a removed name may
+    /// belong to another ensemble by now.
+    pub(super) keeps_previous: bool,
+}
+
+/// A name, with the state of its lookup. It resolves to addresses, or to the targets of SRV records.
+struct ResolvedName<T> {
+    name: String,
     is_resolving: AtomicBool,
-    last_lookup: watch::Sender<LastLookup>,
+    last_lookup: watch::Sender<LastLookup<T>>,
 }
 
 /// The last result of the resolver for a name.
-#[derive(Clone, Default)]
-struct LastLookup {
-    addresses: Vec<SocketAddr>,
+#[derive(Clone)]
+struct LastLookup<T> {
+    found: Vec<T>,
     /// Why the last lookup failed.
     error: Option<String>,
 }
 
-impl ResolvedHost {
-    /// Resolves the name.
+impl<T: Clone + Send + Sync + 'static> ResolvedName<T> {
+    fn new(name: String) -> Arc<Self> {
+        let last_lookup = watch::Sender::new(LastLookup { found: Vec::new(), error: None });
+        Arc::new(ResolvedName { name, is_resolving: AtomicBool::new(false), last_lookup })
+    }
+
+    /// Resolves the name with the lookup that `start` returns.
     ///
     /// A resolver may hang for minutes. So each name has at most one lookup, which continues after
-    /// its dial has ended.
-    async fn addresses(self: &Arc<Self>, lookup: &Lookup) -> Result<Vec<SocketAddr>, String> {
-        if let Ok(address) = self.host.parse() {
-            return Ok(vec![address]);
-        }
+    /// its dial has ended. Only the caller that starts it waits, unless there is no previous result.
+    async fn resolve(
+        self: &Arc<Self>,
+        start: impl FnOnce() -> BoxFuture<'static, Result<Vec<T>, LookupError>>,
+    ) -> Result<Vec<T>, String> {
         let mut last_lookup = self.last_lookup.subscribe();
-        let before = last_lookup.borrow_and_update().addresses.clone();
-        if !self.is_resolving.swap(true, Ordering::SeqCst) {
-            let (name, resolving) = (self.clone(), lookup(self.host.clone()));
+        let before = last_lookup.borrow_and_update().found.clone();
+        let is_running = self.is_resolving.swap(true, Ordering::SeqCst);
+        if !is_running {
+            let (name, resolving) = (self.clone(), start());
             tokio::spawn(async move {
                 let found = resolving.await;
                 // Cleared first, so that a dial that starts after the result asks again.
@@ -105,32 +176,30 @@ impl ResolvedHost {
         let finished = async { drop(last_lookup.changed().await) };
         if before.is_empty() {
             finished.await;
-        } else if timeout(LOOKUP_TIMEOUT, finished).await.is_err() {
+        } else if is_running || timeout(LOOKUP_TIMEOUT, finished).await.is_err() {
             return Ok(before);
         }
-        let LastLookup { addresses, error } = self.last_lookup.borrow().clone();
+        let LastLookup { found, error } = self.last_lookup.borrow().clone();
         match error {
-            Some(error) if addresses.is_empty() => Err(error),
-            _ => Ok(addresses),
+            Some(error) if found.is_empty() => Err(error),
+            _ => Ok(found),
         }
     }
 }
 
-impl LastLookup {
-    fn update(&mut self, found: io::Result<Vec<SocketAddr>>) {
-        self.error = match found {
-            Ok(addresses) => {
-                let error = addresses.is_empty().then(|| "the name has no address".to_string());
-                self.addresses = addresses;
+impl<T> LastLookup<T> {
+    fn update(&mut self, result: Result<Vec<T>, LookupError>) {
+        self.error = match result {
+            Ok(found) => {
+                let error = found.is_empty().then(|| "the name has no address".to_string());
+                self.found = found;
                 error
             }
-            Err(err) => {
-                // The addresses of a removed name may belong to another ensemble by now. After a
-                // temporary failure they are still good.
-                if !is_temporary(&err) {
-                    self.addresses.clear();
+            Err(LookupError { why, keeps_previous }) => {
+                if !keeps_previous {
+                    self.found.clear();
                 }
-                Some(error_text(&err))
+                Some(why)
             }
         };
     }
@@ -152,9 +221,6 @@ pub(super) fn error_text(err: &io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-
-    use parking_lot::Mutex;
-
     use super::*;
 
     /// A resolver that returns these results in order, and then hangs.
@@ -167,7 +233,7 @@ mod tests {
     }
 
     async fn look_up(resolver: &HostResolver) -> Result<Vec<SocketAddr>, String> {
-        resolver.addresses().next().unwrap().await.1
+        resolver.addresses().await.next().unwrap().await.1
     }
 
     fn address(n: u8) -> Vec<SocketAddr> {

@@ -65,11 +65,9 @@ impl Servers {
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
         }
-        let probed = timeout(wait, self.probe()).await.unwrap_or_else(|_| {
-            let mut failures = HostFailures::default();
-            self.resolver.hosts().for_each(|host| failures.add(host, ProbeResult::Silent));
-            Err(failures.to_string())
-        });
+        let probed = timeout(wait, self.probe())
+            .await
+            .unwrap_or_else(|_| Err(HostFailures::all_silent(&self.resolver).to_string()));
         let surveyed = probed.unwrap_or_else(|failures| ProbedEnsemble {
             finished: Deadline::now(),
             servers: Vec::new(),
@@ -79,12 +77,22 @@ impl Servers {
         last.insert(Arc::new(surveyed)).clone()
     }
 
+    /// Resolves all hosts, and leaves out those without an address. It has no deadline of its own.
+    pub(crate) async fn addresses(&self) -> Vec<SocketAddr> {
+        let found = futures::future::join_all(self.resolver.addresses().await).await;
+        found.into_iter().flat_map(|(_, addresses)| addresses.unwrap_or_default()).collect()
+    }
+
     async fn probe(&self) -> Result<ProbedEnsemble, String> {
         let encryption = match &self.tls {
             None => None,
             Some(tls) => Some(Encryption::load(tls.clone()).await?),
         };
-        let found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
+        let mut found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
+        // A session of a read-only server cannot move to a writable one, so callers never ask for it.
+        for server in found.candidates.extract_if(.., |server| server.is_read_only) {
+            found.failures.add(&server.host, ProbeResult::ReadOnly);
+        }
         let server = |candidate| ProbedServer {
             candidate,
             encryption: encryption.clone(),

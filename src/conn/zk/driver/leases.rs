@@ -161,6 +161,9 @@ impl Driver {
     pub(super) fn local_lease(&mut self, request: &Request) -> Option<Reply> {
         let Op::Lease { from, czxid } = request.op else { return None };
         let session = self.live_session.as_ref().map(|live| live.session.clone())?;
+        if session.is_read_only() {
+            return None;
+        }
         let sent = session.last_commit();
         match from {
             LeaseFrom::Nothing => {

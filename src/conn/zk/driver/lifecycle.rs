@@ -41,6 +41,8 @@ pub(super) struct LiveSession {
     /// The server of the current or last connection.
     pub(super) server: Candidate,
     avoided: Avoided,
+    /// When the last connection broke; `None` while connected.
+    pub(super) disconnected_at: Option<Deadline>,
 }
 
 impl LiveSession {
@@ -131,6 +133,7 @@ impl Driver {
             Some(live) => {
                 live.token = client.resume_token();
                 live.server = server;
+                live.disconnected_at = None;
                 live.sender.committed(sent);
                 live.sender.set(SessionState::Connected);
                 self.report.resumed(&live.session);
@@ -143,8 +146,19 @@ impl Driver {
                     sender.set_tick(tick);
                 }
                 self.report.opened(&session);
+                if client.is_read_only() {
+                    sender.mark_read_only();
+                    self.report.read_only(&session, &server.host);
+                }
                 let (token, avoided) = (client.resume_token(), Avoided::default());
-                self.live_session = Some(LiveSession { session, sender, token, server, avoided });
+                self.live_session = Some(LiveSession {
+                    session,
+                    sender,
+                    token,
+                    server,
+                    avoided,
+                    disconnected_at: None,
+                });
             }
         }
         if let Some(LiveSession { sender, .. }) = &self.live_session {
@@ -154,7 +168,13 @@ impl Driver {
             let (resolver, options) = (self.resolver.clone(), self.options.clone());
             sender.on_version_request(move || version(resolver.clone(), options.clone()));
         }
+        let is_read_only = client.is_read_only();
         self.link = DriverLink::Up(transport);
+        if is_read_only {
+            // Writes of an expired session may be unresolved, and this server may lack them.
+            self.give_up_unresolved();
+            self.seek_writable();
+        }
         self.renew();
         self.restore_watches();
     }
@@ -237,7 +257,7 @@ impl Driver {
             let wait = self.options.give_up_after;
             give_up = err.is_refusal && wait.is_some_and(|wait| since.plus(wait).is_past());
         }
-        if kind == ErrorKind::SessionExpired {
+        if kind == ErrorKind::SessionExpired || self.should_give_up_session(&err) {
             self.on_session_end();
             return;
         }
@@ -264,7 +284,8 @@ impl Driver {
         self.watches.disconnected();
         self.leases.disconnected();
         self.ephemerals.disconnected();
-        if let Some(live) = &self.live_session {
+        if let Some(live) = &mut self.live_session {
+            live.disconnected_at.get_or_insert_with(Deadline::now);
             live.sender.set(SessionState::Disconnected);
             self.report.disconnected(&live.session);
         }
@@ -272,6 +293,9 @@ impl Driver {
         broken.sort_unstable_by_key(|(seq, _)| *seq);
         for (seq, job) in broken {
             self.on_failure(seq, job, ErrorKind::ConnectionLoss.into());
+        }
+        if self.live_session.as_ref().is_some_and(|live| live.session.is_read_only()) {
+            self.on_session_end();
         }
     }
 

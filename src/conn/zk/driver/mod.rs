@@ -3,7 +3,7 @@
 //! Start at `Driver::run`, the event loop. It sends requests in order through the client crate, enforces
 //! deadlines, and delivers replies and events. Submodules handle `replies`, reconnects and expiry (`lifecycle`),
 //! silent servers (`silence`), lost replies (`unresolved`), watches (`watching`), renewals (`leases`), the limit
-//! for ephemeral nodes (`ephemerals`) and `shutdown`.
+//! for ephemeral nodes (`ephemerals`), servers without a quorum (`read_only`) and `shutdown`.
 //!
 //! Replies and watch events of the client crate are polled in one set, which yields them in the
 //! order of their wake-ups. That is the order on the wire, so an event is delivered before any
@@ -12,6 +12,7 @@
 mod ephemerals;
 mod leases;
 mod lifecycle;
+mod read_only;
 mod replies;
 mod shutdown;
 mod silence;
@@ -319,6 +320,9 @@ impl Driver {
             return Some(Err(err));
         }
         let session = self.live_session.as_ref().map(|live| live.session.clone())?;
+        if let Err(err) = read_only::check(&session, request) {
+            return Some(Err(err));
+        }
         match request.op {
             Op::Session => Some(Ok(Reply::Session(session))),
             Op::Lease { .. } => self.local_lease(request).map(Ok),

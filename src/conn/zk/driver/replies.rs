@@ -171,6 +171,7 @@ fn required_version(op: &Op) -> &'static str {
     match op {
         Op::Create { .. } | Op::Multi(_) => "creates need ZooKeeper 3.5 or later",
         Op::WatchTree => "recursive watches need ZooKeeper 3.6 or later",
+        Op::WhoAmI => "this needs ZooKeeper 3.7 or later",
         _ => "this needs ZooKeeper 3.6 or later",
     }
 }

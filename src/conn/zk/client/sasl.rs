@@ -1,0 +1,148 @@
+//! Prepares the SASL exchange of a connection: DIGEST-MD5, or Kerberos (GSSAPI).
+
+use zookeeper_client as zk;
+
+use crate::model::{Auth, KERBEROS, service_and_host};
+
+/// The SASL mechanism for one server, ready for an exchange.
+pub(crate) struct Sasl {
+    #[cfg(feature = "sasl")]
+    options: zk::SaslOptions,
+    /// The principal of the server, with Kerberos.
+    pub(crate) server_principal: Option<String>,
+}
+
+/// Why no exchange can begin, in one line.
+pub(crate) enum Unprepared {
+    /// The credentials or the build are not sufficient.
+    Failed(String),
+    /// The KDC does not respond.
+    #[cfg_attr(not(feature = "kerberos"), expect(dead_code))]
+    TimedOut(String),
+}
+
+impl Sasl {
+    /// Whether `auth` is for SASL, rather than for an `auth` request.
+    pub(crate) fn uses(auth: &Auth) -> bool {
+        auth.scheme == "sasl" || auth.scheme == KERBEROS
+    }
+
+    /// Prepares the last SASL entry of `credentials` for `server`, which is `host:port`. Returns `None` if there is
+    /// no such entry.
+    pub(crate) async fn prepare(
+        credentials: &[Auth],
+        server: &str,
+    ) -> Result<Option<Sasl>, Unprepared> {
+        let Some(auth) = credentials.iter().rfind(|auth| Sasl::uses(auth)) else { return Ok(None) };
+        let secret = auth.secret.expose();
+        if auth.scheme == KERBEROS {
+            let (service, host) = service_and_host(secret).map_err(Unprepared::Failed)?;
+            let own = server.rsplit_once(':').map_or(server, |(host, _)| host);
+            return kerberos(service, host.unwrap_or(own.trim_matches(['[', ']']))).await.map(Some);
+        }
+        let no_colon =
+            || Unprepared::Failed("the secret of sasl has no colon; expected user:password".into());
+        let (user, password) = secret.split_once(':').ok_or_else(no_colon)?;
+        digest_md5(user, password).map(Some)
+    }
+
+    #[cfg(feature = "sasl")]
+    pub(super) fn apply(&self, connector: zk::Connector) -> zk::Connector {
+        connector.with_sasl(self.options.clone())
+    }
+
+    /// A `Sasl` is never created in this build.
+    #[cfg(not(feature = "sasl"))]
+    pub(super) fn apply(&self, connector: zk::Connector) -> zk::Connector {
+        connector
+    }
+}
+
+#[cfg(feature = "sasl")]
+fn digest_md5(user: &str, password: &str) -> Result<Sasl, Unprepared> {
+    let options = zk::SaslOptions::digest_md5(user.to_string(), password.to_string()).into();
+    Ok(Sasl { options, server_principal: None })
+}
+
+#[cfg(not(feature = "sasl"))]
+fn digest_md5(_: &str, _: &str) -> Result<Sasl, Unprepared> {
+    Err(Unprepared::Failed("this build has no SASL; enable the feature `sasl` of zkcells".into()))
+}
+
+/// Fetches the service ticket into the credential cache, where the client crate finds it.
+///
+/// The client crate would wait for the KDC on the thread of all sessions, and hide the reason of a failure.
+#[cfg(feature = "kerberos")]
+async fn kerberos(service: &str, host: &str) -> Result<Sasl, Unprepared> {
+    use std::time::Duration;
+
+    use tokio::sync::Semaphore;
+
+    const KDC_TIMEOUT: Duration = Duration::from_secs(4);
+    /// Limits the threads that wait for a silent KDC, because their calls cannot be cancelled.
+    static THREADS: Semaphore = Semaphore::const_new(16);
+
+    let (service, host) = (service.to_string(), host.to_string());
+    let principal = format!("{service}/{host}");
+    let options =
+        zk::SaslOptions::gssapi().with_username(service.clone()).with_hostname(host.clone());
+    let fetching = async {
+        let permit = THREADS.acquire().await;
+        let fetch = move || {
+            let _permit = permit;
+            fetch_ticket(&service, &host)
+        };
+        tokio::task::spawn_blocking(fetch).await.unwrap_or_else(|err| Err(err.to_string()))
+    };
+    match tokio::time::timeout(KDC_TIMEOUT, fetching).await {
+        Ok(Ok(())) => Ok(Sasl { options: options.into(), server_principal: Some(principal) }),
+        Ok(Err(why)) => Err(Unprepared::Failed(why)),
+        Err(_) => Err(Unprepared::TimedOut(format!(
+            "no Kerberos ticket for {principal} within {KDC_TIMEOUT:?}"
+        ))),
+    }
+}
+
+#[cfg(not(feature = "kerberos"))]
+async fn kerberos(_: &str, _: &str) -> Result<Sasl, Unprepared> {
+    let why = "this build has no Kerberos; build zkcells with --features kerberos";
+    Err(Unprepared::Failed(why.into()))
+}
+
+/// Blocks until the KDC has granted a ticket, or the cache has one. The error is one line.
+#[cfg(feature = "kerberos")]
+fn fetch_ticket(service: &str, host: &str) -> Result<(), String> {
+    use libgssapi::context::{ClientCtx, CtxFlags};
+    use libgssapi::credential::{Cred, CredUsage};
+    use libgssapi::error::Error;
+    use libgssapi::name::Name;
+    use libgssapi::oid::{GSS_MECH_KRB5, GSS_NT_HOSTBASED_SERVICE, OidSet};
+
+    // The text is a general sentence, then the cause in parentheses. Only this thread knows the cause.
+    let cause = |err: Error| {
+        let text = err.to_string().replace('\n', " ");
+        let cause = text.split_once(" (").and_then(|(_, cause)| cause.strip_suffix(')'));
+        cause.filter(|_| err.minor != 0).unwrap_or(&text).to_string()
+    };
+    let own = OidSet::new().and_then(|mut mechanisms| {
+        mechanisms.add(&GSS_MECH_KRB5)?;
+        Cred::acquire(None, None, CredUsage::Initiate, Some(&mechanisms))
+    });
+    let own = own.map_err(|err| {
+        format!(
+            "no Kerberos ticket: {}; run kinit, or name a keytab in KRB5_CLIENT_KTNAME",
+            cause(err)
+        )
+    })?;
+    let target = Name::new(format!("{service}@{host}").as_bytes(), Some(&GSS_NT_HOSTBASED_SERVICE));
+    let fetched = target.and_then(|target| {
+        ClientCtx::new(Some(own), target, CtxFlags::GSS_C_MUTUAL_FLAG, Some(&GSS_MECH_KRB5))
+            .step(None, None)
+    });
+    fetched.map(drop).map_err(|err| {
+        format!(
+            "no Kerberos ticket for {service}/{host}: {}; check klist, the KDC and the server principal",
+            cause(err)
+        )
+    })
+}
