@@ -1,6 +1,6 @@
 //! Speed and memory of the gateway, compared with a direct connection and an older build.
 //!
-//! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates writes readers takeover`
+//! `cargo bench --features testing --bench gateway`, or only some parts: `cargo bench --features testing --bench gateway -- rates writes readers takeover tls`
 //!
 //! `ZKCELLS_GATEWAY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to
 //! compare it with. The server has one core for itself, so that the gateway and the clients do not slow it down. It
@@ -12,6 +12,8 @@ mod cells;
 mod crowd;
 #[path = "support/load.rs"]
 mod load;
+#[path = "support/tls.rs"]
+mod tls;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -20,8 +22,8 @@ use std::time::Instant;
 
 use crowd::{Crowd, create};
 use load::{
-    CLIENTS, Failure, ROUND, ROUNDS, WINDOW, connect, median, memory, rate_after, request, success,
-    text,
+    CLIENTS, Failure, ROUND, ROUNDS, WINDOW, connect, median, memory, rate_after, rate_with,
+    request, success, text,
 };
 use zkcells::Cells;
 
@@ -30,6 +32,8 @@ const READERS: usize = 10_000;
 const OWNERS: usize = 1000;
 /// The number of writes to a node that no client reads.
 const UNREAD_WRITES: usize = 5000;
+/// The rounds in which a new server compiles its code.
+const WARM_UP_ROUNDS: usize = 8;
 /// The unit of CPU times in `/proc`, in microseconds.
 const CLOCK_TICK: f64 = 10_000.0;
 
@@ -272,6 +276,28 @@ impl Bench {
         Ok(())
     }
 
+    fn tls(&self) -> Result<(), Failure> {
+        println!("cached gets over TLS (goal: 10 × the TLS port of a server)");
+        let site = tls::TlsSite::start()?;
+        let plain = site.ensemble.addrs();
+        let mut stream = connect(&plain)?;
+        stream.write_all(&create("/node", false))?;
+        success(&mut stream)?;
+        let build = self.builds.last().ok_or("no build")?;
+        let gateway = Gateway::start(build, &plain, &["--listen-cert", &site.key_store])?;
+        let rate = |address: &str| rate_with(site.client(address), &[], &[get("/node", false)]);
+        let mut rounds = Vec::new();
+        for _ in 0..WARM_UP_ROUNDS + ROUNDS {
+            let (direct, cached) = (rate(&site.address)?, rate(gateway.address(Port::Main))?);
+            rounds.push([direct, cached, cached / direct]);
+        }
+        let [direct, cached, ratio] =
+            [0, 1, 2].map(|at| median(rounds[WARM_UP_ROUNDS..].iter().map(|it| it[at]).collect()));
+        println!("  direct: {direct:.0} a second");
+        println!("  gateway: {cached:.0} a second ({ratio:.2} × direct)");
+        Ok(())
+    }
+
     fn takeover(&self) -> Result<(), Failure> {
         println!(
             "{OWNERS} clients with ephemeral nodes (goal: 32 KiB each, served 2 s after kill -9)"
@@ -341,7 +367,7 @@ fn run() -> Result<(), Failure> {
     bench.send(all().map(|path| create(path, false)))?;
     let mut parts: Vec<_> = std::env::args().skip(1).filter(|part| part != "--bench").collect();
     if parts.is_empty() {
-        parts = ["rates", "writes", "readers", "takeover"].map(String::from).into();
+        parts = ["rates", "writes", "readers", "takeover", "tls"].map(String::from).into();
     }
     for part in parts {
         match &*part {
@@ -349,7 +375,10 @@ fn run() -> Result<(), Failure> {
             "writes" => bench.writes()?,
             "readers" => bench.readers()?,
             "takeover" => bench.takeover()?,
-            _ => return Err(format!("{part} is not rates, writes, readers or takeover").into()),
+            "tls" => bench.tls()?,
+            _ => {
+                return Err(format!("{part} is not rates, writes, readers, takeover or tls").into());
+            }
         }
     }
     bench.send(all().rev().map(|path| request(2, &[text(path), ANY_VERSION.into()])))

@@ -1,7 +1,7 @@
 //! Clients that send prepared bytes and only count the reply bytes, so they cost little.
 #![allow(dead_code, reason = "each benchmark uses a part of it")]
 
-use std::io::{Read as _, Write as _};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,7 @@ pub(crate) fn handshake(zxid: i64, session: i64, password: &[u8]) -> Vec<u8> {
 }
 
 /// Reads the next frame, and returns its payload.
-pub(crate) fn payload(stream: &mut TcpStream) -> Result<Vec<u8>, Failure> {
+pub(crate) fn payload(stream: &mut impl Read) -> Result<Vec<u8>, Failure> {
     let mut head = [0; 4];
     stream.read_exact(&mut head)?;
     let mut rest = vec![0; u32::from_be_bytes(head) as usize];
@@ -58,7 +58,7 @@ pub(crate) fn payload(stream: &mut TcpStream) -> Result<Vec<u8>, Failure> {
 }
 
 /// The length of the next frame, which it reads.
-pub(crate) fn reply(stream: &mut TcpStream) -> Result<usize, Failure> {
+pub(crate) fn reply(stream: &mut impl Read) -> Result<usize, Failure> {
     Ok(4 + payload(stream)?.len())
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn code(payload: &[u8]) -> Result<i32, Failure> {
 }
 
 /// Reads the next reply, and returns its payload. Fails if it has an error code.
-pub(crate) fn success(stream: &mut TcpStream) -> Result<Vec<u8>, Failure> {
+pub(crate) fn success(stream: &mut impl Read) -> Result<Vec<u8>, Failure> {
     let payload = payload(stream)?;
     match code(&payload)? {
         0 => Ok(payload),
@@ -96,14 +96,24 @@ pub(crate) fn rate(address: &str, batches: &[Vec<u8>]) -> Result<f64, Failure> {
 
 /// Like [`rate`], for clients that begin with the requests `first`.
 pub(crate) fn rate_after(address: &str, first: &[u8], batches: &[Vec<u8>]) -> Result<f64, Failure> {
-    let client = |address: String, batch: Vec<u8>| {
-        let first = first.to_vec();
+    let address = address.to_string();
+    rate_with(move || connect(&address), first, batches)
+}
+
+/// Like [`rate_after`], for clients that get their session from `connect`.
+pub(crate) fn rate_with<S: Read + Write>(
+    connect: impl Fn() -> Result<S, Failure> + Clone + Send + 'static,
+    first: &[u8],
+    batches: &[Vec<u8>],
+) -> Result<f64, Failure> {
+    let client = |batch: Vec<u8>| {
+        let (connect, first) = (connect.clone(), first.to_vec());
         move || -> Result<usize, Failure> {
             let requests = count(&batch);
             // A single request stands for a window of identical requests.
             let (batch, requests) =
                 if requests == 1 { (batch.repeat(WINDOW), WINDOW) } else { (batch, requests) };
-            let mut stream = connect(&address)?;
+            let mut stream = connect()?;
             stream.write_all(&first)?;
             for _ in 0..count(&first) {
                 success(&mut stream)?;
@@ -124,7 +134,7 @@ pub(crate) fn rate_after(address: &str, first: &[u8], batches: &[Vec<u8>]) -> Re
         }
     };
     let clients: Vec<_> = (0..CLIENTS)
-        .map(|n| client(address.to_string(), batches[n % batches.len()].clone()))
+        .map(|n| client(batches[n % batches.len()].clone()))
         .map(std::thread::spawn)
         .collect();
     let mut done = 0;

@@ -90,11 +90,11 @@ async fn unusable_files_are_named() {
     let missing = server.tls().with_ca("/nonexistent/ca.pem");
     assert_refused(server, missing, "/nonexistent/ca.pem cannot be read").await;
     let no_key = server.tls().with_identity(server.file("client.pem"), server.file("ca.pem"));
-    assert_refused(server, no_key, "ca.pem: no private key in PEM").await;
+    assert_refused(server, no_key, "ca.pem: it has no private key").await;
     let encrypted = server.file("encrypted.key");
     std::fs::write(&encrypted, "-----BEGIN ENCRYPTED PRIVATE KEY-----\n").unwrap();
     let encrypted = server.tls().with_identity(server.file("client.pem"), encrypted);
-    assert_refused(server, encrypted, "encrypted.key is encrypted; decrypt it: openssl").await;
+    assert_refused(server, encrypted, "encrypted.key: its PEM is damaged").await;
 }
 
 #[tokio::test]

@@ -20,6 +20,7 @@ pub mod keeper;
 pub mod original;
 pub mod own_process;
 pub mod pauses;
+pub mod pki;
 pub mod random;
 pub mod ranges;
 pub mod raw;

@@ -1,7 +1,7 @@
 //! A server with a port for TLS and a port for plain text.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use tokio::sync::OnceCell;
@@ -72,6 +72,22 @@ impl Secured {
         let authority = Authority::new();
         authority.issue("server", hosts, year);
         authority.issue("client", &["client"], 2100);
+        Secured::start_in(authority, &format!("ssl.clientAuth={client_auth}\n")).await
+    }
+
+    /// Starts a server with the files `identity.pem` and `identity.key` that trusts the certificates in `trusted`.
+    ///
+    /// It demands a client certificate, unless `settings` say otherwise.
+    pub async fn start_as(identity: &Path, trusted: &Path, settings: &str) -> Secured {
+        let authority = Authority::new();
+        authority.issue("client", &["client"], 2100);
+        std::fs::copy(identity.with_extension("pem"), authority.file("server.pem")).unwrap();
+        std::fs::copy(identity.with_extension("key"), authority.file("server.key")).unwrap();
+        std::fs::copy(trusted, authority.file("ca.pem")).unwrap();
+        Secured::start_in(authority, settings).await
+    }
+
+    async fn start_in(authority: Authority, settings: &str) -> Secured {
         let read = |name: &str| std::fs::read_to_string(authority.file(name)).unwrap();
         let store = read("server.key") + &read("server.pem");
         std::fs::write(authority.file("store.pem"), store).unwrap();
@@ -87,7 +103,7 @@ impl Secured {
              ssl.keyStore.type=PEM\n\
              ssl.trustStore.location={}\n\
              ssl.trustStore.type=PEM\n\
-             ssl.clientAuth={client_auth}\n\
+             {settings}\
              authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\n",
             address.port(),
             authority.file("store.pem").display(),

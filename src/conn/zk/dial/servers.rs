@@ -27,7 +27,7 @@ const BURST_TIME: Duration = Duration::from_millis(20);
 /// The servers of one ensemble.
 pub(crate) struct Servers {
     resolver: Arc<HostResolver>,
-    tls: Option<Tls>,
+    tls: Option<Box<Tls>>,
     /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
     last: Mutex<Option<Arc<ProbedEnsemble>>>,
 }
@@ -54,7 +54,7 @@ impl Servers {
     pub(crate) fn new(hosts: &Hosts, tls: Option<Tls>) -> Self {
         Servers {
             resolver: HostResolver::new(hosts, resolve::system()),
-            tls,
+            tls: tls.map(Box::new),
             last: Mutex::default(),
         }
     }
@@ -86,7 +86,7 @@ impl Servers {
     async fn probe(&self) -> Result<ProbedEnsemble, String> {
         let encryption = match &self.tls {
             None => None,
-            Some(tls) => Some(Encryption::load(tls.clone()).await?),
+            Some(tls) => Some(Encryption::load(Tls::clone(tls)).await?),
         };
         let mut found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
         // A session of a read-only server cannot move to a writable one, so callers never ask for it.
