@@ -101,7 +101,7 @@ impl Background {
 ///
 /// Without any subscriber, `tracing` may forward events to the crate `log`. A subscriber for this
 /// thread would stop that for the whole process.
-fn mute() {
+pub(crate) fn mute() {
     if has_been_set() && !get_default(Dispatch::is::<NoSubscriber>) {
         // Never dropped: the thread stays mute.
         std::mem::forget(set_default(&Dispatch::none()));

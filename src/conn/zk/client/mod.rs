@@ -12,7 +12,7 @@
 //! | reports complete replies only, so a slow connection looks like a silent one | the wake-ups of its task are counted | `traffic` |
 //! | cannot verify a TLS name other than the host, and hides why a handshake failed | it connects to a local port that forwards to our own TLS connection | `tunnel` |
 //! | connects by TCP only, so other users could reach that port | the tunnel accepts only sockets of the same user | `socket_owner` |
-//! | hides why Kerberos failed, and blocks its thread while it waits for the KDC | the ticket is fetched first, on another thread | `sasl` |
+//! | hides why Kerberos failed, and blocks its thread while it waits for the KDC | the ticket is fetched first; both that and the handshake run on other threads | `sasl`, `transport` |
 //! | reports success if a server ignores SASL | `whoAmI` must show a SASL identity | `transport` |
 //! | reads and writes null data as empty data | it gets a placeholder, which the tunnel exchanges for null | `null_data` |
 //! | reports a broken connection by many different errors | all of them become `ConnectionLoss` | `convert` |

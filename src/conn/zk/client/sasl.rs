@@ -27,6 +27,12 @@ impl Sasl {
         auth.scheme == "sasl" || auth.scheme == KERBEROS
     }
 
+    /// Whether the exchange may block on DNS or the KDC. Then it runs on its own thread, which cannot be cancelled.
+    /// So it needs a tunnel, whose end keeps a late handshake from reaching the server.
+    pub(crate) fn may_block(&self) -> bool {
+        self.server_principal.is_some()
+    }
+
     /// Prepares the last SASL entry of `credentials` for `server`, which is `host:port`. Returns `None` if there is
     /// no such entry.
     pub(crate) async fn prepare(
@@ -71,7 +77,7 @@ fn digest_md5(_: &str, _: &str) -> Result<Sasl, Unprepared> {
 
 /// Fetches the service ticket into the credential cache, where the client crate finds it.
 ///
-/// The client crate would wait for the KDC on the thread of all sessions, and hide the reason of a failure.
+/// The client crate would wait for the KDC without a deadline, and hide the reason of a failure.
 #[cfg(feature = "kerberos")]
 async fn kerberos(service: &str, host: &str) -> Result<Sasl, Unprepared> {
     use std::time::Duration;
@@ -135,9 +141,9 @@ fn fetch_ticket(service: &str, host: &str) -> Result<(), String> {
         )
     })?;
     let target = Name::new(format!("{service}@{host}").as_bytes(), Some(&GSS_NT_HOSTBASED_SERVICE));
+    // The flags of the client crate. They include delegation, for which the KDC is asked each time.
     let fetched = target.and_then(|target| {
-        ClientCtx::new(Some(own), target, CtxFlags::GSS_C_MUTUAL_FLAG, Some(&GSS_MECH_KRB5))
-            .step(None, None)
+        ClientCtx::new(Some(own), target, CtxFlags::all(), Some(&GSS_MECH_KRB5)).step(None, None)
     });
     fetched.map(drop).map_err(|err| {
         format!(

@@ -25,6 +25,7 @@ use super::socket::NextSocket;
 use super::traffic::Traffic;
 use super::tunnel::Tunnel;
 use crate::conn::options::SessionOptions;
+use crate::runtime::background::mute;
 
 /// A connection of a session. Dropping it breaks the connection but does not end the session.
 pub(crate) struct Transport {
@@ -75,6 +76,26 @@ impl spawns_core::Spawn for Catcher {
     }
 }
 
+/// Connects to `address`. Returns the client, and its task, which has not started.
+async fn connect_and_catch(
+    connector: zk::Connector,
+    address: SocketAddr,
+) -> Result<(zk::Client, spawns_core::Task), ConnectError> {
+    let (catcher, host) = (Catcher::default(), address.to_string());
+    let mut connecting = pin!(connector.with_fail_eagerly().connect(&host));
+    let socket = NextSocket::expect();
+    let client = std::future::poll_fn(|cx| -> Poll<_> {
+        let _scope = spawns_core::enter(&catcher);
+        connecting.as_mut().poll(cx)
+    })
+    .await
+    .map_err(connect_error)?;
+    socket.set_nodelay(address);
+    let task =
+        catcher.0.into_inner().ok_or_else(|| local_error("the client crate spawned no task"))?;
+    Ok((client, task))
+}
+
 /// Runs the task of the client crate until its connection breaks, and continues only if `allowed` resolves.
 async fn run_until_break(
     task: spawns_core::Task,
@@ -110,19 +131,16 @@ impl Transport {
             connector = connector.with_session(session.clone());
         }
         let address = tunnel.as_ref().map_or(server, |tunnel| tunnel.address);
-        let catcher = Catcher::default();
-        let host = address.to_string();
-        let mut connecting = pin!(connector.with_fail_eagerly().connect(&host));
-        let socket = NextSocket::expect();
-        let client = std::future::poll_fn(|cx| -> Poll<_> {
-            let _scope = spawns_core::enter(&catcher);
-            connecting.as_mut().poll(cx)
-        })
-        .await
-        .map_err(connect_error)?;
-        socket.set_nodelay(address);
-        let Some(task) = catcher.0.into_inner() else {
-            return Err(local_error("the client crate spawned no task"));
+        let connecting = connect_and_catch(connector, address);
+        let (client, task) = if sasl.is_some_and(Sasl::may_block) {
+            let runtime = tokio::runtime::Handle::current();
+            let connect = move || {
+                mute();
+                runtime.block_on(connecting)
+            };
+            tokio::task::spawn_blocking(connect).await.map_err(local_error)??
+        } else {
+            connecting.await?
         };
         let (allow_reconnect, allowed) = oneshot::channel();
         let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());

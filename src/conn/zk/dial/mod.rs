@@ -262,8 +262,8 @@ async fn dial_untimed(
 fn explain_rejection(host: &str, sasl: Option<&Sasl>, options: &SessionOptions) -> String {
     match sasl.and_then(|sasl| sasl.server_principal.as_ref()) {
         Some(principal) => format!(
-            "{host} rejected the Kerberos ticket for {principal}; check that this is the principal \
-             of the server"
+            "{host} rejected the Kerberos ticket for {principal}; check the server principal, \
+             and use a cell port if this is a gateway"
         ),
         None if options.auth.is_empty() => {
             format!("{host} requires authentication; use --auth, or \"auth\" in the configuration")
@@ -407,7 +407,7 @@ async fn connect(
     handshake: Handshake<'_>,
 ) -> Result<(Transport, Deadline), ConnectError> {
     let mut tunnel = None;
-    if encryption.is_some() || options.null_data {
+    if encryption.is_some() || options.null_data || handshake.sasl.is_some_and(Sasl::may_block) {
         let (server, encryption) = (server.clone(), encryption.cloned());
         let connect = move || stream::connect(server.clone(), encryption.clone());
         tunnel = Some(Tunnel::open(connect, options.null_data).await?);
