@@ -229,3 +229,65 @@ fn suggest(mut err: clap::Error) -> clap::Error {
     }
     err
 }
+
+#[cfg(all(test, feature = "serve"))]
+mod tests {
+    use super::*;
+
+    fn check<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
+        let words = ["zk"].into_iter().chain(arguments).map(OsString::from);
+        parse(words).map(drop).map_err(|err| err.to_string())
+    }
+
+    /// Returns the text between the first `start` and the next `end`, with continued lines joined.
+    fn between(text: &str, start: &str, end: char) -> String {
+        let text = text.replace("\\\n", " ");
+        text.split_once(start).unwrap().1.split_once(end).unwrap().0.into()
+    }
+
+    #[test]
+    fn the_arguments_in_the_deployment_files_are_valid_and_secure() {
+        let units = [
+            include_str!("../../etc/zk-serve.service"),
+            include_str!("../../etc/docs/production.md"),
+        ];
+        let lists = [
+            (include_str!("../../etc/deploy/Containerfile"), "\nCMD ["),
+            (include_str!("../../etc/deploy/kubernetes.yml"), " args: ["),
+        ];
+        let lines = units.map(|unit| between(unit, "ExecStart=/usr/bin/zkcells ", '\n'));
+        let lists = lists.map(|(file, start)| between(file, start, ']').replace(['"', ','], " "));
+        for line in lines.iter().chain(&lists) {
+            let line = line.replace("$(NAMESPACE)", "default");
+            assert!(line.trim().starts_with("serve ") && !line.contains("--insecure"), "{line}");
+            assert_eq!(check(line.split_whitespace()), Ok(()), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_port_beyond_loopback_needs_protection_or_insecure() {
+        let proxy = "--http-user-header X-User --trusted-proxy 10.0.0.1";
+        for (options, is_protected) in [
+            ("--address 127.0.0.2 --http [::1]:80", true),
+            ("--address ::ffff:127.0.0.1", true),
+            ("--metrics 0.0.0.0:9090", true),
+            ("--address 10.0.0.2 --listen-cert a", true),
+            ("--http [::]:80 --listen-cert a --http-token-file b", true),
+            (&format!("--http [::]:80 {proxy}"), true),
+            ("--address 10.0.0.2", false),
+            ("--http [::]:80 --listen-cert a", false),
+            ("--http [::]:80 --http-password-file b", false),
+            (&format!("--http [::]:80 {proxy} --http-token-file b"), false),
+            (&format!("--http [::]:80 {proxy} --address ::"), false),
+            ("--memory --address 0.0.0.0", false),
+            ("--memory --control 0.0.0.0:80", false),
+        ] {
+            assert_eq!(
+                check(format!("serve {options}").split(' ')).is_ok(),
+                is_protected,
+                "{options}"
+            );
+            assert_eq!(check(format!("serve {options} --insecure").split(' ')), Ok(()));
+        }
+    }
+}

@@ -269,3 +269,33 @@ async fn changes_do_not_cover_a_cell_without_persistent_watches() {
     let text = events.until("]").await;
     assert!(text.contains(r#"data: ["/zk/nyc"]"#), "{text}");
 }
+
+#[tokio::test]
+async fn a_reload_replaces_the_tokens_and_the_metrics_port_needs_none() {
+    let file = std::env::temp_dir().join(zkcells::testing::cells::fresh_root());
+    std::fs::write(&file, "old").unwrap();
+    let mut site = Site::new(|options| options.with_http_token_file(&file)).await;
+    let gateway = &mut site._servers.1;
+    let metrics = gateway.bind_metrics("127.0.0.1:0", String::new).await.unwrap();
+    assert_eq!(status(metrics, "GET /metrics", "Host: other.example").await, 200);
+    let with = |token| format!("Host: localhost\r\nAuthorization: Bearer {token}");
+    assert_eq!(status(site.http, "GET /v1/zk", &with("old")).await, 200);
+    std::fs::write(&file, "new").unwrap();
+    gateway.reload().unwrap();
+    std::fs::remove_file(&file).unwrap();
+    gateway.reload().unwrap_err();
+    assert_eq!(status(site.http, "GET /v1/zk", &with("old")).await, 401);
+    assert_eq!(status(site.http, "GET /v1/zk", &with("new")).await, 200);
+}
+
+#[tokio::test]
+async fn a_proxy_is_trusted_by_the_address_of_its_connection() {
+    for (proxy, expected) in [("127.0.0.1", 200), ("127.0.0.2", 403)] {
+        let proxies = [proxy.parse().unwrap()];
+        let site = Site::new(|options| options.with_http_user_header("X-User", proxies)).await;
+        assert_eq!(
+            status(site.http, "GET /v1/zk", "Host: localhost\r\nX-User: ann").await,
+            expected
+        );
+    }
+}

@@ -30,3 +30,55 @@ pub(super) async fn metrics_unless_moved(app: State<AppState>) -> Response {
     }
     metrics_of(app).await.into_response()
 }
+
+#[cfg(all(test, feature = "cli"))]
+mod tests {
+    use regex::Regex;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::cells::Cells;
+    use crate::serve::Gateway;
+
+    /// Returns the metrics that a PromQL `query` names and `page` lacks.
+    fn unknown_names(query: &str, page: &str) -> Vec<String> {
+        let not_metrics = Regex::new(r"\{[^}]*\}|\[[^\]]*\]|\bby \([^)]*\)|\w+\(|\bsum\b").unwrap();
+        let rest = not_metrics.replace_all(query, " ");
+        let names = Regex::new(r"[a-zA-Z_]\w*").unwrap();
+        let names: Vec<_> = names.find_iter(&rest).map(|name| name.as_str()).collect();
+        assert!(!names.is_empty(), "{query}");
+        let exported: Vec<_> = page.lines().filter_map(|it| it.split([' ', '{']).next()).collect();
+        // Prometheus itself adds `up`.
+        let unknown = names.into_iter().filter(|name| *name != "up" && !exported.contains(name));
+        unknown.map(String::from).collect()
+    }
+
+    #[tokio::test]
+    async fn the_dashboard_and_the_alerts_use_only_metrics_that_exist() {
+        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+        let core = Core::start(Gateway::to(cells)).unwrap();
+        let page = metrics_of(State(AppState::new(core.clone(), Arc::new(String::new)))).await;
+        core.stop();
+
+        let dashboard = include_str!("../../../../etc/grafana.json");
+        let dashboard: Value = serde_json::from_str(dashboard).unwrap();
+        let list = |value: &Value| value.as_array().unwrap().clone();
+        let targets = list(&dashboard["panels"]).into_iter().flat_map(|it| list(&it["targets"]));
+        let mut queries: Vec<String> =
+            targets.map(|target| target["expr"].as_str().unwrap().into()).collect();
+        for variable in list(&dashboard["templating"]["list"]) {
+            let values = variable["query"].as_str().unwrap().strip_prefix("label_values(");
+            queries.extend(values.map(|values| values.split(',').next().unwrap().into()));
+        }
+        let alerts = include_str!("../../../../etc/alerts.yml");
+        let expression = Regex::new(r"(?s)expr: (.*?)\n +(for|labels):").unwrap();
+        let rules: Vec<_> = expression.captures_iter(alerts).map(|it| it[1].to_string()).collect();
+        assert_eq!(rules.len(), alerts.matches("- alert:").count());
+
+        for query in queries.iter().chain(&rules) {
+            assert_eq!(unknown_names(query, &page), [""; 0], "{query}");
+        }
+        let control = "sum by (a) (rate(watch_count{b=\"c\"}[5m])) / zkcells_gateway_cache";
+        assert_eq!(unknown_names(control, &page), ["zkcells_gateway_cache"]);
+    }
+}
