@@ -55,8 +55,8 @@ macro_rules! transcripts {
 }
 
 transcripts! {
-    acl barrier cat cells completion configuration cp dead_cell global json lock ls names offline rm search serve set shards stat touch usage
-    wait watch who
+    access acl barrier cat cells completion configuration cp dead_cell global json lock logs ls names offline rm search serve set shards
+    stat touch usage wait watch who
 }
 
 /// A cell `dead` that accepts connections and never responds.

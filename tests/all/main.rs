@@ -43,6 +43,7 @@ mod keeper;
 mod key_stores;
 mod layers;
 mod lock_names;
+mod logs;
 mod meta;
 mod moves;
 mod naming;

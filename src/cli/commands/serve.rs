@@ -56,7 +56,8 @@ A port given as CELL=PORT relays each client's session unchanged, without the ca
 Run any number of gateways, and list several in the connect string. If one is killed or updated,
 its clients resume their sessions at another, or at its replacement. On SIGTERM, the gateway
 disconnects each client when it has no request in flight, or after 5 s. On SIGHUP, it reloads
-the configuration. etc/docs/gateway.md lists the differences from ZooKeeper.
+the configuration and the files of the HTTP login. etc/docs/gateway.md lists the differences
+from ZooKeeper, and etc/docs/production.md covers logins, logs and deployment.
 
 The first line of output ends with the address: `listening on 127.0.0.1:2181`.
 With --control, the second line ends with the address of the control API:
