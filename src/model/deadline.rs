@@ -63,6 +63,12 @@ impl Deadline {
         Self::now().0.saturating_sub(self.0)
     }
 
+    /// The time from `earlier` to this deadline; zero if that is later.
+    #[cfg(feature = "serve")]
+    pub(crate) fn duration_since(self, earlier: Deadline) -> Duration {
+        self.0.saturating_sub(earlier.0)
+    }
+
     /// Whether the deadline has passed.
     pub fn is_past(self) -> bool {
         self <= Self::now()

@@ -266,6 +266,16 @@ impl Request {
         Request::read_fields(op, from)
     }
 
+    /// Whether the servers commit this request as a transaction on nodes.
+    #[cfg(feature = "serve")]
+    pub(crate) fn is_transaction(&self) -> bool {
+        use OpCode::{Create, Create2, CreateContainer, CreateTtl, Delete, Multi, SetAcl, SetData};
+        matches!(
+            self.op(),
+            Create | Create2 | CreateContainer | CreateTtl | Delete | SetData | SetAcl | Multi
+        )
+    }
+
     /// The path; for a multi, the path of its first operation. `None` if there is none.
     pub fn path(&self) -> Option<&str> {
         match self {

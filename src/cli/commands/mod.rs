@@ -40,6 +40,8 @@ mod set;
 mod shards;
 mod stat;
 mod sync;
+#[cfg(feature = "serve")]
+mod top;
 mod touch;
 mod tree;
 mod wait;
@@ -142,6 +144,9 @@ pub(super) enum Subcommand {
     /// Run a gateway to all cells, or an in-memory server for tests
     #[cfg(feature = "serve")]
     Serve(Box<serve::ServeArgs>),
+    /// Show the busiest clients and paths of a gateway
+    #[cfg(feature = "serve")]
+    Top(top::TopArgs),
     /// Generate load, and measure throughput and latency
     Load(load::LoadArgs),
     /// Show and change the DNS records of services
@@ -224,6 +229,8 @@ impl Subcommand {
     pub(super) fn needs_no_cells(&self) -> bool {
         let trees = match self {
             Self::Log(_) => return true,
+            #[cfg(feature = "serve")]
+            Self::Top(_) => return true,
             Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),
             Self::Mv(args) => args.sources.iter().chain([&args.destination]).collect(),
             Self::Restore(args) if args.data_dir.is_some() => return true,
@@ -255,6 +262,8 @@ impl Subcommand {
         match self {
             Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
+            #[cfg(feature = "serve")]
+            Self::Top(_) => OutputFormat::Objects,
             Self::Barrier(_) => OutputFormat::Text,
             Self::Queue(args) if !args.only_reads() => OutputFormat::Text,
             subcommand if subcommand.waits() => OutputFormat::Text,
@@ -305,6 +314,8 @@ impl Subcommand {
             Self::Wait(args) => wait::run(context.named("wait"), args).boxed(),
             Self::Barrier(args) => barrier::run(context, args).boxed(),
             Self::Queue(args) => queue::run(context, args).boxed(),
+            #[cfg(feature = "serve")]
+            Self::Top(args) => top::run(context.named("top"), args).boxed(),
             Self::Load(args) => load::run(context.named("load"), args).boxed(),
             Self::Dns(args) => dns::run(context.named("dns"), args).boxed(),
             Self::Pdns(args) => pdns::run(context.named("pdns"), args).boxed(),

@@ -24,6 +24,7 @@ use crate::cli::input::access::{AccessArgs, Listeners};
 use crate::cli::input::args::parse_zone;
 use crate::cli::input::listen_tls::ListenTlsArgs;
 use crate::cli::input::saved;
+use crate::cli::input::traffic::TrafficArgs;
 use crate::cli::term::output::{print_error, print_message, with_causes};
 use crate::conn::cached::CacheOptions;
 use crate::model::{CellName, Error, ErrorKind, Secret};
@@ -167,8 +168,10 @@ pub(crate) struct ServeArgs {
     check: bool,
     #[command(flatten)]
     access: AccessArgs,
+    #[command(flatten)]
+    traffic: TrafficArgs,
     /// A command to run against the server
-    #[arg(last = true)]
+    #[arg(last = true, help_heading = None)]
     command: Vec<OsString>,
     #[command(flatten)]
     listen_tls: ListenTlsArgs,
@@ -366,6 +369,7 @@ async fn run_gateway(
         print(&format!("{cells} cells can be served\n"))?;
         return Ok(0);
     }
+    let options = args.traffic.apply(options);
     let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
     let main_port = main_ports.next().map_or(2181, |port| port.number);
     if main_ports.next().is_some() {

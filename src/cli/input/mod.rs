@@ -17,3 +17,5 @@ pub(crate) mod saved;
 pub(crate) mod search;
 pub(crate) mod side;
 pub(crate) mod target;
+#[cfg(feature = "serve")]
+pub(crate) mod traffic;

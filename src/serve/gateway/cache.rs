@@ -456,6 +456,12 @@ impl LinkCache {
         key.map_or_else(|| self.watches.count(), of)
     }
 
+    /// Returns the key and the number of watched paths of each client that has some.
+    pub(super) fn watch_counts(&self) -> Vec<(i64, usize)> {
+        let counts = self.subscribers.keys().map(|key| (*key, self.watch_count(Some(*key))));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
     pub(super) fn peer(&self, key: i64) -> Option<&Peer> {
         self.subscribers.get(&key).map(|subscriber| &*subscriber.peer)
     }

@@ -11,13 +11,13 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::link::{LinkDialer, Refusal, ServerLink, handshake};
+use super::log::{OutageLog, Warnings};
 use super::options::GatewayRule;
 use super::paths::Mount;
 use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
 use super::shared_link::{Phase, SharedLink};
 use super::tls::ListenerTls;
-use super::warnings::Warnings;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::cached::CacheOptions;
 use crate::conn::global::Primary;
@@ -341,8 +341,12 @@ impl Upstream {
 
     async fn keep_shared_link(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+        let mut outage = OutageLog::new(self.name());
         loop {
             let connected = self.connect_shared_link().await;
+            if connected.is_ok() {
+                outage.reached();
+            }
             let is_full = connected.as_ref().is_err_and(|refusal| refusal.is_full);
             self.is_reserved.store(is_full, Ordering::Relaxed);
             match connected {
@@ -361,7 +365,8 @@ impl Upstream {
                 }
                 Err(refusal) => {
                     self.shared.set_down();
-                    self.warn(format_args!("no server reached ({}); still trying", refusal.why));
+                    let since = self.shared.status().down_since().unwrap_or_else(Deadline::now);
+                    outage.unreachable(since, refusal.why);
                     if is_full {
                         self.shared.with_cache(|cache| cache.cut_one_link());
                     }

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+
+use super::auditor::Auditor;
 use super::cell::Upstream;
+use super::meter::Meter;
 use super::paths::Translation;
-use super::peer::Peer;
+use super::peer::{Peer, SessionKind};
 use super::relay::{Incoming, Relay};
 use super::state::Core;
 use super::stream::{ClientStream, has_left};
@@ -31,6 +34,7 @@ struct CellPortConnection {
     core: Arc<Core>,
     peer: Arc<Peer>,
     socket: Socket<ClientStream>,
+    meter: Meter,
     translation: Translation,
     relay: Relay<PortPurpose>,
     /// How many bytes of the output may be sent. The rest waits for the replicas of a replicated cell.
@@ -45,6 +49,7 @@ pub(super) async fn serve(
     mut socket: Socket<ClientStream>,
     mut request: ConnectRequest,
 ) {
+    *peer.kind.lock() = SessionKind::CellPort;
     let _subscription = upstream.subscribe(&peer, 0);
     let deadline = Deadline::after(DIAL_TIMEOUT);
     Box::pin(upstream.ensure_root(deadline)).await;
@@ -63,7 +68,13 @@ pub(super) async fn serve(
     if has_left(&socket) {
         return;
     }
-    let Ok((link, permit)) = Box::pin(upstream.open(&request, deadline)).await else { return };
+    let (link, permit) = match Box::pin(upstream.open(&request, deadline)).await {
+        Ok(opened) => opened,
+        Err(refusal) => {
+            let reason = format!("no connection to {}: {}", upstream.name(), refusal.why);
+            return core.refuse(peer.address, reason);
+        }
+    };
     upstream.shared.detach(peer.key);
     socket.put(&link.greeting);
     let Some(session) = link.session().filter(|session| session.timeout > 0) else {
@@ -72,13 +83,15 @@ pub(super) async fn serve(
     *peer.session.lock() = (session.session_id, session.timeout.into());
     // The servers close an idle link much sooner, unless they are frozen.
     let idle_limit = link.timeout() * 2;
+    let auditor = Auditor::new(&core, peer.address, Some(session.session_id));
     let mut connection = CellPortConnection {
+        meter: Meter::new(&core, &peer, Some(upstream.name())),
         core,
         peer,
-        released: socket.output.len(),
+        released: 0,
         socket,
         translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
-        relay: Relay::new(link, permit, &upstream),
+        relay: Relay::new(link, permit, &upstream, auditor),
     };
     connection.run(idle_limit).await;
     if !connection.peer.is_cut() {
@@ -134,24 +147,28 @@ impl CellPortConnection {
 
     fn release(&mut self) {
         if !self.relay.is_unconfirmed() {
+            self.meter.on_output(self.socket.output.get(self.released..).unwrap_or_default());
             self.released = self.socket.output.len();
         }
     }
 
     fn forward_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let (now, mut count, mut has_read) = (Deadline::now(), 0, false);
-        while !self.relay.is_full() {
-            let Some(payload) = self.socket.next_frame(self.core.options.limits.frame)? else {
+        while !self.relay.is_full() && !self.meter.is_paused(cx) {
+            let payload = self.socket.next_frame(self.core.options.limits.frame);
+            let Some(payload) = payload.inspect_err(|_| self.meter.on_invalid_frame())? else {
                 if self.socket.poll_fill(cx)?.is_pending() {
                     break;
                 }
                 has_read = true;
                 continue;
             };
+            let bytes = payload.len();
             let (xid, op, body) = raw::split_request(payload).map_err(io::Error::other)?;
             let decoded = OpCode::try_from(op)
                 .map_err(|_| ErrorCode::UNIMPLEMENTED)
                 .and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
+            self.meter.on_request(xid, decoded.as_ref().ok(), bytes, now);
             let (mut request, purpose) = match decoded {
                 Ok(ping @ Request::Ping {}) => (ping, PortPurpose::Relay(xid::PING)),
                 Ok(request) => (request, PortPurpose::Relay(xid)),

@@ -37,6 +37,8 @@ pub(super) struct ServerLink {
     pub(super) opened: Deadline,
     /// The server, unless the cell is in memory.
     pub(super) server: Option<SocketAddr>,
+    /// Whether the server is known to answer `whoAmI`. Before 3.7, it closes the connection.
+    pub(super) has_who_am_i: bool,
 }
 
 /// Opens links to one ensemble.
@@ -96,7 +98,7 @@ impl ServerLink {
         socket.put(&request.encode());
         socket.flush().await?;
         let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
-        Ok(ServerLink { socket, greeting, opened, server: None })
+        Ok(ServerLink { socket, greeting, opened, server: None, has_who_am_i: true })
     }
 
     /// Decodes the reply to the handshake. A read-only server may have sent something else.
@@ -166,6 +168,12 @@ impl LinkDialer {
     }
 }
 
+/// Whether all `versions`, which are separated by commas, are 3.7 or later.
+fn all_have_who_am_i(versions: &str) -> bool {
+    let numbers = |version: &str| version.split('.').map_while(|it| it.parse().ok()).collect();
+    versions.split(',').map(numbers).all(|version: Vec<u32>| version >= vec![3, 7])
+}
+
 /// Tries the servers of a recent survey, then surveys again, and keeps trying while servers are silent.
 async fn open_any(
     servers: &Servers,
@@ -188,7 +196,10 @@ async fn open_any(
             // The time limit starts with the attempt, not with the wait for its turn.
             let attempt = async { timeout(wait + server.latency() * 4, opening).await };
             match server.pace.run(attempt).await {
-                Ok(Ok(link)) => return Ok(ServerLink { server: Some(server.address()), ..link }),
+                Ok(Ok(link)) => {
+                    let has_who_am_i = survey.version.as_deref().is_some_and(all_have_who_am_i);
+                    return Ok(ServerLink { server: Some(server.address()), has_who_am_i, ..link });
+                }
                 Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host())),
                 Err(_) => is_silent = true,
             }

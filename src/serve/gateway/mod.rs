@@ -12,9 +12,13 @@
 //! | `cell_port` | How is a connection to a cell port served? |
 //! | `relay`, `paths` | How do a client's own frames get to a cell and back? |
 //! | `record` | How does another gateway find a client's sessions? |
+//! | `meter`, `metrics`, `top`, `rate_limit` | What do the clients cost, and who must wait? |
+//! | `log`, `auditor`, `audit` | What has happened, and who wrote what? |
 //! | `check` | Is it safe to serve these cells? |
 //! | `http`, `http_source` | What do browsers and monitoring get? |
 
+mod audit;
+mod auditor;
 mod cache;
 mod cell;
 mod cell_port;
@@ -23,10 +27,14 @@ mod client;
 mod http;
 mod http_source;
 mod link;
+mod log;
+mod meter;
+mod metrics;
 mod options;
 mod paths;
 mod peer;
 mod port;
+mod rate_limit;
 mod record;
 mod relay;
 mod shared_link;
@@ -34,7 +42,7 @@ mod state;
 mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
-mod warnings;
+mod top;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -59,6 +67,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a shutdown waits for requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a shutdown waits for the last lines of the audit log.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a start checks on the cells, and a shutdown on the clients.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -166,6 +177,7 @@ impl Gateway {
     /// | `GET /v1/who/nyc/path` | holders and waiters of locks and elections, members of barriers, ranges of shard locks, counts and claims of work queues, in the first 1,000 nodes of the subtree |
     /// | `GET /v1/watch?pattern=/zk/*/vt/*` | the matching nodes, and then each change, as server-sent events |
     /// | `GET /v1/changes?path=/zk/nyc` | the paths that change below this one, as server-sent events |
+    /// | `GET /v1/top?by=requests&limit=10` | the busiest clients, connections and paths, as `zk top --json` prints them; also by `bytes`, `watches` or `latency` |
     /// | `GET /metrics`, `/healthz`, `/readyz` | for Prometheus and health checks |
     ///
     /// Responses contain what an unauthenticated client may read. The `Host` of a request must be
@@ -229,8 +241,8 @@ impl Gateway {
         Ok(address)
     }
 
-    /// Reloads the configuration, the certificates and the files of the HTTP login. Clients of cells that have
-    /// changed must reconnect.
+    /// Reloads the configuration, the certificates and the files of the HTTP login, and reopens the audit log.
+    /// Clients of cells that have changed must reconnect.
     ///
     /// # Errors
     ///
@@ -239,7 +251,8 @@ impl Gateway {
         let _runtime = self.runtime.enter();
         let login = self.core.login.reload();
         let certificates = self.core.settings.tls.as_ref().map_or(Ok(()), |tls| tls.reload());
-        self.core.replace_cells(self.core.cells().reload()?).and(login).and(certificates)
+        let reopened = self.core.reopen_audit_log();
+        self.core.replace_cells(self.core.cells().reload()?).and(login).and(certificates).and(reopened)
     }
 
     /// Stops the gateway without failing requests in flight.
@@ -269,12 +282,23 @@ impl Gateway {
     pub async fn shutdown(self) {
         self.ports.iter().for_each(AbortHandle::abort);
         self.core.drain();
-        let deadline = Deadline::after(DRAIN_TIMEOUT);
-        loop {
-            sleep(POLL_INTERVAL).await;
-            if deadline.is_past() || self.core.clients.lock().peers.is_empty() {
-                return;
-            }
+        let core = &self.core;
+        let is_empty = || core.clients.lock().peers.is_empty();
+        wait_until(DRAIN_TIMEOUT, is_empty).await;
+        // Writes that are still in flight are logged when their connections close.
+        core.stop();
+        if let Some(audit) = &core.audit {
+            wait_until(AUDIT_TIMEOUT, || is_empty() && audit.is_flushed()).await;
+        }
+    }
+}
+
+async fn wait_until(limit: Duration, is_done: impl Fn() -> bool) {
+    let deadline = Deadline::after(limit);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if deadline.is_past() || is_done() {
+            return;
         }
     }
 }

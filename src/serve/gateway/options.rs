@@ -1,6 +1,7 @@
 //! `GatewayOptions`: the builder that configures and starts a gateway.
 
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -43,6 +44,10 @@ pub struct GatewayOptions {
     pub(super) allowed_hosts: Vec<String>,
     pub(super) login: LoginOptions,
     pub(super) max_per_address: usize,
+    pub(super) audit_log: Option<PathBuf>,
+    pub(super) slow_request: Duration,
+    pub(super) rate_limit: Option<NonZeroU32>,
+    pub(super) has_top: bool,
     pub(super) broken_rule: Option<u8>,
 }
 
@@ -62,6 +67,10 @@ impl GatewayOptions {
             allowed_hosts: Vec::new(),
             login: LoginOptions::default(),
             max_per_address: 20_000,
+            audit_log: None,
+            slow_request: Duration::from_secs(1),
+            rate_limit: None,
+            has_top: true,
             broken_rule: None,
         }
     }
@@ -104,6 +113,39 @@ impl GatewayOptions {
     /// Behind a load balancer, all clients may have its address.
     pub fn with_max_per_address(mut self, connections: usize) -> Self {
         self.max_per_address = connections;
+        self
+    }
+
+    /// Appends a line of JSON to the file at `path` for each write of a client; `-` is standard output.
+    ///
+    /// A line has the client's address and identities, its session id and the cell's, the path and the result, but
+    /// never data. It is written after the reply has arrived, so `kill -9` can lose the last lines.
+    /// [`Gateway::reload`](super::Gateway::reload) opens the file again, and [`bind`](Self::bind) fails with `Input`
+    /// if it cannot be opened.
+    pub fn with_audit_log(mut self, path: impl Into<PathBuf>) -> Self {
+        self.audit_log = Some(path.into());
+        self
+    }
+
+    /// Sets the latency from which a request is logged as slow; by default 1 s.
+    pub fn with_slow_request(mut self, latency: Duration) -> Self {
+        self.slow_request = latency;
+        self
+    }
+
+    /// Limits each client address to this many requests a second, over all ZooKeeper ports; by default there is no limit.
+    ///
+    /// Further requests wait; none fails. An idle address may send the requests of one second at once, and a multi
+    /// counts once for each operation. Each connection may send at least six requests in a session timeout, so that its
+    /// session survives.
+    pub fn with_rate_limit(mut self, per_second: NonZeroU32) -> Self {
+        self.rate_limit = Some(per_second);
+        self
+    }
+
+    /// Keeps no statistics for `GET /v1/top`, which shows the paths of all clients to the users of the HTTP port.
+    pub fn without_top(mut self) -> Self {
+        self.has_top = false;
         self
     }
 

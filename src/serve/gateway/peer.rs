@@ -19,6 +19,7 @@ pub(super) struct Peer {
     pub(super) address: SocketAddr,
     /// The session id and the timeout in milliseconds, for `cons`.
     pub(super) session: Mutex<(i64, i64)>,
+    pub(super) kind: Mutex<SessionKind>,
     pub(super) received: AtomicU64,
     /// The number of watches that the client's task stores itself.
     pub(super) watches: AtomicUsize,
@@ -26,6 +27,16 @@ pub(super) struct Peer {
     has_mail: AtomicBool,
     is_cut: AtomicBool,
     waker: AtomicWaker,
+}
+
+/// How a client reaches the cells.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionKind {
+    /// Through the main port and shared links only.
+    Shared,
+    /// Through the main port, with a dedicated session in at least one cell.
+    Dedicated,
+    CellPort,
 }
 
 /// A message for a client. A shared link posts its messages in the order of its frames.
@@ -52,6 +63,7 @@ impl Peer {
             key,
             address,
             session: Mutex::default(),
+            kind: Mutex::new(SessionKind::Shared),
             received: AtomicU64::new(0),
             watches: AtomicUsize::new(0),
             mail: Mutex::default(),
@@ -59,6 +71,10 @@ impl Peer {
             is_cut: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         }
+    }
+
+    pub(super) fn is_on_main_port(&self) -> bool {
+        *self.kind.lock() != SessionKind::CellPort
     }
 
     pub(super) fn post(&self, mail: Mail) {

@@ -4,6 +4,7 @@ use std::collections::hash_map::Entry;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
@@ -12,9 +13,13 @@ use super::peer::Peer;
 use super::state::{Core, PortKind};
 use super::stream::{ClientStream, Service};
 use super::{cell_port, client};
+use crate::model::Deadline;
 use crate::serve::four_letter_words::{self, Health};
 use crate::serve::socket::{self, Socket};
 use crate::wire::server::status::ServerStatus;
+
+/// How long the rate limit may delay a handshake. Clients give up after a part of their session timeout.
+const MAX_HANDSHAKE_DELAY: Duration = Duration::from_millis(500);
 
 /// Counts a connection against the limits, and lists it once it has a `Peer`.
 struct Admission {
@@ -65,7 +70,7 @@ pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKin
         match Admission::new(&core, address.ip()) {
             // The task ends when the gateway cuts its peer.
             Ok(admission) => drop(tokio::spawn(serve(stream, address, admission, port.clone()))),
-            Err(why) => core.settings.warnings.emit(format!("refusing clients: {why}")),
+            Err(why) => core.refuse(address, why),
         }
     }
 }
@@ -77,6 +82,13 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
     let answer =
         |word: &str| four_letter_words::answer(word, core.port_health(&port), || status(&core));
     let Some(request) = Box::pin(socket.handshake(answer)).await else { return };
+    // A new session counts as a request. A session that resumes must not wait.
+    if let Some(limit) = core.rate_limit.as_ref().filter(|_| request.session_id == 0) {
+        let debt = limit.budget(address.ip()).spend(1, Deadline::now());
+        if !debt.is_zero() {
+            Box::pin(tokio::time::sleep(debt.min(MAX_HANDSHAKE_DELAY))).await;
+        }
+    }
     let peer = Arc::new(Peer::new(admission.key, address));
     core.clients.lock().peers.insert(peer.key, peer.clone());
     if core.is_draining() {
@@ -84,7 +96,9 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
     }
     match port {
         // Like a server without a quorum, so that the client tries another gateway.
-        PortKind::Main(root) if core.health(root.as_ref()) == Health::Down => {}
+        PortKind::Main(root) if core.health(root.as_ref()) == Health::Down => {
+            core.refuse(address, "all cells of the port are down")
+        }
         PortKind::Main(root) => Box::pin(client::serve(core, root, peer, socket, request)).await,
         PortKind::Cell(cell) => {
             if let Some(upstream) = core.upstream(cell.as_str()) {

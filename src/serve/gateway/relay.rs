@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, FutureExt as _};
 
+use super::auditor::Auditor;
 use super::cell::{LinkPermit, Upstream};
 use super::link::{MAX_REPLY, ServerLink, next_xid};
 use crate::model::{Deadline, Error};
@@ -22,6 +23,9 @@ pub(super) const MAX_IN_FLIGHT: usize = 1024;
 /// How many bytes of requests of one client may wait for replies. The last request may exceed the limit.
 pub(super) const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 
+/// The xid with which the audit log asks for a client's identities. Other requests never have it.
+const WHO_AM_I_XID: i32 = 0;
+
 /// A link with its requests in flight. Each request carries a `T` that tells who gets the reply.
 pub(super) struct Relay<T> {
     pub(super) link: ServerLink,
@@ -29,6 +33,7 @@ pub(super) struct Relay<T> {
     in_flight_bytes: usize,
     last_xid: i32,
     replication: Option<Box<Replication>>,
+    auditor: Option<Box<Auditor>>,
     _permit: LinkPermit,
 }
 
@@ -51,20 +56,26 @@ pub(super) enum Incoming<T> {
     Reply(Sent<T>, RawReply),
 }
 
-/// Whether the servers commit `request` as a transaction.
-pub(super) fn is_transaction(request: &Request) -> bool {
-    use OpCode::{Create, Create2, CreateContainer, CreateTtl, Delete, Multi, SetAcl, SetData};
-    matches!(
-        request.op(),
-        Create | Create2 | CreateContainer | CreateTtl | Delete | SetData | SetAcl | Multi
-    )
-}
-
 impl<T> Relay<T> {
-    pub(super) fn new(link: ServerLink, permit: LinkPermit, upstream: &Arc<Upstream>) -> Self {
+    pub(super) fn new(
+        link: ServerLink,
+        permit: LinkPermit,
+        upstream: &Arc<Upstream>,
+        auditor: Option<Box<Auditor>>,
+    ) -> Self {
+        let session = link.session().map_or(0, |session| session.session_id);
+        let auditor = auditor.map(|auditor| auditor.in_session(upstream, session));
         let replication = upstream.is_replicated().then(|| Box::new(Replication::new(upstream)));
         let in_flight = VecDeque::new();
-        Relay { link, in_flight, in_flight_bytes: 0, last_xid: 0, replication, _permit: permit }
+        Relay {
+            link,
+            in_flight,
+            in_flight_bytes: 0,
+            last_xid: 0,
+            replication,
+            auditor,
+            _permit: permit,
+        }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -85,12 +96,18 @@ impl<T> Relay<T> {
     pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Deadline) {
         let (op, output) = (request.op(), &mut self.link.socket.output);
         let (xid, before) = (next_xid(&mut self.last_xid, op), output.len());
+        if let Some(auditor) = &mut self.auditor {
+            if auditor.needs_who_am_i(&request) && self.link.has_who_am_i {
+                raw::put_request(output, WHO_AM_I_XID, &Request::WhoAmI {});
+            }
+            auditor.on_request(xid, &request, &paths);
+        }
         raw::put_request(output, xid, &request);
         let bytes = output.len() - before;
         self.in_flight_bytes += bytes;
         // Requests without a client's path are the gateway's own.
         let needs_replicas = self.replication.is_some() && !paths.is_empty();
-        let write = (needs_replicas && is_transaction(&request)).then(|| Box::new(request));
+        let write = (needs_replicas && request.is_transaction()).then(|| Box::new(request));
         self.in_flight.push_back(Sent { op, at, paths, purpose, xid, bytes, write });
     }
 
@@ -98,16 +115,20 @@ impl<T> Relay<T> {
     ///
     /// While writes are being confirmed, nothing is read, so that a busy client's replies are not held forever.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Incoming<T>>> {
-        let payload = loop {
+        let reply = loop {
             if self.replication.as_ref().is_some_and(|it| it.confirming.is_some()) {
                 return Poll::Pending;
             }
-            if let Some(payload) = self.link.socket.next_frame(MAX_REPLY)? {
-                break payload;
+            let Some(payload) = self.link.socket.next_frame(MAX_REPLY)? else {
+                std::task::ready!(self.link.socket.poll_fill(cx))?;
+                continue;
+            };
+            let reply = RawReply::split(payload).map_err(io::Error::other)?;
+            match &mut self.auditor {
+                Some(auditor) if reply.xid == WHO_AM_I_XID => auditor.on_who_am_i(&reply),
+                _ => break reply,
             }
-            std::task::ready!(self.link.socket.poll_fill(cx))?;
         };
-        let reply = RawReply::split(payload).map_err(io::Error::other)?;
         if let Some(event) = reply.event().map_err(io::Error::other)? {
             return Poll::Ready(Ok(Incoming::Event(reply.zxid, event)));
         }
@@ -115,6 +136,7 @@ impl<T> Relay<T> {
         let index = self.in_flight.iter().position(|sent| sent.xid == reply.xid);
         let sent = index.and_then(|index| self.in_flight.remove(index));
         let sent = sent.ok_or_else(|| io::Error::other("a reply without a request"))?;
+        self.auditor.iter_mut().for_each(|auditor| auditor.on_reply(&reply));
         self.in_flight_bytes -= sent.bytes;
         if self.in_flight.is_empty() {
             self.in_flight.shrink_to(4);

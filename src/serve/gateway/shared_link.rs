@@ -19,6 +19,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use super::cache::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
 use super::cell::GatewaySettings;
 use super::link::{MAX_REPLY, ServerLink, next_xid};
+use super::metrics::CacheCounts;
 use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
 use crate::model::{Deadline, EventKind};
@@ -117,6 +118,7 @@ pub(super) struct SharedLink {
 
 struct SharedLinkState {
     cache: LinkCache,
+    counts: CacheCounts,
     output: BytesMut,
     in_flight: VecDeque<(i32, SharedPurpose)>,
     last_xid: i32,
@@ -156,6 +158,7 @@ impl SharedLink {
     pub(super) fn new(settings: Arc<GatewaySettings>) -> Self {
         let state = SharedLinkState {
             cache: LinkCache::new(settings.cached_bytes.clone()),
+            counts: CacheCounts::default(),
             output: BytesMut::new(),
             in_flight: VecDeque::new(),
             last_xid: 0,
@@ -175,6 +178,10 @@ impl SharedLink {
 
     pub(super) fn with_cache<T>(&self, action: impl FnOnce(&mut LinkCache) -> T) -> T {
         action(&mut self.state.lock().cache)
+    }
+
+    pub(super) fn counts(&self) -> CacheCounts {
+        self.state.lock().counts
     }
 
     pub(super) fn status(&self) -> SharedLinkStatus {
@@ -248,11 +255,14 @@ impl SharedLink {
         let fresh = Freshness { after: as_of.minus(self.settings.cache.acl_bound), after_reply };
         if let Some(result) = state.cache.get(path, part, fresh) {
             state.cache.watch(waiter, (path, part), &result);
+            state.counts.add_hit();
+            state.counts.stale += u64::from(phase == Phase::Stale);
             return SharedOutcome::Done(ReadResult { zxid: state.zxid, result });
         }
         if phase != Phase::Up {
             return SharedOutcome::Down;
         }
+        state.counts.add_miss();
         self.fetch(&mut state, path, part, Some(waiter));
         SharedOutcome::Sent
     }
@@ -271,6 +281,7 @@ impl SharedLink {
         }
         if state.cache.get(path, part, Freshness { after: now.minus(bound), after_reply }).is_none()
         {
+            state.counts.add_prefetch();
             self.fetch(&mut state, path, part, None);
         }
         true

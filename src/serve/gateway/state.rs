@@ -1,7 +1,7 @@
 //! `Core`: the state that all ports of a gateway share. None of it is needed to resume a session elsewhere.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,15 +10,19 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, broadcast};
 
+use super::audit::AuditLog;
 use super::cell::{GatewaySettings, RunningCell, Upstream};
 use super::http::login::Login;
 use super::http_source::{HttpSource, LazyHttpSource};
+use super::log::{ClientLog, Warnings};
+use super::metrics::{ReplyCounts, Traffic};
 use super::options::{GatewayOptions, GatewayRule};
 use super::peer::{Mail, Peer};
+use super::rate_limit::RateLimit;
 use super::record::SessionRecord;
 use super::shared_link::Phase;
 use super::tls::ListenerTls;
-use super::warnings::Warnings;
+use super::top::Top;
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error, ZkPath};
 use crate::serve::four_letter_words::Health;
@@ -45,6 +49,13 @@ pub(super) struct Core {
     pub(super) received: AtomicU64,
     /// The number of requests that failed because their cell was down or full.
     pub(super) unsent: AtomicU64,
+    pub(super) refused_connections: AtomicU64,
+    /// The number of requests after which a connection had to wait for the rate limit.
+    pub(super) throttled: AtomicU64,
+    pub(super) traffic: Mutex<Traffic>,
+    pub(super) rate_limit: Option<RateLimit>,
+    pub(super) audit: Option<Arc<AuditLog>>,
+    pub(super) log: ClientLog,
     is_draining: AtomicBool,
     http: LazyHttpSource,
     pub(super) login: Login,
@@ -118,6 +129,15 @@ impl Core {
             refused: Mutex::default(),
             received: AtomicU64::new(0),
             unsent: AtomicU64::new(0),
+            refused_connections: AtomicU64::new(0),
+            throttled: AtomicU64::new(0),
+            traffic: Mutex::new(Traffic {
+                replies: ReplyCounts::default(),
+                top: options.has_top.then(|| Top::new(Deadline::now())),
+            }),
+            rate_limit: options.rate_limit.map(RateLimit::new),
+            audit: options.audit_log.as_deref().map(AuditLog::open).transpose()?.map(Arc::new),
+            log: ClientLog::default(),
             is_draining: AtomicBool::new(false),
             http: LazyHttpSource::default(),
             login: Login::load(&options.login)?,
@@ -234,6 +254,18 @@ impl Core {
         }
     }
 
+    /// Counts and logs a connection that the gateway closes rather than serves.
+    pub(super) fn refuse(&self, client: SocketAddr, reason: impl Into<String>) {
+        self.refused_connections.fetch_add(1, Ordering::Relaxed);
+        self.log.refused(client, reason.into());
+    }
+
+    /// Opens the file of the audit log again.
+    pub(super) fn reopen_audit_log(&self) -> Result<(), Error> {
+        let log = self.audit.as_ref().zip(self.options.audit_log.as_ref());
+        log.map_or(Ok(()), |(log, path)| log.reopen(path))
+    }
+
     /// Closes the older connection of `session`, if this gateway has one.
     pub(super) fn claim_session(self: &Arc<Self>, session: i64, peer: &Arc<Peer>) -> Claim {
         if let Some(older) = self.clients.lock().sessions.insert(session, peer.clone()) {
@@ -286,6 +318,7 @@ impl Core {
     /// Drops state that has not been used for a while.
     pub(super) fn tidy(&self) {
         self.http.close_if_idle();
+        self.rate_limit.iter().for_each(RateLimit::tidy);
         self.refused.lock().retain(|_, (_, last)| last.elapsed() < self.settings.max_timeout * 2);
         let clients = self.clients.lock();
         self.kept

@@ -41,6 +41,8 @@ pub(crate) struct ProbedEnsemble {
     pub(crate) full: Vec<String>,
     /// Why the other hosts cannot be used.
     pub(crate) failures: String,
+    /// The versions that the servers report, separated by commas.
+    pub(crate) version: Option<String>,
 }
 
 /// One address of one host.
@@ -73,6 +75,7 @@ impl Servers {
             servers: Vec::new(),
             full: Vec::new(),
             failures,
+            version: None,
         });
         last.insert(Arc::new(surveyed)).clone()
     }
@@ -103,6 +106,7 @@ impl Servers {
             servers: found.candidates.into_iter().map(server).collect(),
             full: found.hung_up,
             failures: found.failures.to_string(),
+            version: found.version,
         })
     }
 }
@@ -125,6 +129,20 @@ impl ProbedServer {
     pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         stream::connect(self.candidate.clone(), self.encryption.clone()).await
     }
+}
+
+/// Connects to `host`, which has a port and may speak any protocol. It has no deadline of its own.
+#[cfg(feature = "cli")]
+pub(crate) async fn connect_to_host(
+    host: &str,
+    tls: Option<Tls>,
+) -> Result<Box<dyn Stream>, String> {
+    let stream = tokio::net::TcpStream::connect(host).await;
+    let stream = stream.map_err(|err| resolve::error_text(&err))?;
+    let Some(tls) = tls else { return Ok(Box::new(stream)) };
+    let encryption = Encryption::load(tls).await?;
+    let encrypted = encryption.handshake(host, stream).await;
+    Ok(Box::new(encrypted.map_err(|err| encryption.explain(&err))?))
 }
 
 /// Spreads a burst of connections to one server over time.

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 
-use super::dispatch::{Need, QueuedStep, StepAction, need_of, only_checks};
+use super::dispatch::{Need, QueuedStep, StepAction, TOO_MANY_WATCHES, need_of, only_checks};
 use super::route::SessionPurpose;
 use super::{ClientStop, MainPortClient};
+use crate::model::CellName;
+use crate::serve::gateway::auditor::Auditor;
 use crate::serve::gateway::link::MAX_REPLY;
 use crate::serve::gateway::record::ClientPosition;
 use crate::wire::server::watch_table::{List, WatchLists};
@@ -31,6 +33,7 @@ impl MainPortClient {
             StepAction::Request(request) => request.clone(),
             StepAction::Reply(result) => return self.finish(xid, &result.clone()),
             _ => {
+                self.log_refusal("a request has an unknown opcode");
                 raw::put_reply(&mut self.socket.output, xid, -1, &Err(ErrorCode::UNIMPLEMENTED));
                 return Err(ClientStop::Finish);
             }
@@ -39,6 +42,7 @@ impl MainPortClient {
             Request::Auth { .. } => return self.authenticate(xid, request, bytes).await,
             // A SASL exchange belongs to one connection, and the client may use several cells.
             Request::Sasl { .. } => {
+                self.log_refusal("the main port has no SASL; use a cell port (--port CELL=PORT)");
                 raw::put_sasl_failure(&mut self.socket.output, xid);
                 return Err(ClientStop::Finish);
             }
@@ -79,9 +83,20 @@ impl MainPortClient {
     /// Answers the first request, after the events that have come so far.
     fn finish(&mut self, xid: i32, result: &Result<Response, ErrorCode>) -> Result<(), ClientStop> {
         self.take_mail()?;
+        self.audit_own_answer(result);
         self.pop();
         self.reply(xid, result);
         Ok(())
+    }
+
+    /// Logs the first request if it is a write. It has not reached a cell.
+    pub(super) fn audit_own_answer(&self, result: &Result<Response, ErrorCode>) {
+        if let Some(write) = self.first_request().filter(|request| request.is_transaction())
+            && let Some(mut auditor) = Auditor::new(&self.core, self.peer.address, Some(self.id))
+        {
+            self.credentials.iter().for_each(|auth| auditor.note_credentials(auth));
+            auditor.on_refusal(write, self.root.as_ref().map(CellName::as_str), result);
+        }
     }
 
     /// Accepts credentials at once. A cell that rejects them later closes the connection with `AuthFailed`.
@@ -100,6 +115,7 @@ impl MainPortClient {
         let is_new = has_effect && !self.credentials.contains(&request);
         self.pop();
         if is_new && (self.credentials.len() >= MAX_CREDENTIALS.0 || bytes > MAX_CREDENTIALS.1) {
+            self.log_refusal("its credentials are too many or too long");
             raw::put_reply(&mut self.socket.output, xid, 0, &Err(ErrorCode::AUTH_FAILED));
             return Err(ClientStop::Finish);
         }
@@ -147,6 +163,7 @@ impl MainPortClient {
         let Some((lists, seen)) = WatchLists::of(request) else { return Ok(()) };
         // A path can be on several lists, so one request may exceed the limit. Clients ignore the error.
         if !self.has_room_for_watches(0) {
+            self.log_refusal(TOO_MANY_WATCHES);
             self.reply(xid, &Err(ErrorCode::THROTTLED_OP));
             return Err(ClientStop::Finish);
         }

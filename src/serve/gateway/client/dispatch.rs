@@ -13,7 +13,6 @@ use crate::model::Deadline;
 use crate::serve::gateway::cache::{CacheReader, Part, ReadResult, WantedWatch};
 use crate::serve::gateway::options::GatewayRule;
 use crate::serve::gateway::record::ClientPosition;
-use crate::serve::gateway::relay::is_transaction;
 use crate::serve::gateway::shared_link::{SharedOutcome, SharedReply};
 use crate::wire::server::watch_table::{Kinds, List, WatchLists};
 use crate::wire::{ErrorCode, OpCode, Request, Response, raw};
@@ -29,6 +28,8 @@ const MAX_FORWARDED: usize = 64;
 
 /// How many reads of one client are fetched ahead.
 const MAX_PREFETCHED: usize = 256;
+
+pub(super) const TOO_MANY_WATCHES: &str = "it watches too many paths; raise --max-watches";
 
 /// A request of the client, or a part of one.
 pub(super) struct QueuedStep {
@@ -93,7 +94,7 @@ pub(super) fn only_checks(request: &Request) -> bool {
 /// Returns what `request`, whose size is `bytes`, needs of its route.
 pub(super) fn need_of(request: &Request, bytes: usize) -> Need {
     match request {
-        write if is_transaction(write) && !only_checks(write) => Need::Record,
+        write if write.is_transaction() && !only_checks(write) => Need::Record,
         Request::AddWatch { .. } => Need::Session,
         Request::MultiRead { ops } if ops.0.len() > MAX_SHARED_READS => Need::Session,
         _ if bytes > MAX_SHARED_REQUEST => Need::Session,
@@ -131,6 +132,7 @@ impl MainPortClient {
         };
         let is_near_limit = adds_watch && self.watch_estimate >= self.core.options.max_watches;
         if is_near_limit && is_idle && !self.has_room_for_watches(1) {
+            self.log_refusal(TOO_MANY_WATCHES);
             return self.fail(ErrorCode::THROTTLED_OP);
         }
         let may_overtake = self.forwarded == 0 && !self.keeps(GatewayRule::OneCellAtATime);
@@ -160,12 +162,14 @@ impl MainPortClient {
             return Err(stop);
         }
         self.core.unsent.fetch_add(1, Ordering::Relaxed);
+        self.log_refusal("a request was not sent, because its cell is down or full");
         // After `ConnectionLoss` on an open connection, Curator gives up its locks in all cells.
         self.fail(if self.home.is_some() { ErrorCode::SYSTEM } else { ErrorCode::CONNECTION_LOSS })
     }
 
     /// Answers the first request with `code`.
     fn fail(&mut self, code: ErrorCode) -> Result<bool, ClientStop> {
+        self.audit_own_answer(&Err(code));
         match self.pop() {
             Some(QueuedStep {
                 action: StepAction::Watches(index, ..) | StepAction::Watch(index, ..),

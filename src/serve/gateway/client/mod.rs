@@ -24,6 +24,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use self::dispatch::{QueuedStep, StepAction};
 use self::route::{ClientRoute, SessionPurpose};
 use self::sessions::Home;
+use super::meter::Meter;
 use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
 use super::record::{ClientPosition, Password};
@@ -61,6 +62,7 @@ struct MainPortClient {
     root: Option<CellName>,
     peer: Arc<Peer>,
     socket: Socket<ClientStream>,
+    meter: Meter,
     password: Password,
     id: i64,
     timeout: Duration,
@@ -145,6 +147,7 @@ impl MainPortClient {
     ) -> Box<MainPortClient> {
         let (now, is_resumed) = (Deadline::now(), request.session_id != 0);
         Box::new(MainPortClient {
+            meter: Meter::new(&core, &peer, root.as_ref().map(CellName::as_str)),
             id: password.session_id(),
             timeout: core.grant(request.timeout),
             is_resumed,
@@ -198,6 +201,7 @@ impl MainPortClient {
         self.socket.put(&greeting.encode());
         drop(greeting);
         if !is_alive {
+            self.log_refusal("its session has expired");
             return Err(ClientStop::Finish);
         }
         self.is_greeted = true;
@@ -229,10 +233,15 @@ impl MainPortClient {
         if stop != ClientStop::Finish || is_unconfirmed {
             self.socket.output.truncate(self.released);
         }
+        self.meter.on_output(self.socket.output.get(self.released..).unwrap_or_default());
         self.routes.clear();
         if stop != ClientStop::Abort {
             self.socket.close().await;
         }
+    }
+
+    fn log_refusal(&self, reason: impl Into<String>) {
+        self.core.log.refused(self.peer.address, reason.into());
     }
 
     fn keeps(&self, rule: GatewayRule) -> bool {
@@ -356,6 +365,7 @@ impl MainPortClient {
             !(needs_proof && session.lacks_proof(recent) || session.relay.is_unconfirmed())
         });
         if may_send {
+            self.meter.on_output(self.socket.output.get(self.released..).unwrap_or_default());
             self.released = self.socket.output.len();
             for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
                 session.spoke = None;
@@ -366,8 +376,12 @@ impl MainPortClient {
     fn read_client(&mut self, cx: &mut Context<'_>) -> Result<bool, ClientStop> {
         let (mut count, mut has_read) = (0, false);
         let limit = self.core.options.limits.frame;
-        while self.queue.len() < MAX_IN_FLIGHT && self.queued_bytes < MAX_IN_FLIGHT_BYTES {
+        while self.queue.len() < MAX_IN_FLIGHT
+            && self.queued_bytes < MAX_IN_FLIGHT_BYTES
+            && !self.meter.is_paused(cx)
+        {
             let payload = if self.is_greeted { self.socket.next_frame(limit) } else { Ok(None) };
+            let payload = payload.inspect_err(|_| self.meter.on_invalid_frame());
             // Like ZooKeeper, closes the connection without a reply if the frame length is invalid.
             if let Some(payload) = payload.map_err(|_| ClientStop::Disconnect)? {
                 self.enqueue(payload)?;
@@ -412,7 +426,14 @@ impl MainPortClient {
         let (xid, op, body) = raw::split_request(payload).map_err(|_| ClientStop::Disconnect)?;
         // Current servers accept `check` only inside a multi.
         let op = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
-        let action = match op.map(|op| Request::decode_start(op, body)) {
+        let decoded = op.map(|op| Request::decode_start(op, body));
+        self.meter.on_request(
+            xid,
+            decoded.as_ref().and_then(|it| it.as_ref().ok()),
+            bytes,
+            self.now,
+        );
+        let action = match decoded {
             // Another gateway may still reach the cells.
             Some(Ok(Request::Ping {})) if self.is_stranded() => {
                 return Err(ClientStop::Disconnect);
@@ -527,9 +548,11 @@ impl MainPortClient {
             }
             (_, code @ ErrorCode::AUTH_FAILED) => {
                 raw::put_reply(output, xid::AUTH, 0, &Err(code));
+                self.log_refusal("a cell has rejected its credentials");
                 return Err(ClientStop::Finish);
             }
             (_, code @ ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH) => {
+                self.core.log.refused(self.peer.address, "a cell demands authentication".into());
                 // The client's oldest request gets the error.
                 let in_flight = session.relay.purposes().find_map(|purpose| match purpose {
                     SessionPurpose::Client(xid, _) => Some(*xid),

@@ -15,9 +15,11 @@ use super::dispatch::Need;
 use super::route::{DedicatedSession, SessionPurpose};
 use super::{ClientStop, MainPortClient};
 use crate::model::{Acl, Deadline, Perms};
+use crate::serve::gateway::auditor::Auditor;
 use crate::serve::gateway::cell::{LinkPermit, Unavailable, Upstream};
 use crate::serve::gateway::link::{ServerLink, handshake};
 use crate::serve::gateway::options::GatewayRule;
+use crate::serve::gateway::peer::SessionKind;
 use crate::serve::gateway::record::{ClientPosition, Password, SessionRecord, Tag};
 use crate::serve::gateway::relay::Relay;
 use crate::serve::gateway::shared_link::Phase;
@@ -160,6 +162,8 @@ impl MainPortClient {
         let (watches, zxid) = upstream.shared.detach(self.peer.key);
         self.take_mail()?;
         let (id, now, credentials) = (self.id, self.now, self.credentials.clone());
+        let auditor = Auditor::new(&self.core, self.peer.address, Some(id));
+        *self.peer.kind.lock() = SessionKind::Dedicated;
         let route = self.route_mut(index);
         let password = granted.passwd.0.unwrap_or_default().to_vec();
         route.is_entered = true;
@@ -181,7 +185,7 @@ impl MainPortClient {
             spoke: None,
             catch_up: Some(if watches.is_empty() { 0 } else { zxid }),
             is_muted: upstream.is_enforcing(),
-            relay: Relay::new(link, permit, &upstream),
+            relay: Relay::new(link, permit, &upstream, auditor),
         }));
         credentials.into_iter().for_each(|auth| route.send(auth, SessionPurpose::Setup, now));
         let spelled = watches.into_iter().filter_map(|(spelling, list, path)| {

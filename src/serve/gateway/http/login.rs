@@ -234,10 +234,7 @@ pub(super) async fn check(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let log = |reason| {
-        let client = address.ip().to_canonical();
-        core.settings.warnings.emit(format!("HTTP request from {client} refused: {reason}"));
-    };
+    let log = |reason| core.log.refused(address, format!("HTTP: {reason}"));
     if !request.method().is_safe() && is_cross_site(request.headers(), &core.options.allowed_hosts)
     {
         let reason = "a page of another site sent it";
@@ -344,9 +341,10 @@ mod tests {
     #[tokio::test]
     async fn only_probes_need_no_login() {
         let site = Site::with_all_logins();
-        for target in "/ /page.js /metrics /v1/cells /v1/zk /v1/zk/nyc /v1/who/nyc /v1/changes \
+        for target in
+            "/ /page.js /metrics /v1/cells /v1/zk /v1/zk/nyc /v1/who/nyc /v1/changes /v1/top \
                        /v1/watch /none"
-            .split(' ')
+                .split(' ')
         {
             assert_eq!(site.status(&format!("GET {target}"), &[]).await, 401, "{target}");
         }

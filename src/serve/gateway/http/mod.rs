@@ -13,7 +13,6 @@ mod writes;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
@@ -33,13 +32,14 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::http_source::HttpSource;
-use super::port;
 use super::state::{Core, PortKind};
 use super::stream::Service;
+use super::{metrics, top};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
 use crate::inspect::item::Item;
+use crate::inspect::top::{TopOrder, TopReport};
 use crate::inspect::who::{Finding, WhoReport, shards_item};
 use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
 use crate::serve::allowed_hosts::{self, AllowedHosts};
@@ -116,6 +116,7 @@ pub(super) fn routes(core: Arc<Core>, metrics: Metrics) -> Router {
         .route("/v1/zk", get(cells))
         .route("/v1/zk/{*path}", get(node))
         .route("/v1/get", post(nodes))
+        .route("/v1/top", get(busiest))
         .route("/v1/watch", get(streams::watch))
         .route("/metrics", get(monitoring::metrics_unless_moved))
         .fallback(async || StatusCode::NOT_FOUND)
@@ -300,28 +301,22 @@ async fn readiness(State(app): State<AppState>) -> (StatusCode, &'static str) {
 
 /// Serves `/metrics`: the gateway's statistics, under ZooKeeper's names where it has them, then the process's.
 async fn metrics_of(State(app): State<AppState>) -> String {
-    let (core, status) = (&app.core, port::status(&app.core));
-    let dedicated = core.settings.dedicated.load(Ordering::Relaxed);
-    let mut text = String::new();
-    for (name, kind, value) in [
-        ("num_alive_connections", "gauge", status.connections.len() as u64),
-        ("watch_count", "gauge", status.watches as u64),
-        ("packets_received", "counter", status.received),
-        ("zkcells_gateway_unsent_requests_total", "counter", core.unsent.load(Ordering::Relaxed)),
-        ("zkcells_gateway_client_links", "gauge", dedicated as u64),
-        ("zkcells_gateway_unmovable_sessions", "gauge", core.unmovable_sessions() as u64),
-        (
-            "zkcells_gateway_cache_bytes",
-            "gauge",
-            core.settings.cached_bytes.load(Ordering::Relaxed),
-        ),
-    ] {
-        text += &format!("# TYPE {name} {kind}\n{name} {value}\n");
-    }
-    text += "# TYPE zkcells_gateway_cell_up gauge\n";
-    for upstream in core.upstreams() {
-        let is_up = u8::from(upstream.shared.status().down_since().is_none());
-        text += &format!("zkcells_gateway_cell_up{{cell=\"{}\"}} {is_up}\n", upstream.name());
-    }
-    text + &(app.metrics)()
+    metrics::render(&app.core) + &(app.metrics)()
+}
+
+/// The query parameters of `GET /v1/top`.
+#[derive(Deserialize)]
+struct TopQuery {
+    #[serde(default)]
+    by: TopOrder,
+    limit: Option<usize>,
+}
+
+async fn busiest(
+    State(app): State<AppState>,
+    Query(query): Query<TopQuery>,
+) -> Reply<Json<TopReport>> {
+    let off = json!({ "error": "this gateway keeps no statistics; start it without --no-top" });
+    let report = top::report(&app.core, query.by, query.limit.unwrap_or(10));
+    report.map(Json).ok_or((StatusCode::NOT_FOUND, Json(off)))
 }

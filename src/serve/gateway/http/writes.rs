@@ -1,15 +1,18 @@
 //! The gateway's `PUT` and `DELETE` handlers for `/v1/zk/…`, enabled by `with_http_writes`.
 
-use axum::Json;
 use axum::extract::{Path, Query, State};
+use axum::{Extension, Json};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::login::HttpUser;
 use super::{AppState, Reply, error_reply};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::model::{Error, ErrorKind, Mode, Version};
+use crate::serve::gateway::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
+use crate::wire::OpCode;
 
 /// The query parameters that say which `Stat` the node must have.
 #[derive(Deserialize)]
@@ -42,31 +45,77 @@ impl Expected {
     }
 }
 
+/// Logs a write when it is dropped. A handler is dropped halfway if its client disconnects.
+struct AuditGuard {
+    auditor: Option<Box<Auditor>>,
+    op: OpCode,
+    path: String,
+    result: String,
+}
+
+impl Drop for AuditGuard {
+    fn drop(&mut self) {
+        if let Some(auditor) = &self.auditor {
+            auditor.write(self.op, &[AuditedOp::new(self.op, &self.path)], &self.result);
+        }
+    }
+}
+
+/// Runs `write`, and adds it to the audit log.
+async fn audited<T>(
+    (app, user): (&AppState, &HttpUser),
+    (op, path): (OpCode, &str),
+    write: impl Future<Output = Result<T, Error>>,
+) -> Reply<T> {
+    let mut auditor = Auditor::new(&app.core, user.address, None);
+    if let (Some(auditor), Some(name)) = (&mut auditor, &user.name) {
+        auditor.add_identity(&format!("http:{name}"));
+    }
+    let mut guard = AuditGuard { auditor, op, path: path.into(), result: OUTCOME_UNKNOWN.into() };
+    let written = write.await;
+    guard.result = match &written {
+        Ok(_) => "Ok".into(),
+        Err(err) => {
+            format!("{:?}", err.kind()).chars().take_while(char::is_ascii_alphabetic).collect()
+        }
+    };
+    written.map_err(|err| error_reply(&err))
+}
+
 /// Sets the data of a node; without a version, creates it.
 pub(super) async fn put(
     State(app): State<AppState>,
+    Extension(user): Extension<HttpUser>,
     Path(path): Path<String>,
     Query(expected): Query<Expected>,
     body: Bytes,
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
-    expected.check_czxid(&app, &path).await.map_err(|err| error_reply(&err))?;
-    let conn = &app.source().conn;
-    let stat = match expected.version {
-        Some(_) => conn.set(&path, body, expected.version()).await,
-        None => conn.create(&path, body, Mode::Persistent).await.map(|created| created.1),
+    let write = async {
+        expected.check_czxid(&app, &path).await?;
+        let conn = &app.source().conn;
+        match expected.version {
+            Some(_) => conn.set(&path, body, expected.version()).await,
+            None => conn.create(&path, body, Mode::Persistent).await.map(|created| created.1),
+        }
     };
-    stat.map(|stat| Json(json!({ "path": path, "stat": stat }))).map_err(|err| error_reply(&err))
+    let op = if expected.version.is_some() { OpCode::SetData } else { OpCode::Create };
+    let stat = audited((&app, &user), (op, &path), write).await?;
+    Ok(Json(json!({ "path": path, "stat": stat })))
 }
 
 /// Deletes a node without children.
 pub(super) async fn delete(
     State(app): State<AppState>,
+    Extension(user): Extension<HttpUser>,
     Path(path): Path<String>,
     Query(expected): Query<Expected>,
 ) -> Reply<Json<Value>> {
     let path = format!("{}/{path}", Cells::PREFIX);
-    expected.check_czxid(&app, &path).await.map_err(|err| error_reply(&err))?;
-    let deleted = app.source().conn.delete(&path, expected.version()).await;
-    deleted.map(|()| Json(json!({ "path": path }))).map_err(|err| error_reply(&err))
+    let write = async {
+        expected.check_czxid(&app, &path).await?;
+        app.source().conn.delete(&path, expected.version()).await
+    };
+    audited((&app, &user), (OpCode::Delete, &path), write).await?;
+    Ok(Json(json!({ "path": path })))
 }

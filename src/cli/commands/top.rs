@@ -1,0 +1,241 @@
+//! `zk top`: shows the busiest clients and paths of a gateway, from its HTTP port.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::ValueEnum as _;
+use hyper_util::rt::TokioIo;
+
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::term::describe::{printable, short_text};
+use crate::cli::term::output::{Output, print_error, table};
+use crate::conn::zk::servers::connect_to_host;
+use crate::inspect::item::Item;
+use crate::inspect::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
+use crate::model::{CellName, Error, ErrorKind, Secret, Tls};
+
+/// The size limit of a report.
+const MAX_REPLY: usize = 4 << 20;
+
+/// The arguments of `zk top`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The figures cover the last one to two seconds of one gateway's ZooKeeper ports. Clients
+that connect to a cell directly, and HTTP clients, are not seen.
+
+  REQ/S    requests, pings included; a multi counts once, for its first path
+  BYTES/S  bytes of requests, replies and events
+  WATCH/S  watches that were set
+  WATCHES  paths that the client watches now; unknown on cell ports
+  MEAN     latency inside the gateway and the cell; MAX is the longest
+
+The last column has the client's path, or the path's client: the one with most of its
+requests, or else a recent one. An https URL uses the --tls options. With --json, each
+report is one line.
+
+Examples:
+  zk top
+  zk top https://gateway.example:8080 --token-file token --by bytes
+  zk top --once --connections --json")]
+pub(crate) struct TopArgs {
+    /// The address that the gateway has for --http
+    #[arg(default_value = "http://127.0.0.1:8080", env = "ZK_GATEWAY_URL", hide_env_values = true)]
+    url: String,
+    /// What to sort by
+    #[arg(long, value_enum, value_name = "MEASURE", default_value = "requests")]
+    by: TopOrder,
+    /// List each connection with its session id, rather than each client address
+    #[arg(long)]
+    connections: bool,
+    /// How many clients and paths to list, at most 100
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 10)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=MAX_ROWS as i64))]
+    limit: u8,
+    /// The time between two reports
+    #[arg(long, value_name = "DURATION", default_value = "1s")]
+    #[arg(value_parser = humantime::parse_duration)]
+    interval: Duration,
+    /// Print one report, and exit
+    #[arg(long)]
+    once: bool,
+    /// Log in with the token in this file
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Log in with the user:password in this file
+    #[arg(long, value_name = "FILE", conflicts_with = "token_file")]
+    password_file: Option<PathBuf>,
+}
+
+/// The HTTP port of a gateway.
+struct Source {
+    /// The host, with its port.
+    host: String,
+    tls: Option<Tls>,
+    /// The path and the query.
+    target: String,
+    authorization: Option<HeaderValue>,
+}
+
+impl Source {
+    fn new(args: &TopArgs, tls: Option<Tls>) -> Result<Self, String> {
+        let expected = "expected a URL without credentials, such as http://gateway.example:8080";
+        let scheme = if args.url.contains("://") { "" } else { "http://" };
+        let url: Uri = [scheme, &args.url].concat().parse().map_err(|_| expected)?;
+        let authority = url.authority().filter(|it| !it.as_str().contains('@')).ok_or(expected)?;
+        let (tls, default_port) = match url.scheme_str() {
+            Some("http") => (None, 80),
+            Some("https") => (Some(tls.unwrap_or_default()), 443),
+            _ => return Err(expected.into()),
+        };
+        let host = match authority.port_u16() {
+            Some(_) => authority.to_string(),
+            None if authority == authority.host() => format!("{authority}:{default_port}"),
+            None => return Err(expected.into()),
+        };
+        let order = args.by.to_possible_value();
+        let (base, order) =
+            (url.path().trim_end_matches('/'), order.as_ref().map(|it| it.get_name()));
+        let target = format!("{base}/v1/top?by={}&limit={}", order.unwrap_or_default(), args.limit);
+        Ok(Source { host, tls, target, authorization: authorization(args)? })
+    }
+
+    async fn fetch(&self) -> Result<TopReport, String> {
+        let stream = connect_to_host(&self.host, self.tls.clone()).await;
+        let stream =
+            stream.map_err(|why| format!("{why}; name the --http address of a gateway"))?;
+        let mut request = Request::get(&self.target).header(header::HOST, &self.host);
+        if let Some(authorization) = &self.authorization {
+            request = request.header(header::AUTHORIZATION, authorization);
+        }
+        let request = request.body(Body::empty()).map_err(|err| err.to_string())?;
+        let exchange = async {
+            let (mut sender, connection) =
+                hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
+            let reply = async move {
+                let reply = sender.send_request(request).await.ok()?;
+                Some((
+                    reply.status(),
+                    to_bytes(Body::new(reply.into_body()), MAX_REPLY).await.ok()?,
+                ))
+            };
+            // The connection ends when the reply is read, or has failed.
+            tokio::join!(reply, connection).0
+        };
+        let (status, body) = exchange.await.ok_or(if self.tls.is_some() {
+            "no HTTP reply; name the --http address of a gateway, and pass --tls-cert if it demands one"
+        } else {
+            "no HTTP reply; name the --http address of a gateway, with https:// if it has TLS"
+        })?;
+        match status {
+            StatusCode::OK => serde_json::from_slice(&body)
+                .map_err(|_| "the reply is no report; name the --http address of a gateway".into()),
+            StatusCode::UNAUTHORIZED if self.authorization.is_none() => {
+                Err("the gateway demands a login; pass --token-file or --password-file".into())
+            }
+            StatusCode::UNAUTHORIZED => Err("the gateway has rejected the credentials".into()),
+            StatusCode::NOT_FOUND if body.is_empty() => {
+                Err("no report here; name the --http address of a gateway, not --metrics".into())
+            }
+            status => {
+                let text = String::from_utf8_lossy(&body);
+                let json = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+                let why = json.get("error").and_then(|why| why.as_str()).unwrap_or(&text);
+                let why: String = printable(why.trim()).chars().take(300).collect();
+                Err(format!("status {}: {why}", status.as_u16()))
+            }
+        }
+    }
+}
+
+fn authorization(args: &TopArgs) -> Result<Option<HeaderValue>, String> {
+    let (file, scheme) = match (&args.token_file, &args.password_file) {
+        (Some(file), _) => (file, "Bearer"),
+        (None, Some(file)) => (file, "Basic"),
+        (None, None) => return Ok(None),
+    };
+    let secret = Secret::from_file(file)?;
+    let line = secret.expose().lines().next().unwrap_or_default();
+    let line = if scheme == "Basic" { STANDARD.encode(line) } else { line.into() };
+    let value = HeaderValue::try_from(format!("{scheme} {line}"));
+    let mut value = value.map_err(|_| format!("{} has control characters", file.display()))?;
+    value.set_sensitive(true);
+    Ok(Some(value))
+}
+
+pub(super) async fn run(context: &mut Context, args: TopArgs) -> Result<(), Stop> {
+    let tls = context.cells.cell(&CellName::local()).ok().and_then(|cell| cell.tls);
+    let failed = |host: &str, why| Error::new("top", host, ErrorKind::Input).with_detail(why);
+    let source = Source::new(&args, tls).map_err(|why| failed("", why))?;
+    let mut has_report = false;
+    loop {
+        let fetched = tokio::time::timeout(context.timeout, source.fetch()).await;
+        let late = || format!("no reply within {}", humantime::format_duration(context.timeout));
+        match fetched.unwrap_or_else(|_| Err(late())) {
+            Ok(report) => print(&mut context.out, &args, &report)?,
+            // The gateway may be restarting.
+            Err(why) if has_report => print_error(&failed(&source.host, why)),
+            Err(why) => return Err(failed(&source.host, why).into()),
+        }
+        if args.once {
+            return Ok(());
+        }
+        has_report = true;
+        tokio::time::sleep(args.interval.max(Duration::from_millis(100))).await;
+    }
+}
+
+fn print(out: &mut Output, args: &TopArgs, report: &TopReport) -> Result<(), Stop> {
+    out.item(|| {
+        let item = Item::default().with("seconds", report.seconds).with("total", &report.total);
+        let item = item.with("clients", &report.clients).with("connections", &report.connections);
+        item.with("paths", &report.paths)
+    })?;
+    if !args.once {
+        out.clear()?;
+    }
+    let (title, clients) = if args.connections {
+        ("CONNECTION SESSION", &report.connections)
+    } else {
+        ("CLIENT", &report.clients)
+    };
+    let header = |text: &str| text.split(' ').map(String::from).collect::<Vec<_>>();
+    let or_dash = |text: &Option<String>| text.as_deref().map_or("-".into(), printable);
+    let mut rows = vec![header(&format!("{title} REQ/S BYTES/S WATCH/S MEAN MAX WATCHES PATH"))];
+    for row in [&report.total].into_iter().chain(clients) {
+        let session = args.connections.then(|| or_dash(&row.session));
+        let last = [or_dash(&row.watches.map(|it| it.to_string())), or_dash(&row.busiest)];
+        let first = [short_text(&row.name)].into_iter().chain(session);
+        rows.push(first.chain(figures(row)).chain(last).collect());
+    }
+    out.block()?;
+    table(out, &rows)?;
+    let mut rows = vec![header("PATH REQ/S BYTES/S WATCH/S MEAN MAX CLIENT")];
+    for row in &report.paths {
+        let first = [printable(&row.name)].into_iter();
+        rows.push(first.chain(figures(row)).chain([or_dash(&row.busiest)]).collect());
+    }
+    out.block()?;
+    table(out, &rows)?;
+    out.flush()
+}
+
+fn figures(row: &TopRow) -> [String; 5] {
+    let count = |value: f64| match value {
+        1e9.. => format!("{:.1}G", value / 1e9),
+        1e6.. => format!("{:.1}M", value / 1e6),
+        1e4.. => format!("{:.1}k", value / 1e3),
+        _ => format!("{value:.0}"),
+    };
+    [
+        count(row.requests_per_second),
+        count(row.bytes_per_second),
+        count(row.watches_per_second),
+        format!("{:.2}ms", row.mean_latency_ms),
+        format!("{:.2}ms", row.max_latency_ms),
+    ]
+}

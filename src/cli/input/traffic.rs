@@ -1,0 +1,36 @@
+//! The options of `zk serve` that record and limit what a gateway's clients do.
+
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::serve::GatewayOptions;
+
+/// The options for the audit log, slow requests, `zk top` and the rate limit.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Traffic of a gateway")]
+pub(crate) struct TrafficArgs {
+    /// Append a line of JSON to this file for each write: who, which path, and the result; never data.
+    /// `-` is standard output. SIGHUP opens the file again
+    #[arg(long, value_name = "FILE", conflicts_with = "memory")]
+    audit_log: Option<PathBuf>,
+    /// Log requests that take at least this long
+    #[arg(long, value_name = "DURATION", default_value = "1s", conflicts_with = "memory")]
+    #[arg(value_parser = humantime::parse_duration)]
+    slow_request: Duration,
+    /// Slow down each client address to N requests a second on the ZooKeeper ports
+    #[arg(long, value_name = "N", conflicts_with = "memory")]
+    rate_limit: Option<NonZeroU32>,
+    /// Keep no statistics for `zk top`, which show all clients' paths to the users of --http
+    #[arg(long, conflicts_with = "memory")]
+    no_top: bool,
+}
+
+impl TrafficArgs {
+    pub(crate) fn apply(&self, options: GatewayOptions) -> GatewayOptions {
+        let options = options.with_slow_request(self.slow_request);
+        let options = self.audit_log.iter().fold(options, GatewayOptions::with_audit_log);
+        let options = self.rate_limit.into_iter().fold(options, GatewayOptions::with_rate_limit);
+        if self.no_top { options.without_top() } else { options }
+    }
+}

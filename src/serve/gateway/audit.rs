@@ -1,0 +1,222 @@
+//! The audit log: one line of JSON for each write of a client, without its data.
+//!
+//! A thread writes the lines, so that a slow disk cannot block the gateway. While it is behind, clients that write
+//! are slowed down. Lines that are lost all the same are counted, and the log gets a line with their number.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use super::log::Warnings;
+use crate::inspect::item::Item;
+use crate::model::{Error, ErrorKind, wall_clock};
+
+/// With this many bytes unwritten, writers are slowed down.
+const BEHIND_BYTES: usize = 1 << 20;
+
+/// With this many bytes unwritten, lines are dropped.
+const MAX_BYTES: usize = 32 << 20;
+
+/// An open audit log. Dropping it ends its thread after the last line.
+pub(super) struct AuditLog(Arc<Backlog>);
+
+#[derive(Default)]
+struct Backlog {
+    state: Mutex<BacklogState>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct BacklogState {
+    lines: String,
+    /// Whether the thread has taken lines, and not written them yet.
+    is_writing: bool,
+    /// The file that replaces the current one.
+    reopened: Option<Box<dyn Write + Send>>,
+    dropped: u64,
+    /// How many of the dropped lines the log has reported.
+    reported: u64,
+    is_closed: bool,
+}
+
+fn open(path: &Path) -> Result<Box<dyn Write + Send>, Error> {
+    if path == Path::new("-") {
+        return Ok(Box::new(io::stdout()));
+    }
+    match OpenOptions::new().append(true).create(true).mode(0o640).open(path) {
+        Ok(file) => Ok(Box::new(file)),
+        Err(err) => {
+            let failed = Error::new("open the audit log", path.to_string_lossy(), ErrorKind::Input);
+            Err(failed.with_cause(err))
+        }
+    }
+}
+
+/// Returns a line that has only the current time.
+pub(super) fn new_line() -> Item {
+    let now = humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + wall_clock());
+    Item::default().with("time", now.to_string())
+}
+
+impl AuditLog {
+    /// Opens the file at `path` for appending; `-` is standard output.
+    pub(super) fn open(path: &Path) -> Result<Self, Error> {
+        Self::start(open(path)?, path.into())
+    }
+
+    fn start(file: Box<dyn Write + Send>, name: PathBuf) -> Result<Self, Error> {
+        let backlog = Arc::new(Backlog::default());
+        let (own, thread) =
+            (backlog.clone(), std::thread::Builder::new().name("zkcells-audit".into()));
+        match thread.spawn(move || own.write_until_closed(file, &name)) {
+            Ok(_) => Ok(AuditLog(backlog)),
+            Err(err) => {
+                Err(Error::new("start", "the audit log", ErrorKind::Unexpected).with_cause(err))
+            }
+        }
+    }
+
+    /// Opens the file at `path` again, after a rotation.
+    pub(super) fn reopen(&self, path: &Path) -> Result<(), Error> {
+        let file = open(path)?;
+        self.0.state.lock().reopened = Some(file);
+        self.0.changed.notify_one();
+        Ok(())
+    }
+
+    pub(super) fn append(&self, line: &Item) {
+        let (line, mut state) = (format!("{line}\n"), self.0.state.lock());
+        if state.lines.len() < MAX_BYTES {
+            state.lines += &line;
+        } else {
+            state.dropped += 1;
+        }
+        self.0.changed.notify_one();
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.0.state.lock().lines.len() > BEHIND_BYTES
+    }
+
+    /// Whether all lines so far are written or dropped.
+    pub(super) fn is_flushed(&self) -> bool {
+        let state = self.0.state.lock();
+        state.lines.is_empty() && !state.is_writing
+    }
+
+    /// Returns the number of lines that may be missing in the log.
+    pub(super) fn dropped(&self) -> u64 {
+        self.0.state.lock().dropped
+    }
+}
+
+impl Drop for AuditLog {
+    fn drop(&mut self) {
+        self.0.state.lock().is_closed = true;
+        self.0.changed.notify_one();
+    }
+}
+
+impl Backlog {
+    fn write_until_closed(&self, mut file: Box<dyn Write + Send>, name: &Path) {
+        let (warnings, name) = (Warnings::default(), name.display());
+        let (mut state, mut has_failed) = (self.state.lock(), false);
+        loop {
+            if let Some(reopened) = state.reopened.take() {
+                file = reopened;
+            }
+            if state.lines.is_empty() {
+                if state.is_closed {
+                    return;
+                }
+                self.changed.wait(&mut state);
+                continue;
+            }
+            let (lines, dropped) = (std::mem::take(&mut state.lines), state.dropped);
+            let unreported = dropped - state.reported;
+            state.is_writing = true;
+            let written = MutexGuard::unlocked(&mut state, || {
+                // A failed write may have left half a line.
+                file.write_all(if has_failed { b"\n" } else { b"" })?;
+                file.write_all(lines.as_bytes())?;
+                if unreported > 0 {
+                    writeln!(file, "{}", new_line().with("dropped", unreported))?;
+                    warnings.emit(format!("lines are missing in the audit log {name}"));
+                }
+                file.flush()
+            });
+            (state.is_writing, has_failed) = (false, written.is_err());
+            match written {
+                Ok(()) => state.reported = dropped,
+                Err(err) => {
+                    state.dropped += lines.lines().count() as u64;
+                    warnings.emit(format!("cannot write the audit log {name}: {err}"));
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// A file whose writes each wait for their result.
+    struct Disk(mpsc::Receiver<bool>, mpsc::Sender<String>);
+
+    impl Write for Disk {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            if !self.0.recv().unwrap_or(true) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            self.1.send(String::from_utf8_lossy(bytes).into()).unwrap();
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn log() -> (AuditLog, mpsc::Sender<bool>, mpsc::Receiver<String>) {
+        let ((results, next_result), (sender, written)) = (mpsc::channel(), mpsc::channel());
+        let log = AuditLog::start(Box::new(Disk(next_result, sender)), "test".into()).unwrap();
+        (log, results, written)
+    }
+
+    #[test]
+    fn a_blocked_disk_costs_bounded_memory_and_the_log_says_what_is_missing() {
+        let (log, results, written) = log();
+        let line = Item::default().with("path", "x".repeat(MAX_BYTES / 100));
+        (0..300).for_each(|_| log.append(&line));
+        let dropped = log.dropped();
+        assert!(log.is_behind() && dropped >= 100, "{dropped}");
+        drop((results, log));
+        let text: String = written.into_iter().collect();
+        let lines = text.lines().map(|line| serde_json::from_str(line).unwrap());
+        let count = |line: serde_json::Value| line["dropped"].as_u64().unwrap_or(1);
+        assert_eq!(lines.map(count).sum::<u64>(), 300);
+    }
+
+    #[test]
+    fn lines_lost_to_a_full_disk_are_reported_when_it_has_room() {
+        let (log, results, written) = log();
+        results.send(false).unwrap();
+        log.append(&Item::default().with("path", "/lost"));
+        while !log.is_flushed() {
+            std::thread::yield_now();
+        }
+        assert_eq!(log.dropped(), 1);
+        log.append(&Item::default().with("path", "/kept"));
+        drop((results, log));
+        let text: String = written.into_iter().collect();
+        assert!(text.contains("/kept") && text.contains(r#""dropped":1"#), "{text}");
+    }
+}

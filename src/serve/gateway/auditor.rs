@@ -1,0 +1,236 @@
+//! `Auditor`: turns the writes of one client, and their results, into lines of the audit log.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::audit::{AuditLog, new_line};
+use super::cell::Upstream;
+use super::meter::truncated;
+use super::paths::CONFIG;
+use super::state::Core;
+use crate::cells::Cells;
+use crate::wire::raw::RawReply;
+use crate::wire::{ErrorCode, OpCode, Request, Response};
+
+/// The result of a write whose reply did not arrive.
+pub(super) const OUTCOME_UNKNOWN: &str = "OutcomeUnknown";
+
+/// How many identities of a client are logged, and how many bytes of each.
+const MAX_IDENTITIES: (usize, usize) = (64, 256);
+
+/// How many bytes of a path are logged.
+const MAX_PATH: usize = 4096;
+
+/// The identity of a client that has used SASL, unless the server names it.
+const UNNAMED_SASL: &str = "sasl";
+
+/// One operation that changes a node.
+pub(super) struct AuditedOp {
+    op: OpCode,
+    /// The path as `/zk/<cell>/…`.
+    path: String,
+}
+
+impl AuditedOp {
+    pub(super) fn new(op: OpCode, path: &str) -> Self {
+        let start = truncated(path, MAX_PATH);
+        let path = [start, if start.len() < path.len() { "…" } else { "" }].concat();
+        AuditedOp { op: if op == OpCode::Create2 { OpCode::Create } else { op }, path }
+    }
+}
+
+/// A write that was sent to a cell.
+struct SentWrite {
+    xid: i32,
+    op: OpCode,
+    parts: Vec<AuditedOp>,
+}
+
+/// The writer of one client's lines. Dropping it logs the writes that have no reply.
+pub(super) struct Auditor {
+    log: Arc<AuditLog>,
+    client: SocketAddr,
+    identities: Vec<String>,
+    /// The session id that the client knows.
+    session: Option<i64>,
+    /// The cell, and the id of the session there.
+    upstream: Option<(Arc<Upstream>, i64)>,
+    in_flight: VecDeque<SentWrite>,
+    /// Whether the client has sent a SASL message since the server was last asked for its identities.
+    has_new_sasl: bool,
+}
+
+/// Returns the operations of `request`, or `request` itself.
+fn parts_of(request: &Request) -> &[Request] {
+    match request {
+        Request::Multi { ops } => &ops.0,
+        request => std::slice::from_ref(request),
+    }
+}
+
+impl Auditor {
+    /// Returns `None` if the gateway has no audit log.
+    pub(super) fn new(core: &Core, client: SocketAddr, session: Option<i64>) -> Option<Box<Self>> {
+        Some(Box::new(Auditor {
+            log: core.audit.clone()?,
+            client,
+            identities: Vec::new(),
+            session,
+            upstream: None,
+            in_flight: VecDeque::new(),
+            has_new_sasl: false,
+        }))
+    }
+
+    /// Notes that the client's requests go to the session `id` of `upstream`.
+    pub(super) fn in_session(mut self: Box<Self>, upstream: &Arc<Upstream>, id: i64) -> Box<Self> {
+        self.upstream = Some((upstream.clone(), id));
+        self
+    }
+
+    pub(super) fn add_identity(&mut self, identity: &str) {
+        let identity = truncated(identity, MAX_IDENTITIES.1);
+        if self.identities.len() < MAX_IDENTITIES.0
+            && !self.identities.iter().any(|it| it == identity)
+        {
+            self.identities.push(identity.into());
+        }
+    }
+
+    /// Notes the identity in `request`, if it authenticates. Credentials of other schemes may be tokens.
+    pub(super) fn note_credentials(&mut self, request: &Request) {
+        match request {
+            Request::Auth { scheme, auth, .. } if scheme == "digest" => {
+                let secret = String::from_utf8_lossy(auth.0.as_deref().unwrap_or_default());
+                let user = secret.split_once(':').map_or("***", |(user, _)| user);
+                self.add_identity(&format!("digest:{user}"));
+            }
+            // Servers ignore the credentials of these schemes.
+            Request::Auth { scheme, .. } if matches!(&**scheme, "ip" | "x509" | "sasl") => {}
+            Request::Auth { scheme, .. } => {
+                self.add_identity(&format!("{}:***", scheme.replace(':', "?")));
+            }
+            Request::Sasl { .. } => {
+                self.add_identity(UNNAMED_SASL);
+                self.has_new_sasl = true;
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the server should be asked for the client's SASL identity before `request`.
+    pub(super) fn needs_who_am_i(&mut self, request: &Request) -> bool {
+        request.is_transaction() && std::mem::take(&mut self.has_new_sasl)
+    }
+
+    /// Notes the reply to that question.
+    pub(super) fn on_who_am_i(&mut self, reply: &RawReply) {
+        let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) else { return };
+        self.identities.retain(|identity| identity != UNNAMED_SASL);
+        for identity in identities.into_iter().filter(|identity| identity.scheme == "sasl") {
+            self.add_identity(&format!("sasl:{}", identity.user.unwrap_or_default()));
+        }
+    }
+
+    /// Returns the path in the tree of all cells for a path on the servers.
+    fn in_tree(&self, path: &str) -> Option<String> {
+        self.upstream.as_ref()?.0.in_tree.to_client(0, path)
+    }
+
+    /// Notes `request`, which has server-side paths. `paths` are the client's; the gateway's own requests have none.
+    pub(super) fn on_request(&mut self, xid: i32, request: &Request, paths: &[String]) {
+        self.note_credentials(request);
+        let parts = match request {
+            Request::Reconfig { .. } => vec![AuditedOp::new(OpCode::Reconfig, CONFIG)],
+            write if write.is_transaction() && !paths.is_empty() => {
+                let part = |(op, asked): (&Request, &String)| {
+                    let path = op.path().and_then(|path| self.in_tree(path));
+                    AuditedOp::new(op.op(), path.as_ref().unwrap_or(asked))
+                };
+                parts_of(write).iter().zip(paths).map(part).collect()
+            }
+            _ => return,
+        };
+        self.in_flight.push_back(SentWrite { xid, op: request.op(), parts });
+    }
+
+    pub(super) fn on_reply(&mut self, reply: &RawReply) {
+        if self.in_flight.front().is_none_or(|write| write.xid != reply.xid) {
+            return;
+        }
+        let Some(SentWrite { op, mut parts, .. }) = self.in_flight.pop_front() else { return };
+        let result = reply.decode(op);
+        let responses: Vec<&Response> = match &result {
+            Ok(Response::Multi { results }) => {
+                results.0.iter().map_while(|it| it.as_ref().ok()).collect()
+            }
+            result => result.iter().collect(),
+        };
+        // The name of a sequential node is known only now.
+        for (part, response) in parts.iter_mut().zip(responses) {
+            if let Response::Create { path }
+            | Response::Create2 { path, .. }
+            | Response::CreateContainer { path, .. }
+            | Response::CreateTtl { path, .. } = response
+                && let Some(path) = self.in_tree(path)
+            {
+                *part = AuditedOp::new(part.op, &path);
+            }
+        }
+        self.write(op, &parts, name_of(&result));
+    }
+
+    /// Logs a write that the gateway has answered itself. `root` is the cell that the port shows as `/`.
+    pub(super) fn on_refusal(
+        &self,
+        request: &Request,
+        root: Option<&str>,
+        result: &Result<Response, ErrorCode>,
+    ) {
+        let prefix = root.map(|cell| format!("{}/{cell}", Cells::PREFIX)).unwrap_or_default();
+        let part = |op: &Request| {
+            AuditedOp::new(op.op(), &[&prefix, op.path().unwrap_or_default()].concat())
+        };
+        let parts: Vec<_> = parts_of(request).iter().map(part).collect();
+        self.write(request.op(), &parts, name_of(result));
+    }
+
+    /// Logs one line for each of the `parts` of a request for `op` that changes a node.
+    pub(super) fn write(&self, op: OpCode, parts: &[AuditedOp], result: &str) {
+        let id = |session: i64| format!("{session:#x}");
+        let upstream = self.upstream.as_ref();
+        for part in parts.iter().filter(|part| part.op != OpCode::Check) {
+            let line = new_line()
+                .with("client", self.client)
+                .with("identities", &self.identities)
+                .with("session", self.session.map(id))
+                .with("cell", upstream.map(|(upstream, _)| upstream.name()))
+                .with("cell_session", upstream.map(|(_, session)| id(*session)))
+                .with("op", part.op.name())
+                .with("path", &part.path)
+                .with("multi", op == OpCode::Multi)
+                .with("result", result);
+            self.log.append(&line);
+        }
+    }
+}
+
+/// Returns the name of a result. A multi fails as a whole, with the error of one operation.
+fn name_of(result: &Result<Response, ErrorCode>) -> &'static str {
+    let code = match result {
+        Ok(Response::Multi { results }) => {
+            let mut codes = results.0.iter().filter_map(|it| it.as_ref().err().copied());
+            codes.find(|code| *code != ErrorCode::OK).unwrap_or(ErrorCode::OK)
+        }
+        Ok(_) => ErrorCode::OK,
+        Err(code) => *code,
+    };
+    code.name().unwrap_or("Unknown")
+}
+
+impl Drop for Auditor {
+    fn drop(&mut self) {
+        self.in_flight.iter().for_each(|write| self.write(write.op, &write.parts, OUTCOME_UNKNOWN));
+    }
+}

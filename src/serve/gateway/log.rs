@@ -1,0 +1,134 @@
+//! What the gateway logs about its cells and clients. Events that can repeat are rate-limited.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tracing::{Level, debug, info, warn};
+
+use super::peer::Peer;
+use crate::model::Deadline;
+use crate::runtime::reports;
+use crate::wire::{ErrorCode, OpCode};
+
+/// How long an event is not logged again.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// How many different events of one kind are logged in one interval.
+const MAX_COUNT: usize = 256;
+
+/// The events of one kind that were logged within [`INTERVAL`], and when the oldest of them expires.
+struct Recent<K>(Mutex<(HashMap<K, Deadline>, Deadline)>);
+
+impl<K> Default for Recent<K> {
+    fn default() -> Self {
+        Recent(Mutex::new((HashMap::new(), Deadline::now())))
+    }
+}
+
+impl<K: Eq + Hash> Recent<K> {
+    /// Whether the event `key` may be logged now.
+    fn admits(&self, key: K) -> bool {
+        let (mut guard, now) = (self.0.lock(), Deadline::now());
+        let (recent, first_expiry) = &mut *guard;
+        if *first_expiry <= now {
+            recent.retain(|_, until| *until > now);
+            *first_expiry = recent.values().copied().min().unwrap_or(now.plus(INTERVAL));
+        }
+        let is_new = recent.len() < MAX_COUNT && !recent.contains_key(&key);
+        if is_new {
+            recent.insert(key, now.plus(INTERVAL));
+        }
+        is_new
+    }
+}
+
+/// Logs warnings, each at most once a minute.
+#[derive(Default)]
+pub(super) struct Warnings(Recent<String>);
+
+impl Warnings {
+    pub(super) fn emit(&self, text: String) {
+        if self.0.admits(text.clone()) {
+            reports::send(Level::WARN, move || warn!(warning = text.as_str(), "gateway"));
+        }
+    }
+}
+
+/// Logs events of clients, each at most once a minute for each address. Clients cannot displace [`Warnings`].
+#[derive(Default)]
+pub(super) struct ClientLog {
+    refused: Recent<(IpAddr, String)>,
+    slow: Recent<(IpAddr, Option<OpCode>)>,
+    throttled: Recent<IpAddr>,
+}
+
+impl ClientLog {
+    /// Logs that the gateway refuses a connection or a request of `client`.
+    pub(super) fn refused(&self, client: SocketAddr, reason: String) {
+        if self.refused.admits((client.ip(), reason.clone())) {
+            reports::send(Level::WARN, move || warn!(%client, reason, "client refused"));
+        } else {
+            reports::send(Level::DEBUG, move || debug!(%client, reason, "client refused"));
+        }
+    }
+
+    pub(super) fn throttled(&self, client: SocketAddr) {
+        if self.throttled.admits(client.ip()) {
+            reports::send(Level::WARN, move || warn!(%client, "client slowed by the rate limit"));
+        }
+    }
+
+    pub(super) fn slow_request(
+        &self,
+        peer: &Peer,
+        (op, path): (Option<OpCode>, String),
+        latency: Duration,
+        code: ErrorCode,
+    ) {
+        let client = peer.address;
+        if self.slow.admits((client.ip(), op)) {
+            let session = format!("{:#x}", peer.session.lock().0);
+            let (op, result) =
+                (op.map_or("unknown", OpCode::name), code.name().unwrap_or("Unknown"));
+            let took_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
+            reports::send(Level::WARN, move || {
+                warn!(%client, session, op, path, took_ms, result, "slow request");
+            });
+        }
+    }
+}
+
+/// Logs when a cell is lost, and when it is back.
+pub(super) struct OutageLog {
+    cell: String,
+    lost: Option<Deadline>,
+    reminders: Recent<()>,
+}
+
+impl OutageLog {
+    pub(super) fn new(cell: &str) -> Self {
+        OutageLog { cell: cell.into(), lost: None, reminders: Recent::default() }
+    }
+
+    /// Notes a failed attempt to reach the cell, which has been down `since`.
+    pub(super) fn unreachable(&mut self, since: Deadline, reason: String) {
+        let (cell, is_due) = (self.cell.clone(), self.reminders.admits(()));
+        if self.lost.is_none() {
+            self.lost = Some(since);
+            reports::send(Level::WARN, move || warn!(cell, reason, "cell lost"));
+        } else if is_due {
+            reports::send(Level::WARN, move || warn!(cell, reason, "cell still unreachable"));
+        }
+    }
+
+    pub(super) fn reached(&mut self) {
+        if let Some(since) = self.lost.take() {
+            let cell = self.cell.clone();
+            let away_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+            reports::send(Level::INFO, move || info!(cell, away_ms, "cell back"));
+        }
+    }
+}

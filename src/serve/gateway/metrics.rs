@@ -1,0 +1,189 @@
+//! The gateway's metrics, as its clients see them, in Prometheus format.
+
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write as _};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::peer::SessionKind;
+use super::port;
+use super::state::Core;
+use super::top::Top;
+use crate::wire::ErrorCode;
+
+/// The upper bounds of the latency buckets, in microseconds.
+const BUCKETS: [u64; 14] = [
+    100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000,
+    2_500_000, 10_000_000,
+];
+
+/// The label of a request in the latency histogram.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    Read,
+    Write,
+    Other,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Histogram {
+    /// The last bucket has no upper bound.
+    counts: [u64; BUCKETS.len() + 1],
+    micros: u64,
+}
+
+/// What the requests of all clients have in common. A connection updates it once for each batch of replies.
+pub(super) struct Traffic {
+    pub(super) replies: ReplyCounts,
+    pub(super) top: Option<Top>,
+}
+
+/// The latencies and errors of all requests so far.
+#[derive(Clone, Default)]
+pub(super) struct ReplyCounts {
+    latencies: [Histogram; 3],
+    errors: BTreeMap<&'static str, u64>,
+}
+
+impl ReplyCounts {
+    pub(super) fn add_latency(&mut self, kind: RequestKind, micros: u64) {
+        // Invariant: there is a histogram for each kind, and a count for each position among the bounds.
+        let histogram = &mut self.latencies[kind as usize];
+        histogram.counts[BUCKETS.iter().take_while(|bound| **bound < micros).count()] += 1;
+        histogram.micros += micros;
+    }
+
+    pub(super) fn add_errors(&mut self, code: ErrorCode, count: u64) {
+        *self.errors.entry(code.name().unwrap_or("Unknown")).or_default() += count;
+    }
+}
+
+/// What became of the reads of one cell's cache.
+#[derive(Clone, Copy, Default)]
+pub(super) struct CacheCounts {
+    hits: u64,
+    misses: u64,
+    pub(super) stale: u64,
+    /// The reads that were counted as misses when they were fetched ahead, and are still to come.
+    prefetched: u64,
+}
+
+impl CacheCounts {
+    pub(super) fn add_prefetch(&mut self) {
+        self.misses += 1;
+        self.prefetched += 1;
+    }
+
+    pub(super) fn add_hit(&mut self) {
+        self.hits += self.unless_prefetched();
+    }
+
+    pub(super) fn add_miss(&mut self) {
+        self.misses += self.unless_prefetched();
+    }
+
+    fn unless_prefetched(&mut self) -> u64 {
+        let count = u64::from(self.prefetched == 0);
+        self.prefetched = self.prefetched.saturating_sub(1);
+        count
+    }
+}
+
+#[derive(Default)]
+struct Page(String);
+
+impl Page {
+    fn line(&mut self, text: impl Display) {
+        // Writing to a string cannot fail.
+        let _ = writeln!(self.0, "{text}");
+    }
+
+    fn single(&mut self, kind: &str, name: &str, value: u64) {
+        self.line(format_args!("# TYPE {name} {kind}\n{name} {value}"));
+    }
+
+    fn labelled<'a>(
+        &mut self,
+        (kind, name, label): (&str, &str, &str),
+        values: impl IntoIterator<Item = (&'a str, u64)>,
+    ) {
+        self.line(format_args!("# TYPE {name} {kind}"));
+        for (key, value) in values {
+            self.line(format_args!("{name}{{{label}=\"{key}\"}} {value}"));
+        }
+    }
+
+    fn latencies(&mut self, histograms: &[Histogram; 3]) {
+        let (name, seconds) =
+            ("zkcells_gateway_request_duration_seconds", |micros: u64| micros as f64 / 1e6);
+        self.line(format_args!("# TYPE {name} histogram"));
+        for (kind, histogram) in ["read", "write", "other"].into_iter().zip(histograms) {
+            let bounds = BUCKETS.iter().map(|bound| seconds(*bound).to_string());
+            let mut total = 0;
+            for (bound, count) in bounds.chain(["+Inf".into()]).zip(histogram.counts) {
+                total += count;
+                self.line(format_args!("{name}_bucket{{kind=\"{kind}\",le=\"{bound}\"}} {total}"));
+            }
+            self.line(format_args!("{name}_sum{{kind=\"{kind}\"}} {}", seconds(histogram.micros)));
+            self.line(format_args!("{name}_count{{kind=\"{kind}\"}} {total}"));
+        }
+    }
+}
+
+/// Returns the gateway's statistics, under ZooKeeper's names where it has them.
+pub(super) fn render(core: &Core) -> String {
+    let (mut page, status, settings) = (Page::default(), port::status(core), &core.settings);
+    let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    let audit_dropped = core.audit.as_ref().map_or(0, |log| log.dropped());
+    for (name, value) in [
+        ("num_alive_connections", status.connections.len() as u64),
+        ("watch_count", status.watches as u64),
+        ("zkcells_gateway_client_links", settings.dedicated.load(Ordering::Relaxed) as u64),
+        ("zkcells_gateway_unmovable_sessions", core.unmovable_sessions() as u64),
+        ("zkcells_gateway_cache_bytes", load(&settings.cached_bytes)),
+    ] {
+        page.single("gauge", name, value);
+    }
+    for (name, value) in [
+        ("packets_received", status.received),
+        ("zkcells_gateway_unsent_requests_total", load(&core.unsent)),
+        ("zkcells_gateway_refused_connections_total", load(&core.refused_connections)),
+        ("zkcells_gateway_throttled_requests_total", load(&core.throttled)),
+        ("zkcells_gateway_audit_dropped_total", audit_dropped),
+    ] {
+        page.single("counter", name, value);
+    }
+
+    let kinds: Vec<SessionKind> = core.peers().iter().map(|peer| *peer.kind.lock()).collect();
+    let count = |kind| kinds.iter().filter(|it| **it == kind).count() as u64;
+    let sessions = [
+        ("shared", count(SessionKind::Shared)),
+        ("dedicated", count(SessionKind::Dedicated)),
+        ("cell_port", count(SessionKind::CellPort)),
+    ];
+    page.labelled(("gauge", "zkcells_gateway_sessions", "kind"), sessions);
+
+    let mut replies = core.traffic.lock().replies.clone();
+    // Prometheus misses the first increase of a counter that was absent before, and alerts depend on these.
+    for code in [ErrorCode::CONNECTION_LOSS, ErrorCode::SYSTEM, ErrorCode::NO_AUTH] {
+        replies.add_errors(code, 0);
+    }
+    page.latencies(&replies.latencies);
+    page.labelled(("counter", "zkcells_gateway_errors_total", "code"), replies.errors);
+
+    let upstreams = core.upstreams();
+    let is_up = upstreams
+        .iter()
+        .map(|it| (it.name(), u64::from(it.shared.status().down_since().is_none())));
+    page.labelled(("gauge", "zkcells_gateway_cell_up", "cell"), is_up);
+    let counts: Vec<_> = upstreams.iter().map(|it| (it.name(), it.shared.counts())).collect();
+    let mut by_cell = |name, value: fn(&CacheCounts) -> u64| {
+        page.labelled(
+            ("counter", name, "cell"),
+            counts.iter().map(|(cell, it)| (*cell, value(it))),
+        );
+    };
+    by_cell("zkcells_gateway_cache_hits_total", |it| it.hits);
+    by_cell("zkcells_gateway_cache_misses_total", |it| it.misses);
+    by_cell("zkcells_gateway_stale_replies_total", |it| it.stale);
+    page.0
+}
