@@ -2,6 +2,7 @@
 
 mod limits;
 mod special_cells;
+mod traffic;
 
 use std::process::Stdio;
 use std::time::Duration;

@@ -1,0 +1,249 @@
+//! What a gateway tells its operators: the log, the audit log, metrics and `zk top`; and its rate limit.
+
+use std::num::NonZeroU32;
+use std::path::Path;
+use std::time::Instant;
+
+use tempfile::TempDir;
+use tokio::process::Command;
+use zkcells::wire::MultiRequest;
+use zkcells::{Auth, Secret, SessionOptions, ZkConn};
+
+use super::*;
+use crate::support::raw::{ALICE, add_auth, delete};
+
+/// A gateway to `address` with an audit log, and the directory of that log.
+async fn audited(address: &str) -> (Running, TempDir) {
+    let dir = TempDir::new().unwrap();
+    let options = gateway_to(whole(address)).with_audit_log(dir.path().join("audit"));
+    (Running::start(options.with_http_writes()).await, dir)
+}
+
+fn lines_of(file: &Path) -> Vec<Value> {
+    let text = std::fs::read_to_string(file).unwrap();
+    assert!(!text.contains("secret") && !text.contains("canary"), "{text}");
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// Stops the gateway, and returns its audit log.
+async fn audit_log(running: Running, dir: &TempDir) -> Vec<Value> {
+    running.gateway.shutdown().await;
+    lines_of(&dir.path().join("audit"))
+}
+
+fn summary(line: &Value) -> String {
+    ["op", "path", "result"].map(|field| line[field].as_str().unwrap()).join(" ")
+}
+
+#[tokio::test]
+async fn the_audit_log_has_each_write_with_both_session_ids_and_no_data() {
+    for is_cell_port in [false, true] {
+        let (_server, proxy, direct) = cell().await;
+        let (running, dir) = audited(&proxy.addr()).await;
+        let port = if is_cell_port { &running.cell_port } else { &running.main };
+        let mut client = RawClient::connect(port).await;
+        let acl = acl("world", "anyone");
+        let sequential = Request::Create { path: "/s-".into(), data: None, acl, flags: 3 };
+        let multi = |ops| Request::Multi { ops: MultiRequest(ops) };
+        let check = Request::Check { path: "/a".into(), version: -1 };
+        let replies = client.pipeline([
+            add_auth(ALICE),
+            add_auth("secret-without-a-user"),
+            sequential,
+            get("/a"),
+            set("/a", "canary"),
+            delete("/missing"),
+            multi(vec![check, create("/b"), set("/b", "canary")]),
+            multi(vec![create("/c"), create("/b")]),
+        ]);
+        let Ok(Response::Create { path }) = &replies.await[2] else { panic!("no node") };
+        let owner = direct.exists(path).await.unwrap().unwrap().ephemeral_owner;
+        let lines = audit_log(running, &dir).await;
+        assert_eq!(
+            lines.iter().map(summary).collect::<Vec<_>>(),
+            [
+                &format!("create /zk/nyc{path} Ok"),
+                "setData /zk/nyc/a Ok",
+                "delete /zk/nyc/missing NoNode",
+                "create /zk/nyc/b Ok",
+                "setData /zk/nyc/b Ok",
+                "create /zk/nyc/c NodeExists",
+                "create /zk/nyc/b NodeExists",
+            ]
+        );
+        for line in lines {
+            assert!(line["client"].as_str().unwrap().starts_with("127.0.0.1:"));
+            assert_eq!(line["identities"], json!(["digest:alice", "digest:***"]));
+            assert_eq!(line["session"], format!("{:#x}", client.session.session_id));
+            assert_eq!(line["cell_session"], format!("{owner:#x}"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_audit_log_has_writes_without_a_reply_and_writes_over_http() {
+    let (_server, proxy, _direct) = cell().await;
+    let (running, dir) = audited(&proxy.addr()).await;
+    let mut http = TcpStream::connect(&running.http).await.unwrap();
+    let put = "PUT /v1/zk/nyc/h HTTP/1.0\r\nHost: localhost\r\nContent-Length: 6\r\n\r\ncanary";
+    http.write_all(put.as_bytes()).await.unwrap();
+    soon("a reply", http.read_to_end(&mut Vec::new())).await.unwrap();
+    let mut client = RawClient::connect(&running.cell_port).await;
+    proxy.swallow_reply(OpCode::SetData);
+    client.send(&[set("/a", "2")]).await;
+    assert_eq!(client.reply().await, None);
+    let lines: Vec<_> = audit_log(running, &dir).await.iter().map(summary).collect();
+    assert_eq!(lines, ["create /zk/nyc/h Ok", "setData /zk/nyc/a OutcomeUnknown"]);
+}
+
+#[tokio::test]
+async fn the_audit_log_has_refused_writes_and_is_opened_again_by_a_reload() {
+    let dir = TempDir::new().unwrap();
+    let (file, rotated) = (dir.path().join("audit"), dir.path().join("audit.1"));
+    let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let running = Running::start(Gateway::to(cells).with_audit_log(&file)).await;
+    std::fs::rename(&file, &rotated).unwrap();
+    running.gateway.reload().unwrap();
+    let code = RawClient::connect(&running.main).await.call(create("/outside")).await.unwrap_err();
+    let lines: Vec<_> = audit_log(running, &dir).await.iter().map(summary).collect();
+    assert_eq!(lines, [format!("create /outside {}", code.name().unwrap())]);
+    assert!(lines_of(&rotated).is_empty());
+}
+
+/// Servers before ZooKeeper 3.7 close the connection at `whoAmI`.
+#[tokio::test]
+async fn the_audit_log_names_a_sasl_user_if_the_server_can() {
+    for (version, identity) in [([3, 9, 5], "sasl:alice"), ([3, 6, 4], "sasl")] {
+        let server = Server::memory().with_version(version).with_sasl_user(Secret::new(ALICE));
+        let server = server.bind("127.0.0.1:0").await.unwrap();
+        let (running, dir) = audited(&server.address().to_string()).await;
+        let options = SessionOptions::default().with_auth(Auth::new("sasl", Secret::new(ALICE)));
+        let conn = ZkConn::connect(&running.cell_port, options).await.unwrap();
+        conn.create("/mine", "", Mode::Persistent).await.unwrap();
+        assert_eq!(audit_log(running, &dir).await[0]["identities"], json!([identity]));
+    }
+}
+
+#[tokio::test]
+async fn metrics_count_what_clients_see() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let expect = async |metrics: &[(&str, u64)]| {
+        for (name, value) in metrics {
+            assert_eq!(running.metric(&format!("zkcells_gateway_{name}")).await, *value, "{name}");
+        }
+    };
+    let mut reader = RawClient::connect(&running.main).await;
+    for _ in 0..3 {
+        reader.call(get("/a")).await.unwrap();
+    }
+    let misses = reader.pipeline([get("/x"), get("/y"), get("/z")]).await;
+    assert!(misses.iter().all(Result::is_err));
+    let mut writers = Vec::new();
+    for (port, path) in [(&running.main, "/m"), (&running.cell_port, "/c")] {
+        let mut writer = RawClient::connect(port).await;
+        writer.call(create(path)).await.unwrap();
+        writers.push(writer);
+    }
+    expect(&[
+        (r#"request_duration_seconds_count{kind="read"}"#, 6),
+        (r#"request_duration_seconds_bucket{kind="write",le="+Inf"}"#, 2),
+        (r#"errors_total{code="NoNode"}"#, 3),
+        (r#"cache_hits_total{cell="nyc"}"#, 2),
+        (r#"cache_misses_total{cell="nyc"}"#, 4),
+        (r#"stale_replies_total{cell="nyc"}"#, 0),
+        (r#"sessions{kind="shared"}"#, 1),
+        (r#"sessions{kind="dedicated"}"#, 1),
+        (r#"sessions{kind="cell_port"}"#, 1),
+    ])
+    .await;
+    proxy.down();
+    running.until_isro("ro").await;
+    reader.call(get("/a")).await.unwrap();
+    expect(&[(r#"stale_replies_total{cell="nyc"}"#, 1)]).await;
+}
+
+#[tokio::test]
+async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
+    let running = Running::start(gateway_to(json!("memory:"))).await;
+    let mut watcher = RawClient::connect(&running.main).await;
+    for path in ["/w1", "/w2"] {
+        watcher.call(Request::Exists { path: path.into(), watch: true }).await.unwrap_err();
+    }
+    let mut flooder = RawClient::connect(&running.cell_port).await;
+    let ids = [&flooder, &watcher].map(|client| format!("{:#x}", client.session.session_id));
+    let top = async |options: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+        let output = command.args(["top", &running.http, "--once"]).args(options.split(' '));
+        let output = soon("zk top", output.output()).await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let flood = async {
+        loop {
+            drop(flooder.pipeline([(); 50].map(|()| get("/hot"))).await);
+        }
+    };
+    let named = until("the flooder on top", || async {
+        let report: Value = serde_json::from_str(&top("--json").await).unwrap();
+        let (first, text) = (&report["connections"][0], top("--connections").await);
+        let row = text.lines().nth(2).unwrap_or_default();
+        (first["session"] == ids[0] && first["busiest"] == "/zk/nyc/hot")
+            && report["paths"][0]["name"] == "/zk/nyc/hot"
+            && report["clients"][0]["name"] == "127.0.0.1"
+            && (row.contains(&ids[0]) && row.ends_with(" /zk/nyc/hot"))
+    });
+    tokio::select! { () = named => {}, () = flood => {} }
+    let report: Value = serde_json::from_str(&top("--json --by watches").await).unwrap();
+    let first = &report["connections"][0];
+    assert_eq!((&first["session"], &first["watches"]), (&json!(ids[1]), &json!(2)));
+}
+
+#[tokio::test]
+async fn the_rate_limit_delays_requests_and_keeps_their_order() {
+    const RATE: u32 = 200;
+    const COUNT: usize = 300;
+    for is_cell_port in [false, true] {
+        let options = gateway_to(json!("memory:")).with_rate_limit(NonZeroU32::new(RATE).unwrap());
+        let running = Running::start(options).await;
+        let port = if is_cell_port { &running.cell_port } else { &running.main };
+        let start = Instant::now();
+        let mut client = RawClient::connect(port).await;
+        client.call_all::<COUNT>(std::array::from_fn(|_| get("/"))).await;
+        // The requests of the first second are free.
+        assert!(start.elapsed().as_secs_f64() >= COUNT as f64 / f64::from(RATE) - 1.0);
+    }
+}
+
+#[tokio::test]
+async fn the_log_has_lost_cells_refusals_and_slow_requests() {
+    let (_server, proxy, _direct) = cell().await;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+    command.args(["--server", &proxy.addr(), "--log-format", "json"]).env_remove("RUST_LOG");
+    command.args("serve --port 0 --no-acl-check --max-frame 100 --slow-request 20ms".split(' '));
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().unwrap();
+    let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
+    let first = soon("an address", output.next_line()).await.unwrap().unwrap();
+    let address = first.rsplit(' ').next().unwrap();
+    let mut log = BufReader::new(child.stderr.take().unwrap()).lines();
+    let mut next = async |message: &str| loop {
+        let line = soon(message, log.next_line()).await.unwrap().unwrap();
+        let event: Value = serde_json::from_str(&line).unwrap();
+        if event["message"] == message {
+            break event;
+        }
+    };
+    until("the cell", || async { ask(address, "isro").await == "rw" }).await;
+    let mut client = RawClient::connect(address).await;
+    proxy.delay(Duration::from_millis(30));
+    client.call(get("/a")).await.unwrap();
+    let slow = next("slow request").await;
+    assert_eq!([&slow["op"], &slow["path"]], ["getData", "/zk/server/a"]);
+    client.send(&[set("/a", &"x".repeat(100))]).await;
+    assert!(next("client refused").await["reason"].as_str().unwrap().contains("--max-frame"));
+    proxy.down();
+    assert_eq!(next("cell lost").await["cell"], "server");
+    proxy.join();
+    assert!(next("cell back").await["away_ms"].is_u64());
+}
