@@ -1,6 +1,7 @@
 //! Speed and memory of the gateway, compared with a direct connection and an older build.
 //!
-//! `cargo bench --features testing --bench gateway`, or only some parts: `cargo bench --features testing --bench gateway -- rates writes readers takeover tls`
+//! `cargo bench --features testing --bench gateway`, or only some parts: `cargo bench --features testing --bench gateway -- rates tls`. The parts are `rates`, `writes`,
+//! `readers`, `takeover`, `tls`, `top` and `flood`.
 //!
 //! `ZKCELLS_GATEWAY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to
 //! compare it with. The server has one core for itself, so that the gateway and the clients do not slow it down. It
@@ -10,6 +11,8 @@
 mod cells;
 #[path = "support/crowd.rs"]
 mod crowd;
+#[path = "support/flood.rs"]
+mod flood;
 #[path = "support/load.rs"]
 mod load;
 #[path = "support/tls.rs"]
@@ -26,6 +29,8 @@ use load::{
     request, success, text,
 };
 use zkcells::Cells;
+
+const PARTS: [&str; 7] = ["rates", "writes", "readers", "takeover", "tls", "top", "flood"];
 
 const READERS: usize = 10_000;
 /// The number of clients with an ephemeral node.
@@ -63,7 +68,7 @@ enum Port {
 /// `zk serve` for one ensemble. Dropping it is `kill -9`.
 struct Gateway {
     child: Child,
-    /// The address of each [`Port`].
+    /// The address of each [`Port`], and then that of `--http`.
     addresses: Vec<String>,
 }
 
@@ -77,7 +82,7 @@ impl Gateway {
             .spawn()?;
         let mut lines = BufReader::new(child.stdout.take().ok_or("no output")?).lines();
         let mut gateway = Gateway { child, addresses: Vec::new() };
-        for _ in [Port::Main, Port::Cell] {
+        for _ in 0..2 + usize::from(options.contains(&"--http")) {
             let line = lines.next().ok_or("the gateway has exited")??;
             gateway.addresses.push(line.split_whitespace().last().ok_or("no address")?.into());
         }
@@ -115,6 +120,10 @@ fn get(path: &str, watch: bool) -> Vec<u8> {
 
 fn set(path: &str) -> Vec<u8> {
     request(5, &[text(path), text("another value"), ANY_VERSION.into()])
+}
+
+fn sync(path: &str) -> Vec<u8> {
+    request(9, &[text(path)])
 }
 
 fn multi_read(paths: &[String]) -> Vec<u8> {
@@ -295,6 +304,77 @@ impl Bench {
             [0, 1, 2].map(|at| median(rounds[WARM_UP_ROUNDS..].iter().map(|it| it[at]).collect()));
         println!("  direct: {direct:.0} a second");
         println!("  gateway: {cached:.0} a second ({ratio:.2} × direct)");
+        let (before, client) = (gateway.memory()?, site.client(gateway.address(Port::Main)));
+        let idle: Result<Vec<_>, _> = (0..OWNERS).map(|_| client()).collect();
+        let size = (gateway.memory()? - before) / idle?.len() as f64;
+        println!("  {OWNERS} idle clients: {size:.1} KiB each");
+        Ok(())
+    }
+
+    fn top(&self) -> Result<(), Failure> {
+        println!("CPU for each request, with statistics for zk top (goal: 1.15 × --no-top)");
+        let build = self.builds.last().ok_or("no build")?;
+        let spread: Vec<Vec<u8>> = (self.nodes.chunks(WINDOW))
+            .map(|paths| paths.iter().flat_map(|path| get(path, false)).collect())
+            .collect();
+        // More paths than the tables of `zk top` hold.
+        let missing: Vec<Vec<u8>> = (0..CLIENTS)
+            .map(|client| (0..1000).flat_map(|n| sync(&format!("/{client}/{n}"))).collect())
+            .collect();
+        for (title, port, batches) in [
+            ("cached gets of one node", Port::Main, &[get(&self.root, false)][..]),
+            ("cached gets of 512 nodes", Port::Main, &spread),
+            ("relayed gets of 512 nodes", Port::Cell, &spread),
+            ("relayed syncs of 8,000 paths", Port::Cell, &missing),
+        ] {
+            let cpu = |options: &[&str]| {
+                let gateway = Gateway::start(build, &self.server, options)?;
+                let before = gateway.cpu()?;
+                let rate = rate_after(gateway.address(port), &[], batches)?;
+                Ok::<_, Failure>((gateway.cpu()? - before) / (rate * ROUND.as_secs_f64()))
+            };
+            let mut rounds = Vec::new();
+            for _ in 0..ROUNDS {
+                let (without, with) = (cpu(&["--no-top"])?, cpu(&[])?);
+                rounds.push([with, with / without]);
+            }
+            let [with, ratio] = [0, 1].map(|at| median(rounds.iter().map(|it| it[at]).collect()));
+            println!("  {title}: {with:.2} µs ({ratio:.2} × --no-top)");
+        }
+        Ok(())
+    }
+
+    fn flood(&self) -> Result<(), Failure> {
+        println!("one client floods the gateway with writes (goal: named in 2 s, p99 2 × quiet)");
+        let build = self.builds.last().ok_or("no build")?;
+        let (path, others) = (&self.nodes[0], [get(&self.root, false), set(&self.nodes[1])]);
+        for limit in [&[][..], &["--rate-limit", "1000"]] {
+            let options = [&["--http", "127.0.0.1:0"], limit].concat();
+            let gateway = Gateway::start(build, &self.server, &options)?;
+            let (address, url) = (gateway.address(Port::Main), &gateway.addresses[2]);
+            let mut rounds = Vec::new();
+            for _ in 0..ROUNDS {
+                let quiet = flood::p99(address, &others)?;
+                let flood = flood::Flood::start(address, set(path))?;
+                let (flooded, named) = std::thread::scope(|scope| {
+                    let others = scope.spawn(|| flood::p99(address, &others));
+                    let named = flood::until_named(&build.binary, url, path);
+                    (others.join().map_err(|_| "a client failed"), named)
+                });
+                let (flooded, named) = (flooded??, named?);
+                flood.stop()?;
+                let ratios = [0, 1].map(|at| flooded[at] / quiet[at]);
+                rounds.push([named, flooded[0], ratios[0], flooded[1], ratios[1]]);
+            }
+            let named = rounds.iter().map(|it| it[0]).fold(0.0, f64::max);
+            let [get, gets, set, sets] =
+                [1, 2, 3, 4].map(|at| median(rounds.iter().map(|it| it[at]).collect()));
+            println!(
+                "  {}: named within {named:.2} s; p99 of other clients' cached gets {get:.2} ms \
+                 ({gets:.2} × quiet), of their sets {set:.2} ms ({sets:.2} × quiet)",
+                if limit.is_empty() { "no limit".into() } else { limit.join(" ") },
+            );
+        }
         Ok(())
     }
 
@@ -367,7 +447,7 @@ fn run() -> Result<(), Failure> {
     bench.send(all().map(|path| create(path, false)))?;
     let mut parts: Vec<_> = std::env::args().skip(1).filter(|part| part != "--bench").collect();
     if parts.is_empty() {
-        parts = ["rates", "writes", "readers", "takeover", "tls"].map(String::from).into();
+        parts = PARTS.map(String::from).into();
     }
     for part in parts {
         match &*part {
@@ -376,9 +456,9 @@ fn run() -> Result<(), Failure> {
             "readers" => bench.readers()?,
             "takeover" => bench.takeover()?,
             "tls" => bench.tls()?,
-            _ => {
-                return Err(format!("{part} is not rates, writes, readers, takeover or tls").into());
-            }
+            "top" => bench.top()?,
+            "flood" => bench.flood()?,
+            _ => return Err(format!("{part} is not one of {}", PARTS.join(", ")).into()),
         }
     }
     bench.send(all().rev().map(|path| request(2, &[text(path), ANY_VERSION.into()])))

@@ -230,7 +230,8 @@ fn suggest(mut err: clap::Error) -> clap::Error {
     err
 }
 
-#[cfg(all(test, feature = "serve"))]
+#[cfg(test)]
+#[cfg(feature = "serve")]
 mod tests {
     use super::*;
 

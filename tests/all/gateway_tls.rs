@@ -187,7 +187,7 @@ async fn the_command_reads_a_key_store_and_logs_refusals_and_bad_files() {
     };
     assert_eq!(refusal(port, pki.tls("client")).await, None);
     refusal(port, pki.trusting("site")).await.unwrap();
-    logged("refused the TLS handshake of 127.0.0.1: it sent no client certificate").await;
+    logged("TLS handshake: it sent no client certificate").await;
     refusal(port, pki.trusting("ca")).await.unwrap();
     logged("does it trust the gateway's certificate?").await;
     pki.run("echo wrong >password");

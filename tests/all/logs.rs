@@ -206,7 +206,8 @@ struct Served<'a> {
 
 impl<'a> Served<'a> {
     fn start(site: &'a Workdir, rust_log: &str, options: &str) -> Self {
-        let mut command = command(site, rust_log, &format!("serve --port 0 --port nyc=0 {options}"));
+        let mut command =
+            command(site, rust_log, &format!("serve --port 0 --port nyc=0 {options}"));
         let log = std::fs::File::create(site.dir.join("log")).unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
         Served { site, output: BufReader::new(child.stdout.take().unwrap()).lines(), child }
@@ -280,7 +281,8 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
         .await;
     client.call(raw::create("/zk/nyc/a\nforged")).await.unwrap_err();
     let _resumed = RawClient::resume(&main, &client.session).await.unwrap();
-    let mut log = traced(&site, &format!("--server {cell} --auth sasl:sasl set /a {DATA}"), 0).await;
+    let mut log =
+        traced(&site, &format!("--server {cell} --auth sasl:sasl set /a {DATA}"), 0).await;
     log += &traced(&site, &format!("--server {cell} --auth sasl:wrong cat /a"), 1).await;
 
     let basic = |login| format!("Basic {}", STANDARD.encode(login));
@@ -295,7 +297,8 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
     }
     std::fs::write(site.dir.join("tokens"), format!("{TOKEN} {TOKEN}")).unwrap();
     signal(gateway.child.id().unwrap(), "-HUP");
-    for part in ["wrong token", "wrong user or password", "tokens, line 1", "bad entries", "TRACE"] {
+    for part in ["wrong token", "wrong user or password", "tokens, line 1", "bad entries", "TRACE"]
+    {
         gateway.until_logged(part).await;
     }
     assert_eq!(status(&http, "GET /v1/zk", &format!("Bearer {TOKEN}")).await, 200);

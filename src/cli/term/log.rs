@@ -19,6 +19,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use super::names::display_name;
 use super::progress;
+use crate::model::wall_clock;
 
 /// The start of the targets of this crate's events.
 const TARGET: &str = "zkcells";
@@ -103,10 +104,14 @@ fn levels(verbose: u8, variable: &str, default: DefaultEvents) -> Option<Targets
 pub(super) fn print(level: Level, message: &str) {
     if IS_JSON.load(Ordering::Relaxed) {
         let record = Record { message: message.into(), fields: Vec::new() };
-        write_line(record.to_json(SystemTime::now(), level, TARGET));
+        write_line(record.to_json(now(), level, TARGET));
     } else {
         write_line(format!("zk: {}", message.replace(char::is_control, " ")));
     }
+}
+
+fn now() -> SystemTime {
+    SystemTime::UNIX_EPOCH + wall_clock()
 }
 
 fn write_line(line: String) {
@@ -152,7 +157,7 @@ impl<S: Subscriber> Layer<S> for Log {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let (mut record, metadata) = (Record::default(), event.metadata());
         event.record(&mut record);
-        let (time, level) = (SystemTime::now(), *metadata.level());
+        let (time, level) = (now(), *metadata.level());
         if IS_JSON.load(Ordering::Relaxed) {
             write_line(record.to_json(time, level, metadata.target()));
         } else if self.levels.is_some() {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-
 use super::auditor::Auditor;
 use super::cell::Upstream;
 use super::meter::Meter;

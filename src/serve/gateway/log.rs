@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -60,12 +61,19 @@ impl Warnings {
 /// Logs events of clients, each at most once a minute for each address. Clients cannot displace [`Warnings`].
 #[derive(Default)]
 pub(super) struct ClientLog {
+    pub(super) refused_connections: AtomicU64,
     refused: Recent<(IpAddr, String)>,
     slow: Recent<(IpAddr, Option<OpCode>)>,
     throttled: Recent<IpAddr>,
 }
 
 impl ClientLog {
+    /// Counts and logs a connection that the gateway closes rather than serves.
+    pub(super) fn refused_connection(&self, client: SocketAddr, reason: String) {
+        self.refused_connections.fetch_add(1, Ordering::Relaxed);
+        self.refused(client, reason);
+    }
+
     /// Logs that the gateway refuses a connection or a request of `client`.
     pub(super) fn refused(&self, client: SocketAddr, reason: String) {
         if self.refused.admits((client.ip(), reason.clone())) {

@@ -146,7 +146,7 @@ pub(super) fn render(core: &Core) -> String {
     for (name, value) in [
         ("packets_received", status.received),
         ("zkcells_gateway_unsent_requests_total", load(&core.unsent)),
-        ("zkcells_gateway_refused_connections_total", load(&core.refused_connections)),
+        ("zkcells_gateway_refused_connections_total", load(&core.log.refused_connections)),
         ("zkcells_gateway_throttled_requests_total", load(&core.throttled)),
         ("zkcells_gateway_audit_dropped_total", audit_dropped),
     ] {

@@ -28,6 +28,7 @@ mod http;
 mod http_source;
 mod link;
 mod log;
+mod login;
 mod meter;
 mod metrics;
 mod options;
@@ -252,7 +253,11 @@ impl Gateway {
         let login = self.core.login.reload();
         let certificates = self.core.settings.tls.as_ref().map_or(Ok(()), |tls| tls.reload());
         let reopened = self.core.reopen_audit_log();
-        self.core.replace_cells(self.core.cells().reload()?).and(login).and(certificates).and(reopened)
+        self.core
+            .replace_cells(self.core.cells().reload()?)
+            .and(login)
+            .and(certificates)
+            .and(reopened)
     }
 
     /// Stops the gateway without failing requests in flight.

@@ -1,10 +1,11 @@
 //! Replaces `tls` in builds without that feature.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
 
+use super::log::ClientLog;
 use super::stream::{ClientStream, Service};
 use crate::model::{Error, ErrorKind, Tls};
 
@@ -18,7 +19,7 @@ pub(super) fn tcp_of(stream: &Encrypted) -> &TcpStream {
 pub(super) enum ListenerTls {}
 
 impl ListenerTls {
-    pub(super) fn load(_: &Tls) -> Result<Self, Error> {
+    pub(super) fn load(_: &Tls, _: Arc<ClientLog>) -> Result<Self, Error> {
         let err = Error::new("load", "TLS certificates", ErrorKind::Config);
         Err(err.with_detail("this build has no TLS; enable the feature `tls` of zkcells"))
     }
@@ -29,7 +30,7 @@ impl ListenerTls {
 
     pub(super) async fn watch(self: Arc<Self>) {}
 
-    pub(super) fn accept(self: Arc<Self>, _: TcpStream, _: IpAddr, _: Service) -> ClientStream {
+    pub(super) fn accept(self: Arc<Self>, _: TcpStream, _: SocketAddr, _: Service) -> ClientStream {
         match *self {}
     }
 }

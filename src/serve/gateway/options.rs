@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::check;
-use super::http::login::{Login, LoginOptions};
+use super::login::{Login, LoginOptions};
 use super::tls::ListenerTls;
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
@@ -268,8 +268,9 @@ impl GatewayOptions {
     /// The check takes a few seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
         let demands_certificates = self.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
-        let mut problems =
-            Vec::from_iter(self.tls.iter().find_map(|it| ListenerTls::load(it).err()));
+        let mut problems = Vec::from_iter(
+            self.tls.iter().find_map(|it| ListenerTls::load(it, Default::default()).err()),
+        );
         problems.extend(check::check(&self.cells).await);
         if !demands_certificates {
             problems.extend(check::check_admission(&self.cells).await);

@@ -78,7 +78,7 @@ pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKin
 async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: PortKind) {
     let core = admission.core.clone();
     let tls = core.settings.tls.as_ref();
-    let mut socket = Socket::new(ClientStream::new(stream, address.ip(), tls, Service::ZooKeeper));
+    let mut socket = Socket::new(ClientStream::new(stream, address, tls, Service::ZooKeeper));
     let answer =
         |word: &str| four_letter_words::answer(word, core.port_health(&port), || status(&core));
     let Some(request) = Box::pin(socket.handshake(answer)).await else { return };

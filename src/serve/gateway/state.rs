@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, broadcast};
 
 use super::audit::AuditLog;
 use super::cell::{GatewaySettings, RunningCell, Upstream};
-use super::http::login::Login;
 use super::http_source::{HttpSource, LazyHttpSource};
 use super::log::{ClientLog, Warnings};
+use super::login::Login;
 use super::metrics::{ReplyCounts, Traffic};
 use super::options::{GatewayOptions, GatewayRule};
 use super::peer::{Mail, Peer};
@@ -49,13 +49,12 @@ pub(super) struct Core {
     pub(super) received: AtomicU64,
     /// The number of requests that failed because their cell was down or full.
     pub(super) unsent: AtomicU64,
-    pub(super) refused_connections: AtomicU64,
     /// The number of requests after which a connection had to wait for the rate limit.
     pub(super) throttled: AtomicU64,
     pub(super) traffic: Mutex<Traffic>,
     pub(super) rate_limit: Option<RateLimit>,
     pub(super) audit: Option<Arc<AuditLog>>,
-    pub(super) log: ClientLog,
+    pub(super) log: Arc<ClientLog>,
     is_draining: AtomicBool,
     http: LazyHttpSource,
     pub(super) login: Login,
@@ -109,12 +108,14 @@ impl Core {
         let files =
             usize::try_from(files - reserved).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let http_files = (files / 8).min(MAX_HTTP_CONNECTIONS);
+        let log = Arc::new(ClientLog::default());
+        let tls = options.tls.as_ref().map(|tls| ListenerTls::load(tls, log.clone()));
         let settings = Arc::new(GatewaySettings {
             cache: options.cache.clone(),
             max_timeout: options.tick.saturating_mul(20),
             local: cells.local().ok(),
             broken_rule: options.broken_rule,
-            tls: options.tls.as_ref().map(ListenerTls::load).transpose()?.map(Arc::new),
+            tls: tls.transpose()?.map(Arc::new),
             cached_bytes: Arc::default(),
             upstreams: Mutex::default(),
             files: Arc::new(Semaphore::new(files - http_files)),
@@ -129,7 +130,6 @@ impl Core {
             refused: Mutex::default(),
             received: AtomicU64::new(0),
             unsent: AtomicU64::new(0),
-            refused_connections: AtomicU64::new(0),
             throttled: AtomicU64::new(0),
             traffic: Mutex::new(Traffic {
                 replies: ReplyCounts::default(),
@@ -137,7 +137,7 @@ impl Core {
             }),
             rate_limit: options.rate_limit.map(RateLimit::new),
             audit: options.audit_log.as_deref().map(AuditLog::open).transpose()?.map(Arc::new),
-            log: ClientLog::default(),
+            log,
             is_draining: AtomicBool::new(false),
             http: LazyHttpSource::default(),
             login: Login::load(&options.login)?,
@@ -256,8 +256,7 @@ impl Core {
 
     /// Counts and logs a connection that the gateway closes rather than serves.
     pub(super) fn refuse(&self, client: SocketAddr, reason: impl Into<String>) {
-        self.refused_connections.fetch_add(1, Ordering::Relaxed);
-        self.log.refused(client, reason.into());
+        self.log.refused_connection(client, reason.into());
     }
 
     /// Opens the file of the audit log again.

@@ -1,7 +1,7 @@
 //! `ClientStream`: the connection of a client to any port of the gateway, encrypted or not.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(super) enum ClientStream {
 impl ClientStream {
     pub(super) fn new(
         stream: TcpStream,
-        client: IpAddr,
+        client: SocketAddr,
         tls: Option<&Arc<ListenerTls>>,
         service: Service,
     ) -> Self {

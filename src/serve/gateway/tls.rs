@@ -1,7 +1,7 @@
 //! TLS on the gateway's ports: loads and reloads the certificates, and does the handshakes.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use tracing::{Level, info};
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
+use super::log::{ClientLog, Warnings};
 use super::stream::{ClientStream, Service};
-use super::warnings::Warnings;
 use crate::conn::zk::tls::{self, Unlock};
 use crate::model::{Error, ErrorKind, StorePassword, Tls};
 use crate::runtime::reports;
@@ -53,8 +53,7 @@ pub(super) fn tcp_of(stream: &Encrypted) -> &TcpStream {
 pub(super) struct ListenerTls {
     settings: Tls,
     loaded: Mutex<LoadedTls>,
-    /// Separate from the gateway's, so that a port scan displaces no other warning.
-    refusals: Warnings,
+    log: Arc<ClientLog>,
 }
 
 /// What the files contained when they were last usable.
@@ -67,9 +66,9 @@ struct LoadedTls {
 
 impl ListenerTls {
     /// Reads the files. It blocks.
-    pub(super) fn load(settings: &Tls) -> Result<Self, Error> {
+    pub(super) fn load(settings: &Tls, log: Arc<ClientLog>) -> Result<Self, Error> {
         let loaded = Mutex::new(load(settings).map_err(config_error)?);
-        Ok(ListenerTls { settings: settings.clone(), loaded, refusals: Warnings::default() })
+        Ok(ListenerTls { settings: settings.clone(), loaded, log })
     }
 
     /// Reads the files again. After an error, the old certificates stay in use. It blocks.
@@ -102,7 +101,7 @@ impl ListenerTls {
     pub(super) fn accept(
         self: Arc<Self>,
         stream: TcpStream,
-        client: IpAddr,
+        client: SocketAddr,
         service: Service,
     ) -> ClientStream {
         let acceptor = match service {
@@ -115,7 +114,7 @@ impl ListenerTls {
             let late = || Err(format!("it did not finish within {HANDSHAKE_TIMEOUT:?}"));
             let outcome = handshake.await.unwrap_or_else(|_| late());
             if let Err(why) = &outcome {
-                self.refusals.emit(format!("refused the TLS handshake of {client}: {why}"));
+                self.log.refused_connection(client, format!("TLS handshake: {why}"));
             }
             outcome.ok().flatten().ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
         }))

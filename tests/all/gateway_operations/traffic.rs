@@ -89,7 +89,7 @@ async fn the_audit_log_has_writes_without_a_reply_and_writes_over_http() {
     http.write_all(put.as_bytes()).await.unwrap();
     soon("a reply", http.read_to_end(&mut Vec::new())).await.unwrap();
     let mut client = RawClient::connect(&running.cell_port).await;
-    proxy.swallow_reply(OpCode::SetData);
+    proxy.swallow_reply(zkcells::fault::OpKind::Write);
     client.send(&[set("/a", "2")]).await;
     assert_eq!(client.reply().await, None);
     let lines: Vec<_> = audit_log(running, &dir).await.iter().map(summary).collect();

@@ -47,7 +47,7 @@ impl axum::serve::Listener for Bounded {
         let _file = self.settings.http_files.clone().acquire_owned().await.ok();
         let (stream, address) = socket::accept(&self.listener).await;
         let tls = self.settings.tls.as_ref();
-        let stream = ClientStream::new(stream, address.ip(), tls, self.service);
+        let stream = ClientStream::new(stream, address, tls, self.service);
         (HttpConnection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file }, address)
     }
 

@@ -3,9 +3,9 @@
 //!
 //! Responses contain only what an unauthenticated client may see.
 
+mod admission;
 mod listable;
 mod listener;
-pub(super) mod login;
 pub(super) mod monitoring;
 mod reads;
 mod streams;
@@ -120,7 +120,7 @@ pub(super) fn routes(core: Arc<Core>, metrics: Metrics) -> Router {
         .route("/v1/watch", get(streams::watch))
         .route("/metrics", get(monitoring::metrics_unless_moved))
         .fallback(async || StatusCode::NOT_FOUND)
-        .layer(middleware::from_fn_with_state(core.clone(), login::check))
+        .layer(middleware::from_fn_with_state(core.clone(), admission::check))
         .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
         .merge(monitoring::probes())
         .with_state(AppState::new(core, metrics))

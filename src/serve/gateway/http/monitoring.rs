@@ -31,7 +31,8 @@ pub(super) async fn metrics_unless_moved(app: State<AppState>) -> Response {
     metrics_of(app).await.into_response()
 }
 
-#[cfg(all(test, feature = "cli"))]
+#[cfg(test)]
+#[cfg(feature = "cli")]
 mod tests {
     use regex::Regex;
     use serde_json::Value;

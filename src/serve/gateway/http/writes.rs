@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::login::HttpUser;
+use super::admission::HttpUser;
 use super::{AppState, Reply, error_reply};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
