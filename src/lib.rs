@@ -88,7 +88,7 @@
 //! A subscriber may block: events of connections reach it on a separate thread. A recorder must not block: its
 //! counters run on the thread of all sessions. The crate `zookeeper-client`, which this crate uses, logs
 //! nothing once there is a subscriber. If your process logs through the crate `log` instead, filter the target:
-//! `RUST_LOG=info,zookeeper_client=off`. At level debug, it logs the passwords of sessions.
+//! `RUST_LOG=info,zookeeper_client=off`.
 //!
 //! | metric | labels | meaning |
 //! |---|---|---|

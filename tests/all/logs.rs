@@ -153,7 +153,7 @@ async fn each_v_shows_more_and_a_command_is_quiet_without_it() {
     let (_, _, log) = run(&site, "", &format!("{ls} -v")).await;
     assert!(log.contains("Z DEBUG dialling cell=nyc hosts=127.0.0.1:"), "{log}");
     assert!(log.contains("Z  INFO session opened cell=nyc") && !log.contains("TRACE"), "{log}");
-    let (_, _, log) = run(&site, "", "-vv --log-format json cat /zk/nyc/zookeeper/none").await;
+    let (_, _, log) = run(&site, "", "-vv --log-format json set /zk/nyc/zookeeper/none x").await;
     let records = records(&log);
     let request = records.iter().find(|it| it["path"] == "/zookeeper/none").expect(&log);
     assert!(request["result"] == "NoNode" && request["took_ms"].is_number(), "{request}");
@@ -171,7 +171,7 @@ async fn a_command_logs_no_secret_and_no_data() {
         (format!("set /zk/nyc/{root} {DATA}"), 0),
         (format!("cat /zk/nyc/{root}"), 0),
         (format!("lock /zk/nyc/{root} -- true"), 0),
-        (format!("rm -r /zk/nyc/{root}"), 0),
+        (format!("rm -r --force-top /zk/nyc/{root}"), 0),
     ] {
         log += &traced(&site, &format!("--auth digest:digest {line}"), code).await;
     }
@@ -179,10 +179,10 @@ async fn a_command_logs_no_secret_and_no_data() {
     assert_eq!(relay.leaks(&log), [""; 0], "{log}");
 }
 
-/// The control, and the reason why `zk` logs no events of other crates.
+/// The control. Programs that use the library may log all events of `zookeeper-client`.
 #[test]
-fn zookeeper_client_0_11_2_is_caught_logging_session_passwords() {
-    in_own_process(zookeeper_client_0_11_2_is_caught_logging_session_passwords, async {
+fn zookeeper_client_0_11_2_logs_no_session_password_and_a_leak_is_caught() {
+    in_own_process(zookeeper_client_0_11_2_logs_no_session_password_and_a_leak_is_caught, async {
         let relay = Relay::to(nyc()).await;
         let site = site(&relay);
         let file = Mutex::new(std::fs::File::create(site.dir.join("log")).unwrap());
@@ -190,6 +190,8 @@ fn zookeeper_client_0_11_2_is_caught_logging_session_passwords() {
         let address = relay.address.to_string();
         let _client = soon("a session", zookeeper_client::Client::connect(&address)).await.unwrap();
         let log = || std::fs::read_to_string(site.dir.join("log")).unwrap();
+        assert!(log().contains("connect response") && relay.leaks(&log()).is_empty(), "{}", log());
+        tracing::trace!(passwords = ?relay.passwords.lock().unwrap());
         assert_eq!(relay.leaks(&log()).len(), 1, "{}", log());
         tracing::trace!(data = ?Bytes::from(DATA), login = STANDARD.encode(HTTP_PASSWORD));
         let leaks = relay.leaks(&log());

@@ -2,8 +2,7 @@
 //!
 //! Without either, servers log at level info, and other subcommands print only the warnings of [`DefaultEvents`].
 //!
-//! Events of other crates are never logged: `zookeeper-client` logs session passwords, and the DNS server logs
-//! records, which are node data.
+//! Events of other crates are never logged: they may contain credentials or node data.
 
 use std::fmt::{self, Write as _};
 use std::io::{self, Write as _};

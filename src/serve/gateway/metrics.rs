@@ -131,7 +131,7 @@ impl Page {
 
 /// Returns the gateway's statistics, under ZooKeeper's names where it has them.
 pub(super) fn render(core: &Core) -> String {
-    let (mut page, status, settings) = (Page::default(), port::status(core), &core.settings);
+    let (mut page, status, settings) = (Page::default(), core.status(), &core.settings);
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let audit_dropped = core.audit.as_ref().map_or(0, |log| log.dropped());
     for (name, value) in [

@@ -3,7 +3,6 @@
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
@@ -16,7 +15,6 @@ use super::{cell_port, client};
 use crate::model::Deadline;
 use crate::serve::four_letter_words::{self, Health};
 use crate::serve::socket::{self, Socket};
-use crate::wire::server::status::ServerStatus;
 
 /// How long the rate limit may delay a handshake. Clients give up after a part of their session timeout.
 const MAX_HANDSHAKE_DELAY: Duration = Duration::from_millis(500);
@@ -80,7 +78,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
     let tls = core.settings.tls.as_ref();
     let mut socket = Socket::new(ClientStream::new(stream, address, tls, Service::ZooKeeper));
     let answer =
-        |word: &str| four_letter_words::answer(word, core.port_health(&port), || status(&core));
+        |word: &str| four_letter_words::answer(word, core.port_health(&port), || core.status());
     let Some(request) = Box::pin(socket.handshake(answer)).await else { return };
     // A new session counts as a request. A session that resumes must not wait.
     if let Some(limit) = core.rate_limit.as_ref().filter(|_| request.session_id == 0) {
@@ -105,24 +103,5 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;
             }
         }
-    }
-}
-
-/// Returns the statistics of the whole gateway.
-pub(super) fn status(core: &Core) -> ServerStatus {
-    let (peers, upstreams) = (core.peers(), core.upstreams());
-    let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count(None)));
-    let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
-    let connections = peers.iter().map(|peer| {
-        let (session, timeout) = *peer.session.lock();
-        (session, peer.address, timeout, peer.received.load(Ordering::Relaxed))
-    });
-    ServerStatus {
-        version: core.options.version.map(|part| part.to_string()).join("."),
-        tree: None,
-        watches: shared.chain(own).sum(),
-        received: core.received.load(Ordering::Relaxed),
-        tick: core.options.tick,
-        connections: connections.collect(),
     }
 }

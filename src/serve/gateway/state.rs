@@ -26,6 +26,7 @@ use super::top::Top;
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error, ZkPath};
 use crate::serve::four_letter_words::Health;
+use crate::wire::server::status::ServerStatus;
 
 /// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
 const MAX_BUFFERED_CHANGES: usize = 1024;
@@ -227,6 +228,26 @@ impl Core {
             // A cell port has no cache.
             PortKind::Cell(cell) if self.health(Some(cell)) == Health::Serving => Health::Serving,
             PortKind::Cell(_) => Health::Down,
+        }
+    }
+
+    /// Returns the statistics of the whole gateway.
+    pub(super) fn status(&self) -> ServerStatus {
+        let (peers, upstreams) = (self.peers(), self.upstreams());
+        let shared =
+            upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count(None)));
+        let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
+        let connections = peers.iter().map(|peer| {
+            let (session, timeout) = *peer.session.lock();
+            (session, peer.address, timeout, peer.received.load(Ordering::Relaxed))
+        });
+        ServerStatus {
+            version: self.options.version.map(|part| part.to_string()).join("."),
+            tree: None,
+            watches: shared.chain(own).sum(),
+            received: self.received.load(Ordering::Relaxed),
+            tick: self.options.tick,
+            connections: connections.collect(),
         }
     }
 
