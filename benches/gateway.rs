@@ -78,6 +78,7 @@ impl Gateway {
             .args(["--server", server, "serve", "--port", "0", "--port", "server=0"])
             .arg("--no-acl-check")
             .args(options)
+            .env("RUST_LOG", "error")
             .stdout(Stdio::piped())
             .spawn()?;
         let mut lines = BufReader::new(child.stdout.take().ok_or("no output")?).lines();

@@ -4,6 +4,7 @@
 //! the gateway, whoever answers.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,7 +42,44 @@ struct Pending {
     arrived: Deadline,
     bytes: usize,
     watches: usize,
-    path: String,
+    /// Where its path is in [`Paths`].
+    path: Range<usize>,
+}
+
+/// The paths of the pending requests, one after the other, so that a request needs no allocation.
+#[derive(Default)]
+struct Paths {
+    text: String,
+    /// How many bytes were removed from the start of `text`.
+    removed: usize,
+}
+
+impl Paths {
+    /// Appends a client's `path` as `/zk/<cell>/…`, shortened.
+    fn push(&mut self, prefix: &str, path: &str) -> Range<usize> {
+        let (start, path) = (self.end(), truncated(path, MAX_PATH));
+        if !path.is_empty() {
+            self.text += prefix;
+        }
+        if path != "/" || prefix.is_empty() {
+            self.text += path;
+        }
+        start..self.end()
+    }
+
+    fn end(&self) -> usize {
+        self.removed + self.text.len()
+    }
+
+    fn get(&self, range: &Range<usize>) -> &str {
+        // Invariant: only paths before that of the oldest pending request are removed.
+        &self.text[range.start - self.removed..range.end - self.removed]
+    }
+
+    fn remove_before(&mut self, position: usize) {
+        self.text.drain(..position - self.removed);
+        self.removed = position;
+    }
 }
 
 /// The statistics and the rate limit of one connection.
@@ -51,6 +89,7 @@ pub(super) struct Meter {
     /// `/zk/<cell>` if the port shows one cell as `/`; otherwise empty.
     prefix: String,
     pending: VecDeque<Pending>,
+    paths: Paths,
     /// Whether the reply to the handshake, which has no header, has passed.
     is_greeted: bool,
     budget: Option<Budget>,
@@ -91,15 +130,6 @@ pub(super) fn truncated(path: &str, limit: usize) -> &str {
     (0..=limit.min(path.len())).rev().find_map(|end| path.get(..end)).unwrap_or_default()
 }
 
-/// Returns a client's `path` as `/zk/<cell>/…`, shortened.
-fn full_path(prefix: &str, path: &str) -> String {
-    match truncated(path, MAX_PATH) {
-        path if prefix.is_empty() || path.is_empty() => path.into(),
-        "/" => prefix.into(),
-        path => [prefix, path].concat(),
-    }
-}
-
 fn number_at(payload: &[u8], offset: usize) -> i32 {
     payload.get(offset..).and_then(<[u8]>::first_chunk).map_or(0, |it| i32::from_be_bytes(*it))
 }
@@ -122,6 +152,7 @@ impl Meter {
             peer: peer.clone(),
             prefix: root.map(|cell| format!("{}/{cell}", Cells::PREFIX)).unwrap_or_default(),
             pending: VecDeque::new(),
+            paths: Paths::default(),
             is_greeted: false,
             budget: core.rate_limit.as_ref().map(|limit| limit.budget(peer.address.ip())),
             last_ping: None,
@@ -150,7 +181,8 @@ impl Meter {
                 return;
             }
         } else {
-            let path = full_path(&self.prefix, request.and_then(Request::path).unwrap_or_default());
+            let path =
+                self.paths.push(&self.prefix, request.and_then(Request::path).unwrap_or_default());
             self.pending.push_back(Pending { xid, op, kind, arrived: now, bytes, watches, path });
         }
         if let Some(debt) = self.budget.as_ref().map(|it| it.spend(operations.max(1), now))
@@ -206,7 +238,9 @@ impl Meter {
                     let path = payload.get(OFFSETS.1..).filter(|_| xid == xid::EVENT);
                     let path = String::from_utf8_lossy(path.unwrap_or_default());
                     usage.requests = u64::from(xid == xid::PING);
-                    top.add(&full_path(&self.prefix, &path), &usage);
+                    let mut own = Paths::default();
+                    own.push(&self.prefix, &path);
+                    top.add(&own.text, &usage);
                 }
                 continue;
             };
@@ -217,7 +251,7 @@ impl Meter {
                 let (bytes, watches) =
                     (usage.bytes + 4 + request.bytes as u64, request.watches as u64);
                 top.add(
-                    &request.path,
+                    self.paths.get(&request.path),
                     &Usage { requests: 1, bytes, watches, micros, max_micros: micros },
                 );
             }
@@ -226,11 +260,16 @@ impl Meter {
             }
         }
         drop(guard);
-        if self.pending.is_empty() {
-            self.pending.shrink_to(2);
-        }
         if let Some((request, latency, code)) = first_slow {
-            self.core.log.slow_request(&self.peer, (request.op, request.path), latency, code);
+            let path = self.paths.get(&request.path).into();
+            self.core.log.slow_request(&self.peer, (request.op, path), latency, code);
+        }
+        let oldest = self.pending.front().map(|request| request.path.start);
+        self.paths.remove_before(oldest.unwrap_or(self.paths.end()));
+        // An idle connection must stay small.
+        if oldest.is_none() {
+            self.pending.shrink_to(2);
+            self.paths.text.shrink_to(MAX_PATH);
         }
     }
 }

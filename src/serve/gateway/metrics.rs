@@ -5,7 +5,6 @@ use std::fmt::{Display, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::peer::SessionKind;
-use super::port;
 use super::state::Core;
 use super::top::Top;
 use crate::wire::ErrorCode;

@@ -209,7 +209,8 @@ async fn the_rate_limit_delays_requests_and_keeps_their_order() {
         let port = if is_cell_port { &running.cell_port } else { &running.main };
         let start = Instant::now();
         let mut client = RawClient::connect(port).await;
-        client.call_all::<COUNT>(std::array::from_fn(|_| get("/zookeeper"))).await;
+        let paths: [_; COUNT] = std::array::from_fn(|number| format!("/{number}"));
+        client.call_all(paths.map(|path| create(&path))).await;
         // The requests of the first second are free.
         assert!(start.elapsed().as_secs_f64() >= COUNT as f64 / f64::from(RATE) - 1.0);
     }
