@@ -198,7 +198,7 @@ mod tests {
             ("zookeeper.ssl.keyStore.type=BCFKS", "expected JKS"),
             ("zookeeper.ssl.protocol=TLSv1.1", "expected TLSv1.2"),
             ("zookeeper.ssl.keystore.password=${file:canary}", "config providers"),
-            ("zookeeper.ssl.keyStore.pasword=canary", "not supported"),
+            ("zookeeper.ssl.keyStore.secret=canary", "not supported"),
             ("ssl.keyStore.password=canary", "no settings"),
         ] {
             let err = settings(line).unwrap_err();

@@ -56,7 +56,6 @@ pub(crate) enum DefaultEvents {
     /// All warnings, and the end of each outage.
     Warnings,
     /// A log at level info.
-    #[cfg_attr(not(feature = "serve"), expect(dead_code))]
     Server,
 }
 
