@@ -70,6 +70,12 @@ groups:
         annotations:
           summary: "The audit log of {{ $labels.instance }} is incomplete."
 
+      - alert: ZkcellsCertificateExpires
+        expr: (zkcells_gateway_certificate_expiry_seconds > 0) - time() < 7 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within a week; its log shows failed reloads."
+
       - alert: ZkcellsUnmovableSessions
         expr: zkcells_gateway_unmovable_sessions > 0
         for: 15m

@@ -80,6 +80,8 @@ spec:
             "--allow-host=zkcells.$(NAMESPACE).svc.cluster.local"
           ]
           env:
+            # The cell that /zk/local stands for. A pod's host name does not tell it.
+            - { name: ZK_CLIENT_LOCAL_CELL, value: nyc }
             - name: NAMESPACE
               valueFrom:
                 fieldRef:

@@ -69,6 +69,8 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
 fn default_events(args: &Args) -> DefaultEvents {
     match &args.subcommand {
         #[cfg(feature = "serve")]
+        Subcommand::Serve(serve) if serve.is_check() => DefaultEvents::Early,
+        #[cfg(feature = "serve")]
         Subcommand::Serve(_) => DefaultEvents::Server,
         Subcommand::Watch(_) => DefaultEvents::Warnings,
         // A worker reports the items that it sets aside in this way.

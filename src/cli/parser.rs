@@ -171,7 +171,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     args.check_offline().map_err(conflict)?;
     #[cfg(feature = "serve")]
     if let Subcommand::Serve(serve) = &args.subcommand {
-        serve.check_access().map_err(|why| conflict(&why))?;
+        serve.validate().map_err(|why| conflict(&why))?;
     }
     Ok(args)
 }

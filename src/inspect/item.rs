@@ -15,7 +15,7 @@ pub(crate) fn session(stat: &Stat) -> String {
 }
 
 /// A JSON object with its fields in this order. Fields without a value are omitted.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Item(String);
 
 impl Item {
@@ -65,9 +65,10 @@ impl Item {
     fn with_json(mut self, name: &str, json: &str) -> Self {
         let before = if self.0.is_empty() { "" } else { "," };
         self.0.push_str(&format!("{before}\"{name}\":"));
-        // JSON allows some control characters, but a terminal would interpret them.
+        // JSON allows some control characters, but a terminal would interpret them. Some readers split
+        // lines at Unicode's separators.
         for c in json.chars() {
-            if c.is_control() {
+            if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') {
                 self.0.push_str(&format!("\\u{:04x}", u32::from(c)))
             } else {
                 self.0.push(c)

@@ -39,6 +39,8 @@ pub(crate) struct TopRow {
     pub(crate) watches_per_second: f64,
     /// How many paths the client watches now. Only the main port knows that.
     pub(crate) watches: Option<usize>,
+    /// The requests without a reply, on connections whose oldest has waited for 1 s.
+    pub(crate) stalled: usize,
     pub(crate) mean_latency_ms: f64,
     pub(crate) max_latency_ms: f64,
     /// The session id of a connection that is still open.
@@ -51,12 +53,15 @@ impl TopRow {
     /// Returns the values by which `order` sorts, the more important first.
     pub(crate) fn rank(&self, order: TopOrder) -> [f64; 2] {
         match order {
-            TopOrder::Requests => [self.requests_per_second, self.bytes_per_second],
+            TopOrder::Requests => {
+                [self.requests_per_second + self.stalled as f64, self.bytes_per_second]
+            }
             TopOrder::Bytes => [self.bytes_per_second, self.requests_per_second],
             TopOrder::Watches => [
                 self.watches.unwrap_or(0) as f64 + self.watches_per_second,
                 self.requests_per_second,
             ],
+            TopOrder::Latency if self.stalled > 0 => [self.max_latency_ms, self.stalled as f64],
             TopOrder::Latency => [self.mean_latency_ms, self.requests_per_second],
         }
     }

@@ -35,6 +35,12 @@ impl Secret {
     ///
     /// Rejects files that other users may write: they could replace the secret with their own.
     pub(crate) fn from_file(file: &Path) -> Result<Secret, String> {
+        let secret = Some(Self::from_file_or_empty(file)?).filter(|it| !it.expose().is_empty());
+        secret.ok_or_else(|| format!("the file {} is empty", file.display()))
+    }
+
+    /// Like [`from_file`](Self::from_file), but an empty file is no error.
+    pub(crate) fn from_file_or_empty(file: &Path) -> Result<Secret, String> {
         let shown = file.display();
         let unreadable = |err| format!("the file {shown} cannot be read: {err}");
         let open = File::open(file).map_err(unreadable)?;
@@ -49,10 +55,7 @@ impl Secret {
         }
         let text = text.trim_start_matches('\u{feff}');
         let trimmed = text.strip_suffix('\n').unwrap_or(text);
-        match trimmed.strip_suffix('\r').unwrap_or(trimmed) {
-            "" => Err(format!("the file {shown} is empty")),
-            secret => Ok(Secret::new(secret)),
-        }
+        Ok(Secret::new(trimmed.strip_suffix('\r').unwrap_or(trimmed)))
     }
 
     /// Returns the text itself, to send it to a server.

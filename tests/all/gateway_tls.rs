@@ -142,7 +142,7 @@ async fn certificates_are_reloaded_and_unusable_ones_are_not() {
          days=-1 sign expired localhost next
          secret() { mkdir $1; cp $2.pem $1/tls.pem; cp $3.key $1/tls.key; cp $4.pem $1/ca.pem; }
          secret 1 server server site; secret 2 second second next
-         secret 3 server second site; secret 4 expired expired site
+         secret 3 server second site; secret 4 expired expired site; secret 6 client client site
          ln -s 1 data",
     );
     let tls = pki.tls("data/tls").with_ca(pki.file("data/ca.pem"));
@@ -154,7 +154,9 @@ async fn certificates_are_reloaded_and_unusable_ones_are_not() {
     pki.run("ln -sfn 2 data");
     until("the reload", || async { refusal(&port, renewed("newcomer")).await.is_none() }).await;
     assert_verdict("the old CA", refusal(&port, renewed("client")).await, Some("rejected"));
-    for (secret, why) in [(3, "does not match"), (4, "has expired"), (5, "cannot be read")] {
+    for (secret, why) in
+        [(3, "does not match"), (4, "has expired"), (5, "cannot be read"), (6, "key usage")]
+    {
         pki.run(&format!("ln -sfn {secret} data"));
         assert_verdict("reload", gateway.reload().err().map(|err| err.to_string()), Some(why));
         assert_eq!(refusal(&port, renewed("newcomer")).await, None);

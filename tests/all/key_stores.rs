@@ -100,7 +100,14 @@ async fn certificates_that_java_accepts_work_and_their_controls_fail() {
          sign critical zk.ex.test site 1.2.3.4=critical,ASN1:NULL
          days=-1 sign expired zk.ex.test site
          days=-1 sign old-ca Old site $ca
-         sign by-old zk.ex.test old-ca",
+         sign by-old zk.ex.test old-ca
+         sign address zk.ex.test site subjectAltName=IP:10.0.0.1
+         sign any-usage other site extendedKeyUsage=anyExtendedKeyUsage $name
+         sign policy-ca Policy site $ca certificatePolicies=critical,1.2.3.4
+         sign policy other policy-ca $name
+         sign narrow-any other narrow extendedKeyUsage=anyExtendedKeyUsage $name
+         new='-newkey rsa:1024 -nodes' root weak Weak
+         sign by-weak other weak $name",
     );
     let (host, unsigned) = ("zk.ex.test", Some("is not signed by a CA in"));
     let (usage, expired) = (Some("has a key usage that forbids"), Some("has expired"));
@@ -112,6 +119,13 @@ async fn certificates_that_java_accepts_work_and_their_controls_fail() {
         (["authority"; 2], "site", host, None),
         (["deep"; 2], "site", host, None),
         (["server"; 2], "leaf", "localhost", None),
+        (["address"; 2], "site", host, None),
+        (["any-usage"; 2], "site", host, None),
+        (["policy"; 2], "site", host, None),
+        (["policy"; 2], "twin", host, unsigned),
+        (["narrow-any"; 2], "narrow", host, unsigned),
+        (["address"; 2], "site", "other", Some("is for 10.0.0.1, not for other")),
+        (["by-weak"; 2], "weak", host, Some("algorithm that is not supported")),
         (["pinned"; 2], "site", host, unsigned),
         (["v1"; 2], "twin", host, unsigned),
         (["too-deep"; 2], "site", host, unsigned),

@@ -15,6 +15,7 @@ tests:
       - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_unmovable_sessions{instance="a"}', values: 0x30 }
+      - { series: 'zkcells_gateway_certificate_expiry_seconds{instance="a"}', values: 0x30 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 25m, exp_samples: [] }
 
@@ -32,7 +33,13 @@ tests:
       - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_unmovable_sessions{instance="a"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_certificate_expiry_seconds{instance="a"}', values: 86400x30 }
     alert_rule_test:
+      - alertname: ZkcellsCertificateExpires
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, severity: warning }
+            exp_annotations: { summary: "The certificate of a expires within a week; its log shows failed reloads." }
       - alertname: ZkcellsGatewayDown
         eval_time: 25m
         exp_alerts:

@@ -91,6 +91,9 @@ impl ProcessGroup {
         supervisor.arg(format!("--parent={}", getpid().as_raw_nonzero()));
         supervisor.arg(format!("--feed={}", feed_reader.as_raw_fd()));
         supervisor.arg(format!("--kill-after={}ns", kill_after.as_nanos()));
+        if crate::cli::term::log::is_json() {
+            supervisor.arg("--log-format=json");
+        }
         if let Some(input) = input {
             supervisor.stdin(input);
         }

@@ -12,7 +12,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rustix::process::{Resource, Rlimit, getppid, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing::{Level, warn};
+use tracing::{Level, info, warn};
 
 use crate::cells::Cells;
 use crate::cli::child::supervisor::report_spawn_error;
@@ -25,6 +25,7 @@ use crate::cli::input::args::parse_zone;
 use crate::cli::input::listen_tls::ListenTlsArgs;
 use crate::cli::input::saved;
 use crate::cli::input::traffic::TrafficArgs;
+use crate::cli::term::describe::counted;
 use crate::cli::term::output::{print_error, print_message, with_causes};
 use crate::conn::cached::CacheOptions;
 use crate::model::{CellName, Error, ErrorKind, Secret};
@@ -115,7 +116,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", conflicts_with = "memory")]
     http: Option<SocketAddr>,
     /// Allow writes through --http, for everyone who can use it
-    #[arg(long, help_heading = GATEWAY_HEADING, requires = "http")]
+    #[arg(long, help_heading = GATEWAY_HEADING, requires = "http", conflicts_with = "memory")]
     write: bool,
     /// Answer DNS queries at this address, over UDP and TCP
     #[cfg(feature = "dns")]
@@ -194,13 +195,21 @@ fn parse_port(text: &str) -> Result<PortArg, String> {
 }
 
 impl ServeArgs {
+    /// Whether this process checks the cells and exits.
+    pub(crate) fn is_check(&self) -> bool {
+        self.check
+    }
+
     /// Whether this process runs the gateway. With a COMMAND, a child process runs the server instead.
     pub(crate) fn is_gateway(&self) -> bool {
         !self.memory && self.command.is_empty()
     }
 
-    /// Rejects ports that other machines can reach unprotected.
-    pub(crate) fn check_access(&self) -> Result<(), String> {
+    /// Rejects options that do not work together, and ports that other machines can reach unprotected.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if self.traffic.uses_stdout() && !self.command.is_empty() {
+            return Err("with a COMMAND, --audit-log needs a file instead of -".into());
+        }
         self.access.check(&Listeners {
             zookeeper: self.address,
             http: self.http,
@@ -329,12 +338,21 @@ fn print(lines: &str) -> Result<(), Error> {
     written.map_err(|err| Error::new("write", "standard output", ErrorKind::Input).with_cause(err))
 }
 
+/// Names `address` in the error of a listener.
+fn at(address: SocketAddr) -> impl Fn(Error) -> Error {
+    move |err| if err.op() == "listen" { err.at(address.to_string()) } else { err }
+}
+
 async fn run_gateway(
     args: &ServeArgs,
     cells: Cells,
     root: Option<CellName>,
     stop: &mut StopSignals,
 ) -> Result<u8, Error> {
+    // A log rotation during the start must not kill the process.
+    let mut hangups = listen_for(SignalKind::hangup())?;
+    let local_cell = cells.local().ok().filter(|cell| cells.known().contains(cell));
+    let local_cell = local_cell.map_or("none".into(), |cell| cell.to_string());
     // Connections create their metrics once, so the recorder comes first.
     let metrics = args.http.or(args.access.metrics);
     let metrics = metrics.and_then(|_| PrometheusBuilder::new().install_recorder().ok());
@@ -355,7 +373,7 @@ async fn run_gateway(
     let options = args.listen_tls.tls().into_iter().fold(options, GatewayOptions::with_tls);
     let options = args.allow_host.iter().fold(options, GatewayOptions::with_allowed_host);
     let options = if args.write { options.with_http_writes() } else { options };
-    let options = args.access.apply(options);
+    let options = args.traffic.apply(args.access.apply(options));
     if args.check {
         let cells = options.cells().known().len();
         let errors = tokio::select! {
@@ -366,10 +384,9 @@ async fn run_gateway(
         if !errors.is_empty() {
             return Ok(FAILED);
         }
-        print(&format!("{cells} cells can be served\n"))?;
+        print(&format!("{} can be served\n", counted(cells, "cell")))?;
         return Ok(0);
     }
-    let options = args.traffic.apply(options);
     let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
     let main_port = main_ports.next().map_or(2181, |port| port.number);
     if main_ports.next().is_some() {
@@ -378,20 +395,24 @@ async fn run_gateway(
             "only one port can serve all cells; name a cell for the others: nyc=2182",
         ));
     }
-    let mut gateway = options.clone().bind((args.address, main_port)).await?;
+    let address = (args.address, main_port).into();
+    let mut gateway = options.clone().bind(address).await.map_err(at(address))?;
     let mut lines = format!("listening on {}\n", gateway.address());
     for port in &args.port {
         if let Some(cell) = &port.cell {
-            let address = gateway.bind_cell(cell, (args.address, port.number)).await?;
+            let address = (args.address, port.number).into();
+            let address = gateway.bind_cell(cell, address).await.map_err(at(address))?;
             lines += &format!("{cell} on {address}\n");
         }
     }
     let render = move || metrics.as_ref().map(PrometheusHandle::render).unwrap_or_default();
     if let Some(address) = args.http {
-        lines += &format!("http on {}\n", gateway.http(address, render.clone()).await?);
+        let address = gateway.http(address, render.clone()).await.map_err(at(address))?;
+        lines += &format!("http on {address}\n");
     }
     if let Some(address) = args.access.metrics {
-        lines += &format!("metrics on {}\n", gateway.bind_metrics(address, render).await?);
+        let address = gateway.bind_metrics(address, render).await.map_err(at(address))?;
+        lines += &format!("metrics on {address}\n");
     }
     #[cfg(feature = "dns")]
     let _dns = match args.dns {
@@ -407,8 +428,9 @@ async fn run_gateway(
             Some(dns)
         }
     };
-    let mut hangups = listen_for(SignalKind::hangup())?;
     print(&lines)?;
+    let (version, ports) = (env!("CARGO_PKG_VERSION"), lines.trim_end().replace('\n', ", "));
+    reports::send(Level::INFO, move || info!(version, ports, local_cell, "started"));
     notify_systemd(NotifyState::Ready);
     // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
     let mut check = std::pin::pin!(async {
@@ -420,15 +442,17 @@ async fn run_gateway(
     });
     loop {
         tokio::select! {
-            () = &mut check => {}
-            _ = hangups.recv() => {
-                if let Err(err) = gateway.reload() {
-                    log_problem("reload failed; the old settings of that file stay", &err);
-                }
-            }
-            () = stop.recv() => break,
+                   () = &mut check => {}
+                   _ = hangups.recv() => match gateway.reload() {
+                       Ok(()) => {
+        reports::send(Level::INFO, || info!("reloaded"));
         }
+                       Err(err) => log_problem("reload failed; the old settings of that file stay", &err),
+                   },
+                   () = stop.recv() => break,
+               }
     }
+    reports::send(Level::INFO, || info!("stopping"));
     notify_systemd(NotifyState::Stopping);
     gateway.shutdown().await;
     Ok(0)

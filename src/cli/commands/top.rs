@@ -28,10 +28,11 @@ const MAX_REPLY: usize = 4 << 20;
 The figures cover the last one to two seconds of one gateway's ZooKeeper ports. Clients
 that connect to a cell directly, and HTTP clients, are not seen.
 
-  REQ/S    requests, pings included; a multi counts once, for its first path
+  REQ/S    requests, pings and handshakes included; a multi counts once, for its first path
   BYTES/S  bytes of requests, replies and events
   WATCH/S  watches that were set
   WATCHES  paths that the client watches now; unknown on cell ports
+  STALLED  requests without a reply, on connections whose oldest has waited for 1 s
   MEAN     latency inside the gateway and the cell; MAX is the longest
 
 The last column has the client's path, or the path's client: the one with most of its
@@ -88,6 +89,7 @@ impl Source {
         let url: Uri = [scheme, &args.url].concat().parse().map_err(|_| expected)?;
         let authority = url.authority().filter(|it| !it.as_str().contains('@')).ok_or(expected)?;
         let (tls, default_port) = match url.scheme_str() {
+            Some("http") if !scheme.is_empty() => (None, 8080),
             Some("http") => (None, 80),
             Some("https") => (Some(tls.unwrap_or_default()), 443),
             _ => return Err(expected.into()),
@@ -98,8 +100,10 @@ impl Source {
             None => return Err(expected.into()),
         };
         let order = args.by.to_possible_value();
-        let (base, order) =
-            (url.path().trim_end_matches('/'), order.as_ref().map(|it| it.get_name()));
+        let (base, order) = (
+            url.path().trim_end_matches('/').trim_end_matches("/v1/top"),
+            order.as_ref().map(|it| it.get_name()),
+        );
         let target = format!("{base}/v1/top?by={}&limit={}", order.unwrap_or_default(), args.limit);
         Ok(Source { host, tls, target, authorization: authorization(args)? })
     }
@@ -159,8 +163,11 @@ fn authorization(args: &TopArgs) -> Result<Option<HeaderValue>, String> {
         (None, None) => return Ok(None),
     };
     let secret = Secret::from_file(file)?;
-    let line = secret.expose().lines().next().unwrap_or_default();
-    let line = if scheme == "Basic" { STANDARD.encode(line) } else { line.into() };
+    // The gateway's own files work, too: their first account is used.
+    let is_account = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
+    let line = secret.expose().lines().find(is_account).unwrap_or_default();
+    let token = line.split_once(':').map_or(line, |(_name, token)| token);
+    let line = if scheme == "Basic" { STANDARD.encode(line) } else { token.trim().into() };
     let value = HeaderValue::try_from(format!("{scheme} {line}"));
     let mut value = value.map_err(|_| format!("{} has control characters", file.display()))?;
     value.set_sensitive(true);
@@ -204,11 +211,15 @@ fn print(out: &mut Output, args: &TopArgs, report: &TopReport) -> Result<(), Sto
         ("CLIENT", &report.clients)
     };
     let header = |text: &str| text.split(' ').map(String::from).collect::<Vec<_>>();
-    let or_dash = |text: &Option<String>| text.as_deref().map_or("-".into(), printable);
-    let mut rows = vec![header(&format!("{title} REQ/S BYTES/S WATCH/S MEAN MAX WATCHES PATH"))];
+    // On a terminal, one long path would wrap all rows.
+    let shown = if out.shows_headers() { short_text } else { printable };
+    let or_dash = |text: &Option<String>| text.as_deref().map_or("-".into(), shown);
+    let mut rows =
+        vec![header(&format!("{title} REQ/S BYTES/S WATCH/S MEAN MAX WATCHES STALLED PATH"))];
     for row in [&report.total].into_iter().chain(clients) {
         let session = args.connections.then(|| or_dash(&row.session));
-        let last = [or_dash(&row.watches.map(|it| it.to_string())), or_dash(&row.busiest)];
+        let watches = or_dash(&row.watches.map(|it| it.to_string()));
+        let last = [watches, row.stalled.to_string(), or_dash(&row.busiest)];
         let first = [short_text(&row.name)].into_iter().chain(session);
         rows.push(first.chain(figures(row)).chain(last).collect());
     }
@@ -216,7 +227,7 @@ fn print(out: &mut Output, args: &TopArgs, report: &TopReport) -> Result<(), Sto
     table(out, &rows)?;
     let mut rows = vec![header("PATH REQ/S BYTES/S WATCH/S MEAN MAX CLIENT")];
     for row in &report.paths {
-        let first = [printable(&row.name)].into_iter();
+        let first = [shown(&row.name)].into_iter();
         rows.push(first.chain(figures(row)).chain([or_dash(&row.busiest)]).collect());
     }
     out.block()?;

@@ -12,15 +12,19 @@ const HEADING: &str = "Access";
 pub(crate) struct AccessArgs {
     /// Require a bearer token for --http. FILE has lines such as TOKEN or NAME:TOKEN
     #[arg(long, help_heading = HEADING, value_name = "FILE", requires = "http")]
+    #[arg(conflicts_with = "memory")]
     http_token_file: Option<PathBuf>,
     /// Require a password for --http, which browsers ask for. FILE has lines such as USER:PASSWORD
     #[arg(long, help_heading = HEADING, value_name = "FILE", requires = "http")]
+    #[arg(conflicts_with = "memory")]
     http_password_file: Option<PathBuf>,
     /// Require this header for --http, in which a trusted proxy names the user: X-Forwarded-User
     #[arg(long, help_heading = HEADING, value_name = "NAME", requires_all = ["http", "trusted_proxy"])]
+    #[arg(conflicts_with = "memory")]
     http_user_header: Option<String>,
     /// The address of a proxy that may send --http-user-header; may be repeated
     #[arg(long, help_heading = HEADING, value_name = "IP", requires = "http_user_header")]
+    #[arg(conflicts_with = "memory")]
     trusted_proxy: Vec<IpAddr>,
     /// Serve only /metrics, /healthz and /readyz at this address, without a login. /metrics then leaves --http
     #[arg(long, help_heading = HEADING, value_name = "IP:PORT", conflicts_with = "memory")]

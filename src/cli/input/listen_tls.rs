@@ -14,16 +14,20 @@ pub(crate) struct ListenTlsArgs {
     listen_cert: Option<PathBuf>,
     /// The private key for --listen-cert, unless that file contains it
     #[arg(long, value_name = "FILE", requires = "listen_cert")]
+    #[arg(conflicts_with = "memory")]
     listen_key: Option<PathBuf>,
     /// A file with the password of the key store or of the encrypted key
     #[arg(long, value_name = "FILE", requires = "listen_cert")]
+    #[arg(conflicts_with = "memory")]
     listen_password_file: Option<PathBuf>,
     /// Admit only clients with a certificate that this file trusts: PEM, PKCS12 or JKS. It gives them
     /// no x509 identity
     #[arg(long, value_name = "FILE", requires = "listen_cert")]
+    #[arg(conflicts_with = "memory")]
     client_ca: Option<PathBuf>,
     /// A file with the password of --client-ca
     #[arg(long, value_name = "FILE", requires = "client_ca")]
+    #[arg(conflicts_with = "memory")]
     client_ca_password_file: Option<PathBuf>,
 }
 

@@ -19,14 +19,23 @@ pub(crate) struct TrafficArgs {
     #[arg(value_parser = humantime::parse_duration)]
     slow_request: Duration,
     /// Slow down each client address to N requests a second on the ZooKeeper ports
-    #[arg(long, value_name = "N", conflicts_with = "memory")]
+    #[arg(long, value_name = "N", conflicts_with = "memory", value_parser = parse_rate)]
     rate_limit: Option<NonZeroU32>,
     /// Keep no statistics for `zk top`, which show all clients' paths to the users of --http
     #[arg(long, conflicts_with = "memory")]
     no_top: bool,
 }
 
+fn parse_rate(text: &str) -> Result<NonZeroU32, &'static str> {
+    text.parse().map_err(|_| "expected a number above 0; for no limit, omit the option")
+}
+
 impl TrafficArgs {
+    /// Whether the audit log goes to standard output.
+    pub(crate) fn uses_stdout(&self) -> bool {
+        self.audit_log.as_ref().is_some_and(|file| file.as_os_str() == "-")
+    }
+
     pub(crate) fn apply(&self, options: GatewayOptions) -> GatewayOptions {
         let options = options.with_slow_request(self.slow_request);
         let options = self.audit_log.iter().fold(options, GatewayOptions::with_audit_log);

@@ -98,9 +98,14 @@ fn levels(verbose: u8, variable: &str, default: DefaultEvents) -> Option<Targets
     Some(Targets::new().with_targets(own).with_default(level))
 }
 
+/// Whether messages are printed as JSON.
+pub(crate) fn is_json() -> bool {
+    IS_JSON.load(Ordering::Relaxed)
+}
+
 /// Prints a message for the user, whatever the level of the log is.
 pub(super) fn print(level: Level, message: &str) {
-    if IS_JSON.load(Ordering::Relaxed) {
+    if is_json() {
         let record = Record { message: message.into(), fields: Vec::new() };
         write_line(record.to_json(now(), level, TARGET));
     } else {
@@ -156,7 +161,7 @@ impl<S: Subscriber> Layer<S> for Log {
         let (mut record, metadata) = (Record::default(), event.metadata());
         event.record(&mut record);
         let (time, level) = (now(), *metadata.level());
-        if IS_JSON.load(Ordering::Relaxed) {
+        if is_json() {
             write_line(record.to_json(time, level, metadata.target()));
         } else if self.levels.is_some() {
             let time = humantime::format_rfc3339_millis(time);

@@ -34,10 +34,10 @@ struct Backlog {
 #[derive(Default)]
 struct BacklogState {
     lines: String,
-    /// Whether the thread has taken lines, and not written them yet.
-    is_writing: bool,
-    /// The file that replaces the current one.
-    reopened: Option<Box<dyn Write + Send>>,
+    /// The number of lines that are queued or being written.
+    unwritten: u64,
+    /// Whether the thread has yet to open the file again.
+    must_reopen: bool,
     dropped: u64,
     /// How many of the dropped lines the log has reported.
     reported: u64,
@@ -51,10 +51,16 @@ fn open(path: &Path) -> Result<Box<dyn Write + Send>, Error> {
     match OpenOptions::new().append(true).create(true).mode(0o640).open(path) {
         Ok(file) => Ok(Box::new(file)),
         Err(err) => {
-            let failed = Error::new("open the audit log", path.to_string_lossy(), ErrorKind::Input);
-            Err(failed.with_cause(err))
+            let failed = Error::new("open", path.to_string_lossy(), ErrorKind::Input);
+            Err(failed.with_detail("the audit log cannot be opened").with_cause(err))
         }
     }
+}
+
+/// Fails if the audit log could not be opened. It creates no file, and does not wait for the reader of a pipe.
+pub(super) fn check(path: &Path) -> Result<(), Error> {
+    let has_directory = path.parent().is_some_and(|it| it.as_os_str().is_empty() || it.is_dir());
+    if path.is_file() || path.is_dir() || !has_directory { open(path).map(drop) } else { Ok(()) }
 }
 
 /// Returns a line that has only the current time.
@@ -81,18 +87,17 @@ impl AuditLog {
         }
     }
 
-    /// Opens the file at `path` again, after a rotation.
-    pub(super) fn reopen(&self, path: &Path) -> Result<(), Error> {
-        let file = open(path)?;
-        self.0.state.lock().reopened = Some(file);
+    /// Opens the file again, after a rotation. The thread does that, because an open can block.
+    pub(super) fn reopen(&self) {
+        self.0.state.lock().must_reopen = true;
         self.0.changed.notify_one();
-        Ok(())
     }
 
     pub(super) fn append(&self, line: &Item) {
         let (line, mut state) = (format!("{line}\n"), self.0.state.lock());
         if state.lines.len() < MAX_BYTES {
             state.lines += &line;
+            state.unwritten += 1;
         } else {
             state.dropped += 1;
         }
@@ -106,7 +111,13 @@ impl AuditLog {
     /// Whether all lines so far are written or dropped.
     pub(super) fn is_flushed(&self) -> bool {
         let state = self.0.state.lock();
-        state.lines.is_empty() && !state.is_writing
+        state.unwritten == 0 && !state.must_reopen
+    }
+
+    /// Returns the number of lines that the file neither has nor reports as dropped.
+    pub(super) fn unaccounted(&self) -> u64 {
+        let state = self.0.state.lock();
+        state.unwritten + state.dropped - state.reported
     }
 
     /// Returns the number of lines that may be missing in the log.
@@ -123,14 +134,23 @@ impl Drop for AuditLog {
 }
 
 impl Backlog {
-    fn write_until_closed(&self, mut file: Box<dyn Write + Send>, name: &Path) {
-        let (warnings, name) = (Warnings::default(), name.display());
+    fn write_until_closed(&self, mut file: Box<dyn Write + Send>, path: &Path) {
+        let (warnings, name) = (Warnings::default(), path.display());
         let (mut state, mut has_failed) = (self.state.lock(), false);
         loop {
-            if let Some(reopened) = state.reopened.take() {
-                file = reopened;
+            let is_reopening = std::mem::take(&mut state.must_reopen);
+            if is_reopening {
+                match MutexGuard::unlocked(&mut state, || open(path)) {
+                    Ok(reopened) => file = reopened,
+                    Err(err) => {
+                        let why = std::error::Error::source(&err).map(ToString::to_string);
+                        let why = why.unwrap_or_default();
+                        warnings.emit(format!("cannot reopen the audit log {name}: {why}"));
+                    }
+                }
             }
-            if state.lines.is_empty() {
+            // A new file may have room for the number of dropped lines.
+            if state.lines.is_empty() && !(is_reopening && state.dropped > state.reported) {
                 if state.is_closed {
                     return;
                 }
@@ -139,7 +159,7 @@ impl Backlog {
             }
             let (lines, dropped) = (std::mem::take(&mut state.lines), state.dropped);
             let unreported = dropped - state.reported;
-            state.is_writing = true;
+            let count = state.unwritten;
             let written = MutexGuard::unlocked(&mut state, || {
                 // A failed write may have left half a line.
                 file.write_all(if has_failed { b"\n" } else { b"" })?;
@@ -150,11 +170,12 @@ impl Backlog {
                 }
                 file.flush()
             });
-            (state.is_writing, has_failed) = (false, written.is_err());
+            state.unwritten -= count;
+            has_failed = written.is_err();
             match written {
                 Ok(()) => state.reported = dropped,
                 Err(err) => {
-                    state.dropped += lines.lines().count() as u64;
+                    state.dropped += count;
                     warnings.emit(format!("cannot write the audit log {name}: {err}"));
                 }
             }
@@ -213,7 +234,7 @@ mod tests {
         while !log.is_flushed() {
             std::thread::yield_now();
         }
-        assert_eq!(log.dropped(), 1);
+        assert_eq!((log.dropped(), log.unaccounted()), (1, 1));
         log.append(&Item::default().with("path", "/kept"));
         drop((results, log));
         let text: String = written.into_iter().collect();

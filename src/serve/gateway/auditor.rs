@@ -16,8 +16,14 @@ use crate::wire::{ErrorCode, OpCode, Request, Response};
 /// The result of a write whose reply did not arrive.
 pub(super) const OUTCOME_UNKNOWN: &str = "OutcomeUnknown";
 
-/// How many identities of a client are logged, and how many bytes of each.
-const MAX_IDENTITIES: (usize, usize) = (64, 256);
+/// How many bytes of one identity are logged, and of all that a client claims. Each line repeats them.
+const MAX_IDENTITY_BYTES: usize = 256;
+
+/// The last identity of a client that has claimed more than are logged.
+const MORE_IDENTITIES: &str = "…";
+
+/// How many operations of a failed multi are logged. It has changed nothing, and needs no permission.
+const MAX_FAILED_PARTS: usize = 100;
 
 /// How many bytes of a path are logged.
 const MAX_PATH: usize = 4096;
@@ -45,6 +51,8 @@ struct SentWrite {
     xid: i32,
     op: OpCode,
     parts: Vec<AuditedOp>,
+    /// How many identities the client had when it sent the write.
+    identities: usize,
 }
 
 /// The writer of one client's lines. Dropping it logs the writes that have no reply.
@@ -54,8 +62,9 @@ pub(super) struct Auditor {
     identities: Vec<String>,
     /// The session id that the client knows.
     session: Option<i64>,
-    /// The cell, and the id of the session there.
-    upstream: Option<(Arc<Upstream>, i64)>,
+    upstream: Option<Arc<Upstream>>,
+    /// The id of the session in the cell.
+    cell_session: Option<i64>,
     in_flight: VecDeque<SentWrite>,
     /// Whether the client has sent a SASL message since the server was last asked for its identities.
     has_new_sasl: bool,
@@ -69,6 +78,10 @@ fn parts_of(request: &Request) -> &[Request] {
     }
 }
 
+fn shortened(identity: &str) -> String {
+    truncated(identity, MAX_IDENTITY_BYTES).replace(char::is_control, "?")
+}
+
 impl Auditor {
     /// Returns `None` if the gateway has no audit log.
     pub(super) fn new(core: &Core, client: SocketAddr, session: Option<i64>) -> Option<Box<Self>> {
@@ -78,6 +91,7 @@ impl Auditor {
             identities: Vec::new(),
             session,
             upstream: None,
+            cell_session: None,
             in_flight: VecDeque::new(),
             has_new_sasl: false,
         }))
@@ -85,17 +99,29 @@ impl Auditor {
 
     /// Notes that the client's requests go to the session `id` of `upstream`.
     pub(super) fn in_session(mut self: Box<Self>, upstream: &Arc<Upstream>, id: i64) -> Box<Self> {
-        self.upstream = Some((upstream.clone(), id));
+        (self.upstream, self.cell_session) = (Some(upstream.clone()), Some(id));
         self
     }
 
+    /// Notes the cell of a write that does not use the client's own session.
+    pub(super) fn set_cell(&mut self, upstream: Arc<Upstream>) {
+        self.upstream = Some(upstream);
+    }
+
+    /// Adds an identity that the gateway or a server has verified.
     pub(super) fn add_identity(&mut self, identity: &str) {
-        let identity = truncated(identity, MAX_IDENTITIES.1);
-        if self.identities.len() < MAX_IDENTITIES.0
-            && !self.identities.iter().any(|it| it == identity)
-        {
-            self.identities.push(identity.into());
+        let identity = shortened(identity);
+        if !self.identities.contains(&identity) {
+            self.identities.push(identity);
         }
+    }
+
+    /// Adds an identity that the client only claims, unless it has claimed too many.
+    fn add_claim(&mut self, identity: &str) {
+        // Quotes and a comma come with each.
+        let bytes: usize = self.identities.iter().map(|it| it.len() + 3).sum();
+        let fits = bytes < MAX_IDENTITY_BYTES || self.identities.iter().any(|it| it == identity);
+        self.add_identity(if fits { identity } else { MORE_IDENTITIES });
     }
 
     /// Notes the identity in `request`, if it authenticates. Credentials of other schemes may be tokens.
@@ -104,15 +130,19 @@ impl Auditor {
             Request::Auth { scheme, auth, .. } if scheme == "digest" => {
                 let secret = String::from_utf8_lossy(auth.0.as_deref().unwrap_or_default());
                 let user = secret.split_once(':').map_or("***", |(user, _)| user);
-                self.add_identity(&format!("digest:{user}"));
+                self.add_claim(&format!("digest:{user}"));
             }
             // Servers ignore the credentials of these schemes.
             Request::Auth { scheme, .. } if matches!(&**scheme, "ip" | "x509" | "sasl") => {}
             Request::Auth { scheme, .. } => {
-                self.add_identity(&format!("{}:***", scheme.replace(':', "?")));
+                // With swapped arguments, the scheme is the secret.
+                let is_name = scheme.chars().all(|c| c.is_ascii_alphanumeric());
+                self.add_claim(&format!("{}:***", if is_name { scheme } else { "***" }));
             }
             Request::Sasl { .. } => {
-                self.add_identity(UNNAMED_SASL);
+                if !self.identities.iter().any(|it| it.starts_with("sasl:")) {
+                    self.add_identity(UNNAMED_SASL);
+                }
                 self.has_new_sasl = true;
             }
             _ => {}
@@ -127,15 +157,22 @@ impl Auditor {
     /// Notes the reply to that question.
     pub(super) fn on_who_am_i(&mut self, reply: &RawReply) {
         let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) else { return };
-        self.identities.retain(|identity| identity != UNNAMED_SASL);
-        for identity in identities.into_iter().filter(|identity| identity.scheme == "sasl") {
-            self.add_identity(&format!("sasl:{}", identity.user.unwrap_or_default()));
+        let user = identities.into_iter().find(|identity| identity.scheme == "sasl");
+        let Some(at) = self.identities.iter().position(|it| it == UNNAMED_SASL) else { return };
+        // A connection has one SASL identity. It keeps its position, by which writes in flight refer to it.
+        let name = user.map(|user| shortened(&format!("sasl:{}", user.user.unwrap_or_default())));
+        if name.is_none() {
+            self.in_flight
+                .iter_mut()
+                .filter(|it| it.identities > at)
+                .for_each(|it| it.identities -= 1);
         }
+        self.identities.splice(at..=at, name);
     }
 
     /// Returns the path in the tree of all cells for a path on the servers.
     fn in_tree(&self, path: &str) -> Option<String> {
-        self.upstream.as_ref()?.0.in_tree.to_client(0, path)
+        self.upstream.as_ref()?.in_tree.to_client(0, path)
     }
 
     /// Notes `request`, which has server-side paths. `paths` are the client's; the gateway's own requests have none.
@@ -152,14 +189,17 @@ impl Auditor {
             }
             _ => return,
         };
-        self.in_flight.push_back(SentWrite { xid, op: request.op(), parts });
+        let identities = self.identities.len();
+        self.in_flight.push_back(SentWrite { xid, op: request.op(), parts, identities });
     }
 
     pub(super) fn on_reply(&mut self, reply: &RawReply) {
         if self.in_flight.front().is_none_or(|write| write.xid != reply.xid) {
             return;
         }
-        let Some(SentWrite { op, mut parts, .. }) = self.in_flight.pop_front() else { return };
+        let Some(SentWrite { op, mut parts, identities, .. }) = self.in_flight.pop_front() else {
+            return;
+        };
         let result = reply.decode(op);
         let responses: Vec<&Response> = match &result {
             Ok(Response::Multi { results }) => {
@@ -178,7 +218,7 @@ impl Auditor {
                 *part = AuditedOp::new(part.op, &path);
             }
         }
-        self.write(op, &parts, name_of(&result));
+        self.write_as(identities, op, &parts, name_of(&result));
     }
 
     /// Logs a write that the gateway has answered itself. `root` is the cell that the port shows as `/`.
@@ -190,7 +230,8 @@ impl Auditor {
     ) {
         let prefix = root.map(|cell| format!("{}/{cell}", Cells::PREFIX)).unwrap_or_default();
         let part = |op: &Request| {
-            AuditedOp::new(op.op(), &[&prefix, op.path().unwrap_or_default()].concat())
+            let path = if op.op() == OpCode::Reconfig { Some(CONFIG) } else { op.path() };
+            AuditedOp::new(op.op(), &[&prefix, path.unwrap_or_default()].concat())
         };
         let parts: Vec<_> = parts_of(request).iter().map(part).collect();
         self.write(request.op(), &parts, name_of(result));
@@ -198,15 +239,23 @@ impl Auditor {
 
     /// Logs one line for each of the `parts` of a request for `op` that changes a node.
     pub(super) fn write(&self, op: OpCode, parts: &[AuditedOp], result: &str) {
+        self.write_as(self.identities.len(), op, parts, result);
+    }
+
+    /// Like [`write`](Self::write), with only the first `identities` of the client.
+    fn write_as(&self, identities: usize, op: OpCode, parts: &[AuditedOp], result: &str) {
         let id = |session: i64| format!("{session:#x}");
-        let upstream = self.upstream.as_ref();
-        for part in parts.iter().filter(|part| part.op != OpCode::Check) {
-            let line = new_line()
-                .with("client", self.client)
-                .with("identities", &self.identities)
-                .with("session", self.session.map(id))
-                .with("cell", upstream.map(|(upstream, _)| upstream.name()))
-                .with("cell_session", upstream.map(|(_, session)| id(*session)))
+        let common = new_line()
+            .with("client", self.client)
+            .with("identities", self.identities.get(..identities))
+            .with("session", self.session.map(id))
+            .with("cell", self.upstream.as_ref().map(|upstream| upstream.name()))
+            .with("cell_session", self.cell_session.map(id));
+        let may_be_applied = result == "Ok" || result == OUTCOME_UNKNOWN;
+        let limit = if may_be_applied { usize::MAX } else { MAX_FAILED_PARTS };
+        for part in parts.iter().filter(|part| part.op != OpCode::Check).take(limit) {
+            let line = common
+                .clone()
                 .with("op", part.op.name())
                 .with("path", &part.path)
                 .with("multi", op == OpCode::Multi)
@@ -231,6 +280,8 @@ fn name_of(result: &Result<Response, ErrorCode>) -> &'static str {
 
 impl Drop for Auditor {
     fn drop(&mut self) {
-        self.in_flight.iter().for_each(|write| self.write(write.op, &write.parts, OUTCOME_UNKNOWN));
+        for write in &self.in_flight {
+            self.write_as(write.identities, write.op, &write.parts, OUTCOME_UNKNOWN);
+        }
     }
 }

@@ -56,6 +56,11 @@ async fn check_cell(
     for address in &ensembles {
         problems.extend(check_servers(address, &config).await.err());
     }
+    let top = Cells::path_of(cell);
+    if config.allow_read_only && conn.session(&top).await?.is_read_only() {
+        let why = "its servers have no quorum, and a gateway does not use read-only servers";
+        return Err(Error::new("serve", top.as_str(), ErrorKind::NotSent).with_detail(why));
+    }
     check_acls(conn, &config, problems).await?;
     for (replica, address) in ensembles.into_iter().enumerate() {
         let ensemble = dialer::ensemble(&CellConfig { address, replica, ..config.clone() })?;

@@ -19,9 +19,6 @@ use crate::model::{Error, ErrorKind, Secret};
 /// The maximum length of a user name from a proxy, in bytes. It bounds lines of the audit log.
 const MAX_NAME_BYTES: usize = 256;
 
-/// How the hashes in a file of `htpasswd` start. Such a hash must not become the password.
-const HASH_PREFIXES: [&str; 8] = ["$1$", "$2a$", "$2b$", "$2y$", "$5$", "$6$", "$apr1$", "{SHA}"];
-
 /// The configured logins. Any of them admits a request; without any, all requests are admitted.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LoginOptions {
@@ -163,9 +160,11 @@ fn read_accounts(
     path: &Path,
     parse_line: fn(&str) -> Result<Account, &'static str>,
 ) -> Result<Vec<Account>, String> {
-    let text = Secret::from_file(path)?;
+    // An operator who removes the last account means it.
+    let text = Secret::from_file_or_empty(path)?;
     let lines = text.expose().lines().zip(1..);
-    let lines = lines.filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#'));
+    let lines =
+        lines.filter(|(line, _)| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
     let accounts = lines.map(|(line, number)| {
         parse_line(line).map_err(|why| format!("{}, line {number}: {why}", path.display()))
     });
@@ -185,13 +184,21 @@ fn parse_token(line: &str) -> Result<Account, &'static str> {
 fn parse_password(line: &str) -> Result<Account, &'static str> {
     match line.split_once(':') {
         None | Some(("", _) | (_, "")) => Err("expected USER:PASSWORD"),
-        Some((_, password)) if HASH_PREFIXES.iter().any(|it| password.starts_with(it)) => {
+        Some((_, password)) if is_hash(password) => {
             Err("hashes from htpasswd are not supported; expected USER:PASSWORD")
         }
         Some((user, _)) => {
             Ok(Account { name: Some(user.into()), hash: digest(&SHA256, line.as_bytes()) })
         }
     }
+}
+
+/// Whether `password` starts like a hash: `$apr1$…` or `{SHA}…`. A hash must not become the password.
+fn is_hash(password: &str) -> bool {
+    [('$', '$'), ('{', '}')].into_iter().any(|(open, close)| {
+        let scheme = password.strip_prefix(open).and_then(|rest| rest.split_once(close));
+        scheme.is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric()))
+    })
 }
 
 fn user_name(value: &HeaderValue) -> Result<String, &'static str> {
@@ -206,8 +213,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_commented_line_and_an_empty_file_have_no_accounts() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, count) in [("ci:one\n  # old:two\n", 1), ("", 0)] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(read_accounts(file.path(), parse_token).unwrap().len(), count);
+        }
+    }
+
+    #[test]
     fn empty_passwords_and_hashes_are_rejected() {
-        for line in ["ann", "ann:", ":word", "ann:$apr1$salt$hash", "ann:$2y$05$hash"] {
+        for line in
+            ["ann", "ann:", ":word", "ann:$apr1$salt$hash", "ann:$y$j$hash", "ann:{SSHA}hash"]
+        {
             assert!(parse_password(line).is_err(), "{line}");
         }
     }

@@ -184,8 +184,13 @@ impl Meter {
             let path =
                 self.paths.push(&self.prefix, request.and_then(Request::path).unwrap_or_default());
             self.pending.push_back(Pending { xid, op, kind, arrived: now, bytes, watches, path });
+            self.peer.pending.store(self.pending.len(), Ordering::Relaxed);
+            if self.pending.len() == 1 {
+                *self.peer.oldest_pending.lock() = Some(now);
+            }
         }
-        if let Some(debt) = self.budget.as_ref().map(|it| it.spend(operations.max(1), now))
+        if let Some(debt) =
+            self.budget.as_ref().map(|it| it.spend(operations.max(watches).max(1), now))
             && !debt.is_zero()
         {
             self.core.throttled.fetch_add(1, Ordering::Relaxed);
@@ -264,6 +269,8 @@ impl Meter {
             let path = self.paths.get(&request.path).into();
             self.core.log.slow_request(&self.peer, (request.op, path), latency, code);
         }
+        self.peer.pending.store(self.pending.len(), Ordering::Relaxed);
+        *self.peer.oldest_pending.lock() = self.pending.front().map(|request| request.arrived);
         let oldest = self.pending.front().map(|request| request.path.start);
         self.paths.remove_before(oldest.unwrap_or(self.paths.end()));
         // An idle connection must stay small.

@@ -10,8 +10,8 @@ use super::top::Top;
 use crate::wire::ErrorCode;
 
 /// The upper bounds of the latency buckets, in microseconds.
-const BUCKETS: [u64; 14] = [
-    100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000,
+const BUCKETS: [u64; 15] = [
+    100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 10_000_000,
 ];
 
@@ -139,6 +139,10 @@ pub(super) fn render(core: &Core) -> String {
         ("zkcells_gateway_client_links", settings.dedicated.load(Ordering::Relaxed) as u64),
         ("zkcells_gateway_unmovable_sessions", core.unmovable_sessions() as u64),
         ("zkcells_gateway_cache_bytes", load(&settings.cached_bytes)),
+        (
+            "zkcells_gateway_certificate_expiry_seconds",
+            settings.tls.as_ref().map_or(0, |it| it.expiry()),
+        ),
     ] {
         page.single("gauge", name, value);
     }

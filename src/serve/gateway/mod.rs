@@ -247,17 +247,18 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `Config`. What the invalid file configures stays as it was; the other files take effect.
+    /// `Config`. What the invalid file configures stays as it was; the other files take effect. Further
+    /// errors are logged.
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
         let login = self.core.login.reload();
+        let cells = self.core.cells().reload().and_then(|cells| self.core.replace_cells(cells));
         let certificates = self.core.settings.tls.as_ref().map_or(Ok(()), |tls| tls.reload());
-        let reopened = self.core.reopen_audit_log();
-        self.core
-            .replace_cells(self.core.cells().reload()?)
-            .and(login)
-            .and(certificates)
-            .and(reopened)
+        self.core.audit.iter().for_each(|log| log.reopen());
+        let mut errors = [cells, login, certificates].into_iter().filter_map(Result::err);
+        let first = errors.next();
+        errors.for_each(|err| self.core.settings.warnings.emit(format!("reload failed: {err}")));
+        first.map_or(Ok(()), Err)
     }
 
     /// Stops the gateway without failing requests in flight.
@@ -294,6 +295,11 @@ impl Gateway {
         core.stop();
         if let Some(audit) = &core.audit {
             wait_until(AUDIT_TIMEOUT, || is_empty() && audit.is_flushed()).await;
+            if let lines @ 1.. = audit.unaccounted() {
+                core.settings
+                    .warnings
+                    .emit(format!("{lines} lines may be missing in the audit log"));
+            }
         }
     }
 }

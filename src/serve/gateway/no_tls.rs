@@ -28,6 +28,10 @@ impl ListenerTls {
         match *self {}
     }
 
+    pub(super) fn expiry(&self) -> u64 {
+        match *self {}
+    }
+
     pub(super) async fn watch(self: Arc<Self>) {}
 
     pub(super) fn accept(self: Arc<Self>, _: TcpStream, _: SocketAddr, _: Service) -> ClientStream {

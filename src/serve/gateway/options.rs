@@ -263,6 +263,7 @@ impl GatewayOptions {
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
     /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid. |
     /// | `Config` | The cell admits only clients with a certificate, but the gateway demands none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
+    /// | `Input` | The audit log cannot be opened. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
     /// The check takes a few seconds for 100,000 nodes.
@@ -276,6 +277,7 @@ impl GatewayOptions {
             problems.extend(check::check_admission(&self.cells).await);
         }
         problems.extend(Login::load(&self.login).err());
+        problems.extend(self.audit_log.iter().find_map(|path| super::audit::check(path).err()));
         problems
     }
 }

@@ -23,6 +23,9 @@ pub(super) struct Peer {
     pub(super) received: AtomicU64,
     /// The number of watches that the client's task stores itself.
     pub(super) watches: AtomicUsize,
+    /// The number of requests without a reply, and when the oldest of them arrived.
+    pub(super) pending: AtomicUsize,
+    pub(super) oldest_pending: Mutex<Option<crate::model::Deadline>>,
     mail: Mutex<Vec<Mail>>,
     has_mail: AtomicBool,
     is_cut: AtomicBool,
@@ -66,6 +69,8 @@ impl Peer {
             kind: Mutex::new(SessionKind::Shared),
             received: AtomicU64::new(0),
             watches: AtomicUsize::new(0),
+            pending: AtomicUsize::new(0),
+            oldest_pending: Mutex::default(),
             mail: Mutex::default(),
             has_mail: AtomicBool::new(false),
             is_cut: AtomicBool::new(false),

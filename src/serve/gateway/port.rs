@@ -3,6 +3,7 @@
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
@@ -11,6 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::peer::Peer;
 use super::state::{Core, PortKind};
 use super::stream::{ClientStream, Service};
+use super::top::Usage;
 use super::{cell_port, client};
 use crate::model::Deadline;
 use crate::serve::four_letter_words::{self, Health};
@@ -77,13 +79,26 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
     let core = admission.core.clone();
     let tls = core.settings.tls.as_ref();
     let mut socket = Socket::new(ClientStream::new(stream, address, tls, Service::ZooKeeper));
-    let answer =
-        |word: &str| four_letter_words::answer(word, core.port_health(&port), || core.status());
-    let Some(request) = Box::pin(socket.handshake(answer)).await else { return };
-    // A new session counts as a request. A session that resumes must not wait.
-    if let Some(limit) = core.rate_limit.as_ref().filter(|_| request.session_id == 0) {
+    let mut is_command = false;
+    let answer = |word: &str| {
+        is_command = true;
+        four_letter_words::answer(word, core.port_health(&port), || core.status())
+    };
+    let Some(request) = Box::pin(socket.handshake(answer)).await else {
+        if !is_command && socket.unread() > 0 {
+            core.refuse(address, "it sent no ZooKeeper handshake; does it use TLS or HTTP?");
+        }
+        return;
+    };
+    // A handshake counts as a request, because a storm of reconnects loads a cell, too.
+    if let Some(top) = &mut core.traffic.lock().top {
+        top.entry(address, Deadline::now()).add("", &Usage { requests: 1, ..Usage::default() });
+    }
+    if let Some(limit) = &core.rate_limit {
         let debt = limit.budget(address.ip()).spend(1, Deadline::now());
         if !debt.is_zero() {
+            core.throttled.fetch_add(1, Ordering::Relaxed);
+            core.log.throttled(address);
             Box::pin(tokio::time::sleep(debt.min(MAX_HANDSHAKE_DELAY))).await;
         }
     }

@@ -280,12 +280,6 @@ impl Core {
         self.log.refused_connection(client, reason.into());
     }
 
-    /// Opens the file of the audit log again.
-    pub(super) fn reopen_audit_log(&self) -> Result<(), Error> {
-        let log = self.audit.as_ref().zip(self.options.audit_log.as_ref());
-        log.map_or(Ok(()), |(log, path)| log.reopen(path))
-    }
-
     /// Closes the older connection of `session`, if this gateway has one.
     pub(super) fn claim_session(self: &Arc<Self>, session: i64, peer: &Arc<Peer>) -> Claim {
         if let Some(older) = self.clients.lock().sessions.insert(session, peer.clone()) {

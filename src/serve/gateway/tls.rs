@@ -12,15 +12,12 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::pki_types::UnixTime;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{Error as TlsError, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tracing::{Level, info};
-use x509_cert::Certificate;
-use x509_cert::der::Decode as _;
 
 use super::log::{ClientLog, Warnings};
 use super::stream::{ClientStream, Service};
@@ -61,6 +58,8 @@ struct LoadedTls {
     /// Demands a client certificate if there is a CA for them.
     clients: TlsAcceptor,
     monitoring: TlsAcceptor,
+    /// When the gateway's certificate expires, in seconds since 1970.
+    expiry: u64,
     stamps: Vec<Option<[i64; 4]>>,
 }
 
@@ -78,6 +77,11 @@ impl ListenerTls {
         *self.loaded.lock() = loaded;
         reports::send(Level::INFO, || info!("reloaded the TLS certificates"));
         Ok(())
+    }
+
+    /// Returns when the certificate in use expires, in seconds since 1970.
+    pub(super) fn expiry(&self) -> u64 {
+        self.loaded.lock().expiry
     }
 
     /// Reloads the files whenever they differ from those in use, until the task is aborted.
@@ -193,11 +197,9 @@ fn load(settings: &Tls) -> Result<LoadedTls, String> {
     let (provider, versions) = tls::algorithms(settings);
     let unlock = Unlock { password: settings.password.as_ref(), setting: "--listen-password-file" };
     let identity = tls::read_identity(cert, settings.key.as_deref(), unlock, &provider)?;
-    let leaf = identity.cert.first().and_then(|der| Certificate::from_der(der).ok());
-    let expiry = leaf.map(|leaf| leaf.tbs_certificate().validity().not_after.to_unix_duration());
-    if expiry.is_some_and(|expiry| expiry.as_secs() < UnixTime::now().as_secs()) {
-        return Err(format!("{}: its certificate has expired", cert.display()));
-    }
+    let expiry = identity.cert.first().map_or(Ok(0), tls::check_own_certificate);
+    let expiry = expiry
+        .map_err(|why| format!("{}: {}", cert.display(), tls::explain_certificate(&why, "")))?;
     let identity = Arc::new(SingleCertAndKey::from(identity));
     let acceptor = |verifier: Arc<dyn ClientCertVerifier>| {
         let mut config = ServerConfig::builder_with_provider(provider.clone())
@@ -219,5 +221,5 @@ fn load(settings: &Tls) -> Result<LoadedTls, String> {
             acceptor(tls::read_trust_store(ca, unlock, &provider)?)?
         }
     };
-    Ok(LoadedTls { clients, monitoring, stamps })
+    Ok(LoadedTls { clients, monitoring, expiry, stamps })
 }

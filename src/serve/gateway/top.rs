@@ -156,6 +156,15 @@ impl Window {
     }
 }
 
+/// The present state of a connection.
+struct OpenConnection {
+    address: SocketAddr,
+    session: i64,
+    watches: Option<usize>,
+    /// The number of its requests without a reply, and the age of the oldest, if that is a [`WINDOW`] or more.
+    stalled: Option<(usize, Duration)>,
+}
+
 /// The statistics of `zk top`.
 #[derive(Clone)]
 pub(super) struct Top {
@@ -210,11 +219,11 @@ impl Top {
         TopEntry { address: client.ip(), total, own, paths }
     }
 
-    /// Returns the `limit` largest rows of each table. `open` has the session id and the watches of each connection.
+    /// Returns the `limit` largest rows of each table.
     fn into_report(
         mut self,
         now: Deadline,
-        open: impl Iterator<Item = (SocketAddr, i64, Option<usize>)>,
+        open: impl Iterator<Item = OpenConnection>,
         (order, limit): (TopOrder, usize),
     ) -> TopReport {
         self.advance(now);
@@ -224,18 +233,24 @@ impl Top {
         let mut total = current.total.to_row("all".into(), seconds);
         let mut clients = current.clients.merged(previous.clients, seconds);
         let mut connections = current.connections.merged(previous.connections, seconds);
-        for (address, session, watches) in open {
-            // An idle client may hold the most watches.
-            if order == TopOrder::Watches && watches > Some(0) {
+        for OpenConnection { address, session, watches, stalled } in open {
+            // An idle client may hold the most watches, and requests are counted only with their replies.
+            if (order == TopOrder::Watches && watches > Some(0)) || stalled.is_some() {
                 let idle = |name: String| TopRow { name, ..TopRow::default() };
                 clients.entry(address.ip()).or_insert_with(|| idle(address.ip().to_string()));
                 connections.entry(address).or_insert_with(|| idle(address.to_string()));
             }
             let mut connection = connections.get_mut(&address);
             connection.iter_mut().for_each(|row| row.session = Some(format!("{session:#x}")));
-            let Some(watches) = watches else { continue };
-            for row in [Some(&mut total), clients.get_mut(&address.ip()), connection] {
-                row.into_iter().for_each(|row| *row.watches.get_or_insert(0) += watches);
+            let rows = [Some(&mut total), clients.get_mut(&address.ip()), connection];
+            for row in rows.into_iter().flatten() {
+                if let Some(watches) = watches {
+                    *row.watches.get_or_insert(0) += watches;
+                }
+                if let Some((count, age)) = stalled {
+                    row.stalled += count;
+                    row.max_latency_ms = row.max_latency_ms.max(age.as_millis() as f64);
+                }
             }
         }
         let largest = |mut rows: Vec<TopRow>| {
@@ -267,7 +282,14 @@ pub(super) fn report(core: &Core, order: TopOrder, limit: usize) -> Option<TopRe
     }
     let open = core.peers().into_iter().map(|peer| {
         let watches = peer.watches.load(Ordering::Relaxed) + shared.get(&peer.key).unwrap_or(&0);
-        (peer.address, peer.session.lock().0, peer.is_on_main_port().then_some(watches))
+        let age = peer.oldest_pending.lock().map(|arrived| now.duration_since(arrived));
+        let pending = peer.pending.load(Ordering::Relaxed);
+        OpenConnection {
+            address: peer.address,
+            session: peer.session.lock().0,
+            watches: peer.is_on_main_port().then_some(watches),
+            stalled: age.filter(|age| *age >= WINDOW).map(|age| (pending, age)),
+        }
     });
     Some(top.into_report(now, open, (order, limit)))
 }

@@ -55,6 +55,7 @@ async fn the_audit_log_has_each_write_with_both_session_ids_and_no_data() {
             delete("/missing"),
             multi(vec![check, create("/b"), set("/b", "canary")]),
             multi(vec![create("/c"), create("/b")]),
+            add_auth("later:secret"),
         ]);
         let Ok(Response::Create { path }) = &replies.await[2] else { panic!("no node") };
         let owner = direct.exists(path).await.unwrap().unwrap().ephemeral_owner;
@@ -108,6 +109,72 @@ async fn the_audit_log_has_refused_writes_and_is_opened_again_by_a_reload() {
     let lines: Vec<_> = audit_log(running, &dir).await.iter().map(summary).collect();
     assert_eq!(lines, [format!("create /outside {}", code.name().unwrap())]);
     assert!(lines_of(&rotated).is_empty());
+}
+
+#[tokio::test]
+async fn a_client_without_permissions_cannot_inflate_the_audit_log() {
+    let dir = TempDir::new().unwrap();
+    let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let running = Running::start(Gateway::to(cells).with_audit_log(dir.path().join("audit"))).await;
+    let mut client = RawClient::connect(&running.main).await;
+    for number in 0..10 {
+        client.call(add_auth(&format!("{}{number}:x", "n".repeat(200)))).await.unwrap();
+    }
+    let ops = MultiRequest((0..1000).map(|_| delete("/outside")).collect());
+    drop(client.call(Request::Multi { ops }).await);
+    let lines = audit_log(running, &dir).await;
+    assert_eq!((lines.len(), &lines[0]["identities"][2]), (100, &json!("…")));
+}
+
+#[tokio::test]
+async fn probes_get_through_while_the_http_port_is_full() {
+    let mut running = Running::start(gateway_to(json!("memory:"))).await;
+    let metrics = running.gateway.bind_metrics("127.0.0.1:0", String::new).await.unwrap();
+    let request = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let mut idle = Vec::new();
+    // An eighth of the limit on open files, and at most 1,024, are served at a time.
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    for _ in 0..(limit.unwrap_or(u64::MAX) / 8).min(1024) {
+        idle.push(TcpStream::connect(&running.http).await.unwrap());
+    }
+    for _ in 0..3 {
+        let mut probe = TcpStream::connect(metrics).await.unwrap();
+        probe.write_all(request).await.unwrap();
+        assert!(soon("a reply", probe.read(&mut [0; 100])).await.unwrap() > 0);
+        idle.push(probe);
+    }
+}
+
+#[tokio::test]
+async fn top_names_a_client_whose_requests_get_no_reply() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let mut client = RawClient::connect(&running.cell_port).await;
+    proxy.delay(Duration::from_secs(600));
+    client.send(&[set("/a", "1"), set("/a", "2")]).await;
+    until("the stalled requests", || async {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+        let output = command.args(["top", &running.http, "--once", "--json"]).output().await;
+        let report: Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
+        report["clients"][0]["stalled"] == 2
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn reconnects_and_restored_watches_count_against_the_rate_limit() {
+    let options = gateway_to(json!("memory:")).with_rate_limit(NonZeroU32::new(100).unwrap());
+    let running = Running::start(options).await;
+    let throttled = async || running.metric("zkcells_gateway_throttled_requests_total").await;
+    let mut client = RawClient::connect(&running.cell_port).await;
+    let exist = (0..1000).map(|number| format!("/{number}")).collect();
+    let watches = Request::SetWatches { relative_zxid: 0, data: vec![], exist, child: vec![] };
+    client.call(watches).await.unwrap();
+    assert_eq!(throttled().await, 1);
+    let start = Instant::now();
+    let _resumed = RawClient::resume(&running.cell_port, &client.session).await.unwrap();
+    // The debt lasts for 5 s.
+    assert!(throttled().await == 2 || start.elapsed() > Duration::from_secs(2));
 }
 
 /// Servers before ZooKeeper 3.7 close the connection at `whoAmI`.

@@ -126,7 +126,11 @@ pub(crate) fn read_identity(
 
 fn certificates_of(found: Certificates, file: &Path) -> Result<Certificates, String> {
     if found.is_empty() {
-        return Err(format!("{}: it has no certificate", file.display()));
+        let advice = "convert PKCS7 or a TRUSTED CERTIFICATE with openssl";
+        return Err(format!(
+            "{}: it has no certificate in a supported format; {advice}",
+            file.display()
+        ));
     }
     Ok(found)
 }

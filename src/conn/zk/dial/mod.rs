@@ -268,6 +268,9 @@ fn explain_rejection(host: &str, sasl: Option<&Sasl>, options: &SessionOptions) 
         None if options.auth.is_empty() => {
             format!("{host} requires authentication; use --auth, or \"auth\" in the configuration")
         }
+        None if sasl.is_some() => {
+            format!("{host} rejected the credentials; if this is a gateway, SASL needs a cell port")
+        }
         None => format!("{host} rejected the credentials"),
     }
 }

@@ -17,6 +17,8 @@ use tokio_rustls::rustls::{
 use super::key_store::read_trusted;
 pub(crate) use super::key_store::{Unlock, read_identity};
 use super::verifier::TrustStore;
+#[cfg(feature = "serve")]
+pub(crate) use super::verifier::check_own_certificate;
 pub(crate) use super::verifier::explain_certificate;
 use crate::model::Tls;
 

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | is itself in the trust store | needs no issuer |
 //! | version 1, or `CA:TRUE` | needs a chain of CAs without name constraints |
+//! | its chain has `anyExtendedKeyUsage`, or critical policies | the same |
 //! | names its host only in the CN | the same, because `webpki` applies name constraints only to alternative names |
 //!
 //! Validity and key usage are checked for all of them, and the handshake proves that the peer has the key.
@@ -26,7 +27,7 @@ use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifie
 use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
 };
-use x509_cert::der::oid::db::{rfc4519, rfc5280};
+use x509_cert::der::oid::db::{rfc4519, rfc5280, rfc5912};
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
 use x509_cert::der::{AnyRef, Decode, Encode};
 use x509_cert::ext::pkix::name::GeneralName;
@@ -36,9 +37,17 @@ use x509_cert::{Certificate, Version};
 /// How many intermediate certificates of a peer are considered. It bounds the signatures to check.
 const MAX_INTERMEDIATES: usize = 6;
 
-/// The extensions that are checked here. Any other must not be critical.
-const CHECKED_EXTENSIONS: [ObjectIdentifier; 4] =
-    [BasicConstraints::OID, KeyUsage::OID, ExtendedKeyUsage::OID, SubjectAltName::OID];
+/// The extensions that are checked here. Any other must not be critical. As in Java, any policy is acceptable.
+const CHECKED_EXTENSIONS: [ObjectIdentifier; 5] = [
+    BasicConstraints::OID,
+    KeyUsage::OID,
+    ExtendedKeyUsage::OID,
+    SubjectAltName::OID,
+    rfc5280::ID_CE_CERTIFICATE_POLICIES,
+];
+
+/// The size of the smallest RSA key that is supported.
+const MIN_RSA_BYTES: usize = 2048 / 8;
 
 type Verdict<T = ()> = Result<T, CertificateError>;
 
@@ -79,14 +88,15 @@ impl TrustStore {
         (!store.subjects.is_empty()).then_some(store)
     }
 
-    /// Verifies everything except the name. Returns the CN if it names the host.
+    /// Verifies everything except the name. Returns the CN if that must name `host`. A client has no `host`.
     fn verify(
         &self,
         der: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        role: PeerRole,
+        host: Option<&ServerName<'_>>,
         now: UnixTime,
     ) -> Verdict<Option<String>> {
+        let role = if host.is_some() { PeerRole::Server } else { PeerRole::Client };
         let Ok(leaf) = Certificate::from_der(der) else {
             return self.verify_ordinary(der, intermediates, role, now).map(|()| None);
         };
@@ -94,19 +104,57 @@ impl TrustStore {
         if extension::<KeyUsage>(&leaf)?.is_some_and(|usage| !usage.digital_signature()) {
             return Err(CertificateError::InvalidPurpose);
         }
-        let name = if role == PeerRole::Server { host_in_subject(&leaf)? } else { None };
+        if !self.supports_key(&leaf) {
+            return Err(unsupported_algorithm());
+        }
+        let name = host.map_or(Ok(None), |host| host_in_subject(&leaf, host))?;
         let is_unusual = leaf.tbs_certificate().version() == Version::V1
             || extension::<BasicConstraints>(&leaf)?.is_some_and(|it| it.ca)
             || name.is_some();
         if self.certificates.iter().any(|trusted| trusted == der) {
             return Ok(name);
         }
-        if is_unusual {
-            self.verify_unusual(leaf, intermediates, role, now)?;
-        } else {
-            self.verify_ordinary(der, intermediates, role, now)?;
+        let ordinary = (!is_unusual).then(|| self.verify_ordinary(der, intermediates, role, now));
+        let verdict = match ordinary {
+            None
+            | Some(Err(
+                CertificateError::InvalidPurpose | CertificateError::UnhandledCriticalExtension,
+            )) => self.verify_unusual(leaf, intermediates, role, now),
+            Some(verdict) => verdict,
+        };
+        match verdict {
+            Err(CertificateError::UnknownIssuer)
+                if self.has_unsupported_issuer(der, intermediates) =>
+            {
+                Err(unsupported_algorithm())
+            }
+            verdict => verdict.map(|()| name),
         }
-        Ok(name)
+    }
+
+    fn supports_key(&self, certificate: &Certificate) -> bool {
+        let key = certificate.tbs_certificate().subject_public_key_info();
+        let id = content(&key.algorithm).unwrap_or_default();
+        let is_short = key.subject_public_key.raw_bytes().len() < MIN_RSA_BYTES;
+        self.algorithms.all.iter().any(|it| *it.public_key_alg_id() == *id)
+            && !(is_short && key.algorithm.oid == rfc5912::RSA_ENCRYPTION)
+    }
+
+    /// Whether the chain names an issuer whose key is not supported. It only chooses the error message.
+    fn has_unsupported_issuer(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> bool {
+        let parse = |der: &CertificateDer<'_>| Certificate::from_der(der).ok();
+        let sent = intermediates.iter().take(MAX_INTERMEDIATES).filter_map(parse);
+        let chain: Vec<_> = parse(leaf).into_iter().chain(sent).collect();
+        let mut known = self.certificates.iter().filter_map(parse).chain(chain.iter().cloned());
+        known.any(|issuer| {
+            let subject = issuer.tbs_certificate().subject();
+            chain.iter().any(|it| it.tbs_certificate().issuer() == subject)
+                && !self.supports_key(&issuer)
+        })
     }
 
     fn verify_ordinary(
@@ -141,11 +189,14 @@ impl TrustStore {
             if self.authorities.iter().any(&is_issuer) {
                 return Ok(());
             }
-            let mut candidates = intermediates.iter().take(MAX_INTERMEDIATES);
-            let issuer = candidates
-                .find(|der| webpki::anchor_from_trusted_cert(der).is_ok_and(|it| is_issuer(&it)));
+            let issuers = (intermediates.iter().take(MAX_INTERMEDIATES))
+                .filter(|der| webpki::anchor_from_trusted_cert(der).is_ok_and(|it| is_issuer(&it)))
+                .filter_map(|der| Certificate::from_der(der).ok());
+            // A chain may have a renewed CA next to the expired one.
+            let issuer =
+                issuers.min_by_key(|it| check_validity_and_purpose(it, role, now).is_err());
             let Some(issuer) = issuer else { break };
-            current = Certificate::from_der(issuer).map_err(bad_encoding)?;
+            current = issuer;
             check_validity_and_purpose(&current, role, now)?;
             if !may_sign(&current, depth) {
                 break;
@@ -199,7 +250,7 @@ impl ServerCertVerifier for TrustStore {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.verify(leaf, intermediates, PeerRole::Server, now)? {
+        match self.verify(leaf, intermediates, Some(name), now)? {
             None => verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?,
             Some(pattern) if matches_host(&pattern, name) => {}
             Some(pattern) => {
@@ -244,7 +295,7 @@ impl ClientCertVerifier for TrustStore {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, intermediates, PeerRole::Client, now)?;
+        self.verify(leaf, intermediates, None, now)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -323,10 +374,20 @@ fn check_validity_and_purpose(certificate: &Certificate, role: PeerRole, now: Un
         PeerRole::Server => rfc5280::ID_KP_SERVER_AUTH,
         PeerRole::Client => rfc5280::ID_KP_CLIENT_AUTH,
     };
-    if extension::<ExtendedKeyUsage>(certificate)?.is_some_and(|it| !it.0.contains(&purpose)) {
+    let allows = |usage: &_| [purpose, rfc5280::ANY_EXTENDED_KEY_USAGE].contains(usage);
+    if extension::<ExtendedKeyUsage>(certificate)?.is_some_and(|it| !it.0.iter().any(allows)) {
         return Err(CertificateError::InvalidPurpose);
     }
     Ok(())
+}
+
+/// Fails if no client would accept the certificate of a server now. Returns its expiry in seconds since 1970, or 0
+/// if it cannot be parsed.
+#[cfg(feature = "serve")]
+pub(crate) fn check_own_certificate(der: &CertificateDer<'_>) -> Verdict<u64> {
+    let Ok(leaf) = Certificate::from_der(der) else { return Ok(0) };
+    check_validity_and_purpose(&leaf, PeerRole::Server, UnixTime::now())?;
+    Ok(leaf.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
 }
 
 fn check_critical_extensions(certificate: &Certificate) -> Verdict {
@@ -337,15 +398,20 @@ fn check_critical_extensions(certificate: &Certificate) -> Verdict {
     Ok(())
 }
 
-/// Returns the most specific CN, which may be empty, unless an alternative name is a host name or address.
-fn host_in_subject(certificate: &Certificate) -> Verdict<Option<String>> {
-    let is_host = |name: &_| matches!(name, GeneralName::DnsName(_) | GeneralName::IpAddress(_));
-    if extension::<SubjectAltName>(certificate)?.is_some_and(|names| names.0.iter().any(is_host)) {
-        return Ok(None);
-    }
+/// Returns the most specific CN, which may be empty, unless the alternative names decide about `host`.
+///
+/// As in Java, they decide if one is of the same kind as `host`: a name, or an address.
+fn host_in_subject(certificate: &Certificate, host: &ServerName<'_>) -> Verdict<Option<String>> {
+    let names = extension::<SubjectAltName>(certificate)?.map(|it| it.0).unwrap_or_default();
+    let has_name = names.iter().any(|it| matches!(it, GeneralName::DnsName(_)));
+    let has_address = names.iter().any(|it| matches!(it, GeneralName::IpAddress(_)));
+    let has_same_kind = if matches!(host, ServerName::DnsName(_)) { has_name } else { has_address };
     let subject = certificate.tbs_certificate().subject();
     let last = subject.iter().filter(|part| part.oid == rfc4519::CN).last();
-    Ok(Some(last.map(|cn| String::from_utf8_lossy(cn.value.value()).into()).unwrap_or_default()))
+    let cn = last.map(|cn| String::from_utf8_lossy(cn.value.value())).unwrap_or_default();
+    // If nothing matches, the error lists the alternative names.
+    let counts = !(has_name || has_address) || (!has_same_kind && matches_host(&cn, host));
+    Ok(counts.then(|| cn.into()))
 }
 
 /// Whether a CN names `host`. `*.a.b` stands for one label before `a.b`.
@@ -397,11 +463,14 @@ pub(crate) fn explain_certificate(why: &CertificateError, authorities: &str) -> 
         Found::UnhandledCriticalExtension => "has a critical extension that is not supported",
         Found::UnsupportedSignatureAlgorithmContext { .. }
         | Found::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            "uses an algorithm that is not supported, such as SHA-1, DSA or P-521"
+            "uses an algorithm that is not supported, such as SHA-1, DSA, P-521 or RSA below 2048 bits"
         }
         Found::NotValidForNameContext { expected, presented } => {
             // An alternative name is written as `DnsName("zk.example")` or `IpAddress(10.0.0.1)`.
-            let names = presented.iter().map(|text| text.split(['(', ')']).nth(1).unwrap_or(text));
+            let names = presented.iter().map(|text| {
+                let inner = ["DnsName(", "IpAddress("].iter().find_map(|it| text.strip_prefix(it));
+                inner.map_or(text.as_str(), |inner| inner.trim_end_matches(')'))
+            });
             let names = names.map(|name| name.trim_matches('"').escape_debug().to_string());
             let names = names.collect::<Vec<_>>().join(", ");
             let names = if names.is_empty() { "no host" } else { &names };

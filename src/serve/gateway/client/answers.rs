@@ -91,7 +91,8 @@ impl MainPortClient {
 
     /// Logs the first request if it is a write. It has not reached a cell.
     pub(super) fn audit_own_answer(&self, result: &Result<Response, ErrorCode>) {
-        if let Some(write) = self.first_request().filter(|request| request.is_transaction())
+        if let Some(write) = self.first_request()
+            && (write.is_transaction() || matches!(write, Request::Reconfig { .. }))
             && let Some(mut auditor) = Auditor::new(&self.core, self.peer.address, Some(self.id))
         {
             self.credentials.iter().for_each(|auth| auditor.note_credentials(auth));

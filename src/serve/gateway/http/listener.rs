@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::serve::gateway::cell::GatewaySettings;
@@ -20,8 +20,12 @@ use crate::serve::socket;
 /// streams send a comment every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// How many connections a metrics port may have. They are among the file descriptors that clients cannot take.
+const MAX_MONITORING_CONNECTIONS: usize = 32;
+
 pub(super) struct Bounded {
     listener: TcpListener,
+    files: Arc<Semaphore>,
     settings: Arc<GatewaySettings>,
     service: Service,
 }
@@ -32,7 +36,12 @@ impl Bounded {
         settings: Arc<GatewaySettings>,
         service: Service,
     ) -> Self {
-        Bounded { listener, settings, service }
+        // Probes must get through while the HTTP port is full.
+        let files = match service {
+            Service::Monitoring => Arc::new(Semaphore::new(MAX_MONITORING_CONNECTIONS)),
+            Service::ZooKeeper | Service::Http => settings.http_files.clone(),
+        };
+        Bounded { listener, files, settings, service }
     }
 }
 
@@ -41,10 +50,10 @@ impl axum::serve::Listener for Bounded {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (HttpConnection, SocketAddr) {
-        if self.settings.http_files.available_permits() == 0 {
+        if self.files.available_permits() == 0 {
             self.settings.warnings.emit("too many HTTP connections; new ones wait".into());
         }
-        let _file = self.settings.http_files.clone().acquire_owned().await.ok();
+        let _file = self.files.clone().acquire_owned().await.ok();
         let (stream, address) = socket::accept(&self.listener).await;
         let tls = self.settings.tls.as_ref();
         let stream = ClientStream::new(stream, address, tls, self.service);

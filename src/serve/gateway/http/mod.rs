@@ -314,8 +314,10 @@ struct TopQuery {
 
 async fn busiest(
     State(app): State<AppState>,
-    Query(query): Query<TopQuery>,
+    query: Result<Query<TopQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Reply<Json<TopReport>> {
+    let why = "expected by=requests, bytes, watches or latency, and a number as limit";
+    let query = query.map_err(|_| (StatusCode::BAD_REQUEST, Json(json!({ "error": why }))))?;
     let off = json!({ "error": "this gateway keeps no statistics; start it without --no-top" });
     let report = top::report(&app.core, query.by, query.limit.unwrap_or(10));
     report.map(Json).ok_or((StatusCode::NOT_FOUND, Json(off)))

@@ -71,7 +71,16 @@ async fn audited<T>(
     if let (Some(auditor), Some(name)) = (&mut auditor, &user.name) {
         auditor.add_identity(&format!("http:{name}"));
     }
-    let mut guard = AuditGuard { auditor, op, path: path.into(), result: OUTCOME_UNKNOWN.into() };
+    let mut parts: Vec<&str> = path.splitn(4, '/').collect();
+    let upstream = parts.get(2).and_then(|cell| app.core.upstream(cell));
+    if let (Some(auditor), Some(upstream), Some(cell)) = (&mut auditor, &upstream, parts.get_mut(2))
+    {
+        // The path may name the cell as `local`.
+        *cell = upstream.name();
+        auditor.set_cell(upstream.clone());
+    }
+    let mut guard =
+        AuditGuard { auditor, op, path: parts.join("/"), result: OUTCOME_UNKNOWN.into() };
     let written = write.await;
     guard.result = match &written {
         Ok(_) => "Ok".into(),
