@@ -2,66 +2,92 @@
 //!
 //! The task performs the handshake, passes request frames to the `MemoryQuorum`, and writes the `Outbox` to the socket.
 
+use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::four_letter_words::{self, Health};
+use super::four_letter_words::{self, ServerConfig};
 use super::limits::Limits;
-use super::socket::{self, Socket};
+use super::socket::Socket;
 use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::Attached;
 use crate::wire::server::outbox::{ConnectionEnd, Outbox};
 
-/// The state shared by all connections to one `MemoryQuorum`.
+/// How long a client that does not read may hold up the last frames of its connection.
+const LAST_FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state shared by all connections to one member of a `MemoryQuorum`.
 pub(super) struct ServerState {
     quorum: MemoryQuorum,
     limits: Limits,
-    /// The number of open connections.
-    open: AtomicUsize,
+    member: usize,
+    pub(super) config: ServerConfig,
+    /// The number of open connections: in all, and by address.
+    open: Mutex<(usize, HashMap<IpAddr, usize>)>,
     /// How long each reply is delayed, in milliseconds.
     pub(super) delay: AtomicU64,
 }
 
-impl ServerState {
-    pub(super) fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<ServerState> {
-        Arc::new(ServerState {
-            quorum,
-            limits,
-            open: AtomicUsize::new(0),
-            delay: AtomicU64::new(0),
-        })
-    }
+/// Counts a connection against the limits of a member.
+pub(super) struct Admitted(Arc<ServerState>, IpAddr);
 
-    /// Expires idle sessions at each `tick`, forever.
-    pub(super) async fn expire_sessions(&self, tick: Duration) {
-        let mut ticks = tokio::time::interval(tick);
-        loop {
-            ticks.tick().await;
-            self.quorum.expire_idle_sessions();
+impl Admitted {
+    pub(super) fn state(&self) -> &ServerState {
+        &self.0
+    }
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        let (total, by_address) = &mut *self.0.open.lock();
+        *total -= 1;
+        if let Some(count @ 2..) = by_address.remove(&self.1) {
+            by_address.insert(self.1, count - 1);
         }
     }
 }
 
-/// Accepts connections for as long as the server exists.
-pub(super) async fn accept(listener: TcpListener, shared: Arc<ServerState>) {
-    loop {
-        let (stream, address) = socket::accept(&listener).await;
-        if shared.open.fetch_add(1, Ordering::Relaxed) >= shared.limits.connections {
-            shared.open.fetch_sub(1, Ordering::Relaxed);
-            continue;
+impl ServerState {
+    /// Returns the state of a server without ports.
+    pub(super) fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<ServerState> {
+        Self::of_member(quorum, limits, 0, ServerConfig::new((Ipv4Addr::LOCALHOST, 0).into()))
+    }
+
+    pub(super) fn of_member(
+        quorum: MemoryQuorum,
+        limits: Limits,
+        member: usize,
+        config: ServerConfig,
+    ) -> Arc<ServerState> {
+        let (open, delay) = Default::default();
+        Arc::new(ServerState { quorum, limits, member, config, open, delay })
+    }
+
+    /// Expires sessions and nodes until the future is dropped.
+    pub(super) async fn expire_sessions(&self) {
+        loop {
+            sleep(self.quorum.expire_served()).await;
         }
-        let shared = shared.clone();
-        tokio::spawn(async move {
-            serve(stream, address, &shared).await;
-            shared.open.fetch_sub(1, Ordering::Relaxed);
-        });
+    }
+
+    /// Returns `None` if a connection from `address` would exceed a limit.
+    pub(super) fn admit(self: &Arc<Self>, address: IpAddr) -> Option<Admitted> {
+        let (total, by_address) = &mut *self.open.lock();
+        let (count, limit) =
+            (by_address.get(&address).copied().unwrap_or(0), self.config.max_per_address);
+        if *total >= self.limits.connections || (limit > 0 && count >= limit) {
+            return None;
+        }
+        *total += 1;
+        by_address.insert(address, count + 1);
+        Some(Admitted(self.clone(), address))
     }
 }
 
@@ -72,11 +98,12 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     shared: &ServerState,
 ) {
     let mut socket = Socket::new(stream);
-    let answer =
-        |word: &str| four_letter_words::answer(word, Health::Serving, || shared.quorum.status());
+    let answer = |word: &str| {
+        four_letter_words::answer_as_member(word, &shared.quorum, shared.member, &shared.config)
+    };
     let Some(request) = socket.handshake(answer).await else { return };
     let out = Arc::new(Outbox::default());
-    let Some(attached) = shared.quorum.attach(&request, address, &out) else {
+    let Some(attached) = shared.quorum.attach(&request, (shared.member, address), &out) else {
         out.take(&mut socket.output);
         return socket.close().await;
     };
@@ -88,6 +115,13 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
+/// Waits until the unsent frames of a connection that has ended are given up.
+async fn abandoned(out: &Outbox) {
+    out.ended(ConnectionEnd::WhenSent).await;
+    // Either way, the connection closes.
+    let _ = timeout(LAST_FRAMES_TIMEOUT, out.ended(ConnectionEnd::Now)).await;
+}
+
 /// Serves a session until the connection closes.
 async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut Socket<S>,
@@ -96,7 +130,7 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     shared: &ServerState,
 ) -> io::Result<()> {
     loop {
-        while out.len() <= shared.limits.unsent {
+        while out.has_room(shared.limits.unsent) {
             match socket.next_frame(shared.limits.frame) {
                 Ok(Some(payload)) => shared.quorum.answer(attached, payload, out),
                 Ok(None) => break,
@@ -110,13 +144,17 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         }
         if !socket.output.is_empty() {
             let delay = shared.delay.load(Ordering::Relaxed);
-            if delay > 0 {
-                sleep(Duration::from_millis(delay)).await;
-            }
+            let sending = async {
+                if delay > 0 {
+                    sleep(Duration::from_millis(delay)).await;
+                }
+                socket.flush().await
+            };
             tokio::select! {
-                sent = socket.flush() => sent?,
+                biased;
+                sent = sending => sent?,
                 // If the client has stopped reading, the write never finishes.
-                () = out.aborted() => return Ok(()),
+                () = abandoned(out) => return Ok(()),
             }
             continue;
         }

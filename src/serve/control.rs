@@ -1,42 +1,54 @@
 //! The HTTP control port of the in-memory server (`zk serve --memory --control`).
 //!
-//! Tests use it to reset the tree, expire sessions, drop connections and delay replies.
+//! Tests use it to reset the tree and to inject faults. Each reply comes when the effect is complete.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::post;
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::allowed_hosts::{self, AllowedHosts};
-use super::connection::ServerState;
-use crate::conn::memory::MemoryQuorum;
-use crate::conn::memory::served::InitialTree;
+use super::ensemble::ServedEnsemble;
+use crate::model::Error;
+use crate::wire::OpCode;
 
-/// The server state that the HTTP handlers act on.
-#[derive(Clone)]
-pub(super) struct ControlState {
-    pub(super) quorum: MemoryQuorum,
-    pub(super) shared: Arc<ServerState>,
-    /// The initial tree, which `/reset` restores.
-    pub(super) tree: InitialTree,
+type Ensemble = State<Arc<ServedEnsemble>>;
+
+/// The query parameters of `/stop`, `/start` and `/restart`. A misspelled parameter must not stop all members.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MemberQuery {
+    /// The number of a member, from 1. `None` means all members.
+    member: Option<usize>,
+}
+
+/// The query parameters of `/lose-reply`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RequestQuery {
+    op: Option<String>,
+    #[serde(default)]
+    path: String,
 }
 
 /// The query parameters of `/expire` and `/drop`.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct SessionQuery {
     /// A session id in hexadecimal, such as `0x1234`. `None` means all sessions.
     session: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Delay {
+struct Millis {
     ms: u64,
 }
 
@@ -58,12 +70,21 @@ impl SessionQuery {
 }
 
 /// Serves the control port for as long as the server exists.
-pub(super) async fn serve(listener: TcpListener, hosts: AllowedHosts, state: ControlState) {
+pub(super) async fn serve(listener: TcpListener, hosts: AllowedHosts, state: Arc<ServedEnsemble>) {
     let routes = Router::new()
         .route("/reset", post(reset))
         .route("/expire", post(expire))
         .route("/drop", post(cut))
         .route("/delay", post(delay))
+        .route("/stop", post(stop))
+        .route("/start", post(start))
+        .route("/restart", post(restart))
+        .route("/lose-quorum", post(async |ensemble| partition(ensemble, true)))
+        .route("/restore-quorum", post(async |ensemble| partition(ensemble, false)))
+        .route("/lose-reply", post(lose_reply))
+        .route("/advance", post(advance))
+        .route("/heal", post(heal))
+        .route("/state", get(members))
         .layer(middleware::from_fn(refuse_web_pages))
         .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
         .with_state(state);
@@ -80,26 +101,79 @@ async fn refuse_web_pages(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-async fn reset(State(state): State<ControlState>) -> Reply {
-    state.quorum.reset(&state.tree).map_err(bad_request)?;
+fn failed(err: Error) -> (StatusCode, String) {
+    let cause = std::error::Error::source(&err).map(|cause| format!(": {cause}"));
+    bad_request(format!("{err}{}", cause.unwrap_or_default()))
+}
+
+async fn reset(ensemble: Ensemble) -> Reply {
+    ensemble.reset().map_err(failed)?;
     Ok("reset\n".into())
 }
 
-async fn expire(State(state): State<ControlState>, Query(query): Query<SessionQuery>) -> Reply {
-    let sessions = match query.session()? {
-        Some(session) => vec![session],
-        None => state.quorum.served_sessions(),
-    };
-    let ended =
-        sessions.into_iter().filter(|session| state.quorum.end_served_session(*session)).count();
+async fn expire(ensemble: Ensemble, query: Query<SessionQuery>) -> Reply {
+    let quorum = &ensemble.quorum;
+    let sessions = query.session()?.map_or_else(|| quorum.served_sessions(None), |one| vec![one]);
+    let ended = sessions.into_iter().filter(|session| quorum.end_served_session(*session)).count();
     Ok(format!("{ended} sessions ended\n"))
 }
 
-async fn cut(State(state): State<ControlState>, Query(query): Query<SessionQuery>) -> Reply {
-    Ok(format!("{} connections closed\n", state.quorum.close_served_connections(query.session()?)))
+async fn cut(ensemble: Ensemble, query: Query<SessionQuery>) -> Reply {
+    let closed = ensemble.quorum.close_served_connections(query.session()?);
+    Ok(format!("{closed} connections closed\n"))
 }
 
-async fn delay(State(state): State<ControlState>, Query(Delay { ms }): Query<Delay>) -> Reply {
-    state.shared.delay.store(ms, Ordering::Relaxed);
-    Ok(format!("each reply is delayed by {ms} ms\n"))
+async fn delay(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> String {
+    ensemble.delay(ms);
+    format!("each reply is delayed by {ms} ms\n")
+}
+
+async fn stop(ensemble: Ensemble, query: Query<MemberQuery>) -> Reply {
+    ensemble.stop(ensemble.select(query.member).map_err(failed)?).await;
+    Ok("stopped\n".into())
+}
+
+async fn start(ensemble: Ensemble, query: Query<MemberQuery>) -> Reply {
+    ensemble.start_again(ensemble.select(query.member).map_err(failed)?).await.map_err(failed)?;
+    Ok("started\n".into())
+}
+
+async fn restart(ensemble: Ensemble, query: Query<MemberQuery>) -> Reply {
+    ensemble.stop(ensemble.select(query.member).map_err(failed)?).await;
+    start(ensemble, query).await
+}
+
+fn partition(ensemble: Ensemble, is_partitioned: bool) -> &'static str {
+    ensemble.quorum.set_partitioned(is_partitioned);
+    if is_partitioned { "the members are cut off\n" } else { "the members are joined\n" }
+}
+
+async fn lose_reply(ensemble: Ensemble, query: Query<RequestQuery>) -> Reply {
+    let named = |name: &String| {
+        let op = OpCode::ALL.iter().find(|op| op.name().eq_ignore_ascii_case(name)).copied();
+        op.ok_or_else(|| {
+            bad_request("expected an op such as create, delete, setData, getData or multi")
+        })
+    };
+    ensemble.lose_reply(query.op.as_ref().map(named).transpose()?, &query.path).map_err(failed)?;
+    Ok("the next matching request gets no reply\n".into())
+}
+
+async fn advance(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> String {
+    ensemble.quorum.advance(Duration::from_millis(ms));
+    format!("the clock has moved by {ms} ms\n")
+}
+
+async fn heal(ensemble: Ensemble) -> Reply {
+    ensemble.heal().await.map_err(failed)?;
+    Ok("healed\n".into())
+}
+
+async fn members(ensemble: Ensemble) -> Json<Value> {
+    let members = ensemble.status().into_iter().map(|member| {
+        let sessions: Vec<_> = member.sessions.iter().map(|id| format!("{id:#x}")).collect();
+        let (id, address, mode) = (member.id, member.address, member.mode.to_string());
+        json!({ "id": id, "address": address, "mode": mode, "sessions": sessions })
+    });
+    Json(json!({ "members": members.collect::<Vec<_>>() }))
 }

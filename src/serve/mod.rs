@@ -20,6 +20,7 @@ mod connection;
 mod control;
 #[cfg(feature = "dns")]
 mod dns;
+mod ensemble;
 mod four_letter_words;
 mod gateway;
 mod limits;
@@ -31,27 +32,53 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use tokio::net::ToSocketAddrs;
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use self::allowed_hosts::AllowedHosts;
 use self::connection::ServerState;
 #[cfg(feature = "dns")]
 pub use self::dns::Dns;
+pub use self::ensemble::Member;
+use self::ensemble::ServedEnsemble;
+use self::four_letter_words::ServerConfig;
+use self::gateway::SecurePort;
 pub use self::gateway::{Gateway, GatewayOptions};
 pub use self::limits::Limits;
 use self::socket::listen_error;
 use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::{InitialTree, ServedSettings};
-use crate::model::{Error, Secret};
+use crate::model::{Error, ErrorKind, Secret, Tls};
 use crate::tree::{ScanOptions, Scope, Source};
+use crate::wire::OpCode;
+pub use crate::wire::server::status::MemberMode;
 
-/// A running in-memory ZooKeeper server. Dropping it closes all connections.
+/// The maximum number of members. A member's id is the first byte of its session ids.
+const MAX_MEMBERS: usize = 99;
+
+/// A running in-memory ZooKeeper server, or an ensemble of several members. Dropping it closes all connections.
+///
+/// Members share one tree, so a follower never lags, and an election takes no time.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::serve::{MemberMode, Server};
+/// use zkcells::{ConnExt, Mode, SessionOptions, ZkConn};
+/// let server = Server::memory().with_members(3).bind("127.0.0.1:0").await?;
+/// let conn = ZkConn::connect(&server.connect_string(), SessionOptions::default()).await?;
+/// conn.create("/mine", "", Mode::Ephemeral).await?;
+///
+/// server.stop_member(3).await?;
+/// assert_eq!(server.members()[1].mode, MemberMode::Leader);
+/// assert!(conn.exists("/mine").await?.is_some());
+/// # Ok(()) }
+/// ```
 #[must_use = "dropping it stops the server"]
 pub struct Server {
     address: SocketAddr,
-    quorum: MemoryQuorum,
-    shared: Arc<ServerState>,
-    tree: InitialTree,
+    ensemble: Arc<ServedEnsemble>,
+    /// Dropping it closes the ports.
+    _alive: watch::Sender<()>,
     allowed_hosts: AllowedHosts,
     tasks: Vec<AbortHandle>,
 }
@@ -65,6 +92,11 @@ pub struct ServerOptions {
     settings: ServedSettings,
     allowed_hosts: Vec<String>,
     limits: Limits,
+    members: usize,
+    /// The ports of the members after the first.
+    ports: Vec<u16>,
+    tls: Option<(Tls, Vec<u16>)>,
+    max_per_address: usize,
 }
 
 impl Server {
@@ -77,59 +109,159 @@ impl Server {
     pub fn of(quorum: MemoryQuorum) -> ServerOptions {
         let (settings, limits) = (ServedSettings::default(), Limits::default());
         let tree = InitialTree::Json("{}".into());
-        ServerOptions { quorum, tree, settings, allowed_hosts: Vec::new(), limits }
+        ServerOptions {
+            quorum,
+            tree,
+            settings,
+            allowed_hosts: Vec::new(),
+            limits,
+            members: 1,
+            ports: Vec::new(),
+            tls: None,
+            max_per_address: 0,
+        }
     }
 
-    /// Returns the address at which the server listens.
+    /// Returns the address at which the first member listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
+    /// Returns the addresses of all members, separated by commas.
+    pub fn connect_string(&self) -> String {
+        self.members().iter().map(|member| member.address.to_string()).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns the members, with their ports, modes and sessions.
+    pub fn members(&self) -> Vec<Member> {
+        self.ensemble.status()
+    }
+
     /// Returns the [`MemoryQuorum`] that holds the nodes. Its `connect` opens a session without the network.
     pub fn quorum(&self) -> &MemoryQuorum {
-        &self.quorum
+        &self.ensemble.quorum
     }
 
     /// Restores the initial tree. Sessions stay open, and their watches fire.
     pub fn reset(&self) {
         // Cannot fail: the same tree was loaded before.
-        let _ = self.quorum.reset(&self.tree);
+        let _ = self.ensemble.reset();
     }
 
     /// Expires a session, as if it had timed out. Returns whether the session existed.
     pub fn expire(&self, session: i64) -> bool {
-        self.quorum.end_served_session(session)
+        self.quorum().end_served_session(session)
     }
 
     /// Closes all connections, and returns their number. Clients can reconnect at once.
     pub fn cut(&self) -> usize {
-        self.quorum.close_served_connections(None)
+        self.quorum().close_served_connections(None)
     }
 
     /// Delays each reply from now on.
     pub fn delay(&self, delay: Duration) {
-        let millis = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
-        self.shared.delay.store(millis, std::sync::atomic::Ordering::Relaxed);
+        self.ensemble.delay(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
     }
 
-    /// Opens an HTTP control port at `address`, which accepts `POST /reset`, `/expire?session=0x…`, `/drop` and
-    /// `/delay?ms=100`. Anyone who can connect may use them, except web pages. The `Host` of a request must be
-    /// [allowed](ServerOptions::with_allowed_host). Returns the address.
+    /// Stops all members: their connections close, and their ports refuse new ones.
+    ///
+    /// The tree and the sessions survive. As in ZooKeeper, no session expires without a quorum, and each gets its
+    /// whole timeout when the quorum is back.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, some ports may stay open until the next stop.
+    pub async fn stop(&self) {
+        self.ensemble.stop(0..self.ensemble.members.len()).await;
+    }
+
+    /// Starts all stopped members, on their old ports.
+    ///
+    /// # Errors
+    ///
+    /// `Input` if another program has taken a port. Then no member has started.
+    pub async fn start(&self) -> Result<(), Error> {
+        self.ensemble.start_again(self.ensemble.select(None)?).await
+    }
+
+    /// [Stops](Self::stop) and starts all members.
+    ///
+    /// # Errors
+    ///
+    /// As for [`start`](Self::start).
+    pub async fn restart(&self) -> Result<(), Error> {
+        self.stop().await;
+        self.start().await
+    }
+
+    /// [Stops](Self::stop) the member `id`. If it was the leader, or no majority is left, all connections close.
+    ///
+    /// # Errors
+    ///
+    /// `Input` if there is no such member. They are numbered from 1.
+    pub async fn stop_member(&self, id: usize) -> Result<(), Error> {
+        self.ensemble.stop(self.ensemble.select(Some(id))?).await;
+        Ok(())
+    }
+
+    /// Starts the member `id`, if it is stopped.
+    ///
+    /// # Errors
+    ///
+    /// `Input` if there is no such member, or if another program has taken its port.
+    pub async fn start_member(&self, id: usize) -> Result<(), Error> {
+        self.ensemble.start_again(self.ensemble.select(Some(id))?).await
+    }
+
+    /// Cuts all members off from each other. Their ports stay open, but serve no client, or only
+    /// [read-only clients](ServerOptions::with_read_only_mode). It also works with one member.
+    pub fn lose_quorum(&self) {
+        self.quorum().set_partitioned(true);
+    }
+
+    /// Undoes [`lose_quorum`](Self::lose_quorum).
+    pub fn restore_quorum(&self) {
+        self.quorum().set_partitioned(false);
+    }
+
+    /// Executes the next request for `op` whose path starts with `prefix`, and closes its connection before the reply.
+    ///
+    /// `None` matches every request that has a path. `Create` and `GetChildren` include their variants, and a multi
+    /// matches if one of its operations does.
+    ///
+    /// # Errors
+    ///
+    /// `Input` if `prefix` is neither empty nor starts with `/`, or if 1,000 replies are waiting to be lost.
+    pub fn lose_reply(&self, op: Option<OpCode>, prefix: &str) -> Result<(), Error> {
+        self.ensemble.lose_reply(op, prefix)
+    }
+
+    /// Moves the server's clock, so that TTL nodes, emptied containers and disconnected sessions expire.
+    ///
+    /// Connected sessions survive, because their clients would have sent pings; see [`expire`](Self::expire).
+    pub fn advance(&self, by: Duration) {
+        self.quorum().advance(by);
+    }
+
+    /// Ends all faults: starts all members, restores the quorum, and sends all replies without delay.
+    ///
+    /// # Errors
+    ///
+    /// As for [`start`](Self::start).
+    pub async fn heal(&self) -> Result<(), Error> {
+        self.ensemble.heal().await
+    }
+
+    /// Opens an HTTP control port at `address`, with a request for each fault, such as `POST /stop?member=1`.
+    /// `zk serve --help` lists them. Anyone who can connect may use them, except web pages. The `Host` of a request
+    /// must be [allowed](ServerOptions::with_allowed_host). Returns the address.
     ///
     /// # Errors
     ///
     /// `Input` if the address cannot be used.
     pub async fn control(&mut self, address: impl ToSocketAddrs) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let serving = control::serve(
-            listener,
-            self.allowed_hosts.clone(),
-            control::ControlState {
-                quorum: self.quorum.clone(),
-                shared: self.shared.clone(),
-                tree: self.tree.clone(),
-            },
-        );
+        let serving = control::serve(listener, self.allowed_hosts.clone(), self.ensemble.clone());
         self.tasks.push(tokio::spawn(serving).abort_handle());
         Ok(address)
     }
@@ -170,9 +302,60 @@ impl ServerOptions {
         self
     }
 
-    /// Sets the tick time; by default 2 s. Session timeouts are between 2 and 20 ticks.
+    /// Sets the tick time; by default 2 s. Sessions expire on a tick.
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.settings.tick = tick;
+        self
+    }
+
+    /// Sets `minSessionTimeout`; by default 2 ticks.
+    pub fn with_min_session_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.min_session_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets `maxSessionTimeout`; by default 20 ticks.
+    pub fn with_max_session_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.max_session_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets how often emptied containers are deleted; by default every minute.
+    pub fn with_container_check_interval(mut self, interval: Duration) -> Self {
+        self.quorum = self.quorum.with_container_check_interval(interval);
+        self
+    }
+
+    /// Sets `maxClientCnxns`: how many connections each member accepts from one IP address. The default, 0, is no limit.
+    pub fn with_max_per_address(mut self, connections: usize) -> Self {
+        self.max_per_address = connections;
+        self
+    }
+
+    /// Sets the number of members, from 1 to 99; by default 1. Each has its own port, and a majority is a quorum.
+    pub fn with_members(mut self, count: usize) -> Self {
+        self.members = count;
+        self
+    }
+
+    /// Sets the ports of the members 2, 3 and so on. Members without one get a free port.
+    pub fn with_member_ports(mut self, ports: impl IntoIterator<Item = u16>) -> Self {
+        self.ports = ports.into_iter().collect();
+        self
+    }
+
+    /// Lets members without a quorum serve reads, like `readonlymode.enabled` with `localSessionsEnabled`.
+    pub fn with_read_only_mode(mut self) -> Self {
+        self.settings.has_read_only_mode = true;
+        self
+    }
+
+    /// Gives each member a TLS port: the members 1, 2 and so on get `ports`, and the others a free one.
+    ///
+    /// `tls` has the server's certificate and key. If it has a CA, clients need a certificate. Unlike in ZooKeeper,
+    /// that gives them no `x509` identity.
+    pub fn with_tls(mut self, tls: Tls, ports: impl IntoIterator<Item = u16>) -> Self {
+        self.tls = Some((tls, ports.into_iter().collect()));
         self
     }
 
@@ -220,31 +403,60 @@ impl ServerOptions {
         self
     }
 
-    /// Starts the server.
+    /// Starts the server. The first member listens at `address`, and the others at the same IP address.
     ///
     /// # Errors
     ///
-    /// `Input` if the address cannot be used.
+    /// `Input` if an address cannot be used, or the number of members is invalid. `Config` for an unusable certificate.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Server, Error> {
+        let (tls, secure_ports) = self.tls.unzip();
+        let secure_ports = secure_ports.unwrap_or_default();
+        let needed = secure_ports.len().max(self.ports.len() + 1);
+        if !(needed..=MAX_MEMBERS).contains(&self.members) {
+            let why = format!("expected {needed} to {MAX_MEMBERS}, and at least one for each port");
+            return Err(Error::new("serve", "members", ErrorKind::Input).with_detail(why));
+        }
+        let tls = tls.as_ref().map(SecurePort::load).transpose()?;
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let tick = self.settings.tick.max(Duration::from_millis(1));
-        self.quorum.set_served_settings(self.settings);
-        let shared = ServerState::new(self.quorum.clone(), self.limits);
-        let ticking = shared.clone();
-        let ticks = async move { ticking.expire_sessions(tick).await };
-        let tasks = vec![
-            tokio::spawn(connection::accept(listener, shared.clone())).abort_handle(),
-            tokio::spawn(ticks).abort_handle(),
-        ];
-        let allowed_hosts = AllowedHosts::new(&self.allowed_hosts);
-        Ok(Server { address, quorum: self.quorum, shared, tree: self.tree, allowed_hosts, tasks })
+        let listen = async |port: Option<&u16>| {
+            let wanted = SocketAddr::new(address.ip(), port.copied().unwrap_or(0));
+            socket::listen(wanted).await.map_err(|err| listen_error(err).at(wanted.to_string()))
+        };
+        let (mut first, mut members) = (Some((listener, address)), Vec::new());
+        for index in 0..self.members {
+            let (listener, address) = match first.take() {
+                Some(first) => first,
+                None => listen(self.ports.get(index - 1)).await?,
+            };
+            let (max_per_address, id) =
+                (self.max_per_address, index + usize::from(self.members > 1));
+            let mut config = ServerConfig { max_per_address, id, ..ServerConfig::new(address) };
+            let mut listeners = vec![(listener, address, None)];
+            if tls.is_some() {
+                let (listener, address) = listen(secure_ports.get(index)).await?;
+                config.secure_address = Some(address);
+                listeners.push((listener, address, tls.clone()));
+            }
+            members.push((
+                ServerState::of_member(self.quorum.clone(), self.limits, index, config),
+                listeners,
+            ));
+        }
+        self.quorum.start_serving(self.settings, self.members);
+        let (_alive, is_alive) = watch::channel(());
+        let unbound = ServerState::new(self.quorum.clone(), self.limits);
+        let ensemble = Arc::new(ServedEnsemble::start(self.quorum, self.tree, members, is_alive));
+        let ticks = async move { unbound.expire_sessions().await };
+        let (tasks, allowed_hosts) =
+            (vec![tokio::spawn(ticks).abort_handle()], AllowedHosts::new(&self.allowed_hosts));
+        Ok(Server { address, ensemble, _alive, allowed_hosts, tasks })
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        self.quorum.close_served_connections(None);
+        self.quorum().close_served_connections(None);
     }
 }
 

@@ -34,16 +34,26 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The listen backlog. All clients of a failed gateway arrive at once.
 const BACKLOG: u32 = 4096;
 
+fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
+/// Holds the port of `address` without listening, if this system then refuses connections to it.
+pub(super) fn reserve(address: SocketAddr) -> Option<TcpSocket> {
+    (std::env::consts::OS == "linux").then(|| bind(address).ok())?
+}
+
 /// Listens at the first usable address.
 pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListener, SocketAddr)> {
     let listen_at = |address: SocketAddr| {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
+        let socket = bind(address)?;
         let address = socket.local_addr()?;
         Ok((socket.listen(BACKLOG)?, address))
     };
-    let mut bound = Err(io::ErrorKind::AddrNotAvailable.into());
+    let mut bound = Err(io::Error::from(io::ErrorKind::AddrNotAvailable));
     for address in lookup_host(address).await? {
         bound = bound.or_else(|_| listen_at(address));
     }

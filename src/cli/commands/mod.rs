@@ -220,7 +220,7 @@ impl Subcommand {
             Self::Sync(args) => is_directory(&args.source),
             Self::Diff(args) => is_directory(&args.source) || is_directory(&args.target),
             #[cfg(feature = "serve")]
-            Self::Serve(args) => args.tree.as_ref().is_some_and(|tree| tree.is_dir()),
+            Self::Serve(args) => args.in_memory.tree.as_ref().is_some_and(|tree| tree.is_dir()),
             _ => false,
         }
     }

@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -23,27 +22,25 @@ use crate::cli::input::access::{AccessArgs, Listeners};
 #[cfg(feature = "dns")]
 use crate::cli::input::args::parse_zone;
 use crate::cli::input::listen_tls::ListenTlsArgs;
-use crate::cli::input::saved;
+use crate::cli::input::memory::{MEMORY_HEADING, MemoryArgs};
 use crate::cli::input::traffic::TrafficArgs;
 use crate::cli::term::describe::counted;
-use crate::cli::term::output::{print_error, print_message, with_causes};
+use crate::cli::term::output::{print_error, with_causes};
 use crate::conn::cached::CacheOptions;
-use crate::model::{CellName, Error, ErrorKind, Secret};
+use crate::model::{CellName, Error, ErrorKind};
 #[cfg(feature = "dns")]
 use crate::naming::{Zone, ZoneOptions};
-use crate::offline::{self, OfflineOptions};
+use crate::offline::OfflineOptions;
 use crate::runtime::reports;
 #[cfg(feature = "dns")]
 use crate::serve::Dns;
-use crate::serve::{Gateway, GatewayOptions, Limits, Server, ServerOptions};
-use crate::tree::{Consistency, Source as _};
+use crate::serve::{Gateway, GatewayOptions, Limits, ServerOptions};
 use crate::wire::frame;
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 // The headings of the option groups in `zk serve --help`.
-const MEMORY_HEADING: &str = "In-memory server";
 const GATEWAY_HEADING: &str = "Gateway";
 const LIMITS_HEADING: &str = "Limits";
 
@@ -61,13 +58,20 @@ disconnects each client when it has no request in flight, or after 5 s. On SIGHU
 the configuration and the files of the HTTP login. etc/docs/gateway.md lists the differences
 from ZooKeeper, and etc/docs/production.md covers logins, logs and deployment.
 
-The first line of output ends with the address: `listening on 127.0.0.1:2181`.
-With --control, the second line ends with the address of the control API:
+The first line of output ends with the connect string: `listening on 127.0.0.1:2181`.
+With --control, the second line ends with the address of the control API. Use it as in
+`curl -X POST 'http://127.0.0.1:PORT/stop?member=1'`. Without a member or session, a request
+applies to all of them.
 
-  curl -X POST http://127.0.0.1:PORT/reset            reset the tree
-  curl -X POST http://127.0.0.1:PORT/expire?session=0x1234
-  curl -X POST http://127.0.0.1:PORT/drop             close all connections once
-  curl -X POST http://127.0.0.1:PORT/delay?ms=100     delay each reply
+  POST /reset                          reset the tree
+  POST /stop, /start, /restart         ?member=1; the tree and the sessions survive
+  POST /lose-quorum, /restore-quorum   cut the members off from each other, and join them
+  POST /expire, /drop                  ?session=0x1234; expire it, or close its connection
+  POST /lose-reply?op=create&path=/a   execute the next such request, and lose its reply
+  POST /delay?ms=100                   delay each reply
+  POST /advance?ms=60000               move the clock; connected sessions survive
+  POST /heal                           end all faults
+  GET  /state                          the members with their modes and sessions, as JSON
 
 With a COMMAND, zk starts the server, runs the command, and stops the server when the command
 exits. The command gets the address in $ZK_SERVER, and the control address in $ZK_CONTROL.
@@ -75,23 +79,18 @@ exits. The command gets the address in $ZK_SERVER, and the control address in $Z
 Examples:
   zk serve --port 2181 --port nyc=2182      all cells, and nyc alone with / as its root
   zk serve --memory --port 0 --exit-with-parent --tree tree.json
-  zk serve --memory -- make test")]
+  zk serve --memory --members 3 --port 0 --control 127.0.0.1:0 -- make test")]
 pub(crate) struct ServeArgs {
     /// Serve an in-memory tree instead of the cells. The tree is lost on exit
     #[arg(long, help_heading = MEMORY_HEADING)]
     memory: bool,
-    /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
+    /// The port; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root.
+    /// With --memory, each additional PORT is that of another member
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
     port: Vec<PortArg>,
     /// The IP address to listen on. Any other than loopback needs --listen-cert or --insecure
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
-    /// Start with these nodes: a JSON object such as {"/app/motd": "hello"}, a backup, or a data directory
-    #[arg(long, help_heading = MEMORY_HEADING, value_name = "FILE|DIR", requires = "memory")]
-    pub(super) tree: Option<PathBuf>,
-    /// Serve the control API for tests at this address; see below
-    #[arg(long, help_heading = MEMORY_HEADING, value_name = "IP:PORT", requires = "memory")]
-    control: Option<SocketAddr>,
     /// Also accept this host name for --http and --control, such as behind an ingress; may be repeated.
     /// IP addresses, localhost and this machine's name are always allowed
     #[arg(long, value_name = "NAME", value_parser = parse_host_name)]
@@ -99,19 +98,13 @@ pub(crate) struct ServeArgs {
     /// Exit when the parent process exits
     #[arg(long)]
     exit_with_parent: bool,
-    /// ZooKeeper's tickTime: session timeouts are between 2 and 20 ticks
+    /// ZooKeeper's tickTime: by default, session timeouts are between 2 and 20 ticks
     #[arg(long, value_name = "DURATION", default_value = "2s")]
     #[arg(value_parser = humantime::parse_duration)]
     tick: Duration,
     /// The ZooKeeper version to report, and with --memory to imitate
     #[arg(long, value_name = "VERSION", default_value = "3.9.5", value_parser = parse_version)]
     version_as: [u32; 3],
-    /// The digest identity of the superuser, such as super:D/InIHSb7yEEbrWz8b9l71RjZJU=
-    #[arg(long, help_heading = MEMORY_HEADING, value_name = "USER:HASH", requires = "memory")]
-    super_digest: Option<String>,
-    /// Users for SASL DIGEST-MD5 authentication: a file with lines such as alice:password
-    #[arg(long, help_heading = MEMORY_HEADING, value_name = "FILE", requires = "memory")]
-    sasl_users: Option<PathBuf>,
     /// Serve HTTP at this address: the web UI, nodes as JSON (/v1/zk/nyc/path), and /metrics
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", conflicts_with = "memory")]
     http: Option<SocketAddr>,
@@ -149,10 +142,10 @@ pub(crate) struct ServeArgs {
     /// The maximum number of client connections
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 100_000)]
     max_connections: usize,
-    /// The maximum number of connections from one IP address to a gateway
-    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 20_000,
-          conflicts_with = "memory")]
-    max_per_address: usize,
+    /// The maximum number of connections from one IP address, like maxClientCnxns; 0 is no limit
+    /// [default: 20000 for a gateway; 0 with --memory]
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "N")]
+    max_per_address: Option<usize>,
     /// The maximum size of unread replies per client; above it, the client's requests wait
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 1 << 20)]
     max_unsent: usize,
@@ -167,6 +160,8 @@ pub(crate) struct ServeArgs {
     /// grant permissions to this machine's address or certificate, and so to all clients; and exit
     #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     check: bool,
+    #[command(flatten)]
+    pub(super) in_memory: MemoryArgs,
     #[command(flatten)]
     access: AccessArgs,
     #[command(flatten)]
@@ -210,12 +205,17 @@ impl ServeArgs {
         if self.traffic.uses_stdout() && !self.command.is_empty() {
             return Err("with a COMMAND, --audit-log needs a file instead of -".into());
         }
+        if self.memory && self.listen_tls.tls().is_some() && self.in_memory.secure_port.is_empty() {
+            return Err(
+                "with --memory, --listen-cert applies only to --secure-port; add that".into()
+            );
+        }
         self.access.check(&Listeners {
             zookeeper: self.address,
             http: self.http,
-            control: self.control,
+            control: self.in_memory.control,
             is_memory: self.memory,
-            has_tls: self.listen_tls.tls().is_some(),
+            has_tls: !self.memory && self.listen_tls.tls().is_some(),
         })
     }
 
@@ -240,20 +240,6 @@ fn parse_version(text: &str) -> Result<[u32; 3], String> {
     numbers.ok_or_else(|| "expected three numbers, such as 3.8.0".into())
 }
 
-/// Reads the `user:password` lines of `--sasl-users`.
-fn read_sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
-    let text = Secret::from_file(file)?;
-    let lines = text.expose().lines().enumerate();
-    let users = lines.map(|(index, line)| {
-        if line.contains(':') && line.is_ascii() {
-            Ok(Secret::new(line))
-        } else {
-            Err(format!("{}, line {}: expected user:password in ASCII", file.display(), index + 1))
-        }
-    });
-    users.collect()
-}
-
 /// Starts the server as a child process, then calls `exec` on `program`. Returns only on failure.
 fn exec_with_server(program: &OsString, args: &ServeArgs) -> io::Result<u8> {
     let mut server = Command::new(std::env::current_exe()?);
@@ -269,7 +255,8 @@ fn exec_with_server(program: &OsString, args: &ServeArgs) -> io::Result<u8> {
     let mut command = Command::new(program);
     command.args(args.command.iter().skip(1));
     let mut lines = server.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines);
-    for (name, is_wanted) in [("ZK_SERVER", true), ("ZK_CONTROL", args.control.is_some())] {
+    for (name, is_wanted) in [("ZK_SERVER", true), ("ZK_CONTROL", args.in_memory.control.is_some())]
+    {
         if is_wanted {
             let Some(line) = lines.next().transpose()? else {
                 // The server has printed why.
@@ -340,7 +327,13 @@ fn print(lines: &str) -> Result<(), Error> {
 
 /// Names `address` in the error of a listener.
 fn at(address: SocketAddr) -> impl Fn(Error) -> Error {
-    move |err| if err.op() == "listen" { err.at(address.to_string()) } else { err }
+    move |err| {
+        if err.op() == "listen" && err.path().is_empty() {
+            err.at(address.to_string())
+        } else {
+            err
+        }
+    }
 }
 
 async fn run_gateway(
@@ -367,8 +360,9 @@ async fn run_gateway(
         .with_version(args.version_as)
         .with_tick(args.tick)
         .with_limits(args.limits())
-        .with_max_per_address(args.max_per_address)
         .with_max_watches(args.max_watches);
+    let per_address = args.max_per_address.map(|limit| if limit == 0 { usize::MAX } else { limit });
+    let options = per_address.into_iter().fold(options, GatewayOptions::with_max_per_address);
     let options = root.into_iter().fold(options, GatewayOptions::with_root);
     let options = args.listen_tls.tls().into_iter().fold(options, GatewayOptions::with_tls);
     let options = args.allow_host.iter().fold(options, GatewayOptions::with_allowed_host);
@@ -442,20 +436,24 @@ async fn run_gateway(
     });
     loop {
         tokio::select! {
-                   () = &mut check => {}
-                   _ = hangups.recv() => match gateway.reload() {
-                       Ok(()) => {
-        reports::send(Level::INFO, || info!("reloaded"));
+            () = &mut check => {}
+            _ = hangups.recv() => reload(&gateway),
+            () = stop.recv() => break,
         }
-                       Err(err) => log_problem("reload failed; the old settings of that file stay", &err),
-                   },
-                   () = stop.recv() => break,
-               }
     }
     reports::send(Level::INFO, || info!("stopping"));
     notify_systemd(NotifyState::Stopping);
     gateway.shutdown().await;
     Ok(0)
+}
+
+fn reload(gateway: &Gateway) {
+    match gateway.reload() {
+        Ok(()) => {
+            reports::send(Level::INFO, || info!("reloaded"));
+        }
+        Err(err) => log_problem("reload failed; the old settings of that file stay", &err),
+    }
 }
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
@@ -472,52 +470,36 @@ fn log_problem(what: &'static str, err: &Error) {
     reports::send(Level::WARN, move || warn!(error, "{what}"));
 }
 
-/// Returns the options of a server with the nodes of `--tree`.
-async fn load_tree(name: &Path, files: &OfflineOptions) -> Result<ServerOptions, Error> {
-    if name.is_dir() || offline::is_snapshot(name) || offline::is_backup(name) {
-        let tree = saved::open(name, files)?;
-        if let Consistency::Inconsistent(why) = tree.consistency() {
-            print_message(format!("the source is inconsistent: {why}"));
-        }
-        return Server::memory().with_nodes(&tree).await;
-    }
-    Server::memory().with_tree(std::fs::read_to_string(name).map_err(|err| {
-        Error::new("serve", name.display().to_string(), ErrorKind::Input).with_cause(err)
-    })?)
-}
-
 async fn run_memory(
     args: &ServeArgs,
     files: &OfflineOptions,
     stop: &mut StopSignals,
 ) -> Result<u8, Error> {
-    let options = match &args.tree {
-        None => Server::memory(),
-        Some(name) => load_tree(name, files).await?,
-    };
-    let options = options.with_version(args.version_as).with_tick(args.tick);
-    let options = args.super_digest.iter().fold(options, ServerOptions::with_super_digest);
-    let options = args.allow_host.iter().fold(options, ServerOptions::with_allowed_host);
-    let users = args.sasl_users.as_deref().map(read_sasl_users).transpose();
-    let users = users
-        .map_err(|why| Error::new("serve", "--sasl-users", ErrorKind::Input).with_detail(why))?;
-    let port = match &args.port[..] {
-        [PortArg { cell: None, number }] => *number,
-        _ => {
-            let err = Error::new("serve", "--port", ErrorKind::Input);
-            return Err(err.with_detail("an in-memory server has one port, and no cells"));
-        }
-    };
-    let options = users.into_iter().flatten().fold(options, ServerOptions::with_sasl_user);
-    let mut server = options
+    if args.port.iter().any(|port| port.cell.is_some()) {
+        let err = Error::new("serve", "--port", ErrorKind::Input);
+        return Err(err.with_detail("an in-memory server has no cells"));
+    }
+    let mut ports = args.port.iter().map(|port| port.number);
+    let address = (args.address, ports.next().unwrap_or(2181)).into();
+    let options = args.in_memory.options(ports.collect(), args.listen_tls.tls(), files).await?;
+    let mut server = (args.allow_host.iter().fold(options, ServerOptions::with_allowed_host))
+        .with_version(args.version_as)
+        .with_tick(args.tick)
         .with_limits(args.limits())
+        .with_max_per_address(args.max_per_address.unwrap_or(0))
         .with_max_watches(args.max_watches)
         .with_max_bytes(args.max_bytes)
-        .bind((args.address, port))
-        .await?;
-    let mut lines = format!("listening on {}\n", server.address());
-    if let Some(address) = args.control {
-        lines += &format!("control on {}\n", server.control(address).await?);
+        .bind(address)
+        .await
+        .map_err(at(address))?;
+    let mut lines = format!("listening on {}\n", server.connect_string());
+    if let Some(address) = args.in_memory.control {
+        lines += &format!("control on {}\n", server.control(address).await.map_err(at(address))?);
+    }
+    let secure = server.members().into_iter().filter_map(|member| member.secure_address);
+    let secure: Vec<_> = secure.map(|address| address.to_string()).collect();
+    if !secure.is_empty() {
+        lines += &format!("tls on {}\n", secure.join(","));
     }
     print(&lines)?;
     stop.recv().await;

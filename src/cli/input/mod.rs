@@ -10,6 +10,8 @@ pub(crate) mod endpoint;
 #[cfg(feature = "serve")]
 pub(crate) mod listen_tls;
 pub(crate) mod location;
+#[cfg(feature = "serve")]
+pub(crate) mod memory;
 pub(crate) mod new_file;
 pub(crate) mod new_node;
 pub(crate) mod read_ahead;

@@ -333,7 +333,7 @@ impl Upstream {
         match &self.dialer {
             LinkDialer::Memory(shared) => tokio::select! {
                 () = self.keep_shared_link() => {}
-                () = shared.expire_sessions(Duration::from_secs(1)) => {}
+                () = shared.expire_sessions() => {}
             },
             _ => self.keep_shared_link().await,
         }

@@ -58,6 +58,7 @@ use self::cell::Upstream;
 pub use self::options::GatewayOptions;
 use self::shared_link::Phase;
 use self::state::{Core, PortKind};
+pub(super) use self::stream::SecurePort;
 use self::stream::Service;
 use super::socket::{self, listen_error};
 use crate::cells::Cells;

@@ -19,6 +19,8 @@ pub(super) struct Peer {
     pub(super) address: SocketAddr,
     /// The session id and the timeout in milliseconds, for `cons`.
     pub(super) session: Mutex<(i64, i64)>,
+    /// The time of the handshake, in milliseconds since 1970.
+    pub(super) established: i64,
     pub(super) kind: Mutex<SessionKind>,
     pub(super) received: AtomicU64,
     /// The number of watches that the client's task stores itself.
@@ -66,6 +68,7 @@ impl Peer {
             key,
             address,
             session: Mutex::default(),
+            established: crate::model::wall_clock().as_millis().try_into().unwrap_or_default(),
             kind: Mutex::new(SessionKind::Shared),
             received: AtomicU64::new(0),
             watches: AtomicUsize::new(0),

@@ -15,7 +15,7 @@ use super::stream::{ClientStream, Service};
 use super::top::Usage;
 use super::{cell_port, client};
 use crate::model::Deadline;
-use crate::serve::four_letter_words::{self, Health};
+use crate::serve::four_letter_words::{self, Health, ServerConfig};
 use crate::serve::socket::{self, Socket};
 
 /// How long the rate limit may delay a handshake. Clients give up after a part of their session timeout.
@@ -78,11 +78,19 @@ pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKin
 async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: PortKind) {
     let core = admission.core.clone();
     let tls = core.settings.tls.as_ref();
+    let Ok(own) = stream.local_addr() else { return };
     let mut socket = Socket::new(ClientStream::new(stream, address, tls, Service::ZooKeeper));
     let mut is_command = false;
     let answer = |word: &str| {
         is_command = true;
-        four_letter_words::answer(word, core.port_health(&port), || core.status())
+        core.reset_status(word);
+        let max_per_address = core.options.max_per_address;
+        let config = ServerConfig {
+            max_per_address,
+            secure_address: tls.map(|_| own),
+            ..ServerConfig::new(own)
+        };
+        four_letter_words::answer(word, core.port_health(&port), &config, || core.status())
     };
     let Some(request) = Box::pin(socket.handshake(answer)).await else {
         if !is_command && socket.unread() > 0 {

@@ -26,7 +26,7 @@ use super::top::Top;
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error, ZkPath};
 use crate::serve::four_letter_words::Health;
-use crate::wire::server::status::ServerStatus;
+use crate::wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
 /// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
 const MAX_BUFFERED_CHANGES: usize = 1024;
@@ -239,15 +239,31 @@ impl Core {
         let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
         let connections = peers.iter().map(|peer| {
             let (session, timeout) = *peer.session.lock();
-            (session, peer.address, timeout, peer.received.load(Ordering::Relaxed))
+            let received = peer.received.load(Ordering::Relaxed);
+            let status = ConnectionStatus::new(session, peer.address, timeout, peer.established);
+            ConnectionStatus { received, sent: received, ..status }
         });
+        let received = self.received.load(Ordering::Relaxed);
+        let granted = |millis| self.grant(millis).as_millis().try_into().unwrap_or(i64::MAX);
         ServerStatus {
             version: self.options.version.map(|part| part.to_string()).join("."),
             tree: None,
             watches: shared.chain(own).sum(),
-            received: self.received.load(Ordering::Relaxed),
+            mode: MemberMode::Standalone,
+            received,
+            sent: received,
             tick: self.options.tick,
+            session_timeouts: (granted(0), granted(i32::MAX)),
             connections: connections.collect(),
+        }
+    }
+
+    /// Resets the statistics that the four-letter command `word` resets.
+    pub(super) fn reset_status(&self, word: &str) {
+        match word {
+            "srst" => self.received.store(0, Ordering::Relaxed),
+            "crst" => self.peers().iter().for_each(|it| it.received.store(0, Ordering::Relaxed)),
+            _ => {}
         }
     }
 

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 
 use super::tls::{Encrypted, ListenerTls, tcp_of};
 use crate::conn::zk::Stream;
+use crate::model::{Error, Tls};
 use crate::serve::socket::Socket;
 
 /// What a port serves.
@@ -68,6 +69,25 @@ impl ClientStream {
             ClientStream::Encrypted(stream) => Some(tcp_of(&stream.inner).as_fd()),
             ClientStream::Handshaking(_) | ClientStream::Refused => None,
         }
+    }
+}
+
+/// The certificates of the in-memory server's TLS ports.
+#[derive(Clone)]
+pub(in crate::serve) struct SecurePort(Arc<ListenerTls>);
+
+impl SecurePort {
+    pub(in crate::serve) fn load(settings: &Tls) -> Result<Self, Error> {
+        Ok(SecurePort(Arc::new(ListenerTls::load(settings, Arc::default())?)))
+    }
+
+    /// Returns the connection of `client`, which is encrypted if there is a `port`.
+    pub(in crate::serve) fn accept(
+        port: Option<&Self>,
+        stream: TcpStream,
+        client: SocketAddr,
+    ) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
+        ClientStream::new(stream, client, port.map(|port| &port.0), Service::ZooKeeper)
     }
 }
 

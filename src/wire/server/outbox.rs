@@ -82,9 +82,10 @@ impl Outbox {
         unsent.end
     }
 
-    /// Returns the number of unsent bytes.
-    pub(crate) fn len(&self) -> usize {
-        self.unsent.lock().frames.len()
+    /// Whether the connection stays open, and has at most `limit` unsent bytes.
+    pub(crate) fn has_room(&self, limit: usize) -> bool {
+        let unsent = self.unsent.lock();
+        unsent.end == ConnectionEnd::Open && unsent.frames.len() <= limit
     }
 
     /// Waits until there may be new frames or an end.
@@ -92,14 +93,9 @@ impl Outbox {
         self.arrived.notified().await;
     }
 
-    /// Whether the connection must end now.
-    pub(crate) fn is_aborted(&self) -> bool {
-        self.unsent.lock().end == ConnectionEnd::Now
-    }
-
-    /// Waits until the connection must end now.
-    pub(crate) async fn aborted(&self) {
-        while !self.is_aborted() {
+    /// Waits until the connection must end as `end` says, or sooner.
+    pub(crate) async fn ended(&self, end: ConnectionEnd) {
+        while self.unsent.lock().end < end {
             self.changed().await;
         }
     }

@@ -159,8 +159,15 @@ pub(crate) struct WatchTable {
 
 impl WatchTable {
     /// The number of watched paths, counted for each session.
+    #[cfg(feature = "serve")]
     pub(crate) fn count(&self) -> usize {
         self.by_session.values().map(HashSet::len).sum()
+    }
+
+    /// Returns the watches of `session`.
+    pub(crate) fn of(&self, session: i64) -> impl Iterator<Item = (&str, Kinds)> {
+        let paths = self.by_session.get(&session).into_iter().flatten();
+        paths.map(move |path| (&**path, self.kinds_of(session, path)))
     }
 
     pub(crate) fn count_of(&self, session: i64) -> usize {

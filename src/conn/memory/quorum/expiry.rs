@@ -102,6 +102,11 @@ impl ExpiryIndex {
 pub(super) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
 
 impl QuorumState {
+    pub(super) fn set_container_check_interval(&mut self, interval: Duration) {
+        self.container_check_interval = millis(interval).max(1);
+        self.next_container_check = self.clock.now() + self.container_check_interval;
+    }
+
     /// Ends a session with its watches and ephemeral nodes. Returns `false` if there is no such
     /// session.
     pub(crate) fn end_session(&mut self, session: i64, final_state: SessionState) -> bool {
@@ -152,11 +157,11 @@ impl QuorumState {
             let emptied = self.emptied_containers();
             // If this check finds nothing, the other overdue checks would find nothing either: skip them.
             let checks = if emptied.is_empty() {
-                (now - self.next_container_check) / CONTAINER_CHECK_INTERVAL
+                (now - self.next_container_check) / self.container_check_interval
             } else {
                 0
             };
-            self.next_container_check += (checks + 1) * CONTAINER_CHECK_INTERVAL;
+            self.next_container_check += (checks + 1) * self.container_check_interval;
             for path in emptied {
                 self.delete_nodes(&[path]);
             }

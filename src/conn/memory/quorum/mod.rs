@@ -11,6 +11,8 @@ pub(super) mod events;
 pub(super) mod expiry;
 pub(super) mod json;
 #[cfg(any(test, feature = "serve"))]
+pub(super) mod members;
+#[cfg(any(test, feature = "serve"))]
 pub(super) mod network_clients;
 pub(super) mod session_params;
 pub(super) mod state;
@@ -107,6 +109,13 @@ impl MemoryQuorum {
     #[must_use]
     pub fn with_version(self, version: [u32; 3]) -> Self {
         self.state().version = version;
+        self
+    }
+
+    /// Sets how often emptied containers are deleted, like `znode.container.checkIntervalMs`; by default every minute.
+    #[must_use]
+    pub fn with_container_check_interval(self, interval: Duration) -> Self {
+        self.state().set_container_check_interval(interval);
         self
     }
 

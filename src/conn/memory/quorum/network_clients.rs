@@ -3,18 +3,19 @@
 //! Committed changes notify these watches. The folder `served` executes the requests of these clients.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::access::{self, ClientIdentity};
+use super::members::ServedMember;
 use super::transaction::NodeChange;
 use crate::model::{Perms, Secret};
-use crate::wire::WatchEvent;
 use crate::wire::server::outbox::Outbox;
+use crate::wire::server::status::ConnectionStatus;
 use crate::wire::server::watch_table::WatchTable;
+use crate::wire::{OpCode, WatchEvent};
 
 /// The sessions and watches of all network clients, and the settings of the server.
 pub(crate) struct NetworkClients {
@@ -23,14 +24,29 @@ pub(crate) struct NetworkClients {
     pub(crate) last_session: i64,
     pub(crate) last_connection: u64,
     pub(crate) settings: ServedSettings,
-    pub(crate) received: u64,
+    pub(crate) members: Vec<ServedMember>,
+    /// Whether the members cannot reach each other.
+    pub(crate) is_partitioned: bool,
+    pub(crate) lost_replies: Vec<LostReply>,
+}
+
+/// Describes a request whose reply is to be lost.
+pub(crate) struct LostReply {
+    pub(crate) op: Option<OpCode>,
+    /// The start of its path.
+    pub(crate) prefix: String,
 }
 
 /// The configuration of the in-memory server.
 #[derive(Clone, Debug)]
 pub(crate) struct ServedSettings {
-    /// ZooKeeper's `tickTime`. Session timeouts are 2 to 20 ticks, and sessions expire on a tick.
+    /// ZooKeeper's `tickTime`. Sessions expire on a tick.
     pub(crate) tick: Duration,
+    /// The limits of session timeouts; by default 2 and 20 ticks.
+    pub(crate) min_session_timeout: Option<Duration>,
+    pub(crate) max_session_timeout: Option<Duration>,
+    /// Whether members without a quorum serve reads.
+    pub(crate) has_read_only_mode: bool,
     /// The `digest` id of the superuser, in the format of an ACL.
     pub(crate) super_digest: Option<String>,
     /// The SASL users, as `user:password`. If there are none, SASL is disabled.
@@ -45,6 +61,9 @@ impl Default for ServedSettings {
     fn default() -> Self {
         ServedSettings {
             tick: Duration::from_secs(2),
+            min_session_timeout: None,
+            max_session_timeout: None,
+            has_read_only_mode: false,
             super_digest: None,
             sasl_users: Vec::new(),
             max_watches: 1_000_000,
@@ -62,17 +81,27 @@ pub(crate) struct NetworkClient {
     pub(crate) last_request: i64,
     /// `None` while the client is disconnected.
     pub(crate) link: Option<NetworkLink>,
+    /// The read-only member that has opened the session. No other member knows it.
+    pub(crate) local_to: Option<usize>,
+}
+
+impl NetworkClient {
+    /// When the session expires, rounded up to a multiple of `tick` milliseconds.
+    pub(crate) fn expiry(&self, tick: i64) -> i64 {
+        (self.last_request + self.timeout + tick - 1) / tick * tick
+    }
 }
 
 /// The current connection of a `NetworkClient`.
 pub(crate) struct NetworkLink {
     pub(crate) connection: u64,
-    pub(crate) address: SocketAddr,
+    /// The index of the member at which it ends.
+    pub(crate) member: usize,
     pub(crate) out: Arc<Outbox>,
     pub(crate) identities: Arc<[ClientIdentity]>,
     /// The nonce of a SASL exchange that has begun.
     pub(crate) nonce: Option<String>,
-    pub(crate) received: u64,
+    pub(crate) status: ConnectionStatus,
 }
 
 /// The ids of a network connection and of the session that it has opened or resumed.
@@ -84,17 +113,19 @@ pub(crate) struct Attached {
 
 impl Default for NetworkClients {
     fn default() -> Self {
-        // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is the
-        // server id.
+        // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is left
+        // for the member's id.
         let millis = i64::try_from(crate::model::wall_clock().as_millis()).unwrap_or_default();
-        let last_session = (1 << 56) | (((millis << 24).cast_unsigned() >> 8).cast_signed());
+        let last_session = ((millis << 24).cast_unsigned() >> 8).cast_signed();
         NetworkClients {
             clients: HashMap::new(),
             watches: WatchTable::default(),
             last_session,
             last_connection: 0,
             settings: ServedSettings::default(),
-            received: 0,
+            members: vec![ServedMember::default()],
+            is_partitioned: false,
+            lost_replies: Vec::new(),
         }
     }
 }
@@ -104,10 +135,13 @@ impl NetworkClients {
     pub(super) fn notify(&mut self, change: &NodeChange, zxid: i64) {
         let NodeChange { event, acl } = change;
         for session in self.watches.fire(event.path.as_str(), event.kind) {
-            if let Some(link) = self.clients.get(&session).and_then(|client| client.link.as_ref())
+            if let Some(link) =
+                self.clients.get_mut(&session).and_then(|client| client.link.as_mut())
                 && access::allows(acl, Perms::READ, &link.identities)
             {
                 link.out.event(zxid, &WatchEvent::of(event.kind, event.path.to_string()));
+                link.status.sent += 1;
+                self.members.get_mut(link.member).into_iter().for_each(|member| member.sent += 1);
             }
         }
     }
@@ -131,8 +165,42 @@ impl NetworkClients {
 
     /// The tick in milliseconds.
     pub(crate) fn tick(&self) -> i64 {
-        i64::try_from(self.settings.tick.as_millis()).unwrap_or(i64::MAX / 64).max(1)
+        positive_millis(self.settings.tick)
     }
+
+    /// The shortest and the longest session timeout, in milliseconds.
+    pub(crate) fn session_timeouts(&self) -> (i64, i64) {
+        let ServedSettings { tick, min_session_timeout: min, max_session_timeout: max, .. } =
+            self.settings;
+        let limit = |set: Option<Duration>, ticks| {
+            positive_millis(set.unwrap_or(tick.saturating_mul(ticks)))
+        };
+        (limit(min, 2), limit(max, 20))
+    }
+
+    /// Counts a request of `attached` and its reply, which has `zxid`.
+    pub(crate) fn count_reply(
+        &mut self,
+        attached: Attached,
+        op: Option<OpCode>,
+        (xid, zxid): (i32, i64),
+        now: i64,
+    ) {
+        let Some(NetworkLink { member, status, .. }) = self.link(attached) else { return };
+        (status.received, status.sent) = (status.received + 1, status.sent + 1);
+        (status.last_op, status.last_zxid, status.last_reply) = (op, zxid, now);
+        // Pings and other special requests have negative numbers.
+        status.last_xid = if xid >= 0 { xid } else { status.last_xid };
+        let member = *member;
+        if let Some(member) = self.members.get_mut(member) {
+            (member.received, member.sent) = (member.received + 1, member.sent + 1);
+        }
+    }
+}
+
+/// Converts a setting to milliseconds that fit ZooKeeper's protocol.
+fn positive_millis(time: Duration) -> i64 {
+    i32::try_from(time.as_millis()).unwrap_or(i32::MAX).max(1).into()
 }
 
 impl NetworkLink {

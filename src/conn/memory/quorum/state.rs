@@ -47,6 +47,8 @@ pub(crate) struct QuorumState {
     pub(crate) version: [u32; 3],
     /// When to check containers next.
     pub(super) next_container_check: i64,
+    /// The time between two checks, in milliseconds.
+    pub(crate) container_check_interval: i64,
 }
 
 impl QuorumState {
@@ -64,6 +66,7 @@ impl QuorumState {
             served: NetworkClients::default(),
             version: [3, 8, 0],
             next_container_check,
+            container_check_interval: CONTAINER_CHECK_INTERVAL,
         }
     }
 
@@ -76,7 +79,14 @@ impl QuorumState {
 
     /// Advances the clock, and ends everything that expires by then.
     pub(super) fn advance(&mut self, by: Duration) {
+        #[cfg(any(test, feature = "serve"))]
+        let before = self.clock.now();
         self.clock.advance(by);
+        #[cfg(any(test, feature = "serve"))]
+        {
+            let millis = self.clock.now() - before;
+            self.advance_network_sessions(millis);
+        }
         self.expire_due();
     }
 

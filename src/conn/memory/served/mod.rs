@@ -4,26 +4,28 @@
 //! enter the [`Outbox`] of a connection under that lock. This preserves ZooKeeper's order: an event comes
 //! before any reply that shows the change, and after the reply that has set the watch.
 
+mod faults;
 mod requests;
 mod sasl;
+mod status;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::quorum::access::ClientIdentity;
-use super::quorum::expiry::Lifetime;
+use super::quorum::members::ServedMember;
 pub(crate) use super::quorum::network_clients::{Attached, ServedSettings};
 use super::quorum::network_clients::{NetworkClient, NetworkLink};
-use super::quorum::state::QuorumState;
 use super::quorum::transaction::is_system_node;
 use super::quorum::tree::DataTree;
 use super::quorum::{MemoryQuorum, json};
 use crate::model::{Error, ZkPath};
 use crate::tree::Entry;
 use crate::wire::server::outbox::{ConnectionEnd, Outbox};
-use crate::wire::server::status::{ServerStatus, TreeStatus};
+use crate::wire::server::status::{ConnectionStatus, MemberMode};
 use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
 
 /// The nodes with which a server starts, and which a reset restores.
@@ -37,116 +39,105 @@ pub(crate) enum InitialTree {
 }
 
 impl MemoryQuorum {
-    /// Sets how network clients are served.
-    pub(crate) fn set_served_settings(&self, settings: ServedSettings) {
-        self.state().served.settings = settings;
+    /// Sets how network clients are served, and starts that many `members`.
+    pub(crate) fn start_serving(&self, settings: ServedSettings, members: usize) {
+        let mut state = self.state();
+        let member = ServedMember { mode: MemberMode::Looking, ..ServedMember::default() };
+        let served = &mut state.served;
+        (served.settings, served.members, served.is_partitioned) =
+            (settings, vec![member; members], false);
+        state.elect();
     }
 
-    /// Opens or resumes the session of a connection, and adds the reply to `out`. Returns `None` if the
-    /// session has ended.
+    /// Opens or resumes the session of a connection to `member`, and adds the reply to `out`. Returns `None` if the
+    /// session has ended, or if the member cannot serve it and sends no reply.
     pub(crate) fn attach(
         &self,
         request: &ConnectRequest,
-        address: SocketAddr,
+        (member, address): (usize, SocketAddr),
         out: &Arc<Outbox>,
     ) -> Option<Attached> {
         let mut state = self.state();
         state.expire_due();
-        let now = state.clock.now();
-        let tick = state.served.tick();
-        let timeout = i64::from(request.timeout).clamp(2 * tick, 20 * tick);
+        let local_to = match state.served.mode(member) {
+            MemberMode::Standalone | MemberMode::Leader | MemberMode::Follower => None,
+            MemberMode::ReadOnly if request.read_only == Some(true) => Some(member),
+            MemberMode::ReadOnly | MemberMode::Looking | MemberMode::Stopped => return None,
+        };
+        let (now, (min, max)) = (state.clock.now(), state.served.session_timeouts());
+        let timeout = i64::from(request.timeout).max(min).min(max);
         let session = match request.session_id {
             0 => {
-                // Opening a session uses a zxid.
-                state.stamp();
+                // Opening a session uses a zxid, unless no quorum knows it.
+                if local_to.is_none() {
+                    state.stamp();
+                }
                 let served = &mut state.served;
                 served.last_session += 1;
+                let session = served.last_session | ((member as i64 + 1) << 56);
                 let password = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
-                let client = NetworkClient { password, timeout, last_request: now, link: None };
-                served.clients.insert(served.last_session, client);
-                served.last_session
+                let client =
+                    NetworkClient { password, timeout, last_request: now, link: None, local_to };
+                served.clients.insert(session, client);
+                session
             }
             session => session,
         };
-        let served = &mut state.served;
-        served.last_connection += 1;
-        let connection = served.last_connection;
-        let is_new = request.session_id == 0;
-        let client = served
-            .clients
-            .get_mut(&session)
-            .filter(|client| is_new || request.passwd.0.as_ref() == Some(&client.password));
-        let Some(client) = client else {
+        let (zxid, served) = (state.zxid, &mut state.served);
+        let known = served.clients.get(&session);
+        // Only a quorum can resume its sessions.
+        if local_to.is_some() && known.is_some_and(|client| client.local_to.is_none()) {
+            return None;
+        }
+        let is_valid = |client: &&NetworkClient| {
+            let has_password = request.passwd.0.as_ref() == Some(&client.password);
+            client.local_to == local_to && (request.session_id == 0 || has_password)
+        };
+        let Some(password) = known.filter(is_valid).map(|client| client.password.clone()) else {
             out.payload(&ConnectResponse::expired(request).encode());
             return None;
         };
-        (client.timeout, client.last_request) = (timeout, now);
-        let link = NetworkLink {
-            connection,
-            address,
-            out: out.clone(),
-            identities: [ClientIdentity { scheme: "ip", id: address.ip().to_string() }].into(),
-            nonce: None,
-            received: 0,
-        };
-        let older = client.link.replace(link);
         let response = ConnectResponse {
             protocol_version: 0,
             timeout: i32::try_from(timeout).unwrap_or(i32::MAX),
             session_id: session,
-            passwd: Hidden(Some(client.password.clone())),
-            read_only: request.read_only.map(|_| false),
+            passwd: Hidden(Some(password)),
+            read_only: request.read_only.map(|_| local_to.is_some()),
         };
         out.payload(&response.encode());
-        if let Some(older) = older {
-            served.watches.end(session);
-            older.out.end(ConnectionEnd::Now);
-        }
-        Some(Attached { session, connection })
+        served.disconnect(session, ConnectionEnd::Now);
+        served.last_connection += 1;
+        let attached = Attached { session, connection: served.last_connection };
+        let client = served.clients.get_mut(&session)?;
+        (client.timeout, client.last_request) = (timeout, now);
+        client.link = Some(NetworkLink {
+            connection: attached.connection,
+            member,
+            out: out.clone(),
+            identities: [ClientIdentity { scheme: "ip", id: address.ip().to_string() }].into(),
+            nonce: None,
+            status: ConnectionStatus::new(session, address, timeout, now),
+        });
+        served.count_reply(attached, None, (0, zxid), now);
+        Some(attached)
     }
 
     /// Forgets a connection with its watches. The session survives until its timeout.
     pub(crate) fn detach(&self, attached: Attached) {
-        let mut state = self.state();
-        if let Some(client) = state.served.client(attached) {
-            client.link = None;
-            state.served.watches.end(attached.session);
+        let served = &mut self.state().served;
+        if served.client(attached).is_some() {
+            served.disconnect(attached.session, ConnectionEnd::Now);
         }
     }
 
-    /// Expires the sessions that have sent no request within their timeout.
-    pub(crate) fn expire_idle_sessions(&self) {
+    /// Ends the sessions and nodes that are due. Returns when to call it again.
+    pub(crate) fn expire_served(&self) -> Duration {
         let mut state = self.state();
-        state.expire_due();
         let (now, tick) = (state.clock.now(), state.served.tick());
-        let is_due = |client: &NetworkClient| {
-            ((client.last_request + client.timeout) / tick + 1) * tick <= now
-        };
-        let due = state.served.clients.iter().filter(|(_, client)| is_due(client));
-        let due: Vec<i64> = due.map(|(session, _)| *session).collect();
-        for session in due {
-            state.end_served_session(session, ConnectionEnd::Now);
-        }
-    }
-
-    /// Ends the session of a network client. Returns whether it existed.
-    pub(crate) fn end_served_session(&self, session: i64) -> bool {
-        self.state().end_served_session(session, ConnectionEnd::Now)
-    }
-
-    /// Closes the connection of `session`, or all connections. Returns their number. Sessions stay open.
-    pub(crate) fn close_served_connections(&self, session: Option<i64>) -> usize {
-        let state = self.state();
-        let clients = state.served.clients.iter();
-        let links = clients
-            .filter(|(id, _)| session.is_none_or(|session| session == **id))
-            .filter_map(|(_, client)| client.link.as_ref());
-        links.map(|link| link.out.end(ConnectionEnd::Now)).count()
-    }
-
-    /// The sessions of network clients.
-    pub(crate) fn served_sessions(&self) -> Vec<i64> {
-        self.state().served.clients.keys().copied().collect()
+        state.expire_network_sessions(tick);
+        state.expire_due();
+        let pause = (tick - now % tick).min(state.container_check_interval);
+        Duration::from_millis(pause.unsigned_abs())
     }
 
     /// Deletes all nodes, and loads `tree`. Sessions survive, and their watches fire.
@@ -165,43 +156,5 @@ impl MemoryQuorum {
         state.tree = DataTree::new();
         state.restore(saved)?;
         state.fill(nodes)
-    }
-
-    pub(crate) fn status(&self) -> ServerStatus {
-        let state = self.state();
-        let connections = state.served.clients.iter().filter_map(|(session, client)| {
-            let link = client.link.as_ref()?;
-            Some((*session, link.address, client.timeout, link.received))
-        });
-        let (first, last) = (Lifetime::Ephemeral(i64::MIN), Lifetime::Ephemeral(i64::MAX));
-        ServerStatus {
-            version: state.version.map(|part| part.to_string()).join("."),
-            tree: Some(TreeStatus {
-                zxid: state.zxid,
-                nodes: state.tree.nodes.len(),
-                ephemerals: state.tree.expiry.between(first, last).count(),
-                bytes: state.tree.bytes,
-            }),
-            watches: state.served.watches.count(),
-            received: state.served.received,
-            tick: state.served.settings.tick,
-            connections: connections.collect(),
-        }
-    }
-}
-
-impl QuorumState {
-    /// Ends a session with its watches and its ephemeral nodes, and then its connection.
-    fn end_served_session(&mut self, session: i64, end: ConnectionEnd) -> bool {
-        if !self.served.clients.contains_key(&session) {
-            return false;
-        }
-        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
-        self.delete_nodes(&paths);
-        self.served.watches.end(session);
-        if let Some(NetworkClient { link: Some(link), .. }) = self.served.clients.remove(&session) {
-            link.out.end(end);
-        }
-        true
     }
 }

@@ -46,11 +46,18 @@ impl MemoryQuorum {
         if !matches!(known, Some(OpCode::Auth | OpCode::Sasl)) {
             client.last_request = now;
         }
-        let Some(link) = client.link.as_mut() else { return out.end(ConnectionEnd::Now) };
-        link.received += 1;
+        let Some(link) = &client.link else { return out.end(ConnectionEnd::Now) };
+        let is_read_only = client.local_to.is_some();
         let caller = Caller { session: from.session, identities: link.identities.clone() };
-        state.served.received += 1;
+        let is_lost = matches!(&request, Some(Ok(request)) if state.served.loses_reply(request));
+        if is_lost {
+            // Earlier replies still arrive, and no later frame does.
+            out.end(ConnectionEnd::WhenSent);
+        }
         match request {
+            Some(Ok(request)) if is_read_only && needs_quorum(&request) => {
+                out.reply(xid, state.zxid, &Err(ErrorCode::NOT_READ_ONLY));
+            }
             None => {
                 out.reply(xid, -1, &Err(ErrorCode::UNIMPLEMENTED));
                 out.end(ConnectionEnd::WhenSent);
@@ -82,7 +89,13 @@ impl MemoryQuorum {
                 out.reply(xid, state.zxid, &result);
             }
         }
+        let zxid = state.zxid;
+        state.served.count_reply(from, known, (xid, zxid), now);
     }
+}
+
+fn needs_quorum(request: &Request) -> bool {
+    request.is_transaction() || matches!(request, Request::Sync { .. } | Request::Reconfig { .. })
 }
 
 impl QuorumState {
