@@ -63,6 +63,7 @@ mod search;
 mod secured;
 mod semaphore;
 mod serve;
+mod serve_faults;
 mod sessions;
 mod shard_lock;
 mod sharing;

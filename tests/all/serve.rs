@@ -280,6 +280,32 @@ async fn tests_reset_the_tree_and_end_sessions_by_http() {
     assert!(post(control, "/expire?session=x").await.starts_with("HTTP/1.1 400"));
 }
 
+#[tokio::test]
+async fn tests_stop_and_start_members_by_http() {
+    let program = Program::start(&["--members", "3", "--control", "127.0.0.1:0"], 2);
+    let [addresses, control] = &program.1[..] else { panic!("{:?}", program.1) };
+    let second = addresses.split(',').nth(1).unwrap();
+    for (request, mode) in [
+        ("/stop?member=3", "Mode: leader"),
+        ("/stop?member=1", "not currently serving"),
+        ("/start?member=3", "Mode: follower"),
+        ("/lose-quorum", "not currently serving"),
+        ("/restore-quorum", "Mode: follower"),
+        ("/restart?member=2", "Mode: follower"),
+        ("/lose-reply?op=setData&path=/a", "Mode: follower"),
+        ("/advance?ms=18446744073709551615", "Mode: follower"),
+        ("/heal", "Mode: follower"),
+    ] {
+        assert!(post(control, request).await.starts_with("HTTP/1.1 200"), "{request}");
+        assert!(ask(second, "srvr").await.contains(mode), "{request}");
+    }
+    for request in ["/stop?member=4", "/stop?membre=1", "/lose-reply?op=make", "/advance"] {
+        assert!(post(control, request).await.starts_with("HTTP/1.1 400"), "{request}");
+    }
+    let conn = ZkConn::connect(addresses, SessionOptions::default()).await.unwrap();
+    conn.create("/a", "", Mode::Persistent).await.unwrap();
+}
+
 /// A file of this repository.
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
