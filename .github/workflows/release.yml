@@ -16,7 +16,7 @@ jobs:
 
   package:
     runs-on: ubuntu-24.04
-    # The wheel and the npm package need at most the C library of this image.
+    # The wheel, the npm package and the jar need at most the C library of this image.
     container: rust:1.95-bookworm
     timeout-minutes: 90
     steps:
@@ -44,7 +44,7 @@ jobs:
         with:
           name: packages
       - run: |
-          sha256sum zkcells zkcells_*.deb zkcells-*.whl zkcells-*.tgz >SHA256SUMS
+          sha256sum zkcells zkcells_*.deb zkcells-*.whl zkcells-*.tgz zkcells-*.jar >SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -321,9 +321,10 @@ async fn kazoo_uses_its_recipes_on_the_server() {
 }
 
 #[test]
-fn the_example_for_pytest_works() {
+fn the_pytest_fixture_and_its_examples_work_with_kazoo() {
     let guide = std::fs::read_to_string(file("etc/docs/test-server.md")).unwrap();
-    let example = guide.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
+    let blocks = guide.split("```python\n").skip(1);
+    let example: String = blocks.map(|rest| rest.split("```").next().unwrap()).collect();
     let test = Path::new(env!("CARGO_TARGET_TMPDIR")).join("test_config.py");
     std::fs::write(&test, example).unwrap();
     let packages = std::env::join_paths([file("etc/python"), package().into()]).unwrap();
@@ -331,7 +332,8 @@ fn the_example_for_pytest_works() {
     let path = std::env::var_os("PATH").unwrap();
     let path = std::env::join_paths([programs].into_iter().chain(std::env::split_paths(&path)));
     let mut python = Command::new("python3");
-    python.args(["-m", "pytest", "-p", "zkcells.pytest", "-p", "no:cacheprovider"]).arg(test);
+    python.args(["-B", "-m", "pytest", "-p", "zkcells.pytest", "-p", "no:cacheprovider"]);
+    python.arg(test).arg(file("tests/data/test_fixture.py"));
     let output = python.env("PYTHONPATH", packages).env("PATH", path.unwrap()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
