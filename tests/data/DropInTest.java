@@ -47,7 +47,7 @@ class DropInTest {
     void sessionSurvivesStopAndRestart() throws Exception {
         try (var server = new TestingServer(); var client = connect(server.getConnectString())) {
             client.create().withMode(CreateMode.EPHEMERAL).forPath("/mine");
-            assertEquals(60_000, handle(client).getSessionTimeout());
+            assertEquals(20_000, handle(client).getSessionTimeout());
             server.stop();
             await(ConnectionState.SUSPENDED);
             server.restart();
@@ -86,6 +86,15 @@ class DropInTest {
                     assertNull(client.checkExists().forPath("/a"));
                 }
             }
+        }
+    }
+
+    @Test
+    void shortestSessionTimeoutIsOneTick() throws Exception {
+        var spec = new InstanceSpec(null, -1, -1, -1, true, -1, 70_000, -1);
+        try (var server = new TestingServer(spec, true); var client = connect(server.getConnectString())) {
+            await(ConnectionState.CONNECTED);
+            assertEquals(70_000, handle(client).getSessionTimeout());
         }
     }
 

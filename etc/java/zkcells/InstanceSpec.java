@@ -84,7 +84,7 @@ public final class InstanceSpec {
         return serverId;
     }
 
-    /** Returns the tick time in milliseconds, or -1 for the default of 3,000. */
+    /** Returns the tick time in milliseconds, or -1 for the default of 1,000. Sessions last 1 to 20 ticks. */
     public int getTickTime() {
         return tickTime;
     }
@@ -137,7 +137,10 @@ public final class InstanceSpec {
     /** Returns the options of {@code zk serve} for these settings and ZooKeeper's system properties, but no port. */
     synchronized List<String> options() {
         Map<String, Object> settings = new HashMap<>(properties);
-        settings.putIfAbsent("tickTime", tickTime > 0 ? tickTime : 3000);
+        // Curator's defaults, which differ from ZooKeeper's.
+        int tick = tickTime > 0 ? tickTime : 1000;
+        settings.putIfAbsent("tickTime", tick);
+        settings.putIfAbsent("minSessionTimeout", tick);
         settings.putIfAbsent("maxClientCnxns", Math.max(maxClientCnxns, 0));
         List<String> options = new ArrayList<>();
         add(options, "--tick=%sms", settings.remove("tickTime"));
