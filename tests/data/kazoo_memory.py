@@ -7,6 +7,7 @@ control API.
 import tempfile
 from pathlib import Path
 
+import pytest
 import zkcells
 from kazoo.testing import common, harness
 
@@ -81,3 +82,16 @@ class Cluster(common.ZookeeperCluster):
 
 
 harness.ZookeeperCluster = Cluster
+
+
+@pytest.fixture(autouse=True)
+def slow_replies(request):
+    """One test expects to close its connection before the reply to a write arrives. That needs a slower server."""
+    if request.node.name != "test_connection_dropped":
+        yield
+        return
+    cluster = harness.get_global_cluster()
+    cluster.start()
+    cluster.server.delay(200)
+    yield
+    cluster.server.delay(0)
