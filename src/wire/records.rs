@@ -63,9 +63,10 @@ impl From<Acl> for model::Acl {
 
 impl JuteRecord for Acl {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        let (perms, scheme) = (JuteRecord::read(from)?, JuteRecord::read(from)?);
-        // Kazoo sends an empty identity as null.
-        Ok(Acl { perms, scheme, id: Option::read(from)?.unwrap_or_default() })
+        let perms = JuteRecord::read(from)?;
+        // Kazoo sends an empty identity as null. In Java's `new Id()`, the scheme is null, too.
+        let mut text = || Option::<String>::read(from).map(Option::unwrap_or_default);
+        Ok(Acl { perms, scheme: text()?, id: text()? })
     }
 
     fn write(&self, to: &mut BytesMut) {
