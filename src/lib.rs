@@ -194,6 +194,10 @@ mod readme {}
 #[doc = include_str!("../etc/docs/library.md")]
 mod library_guide {}
 
+#[cfg(doctest)]
+#[doc = include_str!("../etc/docs/testing.md")]
+mod testing_guide {}
+
 #[cfg(all(doctest, feature = "serve"))]
 #[doc = include_str!("../etc/docs/test-server.md")]
 mod test_server_guide {}

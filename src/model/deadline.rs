@@ -4,10 +4,13 @@ use std::time::{Duration, SystemTime};
 
 use rustix::time::{ClockId, clock_gettime};
 
+use super::paused_clock;
+
 /// The time by which a reply is needed.
 ///
 /// It uses `CLOCK_BOOTTIME`. Unlike [`std::time::Instant`] on Linux, that clock continues while the
-/// machine is suspended.
+/// machine is suspended. In a test with a [`MemoryConn`](crate::MemoryConn#paused-time), it follows Tokio's
+/// paused clock instead.
 ///
 /// ```
 /// use std::time::Duration;
@@ -24,6 +27,10 @@ impl Deadline {
 
     /// The current time.
     pub fn now() -> Self {
+        paused_clock::now().unwrap_or_else(Self::system_now)
+    }
+
+    fn system_now() -> Self {
         let now = clock_gettime(ClockId::Boottime);
         // The time since boot is never negative, and its nanoseconds are below a second.
         Deadline(Duration::new(
@@ -34,7 +41,7 @@ impl Deadline {
 
     /// The time since boot, suspended time included.
     pub(crate) fn since_boot() -> Duration {
-        Self::now().0
+        Self::system_now().0
     }
 
     /// `wait` from now. Saturates: a very long wait never overflows.
@@ -76,8 +83,13 @@ impl Deadline {
 }
 
 /// Returns the time since 1970 by the system clock. Never use it for deadlines: that clock can jump.
-#[expect(clippy::disallowed_methods, reason = "the only use of the system clock")]
 pub(crate) fn wall_clock() -> Duration {
+    paused_clock::wall_clock().unwrap_or_else(system_time)
+}
+
+/// Like [`wall_clock`], but ignores Tokio's paused clock.
+#[expect(clippy::disallowed_methods, reason = "the only use of the system clock")]
+pub(crate) fn system_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 

@@ -15,6 +15,7 @@ mod node;
 pub mod null;
 mod path;
 mod path_conversions;
+pub(crate) mod paused_clock;
 mod request;
 mod session;
 mod tls;

@@ -3,6 +3,9 @@
 //! Each thread has its own current-thread runtime. So its timers use real time even if the caller's
 //! runtime has a paused clock, and its tasks continue after the caller's runtime has ended. The
 //! threads are never joined.
+//!
+//! The exception is a test that follows Tokio's paused clock; see `model::paused_clock`. That clock jumps
+//! ahead when its runtime is idle, so timers and cleanup must run on that runtime.
 
 use std::future::Future;
 use std::sync::OnceLock;
@@ -12,6 +15,8 @@ use tokio::runtime::{Builder, Handle};
 use tokio::time::Sleep;
 use tracing::dispatcher::{Dispatch, get_default, has_been_set, set_default};
 use tracing::subscriber::NoSubscriber;
+
+use crate::model::paused_clock;
 
 /// Runs all sessions and timers. A blocked call here stops every ping of the process.
 ///
@@ -23,12 +28,16 @@ use tracing::subscriber::NoSubscriber;
 pub(crate) static SESSION_IO: Background = Background::new("zkcells-io", mute);
 
 /// Runs cleanup of recipes and replication. It calls connections, which may be user code.
-pub(crate) static BACKGROUND: Background = Background::new("zkcells-keeper", || {});
+pub(crate) static BACKGROUND: Background =
+    Background::new("zkcells-keeper", || {}).or_paused_runtime();
 
-/// Sleeps in real time, on any runtime, even if that runtime's clock is paused.
+/// Sleeps on any runtime, by the same clock as `Deadline`.
 pub(crate) async fn sleep(wait: Duration) {
     // Tokio's timers are bounded; deadlines are not.
     let wait = wait.min(Duration::from_secs(1 << 25));
+    if paused_clock::is_followed() {
+        return tokio::time::sleep(wait).await;
+    }
     match SESSION_IO.timer(wait) {
         Ok(timer) => timer.await,
         Err(_) => tokio::time::sleep(wait).await,
@@ -48,12 +57,19 @@ pub(crate) struct Background {
     name: &'static str,
     /// Called on the thread when it starts, and each time it wakes up.
     on_wake: fn(),
+    uses_paused_runtime: bool,
     handle: OnceLock<Result<Handle, String>>,
 }
 
 impl Background {
     pub(crate) const fn new(name: &'static str, on_wake: fn()) -> Self {
-        Background { name, on_wake, handle: OnceLock::new() }
+        Background { name, on_wake, uses_paused_runtime: false, handle: OnceLock::new() }
+    }
+
+    /// Runs tasks on the caller's runtime instead, if that follows Tokio's paused clock.
+    pub(crate) const fn or_paused_runtime(mut self) -> Self {
+        self.uses_paused_runtime = true;
+        self
     }
 
     /// Runs `task` on the thread.
@@ -66,7 +82,12 @@ impl Background {
         &self,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), String> {
-        self.handle()?.spawn(task);
+        let runtime = if self.uses_paused_runtime && paused_clock::is_followed() {
+            &Handle::current()
+        } else {
+            self.handle()?
+        };
+        runtime.spawn(task);
         Ok(())
     }
 

@@ -326,6 +326,12 @@ impl ServerOptions {
         self
     }
 
+    /// Sets `enforceQuota`. See [`MemoryQuorum::with_enforced_quotas`].
+    pub fn with_enforced_quotas(mut self) -> Self {
+        self.quorum = self.quorum.with_enforced_quotas();
+        self
+    }
+
     /// Sets `maxClientCnxns`: how many connections each member accepts from one IP address. The default, 0, is no limit.
     pub fn with_max_per_address(mut self, connections: usize) -> Self {
         self.max_per_address = connections;

@@ -30,6 +30,7 @@ mod event;
 pub mod frame;
 mod jute;
 mod multi;
+pub(crate) mod quota;
 #[cfg(any(test, feature = "serve"))]
 pub(crate) mod raw;
 mod records;

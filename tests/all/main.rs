@@ -49,6 +49,7 @@ mod moves;
 mod naming;
 mod observability;
 mod outcomes;
+mod paused_clock;
 mod read_only;
 mod recipes;
 mod recipes_cancel;

@@ -9,19 +9,20 @@ use bytes::BytesMut;
 use fastrand::Rng;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::serve::Server;
+use zkcells::serve::{Gateway, Server};
 use zkcells::testing::cells::fresh_root;
 use zkcells::testing::servers::Ensemble;
 use zkcells::wire::{
-    Acl, ClientFrame, ConnectRequest, Dialogue, Hidden, MultiResult, Request, Response,
-    ServerFrame, WireError, frame,
+    Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, MultiRequest, MultiResult,
+    Request, Response, ServerFrame, WireError, frame,
 };
-use zkcells::{MemoryQuorum, Stat};
+use zkcells::{Cells, MemoryQuorum, Stat};
 
 use crate::support::random::{random, rounds};
+use crate::support::raw::{self, RawClient};
 use crate::support::requests::Requests;
-use crate::support::servers::ask;
-use crate::support::soon;
+use crate::support::servers::{ask, nyc};
+use crate::support::{soon, until};
 
 const CLIENTS: usize = 3;
 const BATCH: usize = 50;
@@ -191,13 +192,17 @@ async fn the_server_in_memory_answers_as_a_real_one() {
     }
 }
 
+async fn version_of(server: &str) -> [u32; 3] {
+    let words = ask(server, "srvr").await;
+    let version = words.split([' ', '.', '-']).filter_map(|word| word.parse().ok());
+    version.take(3).collect::<Vec<u32>>().try_into().unwrap()
+}
+
 /// Sends `count` batches of random requests to two new servers.
 async fn compare(count: usize, rng: &mut Rng) {
     // Not a shared server: to count descendants, ZooKeeper visits all nodes that it has.
     let ensemble = Ensemble::start(1).await.unwrap();
-    let words = ask(ensemble.addr(1), "srvr").await;
-    let version = words.split([' ', '.', '-']).filter_map(|word| word.parse().ok());
-    let version = version.take(3).collect::<Vec<u32>>().try_into().unwrap();
+    let version = version_of(ensemble.addr(1)).await;
     let server = Server::of(MemoryQuorum::new()).with_version(version).bind("127.0.0.1:0");
     let server = server.await.unwrap();
     let other = std::env::var("ZKCELLS_TWIN").unwrap_or_else(|_| server.address().to_string());
@@ -242,6 +247,152 @@ async fn compare(count: usize, rng: &mut Rng) {
         for other in (0..CLIENTS).filter(|other| *other != client) {
             let (expected, found) = (real.ask(other, &[]).await, ours.ask(other, &[]).await);
             assert_eq!(expected, found, "events of client {other} in round {round}");
+        }
+    }
+}
+
+/// A real server and one in memory, with a quota on the same path.
+struct QuotaTwins {
+    real: Side,
+    ours: Side,
+    /// The parent of the limits node and the stats node.
+    quota_dir: String,
+}
+
+impl QuotaTwins {
+    /// Sends `request` to both, and compares the replies and the usage. Returns the reply.
+    ///
+    /// Requests are not pipelined: servers check quotas without the writes that are still in progress.
+    async fn ask(&mut self, request: Request) -> raw::Reply {
+        let requests = [request, raw::get(&format!("{}/zookeeper_stats", self.quota_dir))];
+        let mut expected = self.real.ask(0, &requests).await;
+        assert_eq!(self.ours.ask(0, &requests).await, expected, "{requests:?}");
+        let ServerFrame::Reply { result, .. } = expected.remove(0) else { panic!("{expected:?}") };
+        result
+    }
+}
+
+#[tokio::test]
+async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
+    let version = version_of(&nyc()).await;
+    let is_enforced = version >= [3, 7, 0];
+    let quorum = MemoryQuorum::new();
+    let quorum = if is_enforced { quorum.with_enforced_quotas() } else { quorum };
+    let server = Server::of(quorum.clone()).with_version(version).bind("127.0.0.1:0");
+    let server = server.await.unwrap();
+    let root = format!("/{}", fresh_root());
+    let (top, quota_dir) = (format!("{root}/a"), format!("/zookeeper/quota{root}/a"));
+    let [limits, stats] = ["limits", "stats"].map(|name| format!("{quota_dir}/zookeeper_{name}"));
+    let (real, ours) = (Side::new(nyc()).await, Side::new(server.address().to_string()).await);
+    let mut twins = QuotaTwins { real, ours, quota_dir: quota_dir.clone() };
+    let create = |path: &str, data: &str, flags| {
+        let (data, acl) = (Some(data.to_owned().into()), raw::acl("world", "anyone"));
+        Request::Create { path: path.into(), data, acl, flags }
+    };
+    let multi = |ops: &[Request]| Request::Multi { ops: MultiRequest(ops.to_vec()) };
+    let quota_parent = format!("/zookeeper/quota{root}");
+    for path in [&root, &top, &quota_parent, &quota_dir] {
+        twins.ask(create(path, "old", 0)).await.unwrap();
+    }
+    let quota = [create(&limits, "count=1,bytes=1", 0), create(&stats, "count=0,bytes=0", 0)];
+    twins.ask(multi(&quota)).await.unwrap();
+
+    // An ephemeral node in a container. The servers delete both.
+    let (path, data) = (format!("{top}/box"), Some("box".into()));
+    let acl = raw::acl("world", "anyone");
+    twins.ask(Request::CreateContainer { path: path.clone(), data, acl, flags: 4 }).await.unwrap();
+    let mut owners = Vec::new();
+    for addr in [&twins.real.addr, &twins.ours.addr] {
+        let mut owner = RawClient::connect(addr).await;
+        owner.call(create(&format!("{path}/own"), "own", 1)).await.unwrap();
+        owners.push(owner);
+    }
+    twins.ask(Request::Sync { path: top.clone() }).await.unwrap();
+    for mut owner in owners {
+        owner.call(Request::CloseSession {}).await.unwrap();
+    }
+    quorum.advance(std::time::Duration::from_secs(60));
+    until("the deletion of the container", || async {
+        let mut client = RawClient::connect(&nyc()).await;
+        let found = client.call(raw::get(&path)).await;
+        client.call(Request::CloseSession {}).await.unwrap();
+        found.is_err()
+    })
+    .await;
+    // The sessions may have expired meanwhile.
+    for side in [&mut twins.real, &mut twins.ours] {
+        side.clients.clear();
+        side.open().await;
+    }
+    twins.ask(Request::Sync { path: top.clone() }).await.unwrap();
+
+    let (mut rng, mut rejected) = (random("quotas"), 0);
+    for round in 0..rounds(1_500, 30_000) {
+        if round % 50 == 0 {
+            // Often below the current usage. The first limits are exceeded for certain.
+            let (bytes, count) =
+                if round == 0 { (0, 0) } else { (rng.i32(-1..20), rng.i32(-1..8)) };
+            let data = format!("count=1,bytes=1=;byteHardLimit={bytes};countHardLimit={count}");
+            twins.ask(raw::set(&limits, &data)).await.unwrap();
+        }
+        let write = |rng: &mut Rng| {
+            let names = ["/ab", "/a", "/a/b", "/a/c", "/a/d", "/a/b/a", "/a/b/b"];
+            let path = format!("{root}{}", rng.choice(names).unwrap());
+            let data = "x".repeat(rng.usize(..6));
+            match rng.u8(..8) {
+                0..3 => create(&path, &data, 0),
+                3 => Request::SetData { path, data: None, version: rng.i32(-1..2) },
+                4 => Request::SetData { path, data: Some(data.into()), version: 7 },
+                5 => raw::set(&path, &data),
+                _ => raw::delete(&path),
+            }
+        };
+        let request = match rng.u8(..4) {
+            0 => multi(&[write(&mut rng), write(&mut rng), write(&mut rng)]),
+            _ => write(&mut rng),
+        };
+        rejected += usize::from(twins.ask(request).await == Err(ErrorCode::QUOTA_EXCEEDED));
+    }
+    assert_eq!(rejected > 0, is_enforced);
+
+    // Without its limits node, a quota is no longer counted.
+    twins.ask(raw::delete(&limits)).await.unwrap();
+    let _exists_already = twins.ask(raw::create(&top)).await;
+    twins.ask(create(&format!("{top}/free"), "free", 0)).await.unwrap();
+    for path in [stats, quota_dir, quota_parent] {
+        twins.ask(raw::delete(&path)).await.unwrap();
+    }
+}
+
+/// Java's `new ACL(perms, new Id())` has such an entry.
+#[tokio::test]
+async fn an_acl_entry_with_a_null_id_is_invalid() {
+    let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let config = serde_json::json!({ "nyc": { "addrs": nyc(), "root": "/" } });
+    let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc");
+    let gateway = Gateway::to(cells.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
+    for (addr, prefix) in [
+        (nyc(), ""),
+        (server.address().to_string(), ""),
+        (gateway.address().to_string(), "/zk/nyc"),
+    ] {
+        let (mut client, root) = (RawClient::connect(&addr).await, fresh_root());
+        let root = format!("{prefix}/{root}");
+        client.call(raw::create(&root)).await.unwrap();
+        for (scheme, id) in [("NULL", "NULL"), ("NULL", "anyone"), ("auth", "NULL")] {
+            let (acl, invalid) = (raw::acl(scheme, id), Err(ErrorCode::INVALID_ACL));
+            let create = Request::Create {
+                path: format!("{root}/a"),
+                data: None,
+                acl: acl.clone(),
+                flags: 0,
+            };
+            let multi = Request::Multi { ops: MultiRequest(vec![create.clone()]) };
+            let failed = Ok(Response::Multi { results: MultiResult(vec![invalid.clone()]) });
+            let set_acl = Request::SetAcl { path: root.clone(), acl, version: -1 };
+            assert_eq!(client.call_with_nulls(create).await, invalid, "{addr} {scheme}:{id}");
+            assert_eq!(client.call_with_nulls(set_acl).await, invalid, "{addr} {scheme}:{id}");
+            assert_eq!(client.call_with_nulls(multi).await, failed, "{addr} {scheme}:{id}");
         }
     }
 }

@@ -1,8 +1,6 @@
 //! `zk quota`: shows and changes subtree quotas.
 //!
-//! The quota of `/app` is two nodes below `/zookeeper/quota/app`, outside every chroot. Clients
-//! write `zookeeper_limits`. Servers count the subtree when `zookeeper_stats` is created, and
-//! then keep that node up to date.
+//! Quotas are stored below `/zookeeper/quota`, outside every chroot. `wire::quota` describes their nodes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -23,11 +21,8 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{CellName, Error, ErrorKind, Mode, Multi, Rebase, Version, ZkPath, if_exists};
 use crate::tree;
+use crate::wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
-const LIMITS_NODE: &str = "zookeeper_limits";
-const STATS_NODE: &str = "zookeeper_stats";
-/// The number that servers store for no limit.
-const NO_LIMIT: i64 = -1;
 /// How many quotas are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
 
@@ -37,7 +32,7 @@ const MAX_CONCURRENT_READS: usize = 64;
 A quota limits the number of nodes in a subtree, and the size of their data. Quotas
 cannot be nested. Servers reject writes only in ZooKeeper 3.7 and later, and only
 with enforceQuota=true. A single transaction can exceed a limit. In-memory cells
-store limits, but do not track usage.
+count usage, but do not enforce limits.
 
 Examples:
   zk quota set --nodes 10000 --warn-bytes 50M /zk/nyc/app
@@ -89,36 +84,19 @@ fn parse_limit(text: &str, units: &[(char, i64)]) -> Result<i64, &'static str> {
     }
 }
 
-/// The fields of a node with limits or usage, such as `count=2,bytes=3`.
-struct Fields(HashMap<String, i64>);
-
-impl Fields {
-    fn parse(data: &[u8]) -> Self {
-        let field = |text: &str| {
-            let (name, value) = text.trim_end_matches('=').split_once('=')?;
-            Some((name.to_string(), value.parse().ok().filter(|value| *value >= 0)?))
-        };
-        Fields(String::from_utf8_lossy(data).split([',', ';']).filter_map(field).collect())
-    }
-
-    fn get(&self, name: &str) -> Option<i64> {
-        self.0.get(name).copied()
-    }
-
-    /// Returns these limits after `change`, as zkCli writes them.
-    fn changed(&self, change: &LimitArgs) -> String {
-        let field = |name, new: Option<i64>| {
-            format!("{name}={}", new.or(self.get(name)).unwrap_or(NO_LIMIT))
-        };
-        // Servers without hard limits stop reading at the extra `=`.
-        format!(
-            "{},{}=;{};{}",
-            field("count", change.warn_nodes),
-            field("bytes", change.warn_bytes),
-            field("byteHardLimit", change.bytes),
-            field("countHardLimit", change.nodes),
-        )
-    }
+/// Returns the limits `old` after `change`, as zkCli writes them.
+fn changed_limits(old: &[u8], change: &LimitArgs) -> String {
+    let old = Fields::parse(old);
+    let field =
+        |name, new: Option<i64>| format!("{name}={}", new.or(old.get(name)).unwrap_or(NO_LIMIT));
+    // Servers without hard limits stop reading at the extra `=`.
+    format!(
+        "{},{}=;{};{}",
+        field("count", change.warn_nodes),
+        field("bytes", change.warn_bytes),
+        field("byteHardLimit", change.bytes),
+        field("countHardLimit", change.nodes),
+    )
 }
 
 pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(), Stop> {
@@ -251,7 +229,7 @@ impl QuotaTree {
         }
         let limits = quota_dir.child(LIMITS_NODE);
         if let Some(old) = if_exists(self.conn.get(&limits).await)? {
-            let new = Fields::parse(&old.data).changed(change);
+            let new = changed_limits(&old.data, change);
             return self.conn.set(limits, new, Version::Exact(old.stat.version)).await.map(drop);
         }
         if let Some(other) = self.related(quota_dir).await?.first() {
@@ -263,7 +241,7 @@ impl QuotaTree {
             _ => {}
         }
         let multi = Multi::new()
-            .create(limits, Fields::parse(b"").changed(change), Mode::Persistent)
+            .create(limits, changed_limits(b"", change), Mode::Persistent)
             .create(quota_dir.child(STATS_NODE), "count=0,bytes=0", Mode::Persistent);
         self.conn.multi(multi).await.map(drop).map_err(|err| err.at_index(None))
     }

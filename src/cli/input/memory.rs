@@ -50,6 +50,9 @@ pub(crate) struct MemoryArgs {
     #[arg(long, value_name = "DURATION", default_value = "1m", requires = "memory")]
     #[arg(value_parser = humantime::parse_duration)]
     container_check_interval: Duration,
+    /// Reject writes that exceed the hard limit of a quota, like enforceQuota; see zk quota
+    #[arg(long, requires = "memory")]
+    enforce_quota: bool,
 }
 
 impl MemoryArgs {
@@ -79,6 +82,7 @@ impl MemoryArgs {
             .into_iter()
             .fold(options, ServerOptions::with_max_session_timeout);
         let options = if self.read_only_mode { options.with_read_only_mode() } else { options };
+        let options = if self.enforce_quota { options.with_enforced_quotas() } else { options };
         let options =
             tls.into_iter().fold(options, |it, tls| it.with_tls(tls, self.secure_port.clone()));
         Ok(options

@@ -61,7 +61,7 @@ use crate::model::{Error, ErrorKind, Reply, Request};
 use crate::runtime::background::Background;
 
 /// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
-static THREAD: Background = Background::new("zkcells-global", || {});
+static THREAD: Background = Background::new("zkcells-global", || {}).or_paused_runtime();
 
 /// A connection to a replicated cell: one tree on several ensembles.
 ///

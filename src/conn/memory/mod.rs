@@ -11,12 +11,12 @@
 //!
 //! Known differences:
 //!
-//! - There are no quotas.
+//! - Exceeding the soft limit of a quota logs no warning.
 //! - A `multi` returns the [`Stat`](crate::Stat) of created nodes, as servers do since 3.8.2.
 //! - TTL nodes are deleted exactly when they expire, not at a server's next periodic check.
 //! - Dropping a connection closes its session at once, unless the connection is lost.
 //! - Expired nodes and sessions end at the next call or [`advance`](MemoryQuorum::advance). Their
-//!   watches fire then.
+//!   watches fire then. Under Tokio's [paused clock](MemoryConn#paused-time), they end on time.
 
 mod link;
 mod quorum;

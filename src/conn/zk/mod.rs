@@ -31,7 +31,9 @@ use crate::cells::check_timeout;
 use crate::conn::mounted::Chroot;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::model::{Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request};
+use crate::model::{
+    Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request, paused_clock,
+};
 use crate::runtime::background::SESSION_IO;
 use dial::resolve::Lookup;
 #[cfg(all(feature = "serve", feature = "tls"))]
@@ -97,6 +99,7 @@ impl ZkConn {
         check_timeout(options.session_timeout).map_err(|why| {
             Error::new("dial", hosts.to_string(), ErrorKind::Config).with_detail(why)
         })?;
+        paused_clock::never_follow();
         let (shown, max_request) = (hosts.to_string(), largest_request(options.max_request));
         let acl = options.acl.clone().into();
         let (chroot, hosts) = (Chroot::of(&hosts), Arc::new(hosts.without_chroot()));
@@ -180,7 +183,8 @@ impl ZkConn {
 }
 
 impl Conn for ZkConn {
-    fn call(&self, request: Request) -> Pending<Reply> {
+    fn call(&self, mut request: Request) -> Pending<Reply> {
+        request.deadline = paused_clock::to_real_time(request.deadline);
         if let Some(Err(err)) = self.member.as_ref().map(|member| member.check(&request)) {
             return Pending::ready(Err(err));
         }

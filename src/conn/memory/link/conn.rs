@@ -46,6 +46,13 @@ use crate::model::{Acl, Auth, Reply, Request, Secret};
 /// | [`duplicate_event`](Self::duplicate_event) | a watch event arrives twice | [`doubled`](crate::model::fault::FaultCounts::doubled) |
 /// | [`expire`](Self::expire) | the session expires | [`ended`](crate::model::fault::FaultCounts::ended) |
 /// | [`MemoryQuorum::advance`] | time passes; a disconnected session expires | `ended` |
+///
+/// # Paused time
+///
+/// Under `#[tokio::test(start_paused = true)]`, the deadlines of calls and recipes, delays, and the expiry of
+/// sessions and nodes follow Tokio's clock, so they take no real time. This begins when a `MemoryConn` is opened or
+/// called on the paused runtime. Use the connection only on that runtime. Once the runtime has created or called a
+/// [`ZkConn`](crate::ZkConn), all its deadlines use real time.
 #[doc(alias = "fakezk")]
 pub struct MemoryConn {
     pub(super) link: Arc<MemoryLink>,

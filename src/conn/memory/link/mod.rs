@@ -32,7 +32,8 @@ use crate::conn::engine::outcome::max_zxid;
 use crate::conn::engine::owned_node::{Call, unclaimed};
 use crate::model::fault::{FaultCounts, OpKind, Target, take};
 use crate::model::{
-    Deadline, Error, ErrorKind, MultiOp, Op, Reply, Request, Session, SessionState, largest_request,
+    Deadline, Error, ErrorKind, MultiOp, Op, Reply, Request, Session, SessionState,
+    largest_request, paused_clock,
 };
 
 pub use conn::MemoryConn;
@@ -102,6 +103,7 @@ struct InjectedFaults {
 
 impl MemoryLink {
     fn open(quorum: MemoryQuorum, params: SessionParams) -> Arc<Self> {
+        paused_clock::follow();
         let events = Arc::default();
         let session = quorum.open(&params, 1, &events);
         if params.auth_failure.is_some() {
@@ -127,6 +129,7 @@ impl MemoryLink {
     }
 
     fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
+        paused_clock::follow();
         let mut state = self.state();
         if let Err(err) = self.check(&state, &request) {
             return Pending::ready(Err(err));
@@ -138,6 +141,7 @@ impl MemoryLink {
         }
         if state.is_immediate() {
             let result = self.execute(&mut state, &request);
+            self.quorum.schedule_expiry();
             return Pending::ready(unclaimed(
                 result,
                 &request,
@@ -250,6 +254,7 @@ impl MemoryLink {
 
     /// Applies `change` to the faults, the link or the session. Then executes the calls that can run now.
     fn update(self: &Arc<Self>, change: impl FnOnce(&MemoryLink, &mut LinkState)) {
+        paused_clock::follow();
         let mut state = self.state();
         change(self, &mut state);
         self.execute_waiting(&mut state);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::{LOST_UNTIL_DEADLINE, LinkState, LinkStatus, MemoryLink};
 use crate::conn::memory::quorum::ClockListener;
 use crate::conn::memory::quorum::events::EventDelivery;
-use crate::model::{Deadline, ErrorKind};
-use crate::runtime::background::SESSION_IO;
+use crate::model::{Deadline, ErrorKind, paused_clock};
+use crate::runtime::background::{SESSION_IO, sleep};
 
 /// The longest time between two checks. Timers stop while the machine is suspended; the clock of `Deadline` does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -17,6 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 impl MemoryLink {
     /// Wakes the timer task, or starts it if there is something to wait for.
     pub(super) fn start_or_wake_timer(self: &Arc<Self>, state: &mut LinkState) {
+        self.quorum.schedule_expiry();
         if state.is_timer_running {
             // The task may be sleeping past a new, earlier deadline.
             return self.events.wake.notify_one();
@@ -25,7 +26,10 @@ impl MemoryLink {
             return;
         }
         state.is_timer_running = true;
-        if let Err(why) = SESSION_IO.spawn(run_timer(Arc::downgrade(self), self.events.clone())) {
+        let timer = run_timer(Arc::downgrade(self), self.events.clone());
+        if paused_clock::is_followed() {
+            tokio::spawn(timer);
+        } else if let Err(why) = SESSION_IO.spawn(timer) {
             state.is_timer_running = false;
             for (_, mut job) in std::mem::take(&mut state.waiting) {
                 job.fail(ErrorKind::NotSent, why.clone());
@@ -110,7 +114,7 @@ async fn run_timer(link: Weak<MemoryLink>, events: Arc<EventDelivery>) {
     loop {
         let Some(next) = link.upgrade().and_then(|link| link.tick()) else { return };
         tokio::select! {
-            () = tokio::time::sleep(next.remaining().min(CHECK_INTERVAL)) => {}
+            () = sleep(next.remaining().min(CHECK_INTERVAL)) => {}
             () = events.wake.notified() => {}
         }
     }

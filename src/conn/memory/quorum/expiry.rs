@@ -168,6 +168,16 @@ impl QuorumState {
         }
     }
 
+    /// The time until `expire_due` may have something to do; `None` if nothing can expire.
+    pub(super) fn until_next_expiry(&mut self) -> Option<Duration> {
+        let session = self.expiry_queue.first().map(|(due, _)| *due);
+        let ttl = self.tree.expiry.ttls().next().map(|_| self.tree.expiry.ttl_due);
+        let container = self.tree.expiry.containers().next().map(|_| self.next_container_check);
+        let due = [session, ttl, container].into_iter().flatten().min()?;
+        let millis = due.saturating_sub(self.clock.now()).try_into().unwrap_or(0);
+        (due < i64::MAX).then(|| Duration::from_millis(millis))
+    }
+
     /// Returns the expired TTL nodes without children, and sets `ttl_due` to the next expiry.
     fn expired_ttl_nodes(&mut self, now: i64) -> Vec<ZkPath> {
         let mut ended = Vec::new();

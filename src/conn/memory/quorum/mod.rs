@@ -14,6 +14,7 @@ pub(super) mod json;
 pub(super) mod members;
 #[cfg(any(test, feature = "serve"))]
 pub(super) mod network_clients;
+mod quotas;
 pub(super) mod session_params;
 pub(super) mod state;
 pub(super) mod transaction;
@@ -27,8 +28,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::task::AbortHandle;
 
-use crate::model::{Deadline, Error, ErrorKind, IntoPath, Session, SessionState};
+use crate::model::{Deadline, Error, ErrorKind, IntoPath, Session, SessionState, paused_clock};
+use crate::runtime::background::sleep;
 use events::EventDelivery;
 use session_params::SessionParams;
 use state::{LocalClient, QuorumState};
@@ -58,6 +61,8 @@ struct SharedQuorum {
     last_session: AtomicI64,
     state: Mutex<QuorumState>,
     listeners: Mutex<Vec<Weak<dyn ClockListener>>>,
+    /// The task of `schedule_expiry`, and when it wakes up.
+    expiry_timer: Mutex<Option<(Deadline, AbortHandle)>>,
 }
 
 /// The link of a `MemoryConn`, as far as the ensemble knows it.
@@ -119,6 +124,32 @@ impl MemoryQuorum {
         self
     }
 
+    /// Enforces the hard limits of quotas, like a server with `enforceQuota=true`.
+    ///
+    /// A create or a set that would exceed a limit fails with `QuotaExceeded`. As in ZooKeeper, each operation of a
+    /// multi is checked against the usage before the multi, so a multi can exceed a limit. Usage is counted even
+    /// without this setting.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// use zkcells::{ConnExt, ErrorKind, MemoryQuorum, Mode};
+    /// let quorum = MemoryQuorum::from_json(r#"{
+    ///     "/app": "",
+    ///     "/zookeeper/quota/app/zookeeper_limits": "count=-1,bytes=-1=;countHardLimit=2",
+    ///     "/zookeeper/quota/app/zookeeper_stats": ""
+    /// }"#)?;
+    /// let conn = quorum.with_enforced_quotas().connect();
+    /// conn.create("/app/a", "", Mode::Persistent).await?;
+    /// let err = conn.create("/app/b", "", Mode::Persistent).await.unwrap_err();
+    /// assert_eq!(err.kind(), ErrorKind::QuotaExceeded);
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_enforced_quotas(self) -> Self {
+        self.state().enforces_quotas = true;
+        self
+    }
+
     fn with_name(file: Option<String>) -> Self {
         static QUORUMS: AtomicI64 = AtomicI64::new(0);
         let number = QUORUMS.fetch_add(1, Ordering::Relaxed) + 1;
@@ -128,6 +159,7 @@ impl MemoryQuorum {
             last_session: AtomicI64::new((1 << 56) | ((number & 0xff_ffff) << 32)),
             state: Mutex::new(QuorumState::new()),
             listeners: Mutex::default(),
+            expiry_timer: Mutex::default(),
         }))
     }
 
@@ -148,13 +180,39 @@ impl MemoryQuorum {
     /// that a connection [delays](crate::MemoryConn::delay) come when they are due. Connected sessions do
     /// not expire.
     ///
-    /// The clock shows real time plus all advances. Call deadlines use real
-    /// time only.
+    /// The clock shows real time, or Tokio's [paused time](crate::MemoryConn#paused-time), plus all advances.
+    /// Call deadlines ignore the advances.
     pub fn advance(&self, by: Duration) {
         self.state().advance(by);
         let listeners: Vec<_> = self.0.listeners.lock().iter().filter_map(Weak::upgrade).collect();
         for listener in listeners {
             listener.clock_advanced(by);
+        }
+        self.schedule_expiry();
+    }
+
+    /// Under Tokio's paused clock, starts a timer for the next expiry of a session or a node.
+    ///
+    /// Otherwise that clock would jump past the expiry while all clients wait for its events.
+    pub(super) fn schedule_expiry(&self) {
+        if !paused_clock::is_followed() {
+            return;
+        }
+        let Some(wait) = self.state().until_next_expiry() else { return };
+        let (due, mut timer) = (Deadline::after(wait), self.0.expiry_timer.lock());
+        if timer.as_ref().is_some_and(|(at, task)| *at <= due && !task.is_finished()) {
+            return;
+        }
+        let quorum = Arc::downgrade(&self.0);
+        let task = tokio::spawn(async move {
+            sleep(due.remaining()).await;
+            let Some(quorum) = quorum.upgrade().map(MemoryQuorum) else { return };
+            quorum.0.expiry_timer.lock().take();
+            quorum.state().expire_due();
+            quorum.schedule_expiry();
+        });
+        if let Some((_, later)) = timer.replace((due, task.abort_handle())) {
+            later.abort();
         }
     }
 

@@ -133,7 +133,7 @@ impl Default for NetworkClients {
 impl NetworkClients {
     /// Sends `change` to the clients that watch it and may read the node.
     pub(super) fn notify(&mut self, change: &NodeChange, zxid: i64) {
-        let NodeChange { event, acl } = change;
+        let NodeChange { event, acl, .. } = change;
         for session in self.watches.fire(event.path.as_str(), event.kind) {
             if let Some(link) =
                 self.clients.get_mut(&session).and_then(|client| client.link.as_mut())

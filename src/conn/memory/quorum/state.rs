@@ -45,6 +45,8 @@ pub(crate) struct QuorumState {
     pub(crate) served: NetworkClients,
     /// The version of ZooKeeper that the ensemble follows.
     pub(crate) version: [u32; 3],
+    /// Whether writes of clients are checked against the hard limits of quotas.
+    pub(super) enforces_quotas: bool,
     /// When to check containers next.
     pub(super) next_container_check: i64,
     /// The time between two checks, in milliseconds.
@@ -65,6 +67,7 @@ impl QuorumState {
             #[cfg(any(test, feature = "serve"))]
             served: NetworkClients::default(),
             version: [3, 8, 0],
+            enforces_quotas: false,
             next_container_check,
             container_check_interval: CONTAINER_CHECK_INTERVAL,
         }
@@ -281,6 +284,8 @@ impl QuorumState {
         // Servers assign the zxid before they check a write, so rejected writes use a zxid, too.
         let stamp = self.stamp();
         let mut transaction = Transaction::new(&mut self.tree, who, session, stamp);
+        // An initial tree is loaded without a session, and may exceed its quotas.
+        transaction.enforces_quotas = self.enforces_quotas && session != 0;
         #[cfg(any(test, feature = "serve"))]
         (transaction.has_sasl = self.served.has_sasl());
         let done = work(&mut transaction)?;

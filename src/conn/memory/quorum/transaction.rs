@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::access::{self, ClientIdentity};
 use super::expiry::Lifetime;
+use super::quotas::Usage;
 use super::tree::{DataNode, DataTree, TxnStamp, Undo};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Stat,
@@ -21,6 +22,8 @@ use crate::wire::rules::or_root;
 pub(super) struct NodeChange {
     pub(super) event: Event,
     pub(super) acl: Arc<[Acl]>,
+    /// How much the change adds to the usage of a quota.
+    pub(super) usage: Usage,
 }
 
 /// Writes of one session under one zxid. Dropping it without [`commit`](Self::commit)
@@ -33,6 +36,7 @@ pub(crate) struct Transaction<'a> {
     pub(crate) session: i64,
     /// Whether ACLs may name SASL users.
     pub(super) has_sasl: bool,
+    pub(super) enforces_quotas: bool,
     stamp: TxnStamp,
     undo_log: Vec<Undo>,
     changes: Vec<NodeChange>,
@@ -46,7 +50,16 @@ impl<'a> Transaction<'a> {
         stamp: TxnStamp,
     ) -> Self {
         let (undo_log, changes) = (Vec::new(), Vec::new());
-        Transaction { tree, who, session, has_sasl: false, stamp, undo_log, changes }
+        Transaction {
+            tree,
+            who,
+            session,
+            has_sasl: false,
+            enforces_quotas: false,
+            stamp,
+            undo_log,
+            changes,
+        }
     }
 
     /// Keeps the changes, and returns their events in order.
@@ -54,6 +67,7 @@ impl<'a> Transaction<'a> {
         for undo in std::mem::take(&mut self.undo_log) {
             self.tree.commit(undo);
         }
+        self.tree.update_quotas(&self.changes);
         std::mem::take(&mut self.changes)
     }
 
@@ -113,12 +127,14 @@ impl<'a> Transaction<'a> {
         if matches!(parent_record.lifetime, Lifetime::Ephemeral(_)) {
             return Err(ErrorKind::NoChildrenForEphemerals.into());
         }
+        let usage = Usage { count: 1, bytes: length(data.as_ref()) };
+        self.check_quota(&path, usage)?;
         let parent_acl = parent_record.acl.clone();
         let record = DataNode::new(data, acl.clone(), lifetime, self.stamp);
         let stat = record.stat();
         self.undo_log.extend(self.tree.insert(&path, &parent, record));
-        self.record_event(EventKind::Created, &path, acl);
-        self.record_event(EventKind::ChildrenChanged, &parent, parent_acl);
+        self.record_event(EventKind::Created, &path, acl, usage);
+        self.record_event(EventKind::ChildrenChanged, &parent, parent_acl, Usage::default());
         Ok((path, stat))
     }
 
@@ -151,9 +167,10 @@ impl<'a> Transaction<'a> {
     fn remove(&mut self, path: &ZkPath, parent: &ZkPath) {
         let acl_of = |path| self.tree.get(path).map(|record| record.acl.clone());
         let (Some(acl), Some(parent_acl)) = (acl_of(path), acl_of(parent)) else { return };
+        let bytes = length(self.tree.get(path).and_then(|record| record.data.as_ref()));
         self.undo_log.extend(self.tree.remove(path, parent, self.stamp.zxid));
-        self.record_event(EventKind::Deleted, path, acl);
-        self.record_event(EventKind::ChildrenChanged, parent, parent_acl);
+        self.record_event(EventKind::Deleted, path, acl, Usage { count: -1, bytes: -bytes });
+        self.record_event(EventKind::ChildrenChanged, parent, parent_acl, Usage::default());
     }
 
     pub(crate) fn set(
@@ -164,10 +181,12 @@ impl<'a> Transaction<'a> {
     ) -> Result<Stat, Error> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::WRITE, self.who)?;
+        let usage = Usage { count: 0, bytes: length(data.as_ref()) - length(record.data.as_ref()) };
+        self.check_quota(path, usage)?;
         check_version(version, record.version)?;
         let acl = record.acl.clone();
         self.undo_log.extend(self.tree.set(path, data, self.stamp));
-        self.record_event(EventKind::DataChanged, path, acl);
+        self.record_event(EventKind::DataChanged, path, acl, usage);
         self.stat(path)
     }
 
@@ -197,8 +216,12 @@ impl<'a> Transaction<'a> {
         Ok(self.tree.get(path).ok_or(ErrorKind::NoNode)?.stat())
     }
 
-    fn record_event(&mut self, kind: EventKind, path: &ZkPath, acl: Arc<[Acl]>) {
-        self.changes.push(NodeChange { event: Event::new(kind, path.clone()), acl });
+    fn check_quota(&self, path: &ZkPath, change: Usage) -> Result<(), Error> {
+        if self.enforces_quotas { self.tree.check_quota(path, change) } else { Ok(()) }
+    }
+
+    fn record_event(&mut self, kind: EventKind, path: &ZkPath, acl: Arc<[Acl]>, usage: Usage) {
+        self.changes.push(NodeChange { event: Event::new(kind, path.clone()), acl, usage });
     }
 }
 
@@ -208,6 +231,10 @@ impl Drop for Transaction<'_> {
             self.tree.undo(undo);
         }
     }
+}
+
+fn length(data: Option<&Bytes>) -> i64 {
+    data.map_or(0, |data| data.len().try_into().unwrap_or(i64::MAX))
 }
 
 fn check_version(version: Version, found: i32) -> Result<(), Error> {

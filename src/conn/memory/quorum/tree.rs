@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::expiry::{ExpiryIndex, Lifetime};
 use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
+use crate::wire::quota::Fields;
 
 /// The zxid and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]
@@ -115,6 +116,8 @@ pub(super) enum Undo {
 pub(crate) struct DataTree {
     pub(crate) nodes: HashMap<ZkPath, DataNode>,
     pub(crate) expiry: ExpiryIndex,
+    /// The committed limits of each subtree that has a quota.
+    pub(super) quotas: HashMap<ZkPath, Fields>,
     /// The total size of all paths and data in bytes.
     #[allow(dead_code, reason = "only a server limits it")]
     pub(crate) bytes: usize,
@@ -143,7 +146,7 @@ impl DataTree {
             (system, fresh(&["config", "quota"])),
         ]);
         let bytes = nodes.iter().map(|(path, record)| record.size(path)).sum();
-        DataTree { nodes, expiry: ExpiryIndex::new(), bytes }
+        DataTree { nodes, expiry: ExpiryIndex::new(), quotas: HashMap::new(), bytes }
     }
 
     pub(crate) fn get(&self, path: impl AsRef<str>) -> Option<&DataNode> {
@@ -223,12 +226,16 @@ impl DataTree {
         (node.version, node.aversion) = (stat.version, stat.aversion);
         node.creates = stat.next_sequence().cast_signed();
         node.next = node.creates;
+        self.bytes -= node.size(&saved.path);
         node.data = null::to_option(saved.data.clone());
+        self.bytes += node.size(&saved.path);
         if !saved.acl.is_empty() {
             node.acl = saved.acl.as_slice().into();
         }
         node.lifetime = Lifetime::of(saved.mode.unwrap_or_default(), 0);
         self.expiry.insert(&saved.path, node.lifetime, node.mtime);
+        // As on a server that starts, the saved usage of a quota is replaced.
+        self.recount(&saved.path);
     }
 
     /// Finishes a change when its transaction commits: resets a sequence counter that has wrapped.

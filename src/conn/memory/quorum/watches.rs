@@ -178,7 +178,7 @@ impl LocalWatches {
         if self.count == 0 {
             return;
         }
-        let NodeChange { event, acl } = change;
+        let NodeChange { event, acl, .. } = change;
         let may_read = |registration: &Registration| {
             access::allows(acl, Perms::READ, identities(registration.session))
         };

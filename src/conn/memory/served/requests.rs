@@ -486,6 +486,7 @@ fn error_code(err: Error) -> ErrorCode {
         ErrorKind::NotEmpty => ErrorCode::NOT_EMPTY,
         ErrorKind::NoChildrenForEphemerals => ErrorCode::NO_CHILDREN_FOR_EPHEMERALS,
         ErrorKind::InvalidAcl => ErrorCode::INVALID_ACL,
+        ErrorKind::QuotaExceeded => ErrorCode::QUOTA_EXCEEDED,
         _ => ErrorCode::BAD_ARGUMENTS,
     }
 }

@@ -1,0 +1,97 @@
+//! Lets deadlines and timers follow Tokio's paused clock, in tests that use only in-memory connections.
+//!
+//! Deadlines and timers do not know their connection, so the choice is made for a whole runtime. Only a
+//! current-thread runtime can be paused, so a thread-local value holds the choice.
+//!
+//! | first | then | clock of the runtime |
+//! |---|---|---|
+//! | a `MemoryConn` is opened or called while the clock is paused | | Tokio's |
+//! | anything | a `ZkConn` is created or called | the system's, for good |
+//!
+//! Servers run in real time. A paused clock jumps ahead whenever the runtime waits for one of their replies.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use tokio::runtime::{Handle, Id};
+use tokio::time::Instant;
+
+use super::deadline::{Deadline, system_time};
+
+thread_local! {
+    /// The runtime that this thread made a choice for, and the origin if it follows Tokio's clock.
+    static CHOICE: Cell<Option<(Id, Option<Origin>)>> = const { Cell::new(None) };
+}
+
+/// What each clock showed when the runtime began to follow Tokio's clock.
+#[derive(Clone, Copy)]
+struct Origin {
+    tokio: Instant,
+    deadline: Deadline,
+    wall: Duration,
+}
+
+/// Follows Tokio's clock from now on if it is paused, unless this runtime has used a real connection.
+pub(crate) fn follow() {
+    if is_paused()
+        && let Some(id) = runtime_id()
+        && CHOICE.get().is_none_or(|(chosen, _)| chosen != id)
+    {
+        let origin =
+            Origin { tokio: Instant::now(), deadline: Deadline::now(), wall: system_time() };
+        CHOICE.set(Some((id, Some(origin))));
+    }
+}
+
+/// Makes this runtime use the system's clocks from now on.
+pub(crate) fn never_follow() {
+    if let Some(id) = runtime_id() {
+        CHOICE.set(Some((id, None)));
+    }
+}
+
+/// Returns `deadline` on the system's clock. If it was on Tokio's clock, also calls [`never_follow`].
+pub(crate) fn to_real_time(deadline: Deadline) -> Deadline {
+    if !is_followed() {
+        return deadline;
+    }
+    let remaining = deadline.remaining();
+    never_follow();
+    Deadline::after(remaining)
+}
+
+/// Whether the current runtime follows Tokio's clock. Its timers and background tasks must then run on it.
+pub(crate) fn is_followed() -> bool {
+    origin().is_some()
+}
+
+/// The current time, if the runtime follows Tokio's clock.
+pub(super) fn now() -> Option<Deadline> {
+    origin().map(|origin| origin.deadline.plus(origin.tokio.elapsed()))
+}
+
+/// The time since 1970, if the runtime follows Tokio's clock.
+pub(super) fn wall_clock() -> Option<Duration> {
+    origin().map(|origin| origin.wall.saturating_add(origin.tokio.elapsed()))
+}
+
+fn origin() -> Option<Origin> {
+    let (chosen, origin) = CHOICE.get()?;
+    origin.filter(|_| runtime_id() == Some(chosen))
+}
+
+fn runtime_id() -> Option<Id> {
+    Handle::try_current().ok().map(|runtime| runtime.id())
+}
+
+/// Whether Tokio's clock stands still while the system's clock moves. Tokio has no function for this.
+fn is_paused() -> bool {
+    let before = Instant::now();
+    let real = std::time::Instant::now();
+    while Instant::now() == before {
+        if std::time::Instant::now() > real {
+            return Instant::now() == before;
+        }
+    }
+    false
+}

@@ -1,0 +1,36 @@
+//! The nodes in which ZooKeeper stores quotas, and the format of their data.
+//!
+//! The quota of `/app` is two nodes below `/zookeeper/quota/app`. Clients write `zookeeper_limits`. Servers count
+//! the subtree when `zookeeper_stats` is created, and then keep that node up to date.
+
+use std::collections::HashMap;
+
+pub(crate) const LIMITS_NODE: &str = "zookeeper_limits";
+pub(crate) const STATS_NODE: &str = "zookeeper_stats";
+/// The number that servers store for no limit, and assume for a missing field.
+pub(crate) const NO_LIMIT: i64 = -1;
+
+/// The fields of a node with limits or usage, such as `count=2,bytes=3`.
+#[derive(Debug)]
+pub(crate) struct Fields(HashMap<String, i64>);
+
+impl Fields {
+    /// Parses `data`, and skips malformed fields.
+    pub(crate) fn parse(data: &[u8]) -> Self {
+        let field = |text: &str| {
+            let (name, value) = text.trim_end_matches('=').split_once('=')?;
+            Some((name.to_string(), value.parse().ok()?))
+        };
+        Fields(String::from_utf8_lossy(data).split([',', ';']).filter_map(field).collect())
+    }
+
+    /// The value of a field; `None` if it is missing or negative.
+    pub(crate) fn get(&self, name: &str) -> Option<i64> {
+        Some(self.stored(name)).filter(|value| *value >= 0)
+    }
+
+    /// The value of a field as servers read it.
+    pub(crate) fn stored(&self, name: &str) -> i64 {
+        self.0.get(name).copied().unwrap_or(NO_LIMIT)
+    }
+}
