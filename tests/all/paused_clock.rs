@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::recipes::{
-    Barrier, DoubleBarrier, Election, Lock, NewItem, Queue, Semaphore, ShardLock,
+    Barrier, DoubleBarrier, Election, Lock, NewItem, Owner, Queue, Semaphore, ShardLock,
 };
 use zkcells::{
     Conn, ConnExt as _, Deadline, Error, ErrorKind, EventKind, GlobalConn, GlobalOptions,
@@ -108,6 +108,16 @@ async fn background_work_runs_before_the_clock_jumps() {
     timeout(5 * SECOND, conn.init()).await.unwrap().unwrap();
     timeout(5 * SECOND, conn.create("/motd", "hi", Mode::Persistent)).await.unwrap().unwrap();
     assert_eq!(ensembles[1].connect().get("/motd").await.unwrap().data, "hi");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_is_still_running_after_the_clock_has_jumped() {
+    let conn = Arc::new(MemoryConn::new());
+    let _guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
+    sleep(HOUR).await;
+    let name = conn.children("/lock").await.unwrap().names.remove(0);
+    let owner = Owner::parse(&conn.get(format!("/lock/{name}")).await.unwrap().data).unwrap();
+    assert_eq!(owner.is_running(), Some(true));
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::json::Json;
-use crate::model::{Deadline, wall_clock};
+use crate::model::{Deadline, system_time};
 
 /// The owner of a node, as stored in its data.
 ///
@@ -55,7 +55,7 @@ impl Owner {
             hostname: hostname.unwrap_or_else(|_| "unknown".into()),
             pid: std::process::id(),
             id: id.to_owned(),
-            time: wall_clock().as_millis().try_into().unwrap_or(u64::MAX),
+            time: system_time().as_millis().try_into().unwrap_or(u64::MAX),
             granted: 0,
         }
     }
@@ -74,7 +74,7 @@ impl Owner {
             return None;
         }
         let Some(age) = process_age(self.pid) else { return Some(false) };
-        let started = wall_clock().saturating_sub(age);
+        let started = system_time().saturating_sub(age);
         // The clock may have been corrected slightly since then.
         let written = Duration::from_millis(self.time).saturating_add(Duration::from_secs(1));
         Some(self.time == 0 || started <= written)
