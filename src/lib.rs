@@ -123,9 +123,6 @@
 //! Without features this is a lean library. [`promises`] says what each operation guarantees under each fault,
 //! and [`replication`] how one tree is kept on several ensembles.
 
-#[cfg(not(target_os = "linux"))]
-compile_error!("zkcells runs on Linux only: leases need its clock, which counts suspended time");
-
 #[cfg(feature = "archive")]
 pub mod archive;
 pub mod cells;
@@ -145,6 +142,7 @@ pub mod offline;
 mod runtime;
 #[cfg(feature = "serve")]
 pub mod serve;
+mod sys;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[doc = include_str!("../etc/docs/promises.md")]

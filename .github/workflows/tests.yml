@@ -1,4 +1,4 @@
-# Runs tests/run and the lints for each change.
+# Runs tests/run and the lints for each change, and a short test on macOS and Windows.
 # This workflow has not run on GitHub yet. Only actionlint has checked it.
 name: Tests
 
@@ -34,3 +34,20 @@ jobs:
           name: test-logs-${{ strategy.job-index }}
           path: target/test-logs
           if-no-files-found: ignore
+
+  systems:
+    name: ${{ matrix.os }}
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: python -m pip install kazoo==2.11.0
+      - run: cargo build --locked --features testing
+      - run: python tests/data/systems.py target/debug/zk${{ runner.os == 'Windows' && '.exe' || '' }}

@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -14,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::BackupOptions;
 use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
+use crate::sys::files;
 use crate::tree::{Consistency, Entry, Scope, Source, depth_first};
 use crate::wire::rules::MAX_TTL_MILLIS;
 
@@ -205,7 +205,7 @@ pub(super) struct Cursor<'a>(pub(super) &'a File, pub(super) u64);
 
 impl Read for Cursor<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.0.read_at(to, self.1).inspect(|count| self.1 += *count as u64)
+        files::read_at(self.0, to, self.1).inspect(|count| self.1 += *count as u64)
     }
 }
 

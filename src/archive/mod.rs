@@ -36,6 +36,7 @@ pub use self::cut::{Cut, CutOptions};
 use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_line};
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
 use crate::model::{Error, ErrorKind, IntoPath, ZkPath};
+use crate::sys::files;
 use crate::tree::{Consistency, Entries, Entry, ScanOptions, Scope, Source, hidden_acl};
 
 /// The encoding of a backup. Readers detect it automatically.
@@ -168,8 +169,8 @@ impl Archive {
     /// Like [`open`](Self::open), but damage only shows among the entries, at the latest as the last one.
     pub(crate) fn open_unchecked(name: &Path) -> Result<Self, Error> {
         let open = || {
-            let mut file = File::open(name)?;
-            if std::os::unix::fs::FileTypeExt::is_fifo(&file.metadata()?.file_type()) {
+            let mut file = files::open(name)?;
+            if files::is_pipe(&file)? {
                 let mut pipe = std::mem::replace(&mut file, tempfile::tempfile()?);
                 io::copy(&mut pipe, &mut file)?;
             }

@@ -17,9 +17,8 @@
 //! temporary files, which are joined at the end.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Seek as _, Write};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -27,6 +26,7 @@ use bytes::Bytes;
 use futures::stream::StreamExt as _;
 
 use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Rebase, Stat, ZkPath, null};
+use crate::sys::files;
 use crate::tree::{
     Consistency, Entry, ScanOptions, Source, hidden_acl, matches_any, scope_without_keeper,
 };
@@ -325,7 +325,7 @@ fn file_error(dir: &Path, err: &io::Error) -> Error {
 /// Creates `dir`, or checks that it is empty. Servers would prefer a newer snapshot, and replay old logs.
 fn prepare(dir: &Path) -> io::Result<()> {
     if !dir.exists() {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        files::create_private_dirs(dir)?;
     }
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -402,12 +402,10 @@ impl Parts {
     /// Joins the parts, and makes `version-2` appear in `dir` with the whole file or not at all.
     fn publish(self, dir: &Path, zxid: i64) -> io::Result<PathBuf> {
         let name = format!("snapshot.{zxid:x}");
-        let owner_only = Permissions::from_mode(0o700);
-        let mut staging = tempfile::Builder::new().permissions(owner_only).tempdir_in(dir)?;
-        let mut file = File::options()
+        let mut staging = files::temporary_with_mode(0o700).tempdir_in(dir)?;
+        let mut file = files::options_with_mode(0o600)
             .write(true)
             .create_new(true)
-            .mode(0o600)
             .open(staging.path().join(&name))?;
         let count = self.acl_count.to_be_bytes();
         let content =
@@ -423,18 +421,20 @@ impl Parts {
         file.write_all(&u64::from(checksum.checksum()).to_be_bytes())?;
         file.write_all(END)?;
         file.sync_all()?;
-        File::open(staging.path())?.sync_all()?;
+        // Windows cannot rename a directory with an open file.
+        drop(file);
+        files::sync_dir(staging.path())?;
         // This fails if a server has written to `version-2` meanwhile.
         let published = dir.join("version-2");
         fs::rename(staging.path(), &published)?;
         staging.disable_cleanup(true);
-        if let Err(err) = File::open(dir).and_then(|dir| dir.sync_all()) {
+        if let Err(err) = files::sync_dir(dir) {
             // The first error is the one to report.
             let _ = fs::remove_dir_all(&published);
             return Err(err);
         }
         // `dir` may be new. Its parent may be unreadable, which is no reason to fail.
-        let _ = File::open(dir.join("..")).and_then(|parent| parent.sync_all());
+        let _ = files::sync_dir(&dir.join(".."));
         Ok(published.join(name))
     }
 }

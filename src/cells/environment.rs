@@ -23,7 +23,7 @@ impl Environment {
         Environment {
             variables: Arc::new(|name| std::env::var_os(name)),
             host_name: Arc::new(hostname::get),
-            default_file: "/etc/zookeeper/zk_client.json".into(),
+            default_file: crate::sys::DEFAULT_CONFIG.into(),
         }
     }
 

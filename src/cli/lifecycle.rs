@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
-use rustix::process::Signal;
 
 use super::child::signals::{self, SignalHandler, SignalOwner, Signals};
 use super::child::supervisor;
@@ -20,12 +19,14 @@ use super::input::saved;
 use super::parser::Args;
 use super::term::log::{self, DefaultEvents};
 use super::term::output::print_message;
-use super::term::{names, prompt, suggest};
+use super::term::{names, suggest};
 use crate::cells::Cells;
 use crate::conn::Conn;
 use crate::conn::timeout::WithTimeout;
 use crate::model::{Deadline, Error, ErrorKind};
 use crate::runtime::reports;
+use crate::sys::signals::Signal;
+use crate::sys::terminal;
 use crate::tree::{Consistency, Source};
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
@@ -60,7 +61,8 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     let cells = args.cells()?;
     let code = runtime.block_on(run_subcommand(args, cells));
     runtime.block_on(reports::flush());
-    prompt::restore_terminal();
+    // A signal may have interrupted a password prompt.
+    terminal::restore();
     // Does not wait for threads that block on standard input or output.
     runtime.shutdown_background();
     code

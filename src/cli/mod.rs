@@ -39,6 +39,10 @@ use std::process::ExitCode;
 ///
 /// Errors are printed on stderr.
 pub fn main() -> ExitCode {
+    crate::sys::process::with_main_stack(run)
+}
+
+fn run() -> ExitCode {
     // Exits with code 2 on a usage error.
     let args = parser::parse(std::env::args_os()).unwrap_or_else(|err| err.exit());
     let code = lifecycle::run(args).unwrap_or_else(|err| {

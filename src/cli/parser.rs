@@ -168,6 +168,9 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     args.options.path_servers = path_servers;
     let conflict =
         |why: &str| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, format!("{why}\n"));
+    if let Some((system, name)) = crate::sys::LIMITED_SYSTEM.zip(args.subcommand.needs_unix()) {
+        return Err(conflict(&format!("{name} is not supported on {system}; run it in WSL")));
+    }
     args.check_offline().map_err(conflict)?;
     #[cfg(feature = "serve")]
     if let Subcommand::Serve(serve) = &args.subcommand {

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::fs::File;
 use std::io::Read as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::error::{Error, ErrorKind};
+use crate::sys::files::others_may_write;
 
 /// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
 pub(crate) const KERBEROS: &str = "kerberos";
@@ -44,8 +44,7 @@ impl Secret {
         let shown = file.display();
         let unreadable = |err| format!("the file {shown} cannot be read: {err}");
         let open = File::open(file).map_err(unreadable)?;
-        let mode = open.metadata().map_err(unreadable)?.mode();
-        if mode & 0o022 != 0 {
+        if others_may_write(&open.metadata().map_err(unreadable)?) {
             return Err(format!("other users may write the file {shown}; run: chmod go-w {shown}"));
         }
         let mut text = String::new();

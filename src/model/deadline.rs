@@ -2,13 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use rustix::time::{ClockId, clock_gettime};
-
 use super::paused_clock;
+use crate::sys;
 
 /// The time by which a reply is needed.
 ///
-/// It uses `CLOCK_BOOTTIME`. Unlike [`std::time::Instant`] on Linux, that clock continues while the
+/// Unlike [`std::time::Instant`] on Linux and macOS, its clock continues while the
 /// machine is suspended. In a test with a [`MemoryConn`](crate::MemoryConn#paused-time), it follows Tokio's
 /// paused clock instead.
 ///
@@ -27,21 +26,7 @@ impl Deadline {
 
     /// The current time.
     pub fn now() -> Self {
-        paused_clock::now().unwrap_or_else(Self::system_now)
-    }
-
-    fn system_now() -> Self {
-        let now = clock_gettime(ClockId::Boottime);
-        // The time since boot is never negative, and its nanoseconds are below a second.
-        Deadline(Duration::new(
-            now.tv_sec.try_into().unwrap_or(0),
-            now.tv_nsec.try_into().unwrap_or(0),
-        ))
-    }
-
-    /// The time since boot, suspended time included.
-    pub(crate) fn since_boot() -> Duration {
-        Self::system_now().0
+        paused_clock::now().unwrap_or_else(|| Deadline(sys::since_boot()))
     }
 
     /// `wait` from now. Saturates: a very long wait never overflows.

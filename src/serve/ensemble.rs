@@ -18,6 +18,7 @@ use super::socket::{self, listen_error};
 use crate::conn::memory::MemoryQuorum;
 use crate::conn::memory::served::InitialTree;
 use crate::model::{Error, ErrorKind};
+use crate::sys::net;
 use crate::wire::OpCode;
 use crate::wire::server::status::MemberMode;
 
@@ -201,7 +202,7 @@ impl MemberPort {
         drop(stop);
         // The port is closed even if its task has panicked.
         let _ = task.await;
-        self.reservation = socket::reserve(self.address);
+        self.reservation = net::reserve(self.address);
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use crate::conn::memory::MemoryQuorum;
+use crate::sys::process;
 use crate::wire::OpCode;
 use crate::wire::server::status::{ConnectionStatus, MemberMode, ServerStatus, SessionStatus};
 
@@ -244,7 +245,7 @@ fn by_expiry(items: impl Iterator<Item = (i64, String)>) -> String {
 
 /// Omits unmeasured values, because monitoring would read a constant 0 as healthy.
 fn mntr(status: &ServerStatus, mode: &str) -> String {
-    let files = std::fs::read_dir("/proc/self/fd").ok().map(Iterator::count);
+    let files = process::open_files();
     let number = |value: Option<usize>| value.map(|value| value.to_string());
     let values = [
         ("version", Some(full_version(status))),
@@ -256,15 +257,10 @@ fn mntr(status: &ServerStatus, mode: &str) -> String {
         ("ephemerals_count", number(status.tree.map(|tree| tree.ephemerals))),
         ("approximate_data_size", number(status.tree.map(|tree| tree.bytes))),
         ("open_file_descriptor_count", number(files)),
-        ("max_file_descriptor_count", Some(max_open_files().to_string())),
+        ("max_file_descriptor_count", process::max_open_files().map(|max| max.to_string())),
     ];
     values
         .into_iter()
         .filter_map(|(name, value)| Some(format!("zk_{name}\t{}\n", value?)))
         .collect()
-}
-
-/// Returns the limit on open files of this process.
-fn max_open_files() -> u64 {
-    rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or_default()
 }

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
+use tokio::net::{TcpListener, TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{sleep, timeout};
 
 use crate::model::{Error, ErrorKind};
+use crate::sys::net::bind;
 use crate::wire::{ConnectRequest, ErrorCode, frame, raw};
 
 /// The maximum number of bytes per read.
@@ -33,18 +34,6 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The listen backlog. All clients of a failed gateway arrive at once.
 const BACKLOG: u32 = 4096;
-
-fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    Ok(socket)
-}
-
-/// Holds the port of `address` without listening, if this system then refuses connections to it.
-pub(super) fn reserve(address: SocketAddr) -> Option<TcpSocket> {
-    (std::env::consts::OS == "linux").then(|| bind(address).ok())?
-}
 
 /// Listens at the first usable address.
 pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListener, SocketAddr)> {

@@ -7,6 +7,7 @@ pub mod contract;
 pub mod history;
 mod intercept;
 pub mod proxy;
+#[cfg(target_os = "linux")]
 pub mod servers;
 #[cfg(test)]
 pub(crate) mod spy;

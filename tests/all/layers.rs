@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use regex::Regex;
 
 /// All modules, from the bottom up. A module may import only from those before it.
 const LAYERS: &[&str] = &[
+    "sys",
     "model",
     "runtime",
     "wire",
@@ -195,6 +197,47 @@ fn only_conn_zk_client_names_the_client_crate() {
         let is_allowed = file.starts_with("conn/zk/client");
         assert!(is_allowed || !name.is_match(code), "{} names zookeeper_client", file.display());
     }
+}
+
+/// Returns the first word of `code` that only some systems know, or that asks for the system.
+fn system_specific(code: &str) -> Option<&str> {
+    const PATTERNS: [&str; 5] = [
+        r"cfg(_attr|!)?\([^\]\n]*?\b(unix|windows|target_(os|family|vendor|env))\b[,) ]",
+        r"\b(rustix|nix|libc|sd_notify|sysinfo|netstat2|winapi_util)::",
+        r"\b(std::os|unix|windows)::",
+        r"\bconsts::(OS|FAMILY)",
+        r#""/(proc|dev|bin)/"#,
+    ];
+    static WORDS: LazyLock<Regex> = LazyLock::new(|| Regex::new(&PATTERNS.join("|")).unwrap());
+    WORDS.find(code).map(|found| found.as_str())
+}
+
+#[test]
+fn only_sys_knows_the_system() {
+    // `testing::servers` controls real servers, and exists on Linux only.
+    let allowed = ["sys", "testing/servers", "testing/mod.rs"];
+    let source = Source::of_this_crate();
+    let others = source.0.values().filter(|it| !allowed.iter().any(|at| it.file.starts_with(at)));
+    let wrong: Vec<_> =
+        others.filter_map(|it| Some((&it.file, system_specific(&it.code)?))).collect();
+    assert!(wrong.is_empty(), "move this to src/sys: {wrong:?}");
+}
+
+#[test]
+fn system_specific_code_is_caught() {
+    for code in [
+        "#[cfg(unix)]",
+        r#"#[cfg(all(feature = "cli", target_os = "linux"))]"#,
+        "if cfg!(windows) {",
+        "use rustix::io;",
+        "use std::os::fd::AsFd;",
+        "use tokio::signal::unix::signal;",
+        "std::env::consts::OS",
+        r#"read("/proc/self/status")"#,
+    ] {
+        assert!(system_specific(code).is_some(), "{code}");
+    }
+    assert_eq!(system_specific("#[cfg(test)] data.windows(2)"), None);
 }
 
 #[test]

@@ -1,22 +1,21 @@
 //! Runs the child command of `zk lock`, `elect` and `queue work` while the lock, leadership or claim is held.
 //!
 //! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The
-//! `group` module starts and signals the processes.
+//! module `sys::group` starts and signals the processes.
 
 use std::fs::File;
 use std::io::IsTerminal as _;
 use std::pin::pin;
 use std::time::Duration;
 
-use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::group::{KillScope, ProcessGroup};
 use super::signals::{SignalHandler, Signals};
 use crate::cli::context::Context;
-use crate::cli::exit::{LOST, Stop, lost_error};
+use crate::cli::exit::{FAILED, LOST, Stop, lost_error};
 use crate::cli::input::args::RunArgs;
 use crate::cli::term::describe::{owner_text, since};
+use crate::cli::term::log;
 use crate::cli::term::names::display_name;
 use crate::cli::term::output::print_message;
 use crate::conn::Conn;
@@ -24,6 +23,9 @@ use crate::inspect::item::session;
 use crate::inspect::who::{self, Finding};
 use crate::model::{Deadline, Error, ErrorKind, Loss, ZkPath};
 use crate::recipes::{Grant, Guard, Released};
+use crate::sys;
+use crate::sys::group::{KillScope, ProcessGroup};
+use crate::sys::signals::Signal;
 
 /// How long before an unrenewed lease expires the command gets TERM, unless the session timeout is short.
 const MAX_GRACE: Duration = Duration::from_secs(2);
@@ -130,8 +132,11 @@ pub(crate) async fn supervise(
     environment.push(("ZK_TOKEN", guard.token().to_string()));
     environment.push(("ZK_TOKEN_ZXID", guard.token().zxid().to_string()));
     let lease_end = guard.valid_until();
-    let group = ProcessGroup::start(&args.command, &environment, input, lease_end, args.kill_after)
-        .map_err(|err| start_error(path, err))?;
+    let mut flags = vec![format!("--kill-after={}ns", args.kill_after.as_nanos())];
+    flags.extend(log::is_json().then(|| "--log-format=json".into()));
+    let group =
+        ProcessGroup::start(&args.command, &environment, input, since_boot(lease_end), &flags)
+            .map_err(|err| start_error(path, err))?;
     let kill_at = Deadline::after(Duration::MAX);
     let mut monitor =
         Monitor { context, path, guard, group, lease_end, kill_at, lost: None, signal: None };
@@ -148,7 +153,12 @@ pub(crate) async fn supervise(
         let err = Error::new("", path, ErrorKind::Unexpected);
         context.print(err.with_detail("some of the command's processes could not be killed"));
     }
-    Ok(Ended { code, lost, signal })
+    Ok(Ended { code: code.unwrap_or(FAILED), lost, signal })
+}
+
+/// Returns `deadline` on the clock that this process shares with the supervisor.
+fn since_boot(deadline: Deadline) -> Duration {
+    sys::since_boot().saturating_add(deadline.remaining())
 }
 
 /// Waits for `acquire`. If that takes long, the current holder is shown on the terminal.
@@ -225,7 +235,7 @@ impl Monitor<'_> {
                     self.handle_loss(Loss::Unproven);
                 }
             }
-            self.group.set_deadline(self.lease_end.min(self.kill_at).minus(margin));
+            self.group.set_deadline(since_boot(self.lease_end.min(self.kill_at).minus(margin)));
             let left = self.kill_at.remaining();
             if left.is_zero() {
                 self.group.kill();
@@ -261,7 +271,7 @@ impl Monitor<'_> {
         });
         if self.lost.is_none() {
             self.lost = Some(loss);
-            self.group.signal(Signal::TERM);
+            self.group.signal(Signal::Terminate);
             self.context.print(lost_error(self.path, loss, "terminating the command"));
         }
     }

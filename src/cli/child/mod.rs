@@ -1,6 +1,5 @@
 //! Child processes and signals: runs a command under a lock, in a supervised process group.
 
-mod group;
 pub(crate) mod guarded;
 pub(crate) mod once_per;
 pub(crate) mod signals;

@@ -1,117 +1,22 @@
 //! `zk supervise`: the first process in the group of a command that `zk lock` or `zk elect` runs.
-//!
-//! The supervisor starts the command. It kills the group when its parent, which holds the lock, has exited or
-//! has not extended the deadline in time.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io;
-use std::process::Command;
-use std::time::Duration;
 
-use rustix::io::Errno;
-use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, getppid,
-    kill_process, kill_process_group, set_child_subreaper, wait, waitid,
-};
-use rustix::termios::{tcgetpgrp, tcsetpgrp};
-use tokio::net::unix::pipe;
-use tokio::signal::unix::{self, SignalKind, signal};
-use tokio::time::sleep;
-
-use super::group::{KillScope, children, exit_code};
-use super::signals::listen_unless_ignored;
 use crate::cli::exit::{FAILED, NOT_EXECUTABLE, NOT_FOUND};
 use crate::cli::term::output::print_error;
-use crate::model::{Deadline, Error, ErrorKind};
-
-/// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
-const MAX_TICK: Duration = Duration::from_millis(250);
-
-/// How long child processes may continue after the command has exited, before they get TERM. The last
-/// process of a pipeline may still write, and a daemon needs time to leave the group.
-const CHILDREN_GRACE: Duration = Duration::from_millis(500);
-
-/// How many times the remaining processes are killed one by one.
-const KILL_ROUNDS: u32 = 100;
-/// The pause between two such rounds.
-const KILL_PAUSE: Duration = Duration::from_millis(2);
-
-/// The arguments of `zk supervise`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct SuperviseArgs {
-    /// The process that started this one
-    #[arg(long)]
-    parent: i32,
-    /// The parent's file descriptor of the pipe that delivers the deadlines of the command
-    #[arg(long)]
-    feed: i32,
-    /// The process group that gets the terminal back
-    #[arg(long)]
-    terminal: Option<i32>,
-    /// Time between TERM and KILL for processes that the command leaves behind
-    #[arg(long, value_parser = humantime::parse_duration)]
-    kill_after: Duration,
-    #[arg(last = true, required = true)]
-    command: Vec<OsString>,
-}
+use crate::model::{Error, ErrorKind};
+pub(crate) use crate::sys::supervisor::SuperviseArgs;
+use crate::sys::supervisor::supervise;
 
 /// Runs the command of `args`, and returns its exit code.
 pub(crate) fn run(args: SuperviseArgs) -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let done = runtime.and_then(|runtime| runtime.block_on(supervise(args)));
-    done.unwrap_or_else(|err| {
+    let done = runtime.and_then(|runtime| runtime.block_on(supervise(args, report_spawn_error)));
+    done.map(|code| code.unwrap_or(FAILED)).unwrap_or_else(|err| {
         print_error(&Error::new("supervise", "", ErrorKind::Unexpected).with_cause(err));
         FAILED
     })
-}
-
-async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
-    // Signals to the group are for the command. This process ignores them and exits last.
-    let mut ignored = vec![listen_unless_ignored(SignalKind::hangup())?];
-    for kind in [
-        SignalKind::interrupt(),
-        SignalKind::quit(),
-        SignalKind::terminate(),
-        SignalKind::user_defined1(),
-        SignalKind::user_defined2(),
-        SignalKind::alarm(),
-    ] {
-        ignored.push(Some(signal(kind)?));
-    }
-    let mut stops = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
-    let children = signal(SignalKind::child())?;
-    // Processes whose parent has exited become our children, so that we can kill them.
-    set_child_subreaper(Some(getpid()))?;
-    let feed = format!("/proc/{}/fd/{}", args.parent, args.feed);
-    let feed = pipe::OpenOptions::new().open_receiver(feed)?;
-    let is_parent_alive = getppid().map(Pid::as_raw_pid) == Some(args.parent);
-    let until = if is_parent_alive { next_deadline(&feed).await } else { None };
-    let until =
-        until.ok_or_else(|| io::Error::other("the process that holds the lock has exited"))?;
-    let code = match start(&args.command) {
-        Ok(command) => {
-            let mut supervisor = Supervisor { feed, until, children, command, status: None };
-            if let Some(scope) = supervisor.monitor(&mut stops, args.kill_after).await {
-                // Only a process of the foreground group may hand over the terminal, so do it before the kill.
-                return_terminal(args.terminal);
-                supervisor.kill(scope).await;
-            }
-            supervisor.status.and_then(exit_code).unwrap_or(FAILED)
-        }
-        Err(code) => code,
-    };
-    return_terminal(args.terminal);
-    Ok(code)
-}
-
-/// Starts the command. If that fails, reports the error and returns the exit code that shells use.
-fn start(command: &[OsString]) -> Result<Pid, u8> {
-    // Invariant: clap requires at least one value.
-    let Some((program, arguments)) = command.split_first() else { return Err(NOT_FOUND) };
-    match Command::new(program).args(arguments).spawn() {
-        Ok(child) => Ok(Pid::from_child(&child)),
-        Err(err) => Err(report_spawn_error(program, err)),
-    }
 }
 
 /// Reports that `program` could not be started. Returns the exit code that shells use.
@@ -123,133 +28,4 @@ pub(crate) fn report_spawn_error(program: &OsStr, err: io::Error) -> u8 {
     let program = program.to_string_lossy().into_owned();
     print_error(&Error::new("run", program, ErrorKind::Input).with_cause(err));
     code
-}
-
-/// Makes the process group `terminal` the foreground group again, if this group is in the foreground.
-fn return_terminal(terminal: Option<i32>) {
-    let Some(group) = terminal.and_then(Pid::from_raw) else { return };
-    let stdin = io::stdin();
-    if tcgetpgrp(&stdin).is_ok_and(|foreground| foreground == getpgrp()) {
-        // Fails only if the terminal is gone, and then it is not needed.
-        let _ = tcsetpgrp(&stdin, group);
-    }
-}
-
-/// Waits for the next deadline of the group, as a time since boot.
-///
-/// Returns `None` if the pipe is closed: the process that holds the lock has exited.
-///
-/// # Cancel safety
-///
-/// Dropping the future loses no message.
-async fn next_deadline(feed: &pipe::Receiver) -> Option<Duration> {
-    let mut messages = [0; 1024];
-    loop {
-        feed.readable().await.ok()?;
-        match feed.try_read(&mut messages) {
-            Ok(0) => return None,
-            Ok(length) => {
-                // Messages of 8 bytes are written atomically, so none is incomplete.
-                let last = messages.get(..length)?.chunks_exact(8).last()?;
-                return Some(Duration::from_nanos(u64::from_le_bytes(last.try_into().ok()?)));
-            }
-            Err(err) if err.kind() == io::ErrorKind::WouldBlock => {}
-            Err(_) => return None,
-        }
-    }
-}
-
-/// The state of the supervisor.
-struct Supervisor {
-    feed: pipe::Receiver,
-    /// The deadline of the group, as a time since boot.
-    until: Duration,
-    children: unix::Signal,
-    command: Pid,
-    /// The exit status of the command, once it has exited.
-    status: Option<WaitStatus>,
-}
-
-impl Supervisor {
-    /// Waits until all other processes of the group have exited.
-    ///
-    /// Returns which processes to kill if a deadline passes or the parent exits first.
-    async fn monitor(
-        &mut self,
-        stops: &mut unix::Signal,
-        kill_after: Duration,
-    ) -> Option<KillScope> {
-        // When processes that the command has left behind get TERM, and KILL.
-        let (mut term_at, mut kill_at) = (Duration::MAX, Duration::MAX);
-        while self.has_processes(KillScope::Group) {
-            let now = Deadline::since_boot();
-            if self.status.is_some() && kill_at == Duration::MAX {
-                term_at = term_at.min(now.saturating_add(CHILDREN_GRACE));
-                if term_at <= now {
-                    kill_at = now.saturating_add(kill_after);
-                    signal_group(Signal::TERM);
-                    signal_group(Signal::CONT);
-                }
-            }
-            if self.until <= now {
-                return Some(KillScope::AllDescendants);
-            }
-            if kill_at <= now {
-                return Some(KillScope::Group);
-            }
-            let next = if kill_at == Duration::MAX { term_at } else { kill_at };
-            let left = self.until.min(next).saturating_sub(now);
-            tokio::select! {
-                until = next_deadline(&self.feed) => match until {
-                    Some(until) => self.until = until,
-                    None => return Some(KillScope::AllDescendants),
-                },
-                _ = self.children.recv() => {}
-                // Undoes Ctrl-Z: a suspended command would keep the lock without working.
-                _ = stops.recv() => signal_group(Signal::CONT),
-                () = sleep(left.min(MAX_TICK)) => {}
-            }
-        }
-        None
-    }
-
-    /// Kills our children until none is left. A process whose ancestors have exited becomes our child.
-    async fn kill(&mut self, scope: KillScope) {
-        for _ in 0..KILL_ROUNDS {
-            if !self.has_processes(scope) {
-                return;
-            }
-            for child in children() {
-                if scope == KillScope::AllDescendants || getpgid(Some(child)) == Ok(getpgrp()) {
-                    // Fails without permission. Then killing the group below fails, too.
-                    let _ = kill_process(child, Signal::KILL);
-                }
-            }
-            sleep(KILL_PAUSE).await;
-        }
-        // Kills the processes that are not visible as children, and this process.
-        signal_group(Signal::KILL);
-    }
-
-    /// Whether other processes are running. Reaps any that have exited.
-    fn has_processes(&mut self, scope: KillScope) -> bool {
-        loop {
-            match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) if pid == self.command => self.status = Some(status),
-                Ok(Some(_)) => {}
-                Ok(None) if scope == KillScope::AllDescendants => return true,
-                Ok(None) => break,
-                Err(Errno::INTR) => {}
-                Err(_) => return false,
-            }
-        }
-        // A process that exits right now is reaped by the next call.
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pgid(None), options).is_ok()
-    }
-}
-
-fn signal_group(signal: Signal) {
-    // Cannot fail: this process is in the group.
-    let _ = kill_process_group(getpgrp(), signal);
 }

@@ -26,6 +26,7 @@ use crate::cli::term::sync_report::{self, GuardArgs};
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, if_exists};
+use crate::sys::files;
 use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
 use crate::tree::{self, Aspects, Consistency, ScanOptions, Source as _, SyncOptions};
 
@@ -91,7 +92,7 @@ pub(crate) struct CpArgs {
 
 pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop> {
     let to = match Endpoint::new(&args.destination)? {
-        Endpoint::File(file) if file.as_os_str() == new_file::STDOUT => Endpoint::Stream,
+        Endpoint::File(file) if file.as_os_str() == files::STDOUT => Endpoint::Stream,
         to => to,
     };
     if to == Endpoint::Stream && context.out.is_json() {

@@ -1,9 +1,7 @@
 //! `zk dns`: lists, edits, resolves and registers service records; see `naming`.
 
 use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt as _;
 
-use rustix::process::{Pid, kill_process};
 use tokio::process::Command;
 
 use crate::cli::child::signals::{SignalHandler, Signals};
@@ -18,6 +16,7 @@ use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Version, ZkPath};
 use crate::naming::{self, Entry, Service};
+use crate::sys::command;
 
 /// The subcommands of `zk dns`.
 #[derive(Debug, clap::Subcommand)]
@@ -201,16 +200,11 @@ async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop>
     let code = match Command::new(program).args(arguments).spawn() {
         Err(err) => report_spawn_error(program, err),
         Ok(mut child) => loop {
-            let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+            let id = child.id();
             tokio::select! {
-                status = child.wait() => {
-                    // As in shells, a signal gives 128 plus its number.
-                    let code = status.ok().and_then(|it| it.code().or_else(|| Some(128 + it.signal()?)));
-                    break code.map_or(FAILED, |code| code as u8);
-                }
+                status = child.wait() => break status.ok().and_then(command::exit_code).unwrap_or(FAILED),
                 signal = signals.recv() => if let Some(id) = id {
-                    // Fails if the command has just exited.
-                    let _ = kill_process(id, signal);
+                    command::forward_signal(id, signal);
                 }
             }
         },

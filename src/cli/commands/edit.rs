@@ -1,12 +1,10 @@
 //! `zk edit`: changes the data of a node in an editor. Edits that were not written stay in a file.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::process::Signal;
 use similar::TextDiff;
 use tokio::process::Command;
 
@@ -20,6 +18,8 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::decode::{self, Compression, MAX_UNPACKED};
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, Node, Stat, Version, ZkPath};
+use crate::sys::signals::Signal;
+use crate::sys::{command, files};
 
 /// How many times the write is tried if other clients change the version but not the data.
 const MAX_ATTEMPTS: usize = 10;
@@ -95,19 +95,18 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
 /// Runs the editor on `file`. Returns the signal if HUP or TERM arrives before the editor exits.
 async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>, Error> {
     let from_env = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
-    let editor = from_env("VISUAL").or_else(|| from_env("EDITOR")).unwrap_or("vi".into());
+    let editor =
+        from_env("VISUAL").or_else(|| from_env("EDITOR")).unwrap_or(command::DEFAULT_EDITOR.into());
     let failed = |why: String| {
         let why = format!("the editor `{editor}` failed ({why}), so nothing was written");
         Error::from(ErrorKind::Cancelled).with_detail(why)
     };
-    // Ctrl-C reaches the shell and this process too, but it is meant for the editor.
-    let script = format!("trap : INT; {editor} \"$1\"");
-    let child = Command::new("/bin/sh").args(["-c", &script, "sh"]).arg(file).spawn();
+    let child = Command::from(command::editor(&editor, file)).spawn();
     let mut child = child.map_err(|err| failed(err.to_string()))?;
     let status = loop {
         tokio::select! {
             biased;
-            signal = signals.recv() => if signal != Signal::INT {
+            signal = signals.recv() => if signal != Signal::Interrupt {
                 return Ok(Some(signal));
             },
             status = child.wait() => break status.map_err(|err| failed(err.to_string()))?,
@@ -153,7 +152,7 @@ impl Draft {
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
         let name: String = path.name().chars().filter(is_plain).take(100).collect();
         let file = std::env::temp_dir().join(format!("zk-edit-{:08x}-{name}", fastrand::u32(..)));
-        let created = File::options().write(true).create_new(true).mode(0o600).open(&file);
+        let created = files::options_with_mode(0o600).write(true).create_new(true).open(&file);
         created.and_then(|mut to| to.write_all(&initial)).map_err(|err| file_error(&file, err))?;
         Ok(Draft {
             file,

@@ -35,6 +35,10 @@ and KILL after --kill-after. Then the lock is released. A daemon that leaves the
 process group is not affected, unless the lock is lost. If no server confirms the
 release, zk prints a warning, but still exits with the command's exit code.
 
+On macOS, zk reaches only the command's process group: a process that has left it,
+such as a daemon or a job of an interactive shell, keeps running even if the lock
+is lost. On Windows, zk lock is not supported.
+
 HUP, INT and TERM are forwarded to the command, followed by KILL after
 --kill-after. If standard input and output are a terminal, the command can use
 it; Ctrl-Z has no effect.

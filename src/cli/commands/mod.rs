@@ -200,6 +200,18 @@ impl Subcommand {
         )
     }
 
+    /// Returns the name of the subcommand, if it needs the process groups or signals of Unix.
+    pub(super) fn needs_unix(&self) -> Option<&'static str> {
+        match self {
+            Self::Lock(_) => Some("zk lock"),
+            Self::Elect(_) => Some("zk elect"),
+            Self::Queue(args) if args.is_worker() => Some("zk queue work"),
+            #[cfg(feature = "serve")]
+            Self::Serve(args) if !args.is_memory() => Some("zk serve without --memory"),
+            _ => None,
+        }
+    }
+
     /// Whether the subcommand can do without servers. Its writes, if any, then fail.
     pub(super) fn works_offline(&self) -> bool {
         match self {

@@ -1,13 +1,8 @@
 //! `zk queue`: adds items to a work queue, lists them, or runs a command for each.
 
-use std::ffi::{OsStr, OsString};
-use std::fs::File;
-use std::io::{self, Read as _, Seek as _, Write as _};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::path::Path;
+use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
 
-use rustix::fs::{Access, MemfdFlags, access, memfd_create};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::time::sleep;
 
@@ -26,6 +21,7 @@ use crate::conn::ConnExt as _;
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::recipes::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
+use crate::sys::command::{find_program, input_file};
 
 /// How many lines one transaction stores.
 const MAX_BATCH_LINES: usize = 500;
@@ -226,7 +222,7 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
         (stored.lines, stored.sent) = (0, 0);
         return Ok(());
     }
-    let mut items: Vec<_> = args.items.drain(..).map(OsString::into_vec).collect();
+    let mut items: Vec<_> = args.items.drain(..).map(OsString::into_encoded_bytes).collect();
     if items.is_empty() {
         items.push(Endpoint::Stream.read(max_bytes).await?.into());
     }
@@ -469,7 +465,7 @@ async fn process(
         ("ZK_ITEM", claim.name().to_owned()),
         ("ZK_ATTEMPT", claim.attempt().map(|attempt| attempt.to_string()).unwrap_or_default()),
     ];
-    let input = memory_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
+    let input = input_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
     let job = Job { args: &args.run, environment, input: Some(input) };
     let Ended { code, lost, mut signal } =
         guarded::supervise(context, claim.path(), &claim, job, signals).await?;
@@ -516,46 +512,4 @@ async fn process(
         done => done?,
     };
     Ok(signal.map_or(next, |signal| Next::Exit(signals::exit_code(signal))))
-}
-
-/// Returns a file in memory that holds `data`. Unlike a pipe, it does not need the command to read it.
-fn memory_file(data: &[u8]) -> io::Result<File> {
-    let mut file = File::from(memfd_create("item", MemfdFlags::CLOEXEC)?);
-    file.write_all(data)?;
-    file.rewind()?;
-    Ok(file)
-}
-
-/// Fails unless `program` is an executable file, searched as `execvp` does.
-fn find_program(program: &OsStr) -> io::Result<()> {
-    let check = |file: &Path| -> io::Result<()> {
-        access(file, Access::EXEC_OK)?;
-        if file.is_dir() {
-            Err(io::ErrorKind::IsADirectory.into())
-        } else {
-            check_interpreter(file)
-        }
-    };
-    if program.as_bytes().contains(&b'/') {
-        return check(Path::new(program));
-    }
-    let dirs = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
-    let mut files = std::env::split_paths(&dirs).map(|dir| dir.join(program));
-    if files.any(|file| check(&file).is_ok()) {
-        return Ok(());
-    }
-    Err(rustix::io::Errno::NOENT.into())
-}
-
-/// Fails if `file` is a script whose `#!` line names a program that cannot be executed.
-fn check_interpreter(file: &Path) -> io::Result<()> {
-    let mut start = Vec::new();
-    // A binary need not be readable.
-    let _ = File::open(file).and_then(|file| file.take(256).read_to_end(&mut start));
-    let Some(line) = start.strip_prefix(b"#!") else { return Ok(()) };
-    let mut words = line.split(|byte| b" \t\n".contains(byte)).filter(|word| !word.is_empty());
-    let Some(interpreter) = words.next().map(OsStr::from_bytes) else { return Ok(()) };
-    access(interpreter, Access::EXEC_OK).map_err(|err| {
-        io::Error::new(err.kind(), format!("its interpreter {interpreter:?}: {err}"))
-    })
 }

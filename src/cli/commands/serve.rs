@@ -3,14 +3,10 @@
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write as _};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use rustix::process::{Resource, Rlimit, getppid, getrlimit, setrlimit};
-use sd_notify::NotifyState;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{Level, info, warn};
 
 use crate::cells::Cells;
@@ -35,6 +31,9 @@ use crate::runtime::reports;
 #[cfg(feature = "dns")]
 use crate::serve::Dns;
 use crate::serve::{Gateway, GatewayOptions, Limits, ServerOptions};
+use crate::sys::command::exec;
+use crate::sys::process::{self, Parent, ServiceState};
+use crate::sys::signals::{Listener, Signal};
 use crate::wire::frame;
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
@@ -195,6 +194,11 @@ impl ServeArgs {
         self.check
     }
 
+    /// Whether the server has an in-memory tree.
+    pub(crate) fn is_memory(&self) -> bool {
+        self.memory
+    }
+
     /// Whether this process runs the gateway. With a COMMAND, a child process runs the server instead.
     pub(crate) fn is_gateway(&self) -> bool {
         !self.memory && self.command.is_empty()
@@ -265,7 +269,7 @@ fn exec_with_server(program: &OsString, args: &ServeArgs) -> io::Result<u8> {
             command.env(name, line.rsplit(' ').next().unwrap_or_default());
         }
     }
-    Ok(report_spawn_error(program, command.exec()))
+    Ok(report_spawn_error(program, exec(&mut command)))
 }
 
 /// Serves until a signal stops this process. Without `cells`, it serves an in-memory tree.
@@ -282,19 +286,17 @@ pub(crate) async fn run(
             .map_err(|err| Error::new("serve", "", ErrorKind::Unexpected).with_cause(err));
     }
     // Before anything else: the parent may exit at any time.
-    let parent = getppid();
+    let parent = Parent::current();
     let parent_exited = async {
-        while !args.exit_with_parent || getppid() == parent {
+        while !args.exit_with_parent || !parent.has_exited() {
             tokio::time::sleep(PARENT_POLL_INTERVAL).await;
         }
     };
     // PID 1 in a container ignores signals that have no handler.
-    let mut stop =
-        StopSignals(listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
+    let mut stop = StopSignals(listen_for(Signal::Terminate)?, listen_for(Signal::Interrupt)?);
     // Each client needs a file descriptor, and the soft limit is often 1,024. If it cannot be raised, the
     // gateway reports when it is reached.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    process::raise_max_open_files();
     let served = async {
         match cells {
             Some(cells) => run_gateway(&args, cells, root, &mut stop).await,
@@ -307,12 +309,13 @@ pub(crate) async fn run(
     }
 }
 
-fn listen_for(kind: SignalKind) -> Result<Signal, Error> {
-    signal(kind).map_err(|err| Error::new("signal", "", ErrorKind::Unexpected).with_cause(err))
+fn listen_for(kind: Signal) -> Result<Listener, Error> {
+    Listener::new(kind)
+        .map_err(|err| Error::new("signal", "", ErrorKind::Unexpected).with_cause(err))
 }
 
 /// SIGTERM and SIGINT.
-struct StopSignals(Signal, Signal);
+struct StopSignals(Listener, Listener);
 
 impl StopSignals {
     async fn recv(&mut self) {
@@ -343,7 +346,7 @@ async fn run_gateway(
     stop: &mut StopSignals,
 ) -> Result<u8, Error> {
     // A log rotation during the start must not kill the process.
-    let mut hangups = listen_for(SignalKind::hangup())?;
+    let mut hangups = listen_for(Signal::Hangup)?;
     let local_cell = cells.local().ok().filter(|cell| cells.known().contains(cell));
     let local_cell = local_cell.map_or("none".into(), |cell| cell.to_string());
     // Connections create their metrics once, so the recorder comes first.
@@ -425,7 +428,7 @@ async fn run_gateway(
     print(&lines)?;
     let (version, ports) = (env!("CARGO_PKG_VERSION"), lines.trim_end().replace('\n', ", "));
     reports::send(Level::INFO, move || info!(version, ports, local_cell, "started"));
-    notify_systemd(NotifyState::Ready);
+    notify_systemd(ServiceState::Ready);
     // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
     let mut check = std::pin::pin!(async {
         if !args.no_acl_check {
@@ -442,7 +445,7 @@ async fn run_gateway(
         }
     }
     reports::send(Level::INFO, || info!("stopping"));
-    notify_systemd(NotifyState::Stopping);
+    notify_systemd(ServiceState::Stopping);
     gateway.shutdown().await;
     Ok(0)
 }
@@ -457,8 +460,8 @@ fn reload(gateway: &Gateway) {
 }
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
-fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(err) = sd_notify::notify(&[state]) {
+fn notify_systemd(state: ServiceState) {
+    if let Err(err) = process::notify_systemd(state) {
         let err = Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err);
         log_problem("systemd was not notified", &err);
     }

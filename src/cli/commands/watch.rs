@@ -19,9 +19,10 @@ use crate::cli::context::Context;
 use crate::cli::exit::Stop;
 use crate::cli::input::target;
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{print_message, reader_gone};
+use crate::cli::term::output::print_message;
 use crate::inspect::item::Item;
 use crate::model::{Error, Node, ZkPath};
+use crate::sys::terminal::reader_gone;
 use crate::view::{self, Change, State, ViewOptions};
 
 /// If changes do not stop, the command runs after this many times `--debounce`.

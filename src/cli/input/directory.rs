@@ -3,26 +3,23 @@
 //! A node without children is a file. A node with children is a directory, and its own data is in the file
 //! `zknode.data`. Symbolic links below the top are never followed, and `.git` is never read or written.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, mkdirat, openat, statat};
-use rustix::io::Errno;
 
 use super::new_file::{self, Readers, file_error};
 use crate::model::{Error, ErrorKind, Stat, ZkPath};
+use crate::sys::directory::{
+    IGNORES_CASE, OpenDirectory, is_in_the_way, is_plain_name, open_plain,
+};
 use crate::tree::{Entries, Entry, ScanOptions, Scope, Source, depth_first};
 
 /// The file with the data of the node that its directory stands for.
 const DATA_FILE: &str = "zknode.data";
-
-/// A link is not followed, and a named pipe does not block.
-const PLAIN_FILE: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
 
 fn is_git(name: &str) -> bool {
     name.eq_ignore_ascii_case(".git")
@@ -99,8 +96,7 @@ impl Directory {
             return Err(unusable(name, "it is not a regular file; move it away"));
         }
         self.check_size(name, metadata.len())?;
-        let flags = PLAIN_FILE.bits().cast_signed();
-        File::options().read(true).custom_flags(flags).open(name).map_err(failed)
+        open_plain(name).map_err(failed)
     }
 
     fn check_size(&self, name: &Path, size: u64) -> Result<(), Error> {
@@ -153,18 +149,20 @@ impl Source for Directory {
     }
 }
 
-/// Writes nodes as files. Each name is opened relative to its open directory, so no path can lead outside.
+/// Writes nodes as files. No name can lead outside the directory.
 pub(crate) struct DirectoryWriter {
     root: ZkPath,
     top: PathBuf,
     /// The directories of the ancestors of the last node.
-    open: Vec<(ZkPath, OwnedFd)>,
+    open: Vec<(ZkPath, OpenDirectory)>,
+    /// The written paths in lower case, if files do not differ by case.
+    written: Option<HashSet<String>>,
 }
 
 impl DirectoryWriter {
     /// Returns a writer that puts the node `root` at `top`.
     pub(crate) fn new(root: ZkPath, top: PathBuf) -> Self {
-        DirectoryWriter { root, top, open: Vec::new() }
+        DirectoryWriter { root, top, open: Vec::new(), written: IGNORES_CASE.then(HashSet::new) }
     }
 
     /// Returns the name of the file or directory for the node `path`, or why it cannot have one.
@@ -172,7 +170,11 @@ impl DirectoryWriter {
         let mut file = self.top.clone();
         // Names that came from a server were not validated.
         for name in ZkPath::new(path.as_str())?.components().skip(self.root.components().count()) {
-            if is_git(name) || name == DATA_FILE {
+            if is_git(name)
+                || name == DATA_FILE
+                || IGNORES_CASE && name.eq_ignore_ascii_case(DATA_FILE)
+                || !is_plain_name(name)
+            {
                 let err = Error::new("", path, ErrorKind::BadArguments);
                 return Err(err.with_detail("this name is reserved in directories; use zk backup"));
             }
@@ -184,72 +186,64 @@ impl DirectoryWriter {
     /// Writes `entry`, which must follow its parent. After an error, its descendants cannot be written.
     pub(crate) fn write(&mut self, entry: &Entry, readers: Readers) -> Result<(), Error> {
         let file = self.file_of(&entry.path)?;
+        if let Some(written) = &mut self.written
+            && !written.insert(entry.path.as_str().to_lowercase())
+        {
+            let why = "another node has this name in another case; use zk backup";
+            return Err(Error::new("", &entry.path, ErrorKind::BadArguments).with_detail(why));
+        }
         while self.open.pop_if(|(path, _)| !entry.path.is_in(path)).is_some() {}
         let written = match self.open.last() {
             Some((path, parent)) if entry.path.parent().as_ref() == Some(path) => {
-                write_node(parent.as_fd(), entry.path.name().as_ref(), entry, readers)
+                write_node(parent, entry.path.name().as_ref(), entry, readers)
             }
             None if entry.path == self.root => self.write_top(entry, readers),
             _ => return Err(Error::unexpected_reply("", &entry.path)),
         };
-        let directory = written.map_err(|err| match Errno::from_io_error(&err) {
-            Some(Errno::LOOP | Errno::NOTDIR) => unusable(
-                &file,
-                "a symbolic link or another kind of file is in the way; move it away",
-            ),
-            _ => file_error(&file, err),
+        let directory = written.map_err(|err| {
+            let why = "a symbolic link or another kind of file is in the way; move it away";
+            if is_in_the_way(&err) { unusable(&file, why) } else { file_error(&file, err) }
         })?;
         self.open.extend(directory.map(|directory| (entry.path.clone(), directory)));
         Ok(())
     }
 
     /// The user has named the top, so it may be a symbolic link.
-    fn write_top(&self, entry: &Entry, readers: Readers) -> io::Result<Option<OwnedFd>> {
+    fn write_top(&self, entry: &Entry, readers: Readers) -> io::Result<Option<OpenDirectory>> {
         self.top.parent().map_or(Ok(()), fs::create_dir_all)?;
         let top = self.top.canonicalize().unwrap_or_else(|_| self.top.clone());
-        write_node(CWD, &top, entry, readers)
+        write_node(&OpenDirectory::default(), &top, entry, readers)
     }
 }
 
 /// Writes `entry` as `name` in `parent`. Returns its directory, if it is one.
 fn write_node(
-    parent: BorrowedFd<'_>,
+    parent: &OpenDirectory,
     name: &Path,
     entry: &Entry,
     readers: Readers,
-) -> io::Result<Option<OwnedFd>> {
-    let type_of = |parent, name: &Path| {
-        let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
-        Some(FileType::from_raw_mode(stat.st_mode))
-    };
-    if entry.stat.num_children == 0 && type_of(parent, name) != Some(FileType::Directory) {
+) -> io::Result<Option<OpenDirectory>> {
+    if entry.stat.num_children == 0 && parent.is_directory(name) != Some(true) {
         return write_file(parent, name, &entry.data, readers).map(|()| None);
     }
-    let mode = Mode::from_raw_mode(if readers == Readers::Owner { 0o700 } else { 0o777 });
-    match mkdirat(parent, name, mode) {
-        Ok(()) | Err(Errno::EXIST) => {}
-        Err(err) => return Err(err.into()),
-    }
-    let directory = openat(parent, name, PLAIN_FILE | OFlags::DIRECTORY, Mode::empty())?;
-    if !entry.data.is_empty() || type_of(directory.as_fd(), DATA_FILE.as_ref()).is_some() {
-        write_file(directory.as_fd(), DATA_FILE.as_ref(), &entry.data, readers)?;
+    let directory =
+        parent.directory(name, if readers == Readers::Owner { 0o700 } else { 0o777 })?;
+    if !entry.data.is_empty() || directory.is_directory(DATA_FILE.as_ref()).is_some() {
+        write_file(&directory, DATA_FILE.as_ref(), &entry.data, readers)?;
     }
     Ok(Some(directory))
 }
 
 fn write_file(
-    parent: BorrowedFd<'_>,
+    parent: &OpenDirectory,
     name: &Path,
     data: &[u8],
     readers: Readers,
 ) -> io::Result<()> {
-    let mode = Mode::from_raw_mode(if readers == Readers::Owner { 0o600 } else { 0o666 });
-    let flags = PLAIN_FILE | OFlags::WRONLY | OFlags::CREATE;
-    let file = File::from(openat(parent, name, flags, mode)?);
-    let metadata = file.metadata()?;
-    if !metadata.is_file() || metadata.nlink() > 1 {
+    let Some(file) = parent.file(name, if readers == Readers::Owner { 0o600 } else { 0o666 })?
+    else {
         return Err(io::Error::other("it is a hard link, or not a regular file; move it away"));
-    }
+    };
     new_file::replace_content(file, data, readers)
 }
 
@@ -260,6 +254,19 @@ fn unusable(file: &Path, why: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_in_another_case_overwrites_no_file() {
+        let sandbox = tempfile::tempdir().unwrap();
+        let mut writer = DirectoryWriter::new(ZkPath::root(), sandbox.path().into());
+        writer.written = Some(HashSet::new());
+        let written = ["/", "/a", "/A"].map(|path| {
+            let (path, stat) = (ZkPath::new(path).unwrap(), Stat::default());
+            let entry = Entry { path, data: Bytes::new(), stat, acl: Vec::new(), mode: None };
+            writer.write(&entry, Readers::Usual).is_ok()
+        });
+        assert_eq!(written, [true, true, false]);
+    }
 
     #[test]
     fn names_from_a_hostile_server_do_not_lead_out_of_the_directory() {

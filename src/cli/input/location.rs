@@ -18,6 +18,7 @@ use crate::cli::term::names;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::offline::{self, OfflineConn, OfflineOptions};
+use crate::sys::files;
 use crate::tree::{
     Aspects, Consistency, Entries, ScanOptions, Scope, Source, Subtree, Versions, scan_all,
 };
@@ -294,7 +295,7 @@ pub(crate) fn no_versions() -> Stop {
 
 /// Returns the file that the argument `text` names.
 pub(crate) fn file_name(text: &str) -> &Path {
-    Path::new(if text == "-" { "/dev/stdin" } else { text.strip_prefix("file:").unwrap_or(text) })
+    Path::new(if text == "-" { files::STDIN } else { text.strip_prefix("file:").unwrap_or(text) })
 }
 
 pub(crate) fn not_a_node(text: &str) -> Stop {

@@ -1,9 +1,7 @@
 //! Output files: `NewFile` replaces a file only when the output is complete, and `overwrite` writes in place.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use tempfile::TempPath;
@@ -11,9 +9,7 @@ use tempfile::TempPath;
 use super::address;
 use crate::cli::term::output::print_message;
 use crate::model::{Error, ErrorKind};
-
-/// Another name of standard output. Opening it would truncate a file to which the shell appends.
-pub(crate) const STDOUT: &str = "/dev/stdout";
+use crate::sys::files::{self, STDOUT};
 
 /// Who may read a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +37,7 @@ impl NewFile {
         if name != Path::new("-") && name != Path::new(STDOUT) {
             return NewFile::at(name).map_err(|err| file_error(name, err));
         }
-        let stdout = io::stdout().as_fd().try_clone_to_owned();
-        let file = stdout.map_err(|err| file_error(name, err))?.into();
+        let file = files::stdout().map_err(|err| file_error(name, err))?;
         Ok(NewFile { file, name: name.into(), temporary: None })
     }
 
@@ -52,9 +47,7 @@ impl NewFile {
         }
         let directory = resolved(name)?.with_file_name("");
         directory.metadata()?;
-        let created = tempfile::Builder::new()
-            .permissions(Permissions::from_mode(0o600))
-            .tempfile_in(directory);
+        let created = files::temporary_with_mode(0o600).tempfile_in(directory);
         // Keeps only the kind of the error, whose text would name the temporary file.
         let (file, path) = created.map_err(|err| err.kind())?.into_parts();
         Ok(NewFile { file, name: name.into(), temporary: Some(path) })
@@ -94,16 +87,16 @@ impl NewFile {
 /// Writes `data` to the file `name` in place, as cp(1) does, so that it keeps its owner and its links.
 pub(crate) fn overwrite(name: &Path, data: &[u8], readers: Readers) -> io::Result<()> {
     let mode = if readers == Readers::Owner { 0o600 } else { 0o666 };
-    let file = File::options().write(true).create(true).truncate(false).mode(mode).open(name)?;
+    let file =
+        files::options_with_mode(mode).write(true).create(true).truncate(false).open(name)?;
     replace_content(file, data, readers)
 }
 
 /// Like [`overwrite`], for an open file.
 pub(crate) fn replace_content(mut file: File, data: &[u8], readers: Readers) -> io::Result<()> {
-    let old = file.metadata()?;
-    if old.is_file() {
-        if readers == Readers::Owner && old.mode() & 0o077 != 0 {
-            file.set_permissions(Permissions::from_mode(old.mode() & 0o700)).map_err(|err| {
+    if file.metadata()?.is_file() {
+        if readers == Readers::Owner {
+            files::hide_from_others(&file).map_err(|err| {
                 io::Error::other(format!("it cannot be hidden from other users: {err}"))
             })?;
         }

@@ -3,14 +3,9 @@
 //! Subcommands print through `Output`, which selects text or JSON.
 
 use std::fmt::Display;
-use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::FileTypeExt as _;
 
 use clap::builder::styling::AnsiColor;
-use tokio::io::Interest;
-use tokio::net::unix::pipe;
 use tracing::Level;
 
 use super::log;
@@ -19,6 +14,7 @@ use super::progress;
 use crate::cli::exit::Stop;
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind};
+use crate::sys::files;
 
 /// The format of standard output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,10 +41,9 @@ enum Stdout {
 
 impl Stdout {
     fn new() -> Self {
-        let file = io::stdout().as_fd().try_clone_to_owned().map(File::from);
-        match file.and_then(|file| file.metadata()) {
+        match files::stdout().and_then(|file| files::is_pipe(&file)) {
             _ if io::stdout().is_terminal() => Stdout::Terminal,
-            Ok(file) if file.file_type().is_fifo() => Stdout::Pipe,
+            Ok(true) => Stdout::Pipe,
             _ => Stdout::File,
         }
     }
@@ -225,16 +220,6 @@ fn escape_controls(data: &[u8]) -> String {
         }
     }
     text
-}
-
-/// Waits until the reader of standard output has exited. Never returns if stdout is not a pipe.
-pub(crate) async fn reader_gone() {
-    // Nothing is written through this copy, so it may stay in blocking mode.
-    let watched = io::stdout().as_fd().try_clone_to_owned();
-    match watched.and_then(pipe::Sender::from_owned_fd_unchecked) {
-        Ok(watched) if watched.ready(Interest::ERROR).await.is_ok() => {}
-        _ => std::future::pending().await,
-    }
 }
 
 /// Prints rows in aligned columns. The last column is not padded.

@@ -1,15 +1,10 @@
 //! Terminal prompts: the confirmation before many deletes, and passwords.
 
-use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Write as _};
-
-use parking_lot::Mutex;
-use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
-};
 
 use super::progress;
 use crate::model::{Error, ErrorKind, Secret};
+use crate::sys::terminal;
 
 /// How many nodes may be deleted without confirmation.
 const MAX_UNCONFIRMED_DELETES: usize = 100;
@@ -49,15 +44,7 @@ pub(crate) async fn ask(question: &str) -> bool {
 
 /// Reads a password twice from the terminal, without echo.
 pub(crate) fn password(user: &str) -> io::Result<Secret> {
-    let mut terminal = File::options().read(true).write(true).open("/dev/tty")?;
-    let before = tcgetattr(&terminal)?;
-    let mut silent = before.clone();
-    silent.local_modes.remove(LocalModes::ECHO);
-    // Disables Ctrl-\ and Ctrl-Z, which would leave the terminal without echo.
-    silent.special_codes[SpecialCodeIndex::VQUIT] = 0;
-    silent.special_codes[SpecialCodeIndex::VSUSP] = 0;
-    tcsetattr(&terminal, OptionalActions::Flush, &silent)?;
-    *SAVED_TERMINAL.lock() = Some((terminal.try_clone()?, before));
+    let mut terminal = terminal::open_without_echo()?;
     let mut lines = BufReader::new(terminal.try_clone()?).lines();
     let mut read = |prompt: String| {
         write!(terminal, "{prompt}: ")?;
@@ -67,22 +54,10 @@ pub(crate) fn password(user: &str) -> io::Result<Secret> {
     };
     let typed =
         read(format!("Password for {user}")).and_then(|one| Ok((one, read("Again".into())?)));
-    restore_terminal();
+    terminal::restore();
     match typed? {
         (one, _) if one.is_empty() => Err(io::Error::other("it is empty")),
         (one, two) if one != two => Err(io::Error::other("the passwords do not match")),
         (one, _) => Ok(Secret::new(one)),
-    }
-}
-
-/// The terminal whose echo is off for a password prompt, and its previous settings.
-static SAVED_TERMINAL: Mutex<Option<(File, Termios)>> = Mutex::new(None);
-
-/// Turns terminal echo back on, in case a signal interrupted a password prompt.
-pub(crate) fn restore_terminal() {
-    let silent = SAVED_TERMINAL.lock().take();
-    if let Some((terminal, before)) = silent {
-        // Without the terminal, there is nothing to restore.
-        let _ = tcsetattr(&terminal, OptionalActions::Flush, &before);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -11,6 +11,7 @@ use super::MetaConn;
 use crate::cells::Cells;
 use crate::model::{Error, ErrorKind};
 use crate::runtime::background::SESSION_IO;
+use crate::sys::files::Stamp;
 
 /// The log target of this module.
 const TARGET: &str = "zkcells::conn::meta";
@@ -101,7 +102,7 @@ impl MetaConn {
             return Err(Error::new("reload", "", ErrorKind::Config)
                 .with_detail("the configuration came from no file; call replace instead"));
         };
-        let (tree, seen) = (Arc::downgrade(self), stamp(&file));
+        let (tree, seen) = (Arc::downgrade(self), Stamp::of(&file));
         SESSION_IO
             .spawn(async move { poll_file(&tree, &file, seen, period).await })
             .map_err(|why| Error::new("reload", "", ErrorKind::NotSent).with_detail(why))
@@ -109,13 +110,13 @@ impl MetaConn {
 }
 
 /// Reloads `tree` whenever the stamp of `file` changes, until the tree is dropped or closed.
-async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: FileStamp, period: Duration) {
+async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: Option<Stamp>, period: Duration) {
     loop {
         tokio::time::sleep(period).await;
         let (path, tree) = (file.to_path_buf(), tree.clone());
         // Blocking here would stop all sessions of the process, and file systems can hang.
         let polled = tokio::task::spawn_blocking(move || {
-            let now = stamp(&path);
+            let now = Stamp::of(&path);
             let tree = tree.upgrade().filter(|tree| !tree.reload.state.lock().stopped)?;
             if now != seen {
                 // The error is kept for `reload_error`.
@@ -128,13 +129,4 @@ async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: FileStamp, peri
             _ => return,
         }
     }
-}
-
-/// Modification time, size and inode of a file; `None` if it cannot be read.
-type FileStamp = Option<(SystemTime, u64, u64)>;
-
-fn stamp(file: &Path) -> FileStamp {
-    use std::os::unix::fs::MetadataExt as _;
-    let metadata = std::fs::metadata(file).ok()?;
-    Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))
 }

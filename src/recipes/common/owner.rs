@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::json::Json;
-use crate::model::{Deadline, system_time};
+use crate::model::system_time;
+use crate::sys::process;
 
 /// The owner of a node, as stored in its data.
 ///
@@ -65,7 +66,7 @@ impl Owner {
         Json::from_json(data)
     }
 
-    /// Whether the process still runs; `None` on another host.
+    /// Whether the process still runs; `None` on another host, or if the system does not tell.
     ///
     /// A process that reuses the id does not count: it is recognized by its later start time.
     pub fn is_running(&self) -> Option<bool> {
@@ -73,7 +74,7 @@ impl Owner {
         if here.to_string_lossy() != self.hostname {
             return None;
         }
-        let Some(age) = process_age(self.pid) else { return Some(false) };
+        let Some(age) = process::age(self.pid).ok()? else { return Some(false) };
         let started = system_time().saturating_sub(age);
         // The clock may have been corrected slightly since then.
         let written = Duration::from_millis(self.time).saturating_add(Duration::from_secs(1));
@@ -86,16 +87,6 @@ impl Owner {
             .then(|| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.time)))
             .flatten()
     }
-}
-
-/// How long process `pid` of this host has been running; `None` if there is none.
-fn process_age(pid: u32) -> Option<Duration> {
-    /// Clock ticks per second in `/proc`, on all architectures that Rust supports.
-    const USER_HZ: u64 = 100;
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may hold anything; the start is the 20th field after it.
-    let start: u64 = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
-    Some(Deadline::since_boot().saturating_sub(Duration::from_millis(start * 1000 / USER_HZ)))
 }
 
 #[cfg(test)]

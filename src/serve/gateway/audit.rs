@@ -3,9 +3,7 @@
 //! A thread writes the lines, so that a slow disk cannot block the gateway. While it is behind, clients that write
 //! are slowed down. Lines that are lost all the same are counted, and the log gets a line with their number.
 
-use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -15,6 +13,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::log::Warnings;
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, wall_clock};
+use crate::sys::files;
 
 /// With this many bytes unwritten, writers are slowed down.
 const BEHIND_BYTES: usize = 1 << 20;
@@ -48,7 +47,7 @@ fn open(path: &Path) -> Result<Box<dyn Write + Send>, Error> {
     if path == Path::new("-") {
         return Ok(Box::new(io::stdout()));
     }
-    match OpenOptions::new().append(true).create(true).mode(0o640).open(path) {
+    match files::options_with_mode(0o640).append(true).create(true).open(path) {
         Ok(file) => Ok(Box::new(file)),
         Err(err) => {
             let failed = Error::new("open", path.to_string_lossy(), ErrorKind::Input);

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, broadcast};
 
 use super::audit::AuditLog;
@@ -26,6 +25,7 @@ use super::top::Top;
 use crate::cells::Cells;
 use crate::model::{CellName, Deadline, Error, ZkPath};
 use crate::serve::four_letter_words::Health;
+use crate::sys::process;
 use crate::wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
 /// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
@@ -103,7 +103,7 @@ impl Core {
     /// Starts to connect to all cells.
     pub(super) fn start(options: GatewayOptions) -> Result<Arc<Core>, Error> {
         let cells = options.cells.clone();
-        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let files = process::max_open_files().unwrap_or(u64::MAX);
         let reserved =
             (RESERVED_FILES.0 + RESERVED_FILES.1 * cells.known().len() as u64).min(files / 2);
         let files =

@@ -2,13 +2,11 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd as _, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -16,6 +14,7 @@ use super::tls::{Encrypted, ListenerTls, tcp_of};
 use crate::conn::zk::Stream;
 use crate::model::{Error, Tls};
 use crate::serve::socket::Socket;
+use crate::sys::net;
 
 /// What a port serves.
 #[derive(Clone, Copy, PartialEq)]
@@ -63,10 +62,10 @@ impl ClientStream {
         })
     }
 
-    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+    fn tcp(&self) -> Option<&TcpStream> {
         match self {
-            ClientStream::Plain(stream) => Some(stream.as_fd()),
-            ClientStream::Encrypted(stream) => Some(tcp_of(&stream.inner).as_fd()),
+            ClientStream::Plain(stream) => Some(stream),
+            ClientStream::Encrypted(stream) => Some(tcp_of(&stream.inner)),
             ClientStream::Handshaking(_) | ClientStream::Refused => None,
         }
     }
@@ -93,9 +92,7 @@ impl SecurePort {
 
 /// Whether the client has closed its side, even if requests are still unread.
 pub(super) fn has_left(socket: &Socket<ClientStream>) -> bool {
-    let Some(descriptor) = socket.stream().descriptor() else { return true };
-    let mut polled = [PollFd::new(&descriptor, PollFlags::RDHUP)];
-    poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    socket.stream().tcp().is_none_or(net::has_peer_closed)
 }
 
 impl AsyncRead for ClientStream {

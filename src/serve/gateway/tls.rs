@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use crate::conn::zk::tls::{self, Unlock};
 use crate::model::{Error, ErrorKind, StorePassword, Tls};
 use crate::runtime::reports;
 use crate::serve::socket::{HANDSHAKE_TIMEOUT, Socket};
+use crate::sys::files::Stamp;
 
 /// How often the files are checked for changes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ struct LoadedTls {
     monitoring: TlsAcceptor,
     /// When the gateway's certificate expires, in seconds since 1970.
     expiry: u64,
-    stamps: Vec<Option<[i64; 4]>>,
+    stamps: Vec<Option<Stamp>>,
 }
 
 impl ListenerTls {
@@ -177,17 +177,13 @@ fn config_error(why: String) -> Error {
 }
 
 /// Returns values that change with the files, also if a symbolic link changes, as in a Kubernetes secret.
-fn stamps(settings: &Tls) -> Vec<Option<[i64; 4]>> {
+fn stamps(settings: &Tls) -> Vec<Option<Stamp>> {
     let passwords = [&settings.password, &settings.ca_password].map(|password| match password {
         Some(StorePassword::File(file)) => Some(file),
         _ => None,
     });
     let files = [&settings.cert, &settings.key, &settings.ca].map(Option::as_ref);
-    let found = files.into_iter().chain(passwords).flatten().map(|file| file.metadata().ok());
-    let stamp = |it: std::fs::Metadata| {
-        [it.ino().cast_signed(), it.size().cast_signed(), it.ctime(), it.ctime_nsec()]
-    };
-    found.map(|metadata| metadata.map(stamp)).collect()
+    files.into_iter().chain(passwords).flatten().map(|file| Stamp::of(file)).collect()
 }
 
 fn load(settings: &Tls) -> Result<LoadedTls, String> {

@@ -16,11 +16,12 @@ use crate::cli::input::args::PathArgs;
 use crate::cli::input::target::{self, NodeTarget};
 use crate::cli::term::describe::owner_columns;
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{reader_gone, table_with_header};
+use crate::cli::term::output::table_with_header;
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::who::shards_item;
 use crate::model::{Error, ErrorKind, ZkPath};
 use crate::recipes::{ShardContender, shard_contenders};
+use crate::sys::terminal::reader_gone;
 
 /// Changes within this time are shown together.
 const REDRAW_DEBOUNCE: Duration = Duration::from_millis(50);

@@ -21,11 +21,11 @@ use zookeeper_client as zk;
 use super::adapter::{ClientHandle, ResumeToken, commit};
 use super::convert::{ConnectError, connect_error, local_error};
 use super::sasl::Sasl;
-use super::socket::NextSocket;
 use super::traffic::Traffic;
 use super::tunnel::Tunnel;
 use crate::conn::options::SessionOptions;
 use crate::runtime::background::mute;
+use crate::sys::net::NextSocket;
 
 /// A connection of a session. Dropping it breaks the connection but does not end the session.
 pub(crate) struct Transport {
@@ -236,8 +236,19 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::sys::next_socket::socket_to;
     use crate::testing::cells::LocalCells;
     use crate::testing::proxy::FaultProxy;
+
+    #[tokio::test]
+    async fn the_socket_of_the_client_crate_gets_nodelay() {
+        let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+        let peer = proxy.addr().parse().unwrap();
+        let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
+        let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
+        let _transport = Transport::connect(peer, None, &options, handshake).await.unwrap();
+        assert!((0..4096).find_map(|number| socket_to(peer, number)).unwrap().nodelay().unwrap());
+    }
 
     /// On a busy machine, the driver may run long after a break.
     #[tokio::test]

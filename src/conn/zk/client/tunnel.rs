@@ -11,8 +11,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
 use super::convert::{ConnectError, local_error};
+use super::null_data;
 use super::traffic::Traffic;
-use super::{null_data, socket_owner};
+use crate::sys::net::is_own_socket;
 
 /// The size of the buffers of a tunnel, in each direction.
 pub(super) const BUFFER_SIZE: usize = 64 * 1024;
@@ -79,10 +80,9 @@ async fn relay(
 
 /// Accepts the next connection from this process's user. Other users must not use its certificate.
 async fn accept_same_user(listener: &TcpListener) -> io::Result<TcpStream> {
-    let own = rustix::process::geteuid().as_raw();
     loop {
         let (stream, peer) = listener.accept().await?;
-        if socket_owner::of(peer, listener.local_addr()?).await? == Some(own) {
+        if is_own_socket(peer, listener.local_addr()?).await? {
             stream.set_nodelay(true)?;
             return Ok(stream);
         }

@@ -4,7 +4,6 @@
 
 use std::fs::File;
 use std::io::Read as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use base64::Engine as _;
@@ -22,6 +21,7 @@ use x509_cert::Certificate;
 
 use super::verifier::public_key;
 use crate::model::{Secret, StorePassword};
+use crate::sys::files::others_may_write;
 
 /// A larger file is not a key store.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -151,7 +151,7 @@ fn read(file: &Path, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent
     let shown = file.display();
     let unreadable = |err| format!("the file {shown} cannot be read: {err}");
     let open = File::open(file).map_err(unreadable)?;
-    if part == StorePart::ChainAndKey && open.metadata().map_err(unreadable)?.mode() & 0o022 != 0 {
+    if part == StorePart::ChainAndKey && others_may_write(&open.metadata().map_err(unreadable)?) {
         return Err(format!("other users may write the file {shown}; run: chmod go-w {shown}"));
     }
     let mut bytes = Vec::new();

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::srv;
 use crate::model::{Hosts, SrvName};
+use crate::sys::net::is_temporary_lookup_error;
 
 /// How long to wait for a lookup before using the previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -113,8 +114,10 @@ impl HostResolver {
                 {
                     return Ok(found);
                 }
-                let failed =
-                    |err| LookupError { why: error_text(&err), keeps_previous: is_temporary(&err) };
+                let failed = |err| LookupError {
+                    why: error_text(&err),
+                    keeps_previous: is_temporary_lookup_error(&err),
+                };
                 system.await.map_err(failed)
             };
             lookup.boxed()
@@ -203,13 +206,6 @@ impl<T> LastLookup<T> {
             }
         };
     }
-}
-
-/// Whether the resolver itself failed. The standard library only passes on the text of the C
-/// library: glibc's or musl's.
-fn is_temporary(err: &io::Error) -> bool {
-    let text = err.to_string();
-    ["Temporary failure", "Try again"].iter().any(|words| text.contains(words))
 }
 
 /// The text of an I/O error without its number.

@@ -10,17 +10,15 @@ use std::fs::{self, File};
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd as _, RawFd};
 
-use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
-
 /// How far from the expected descriptor number to search. A longer search would delay all sessions.
 const MAX_DISTANCE: RawFd = 128;
 
 /// The expected descriptor number of the next socket.
-pub(super) struct NextSocket(RawFd);
+pub(crate) struct NextSocket(RawFd);
 
 impl NextSocket {
     /// Call this right before the socket is created.
-    pub(super) fn expect() -> Self {
+    pub(crate) fn expect() -> Self {
         // The file is closed at once, so its number is free again.
         NextSocket(File::open("/").map_or(0, |file| file.as_raw_fd()))
     }
@@ -28,7 +26,7 @@ impl NextSocket {
     /// Sets the option on the new socket, which is connected to `peer` by now.
     ///
     /// It takes the socket to `peer` that lacks the option and is nearest to the expected number.
-    pub(super) fn set_nodelay(&self, peer: SocketAddr) {
+    pub(crate) fn set_nodelay(&self, peer: SocketAddr) {
         let numbers = (0..MAX_DISTANCE).flat_map(|by| [self.0.saturating_add(by), self.0 - by - 1]);
         let mut sockets = numbers.filter_map(|number| socket_to(peer, number));
         if let Some(socket) = sockets.find(|it| matches!(it.nodelay(), Ok(false))) {
@@ -39,25 +37,44 @@ impl NextSocket {
 }
 
 /// Duplicates the descriptor `number` if it is a socket to `peer`. Both share their options.
-fn socket_to(peer: SocketAddr, number: RawFd) -> Option<TcpStream> {
-    // Closing a duplicate of a regular file would release the process's record locks on that file.
+pub(crate) fn socket_to(peer: SocketAddr, number: RawFd) -> Option<TcpStream> {
+    duplicate_socket(number).filter(|socket| socket.peer_addr().is_ok_and(|it| it == peer))
+}
+
+/// Duplicates the descriptor `number` if it is a socket.
+///
+/// Closing a duplicate of a regular file would release the process's record locks on that file.
+#[cfg(target_os = "linux")]
+fn duplicate_socket(number: RawFd) -> Option<TcpStream> {
+    use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
     let target = fs::read_link(format!("/proc/self/fd/{number}")).ok()?;
     target.to_str()?.strip_prefix("socket:")?;
     let process = pidfd_open(getpid(), PidfdFlags::empty()).ok()?;
-    let socket = TcpStream::from(pidfd_getfd(process, number, PidfdGetfdFlags::empty()).ok()?);
-    (socket.peer_addr().ok()? == peer).then_some(socket)
+    Some(pidfd_getfd(process, number, PidfdGetfdFlags::empty()).ok()?.into())
+}
+
+#[cfg(target_os = "macos")]
+fn duplicate_socket(number: RawFd) -> Option<TcpStream> {
+    use std::os::unix::fs::FileTypeExt as _;
+    let name = format!("/dev/fd/{number}");
+    fs::metadata(&name).ok().filter(|file| file.file_type().is_socket())?;
+    Some(std::os::fd::OwnedFd::from(File::open(name).ok()?).into())
+}
+
+/// Whether this process has the socket `local`, which is connected to `remote`.
+#[cfg(any(target_os = "macos", test))]
+pub(super) fn has_socket(local: SocketAddr, remote: SocketAddr) -> std::io::Result<bool> {
+    let names = fs::read_dir("/dev/fd")?.flatten().map(|entry| entry.file_name());
+    let numbers: Vec<RawFd> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
+    let mut sockets = numbers.into_iter().filter_map(|number| socket_to(remote, number));
+    Ok(sockets.any(|socket| socket.local_addr().is_ok_and(|it| it == local)))
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
-    use std::time::Duration;
 
     use super::*;
-    use crate::conn::options::SessionOptions;
-    use crate::conn::zk::client::{Handshake, Transport};
-    use crate::testing::cells::LocalCells;
-    use crate::testing::proxy::FaultProxy;
 
     fn server() -> (TcpListener, SocketAddr) {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -65,14 +82,18 @@ mod tests {
         (server, address)
     }
 
-    #[tokio::test]
-    async fn the_socket_of_the_client_crate_gets_nodelay() {
-        let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
-        let peer = proxy.addr().parse().unwrap();
-        let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
-        let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
-        let _transport = Transport::connect(peer, None, &options, handshake).await.unwrap();
-        assert!((0..4096).find_map(|number| socket_to(peer, number)).unwrap().nodelay().unwrap());
+    #[test]
+    fn a_socket_of_another_process_is_not_ours() {
+        let (server, address) = server();
+        let _ours = TcpStream::connect(address).unwrap();
+        let (_accepted, client) = server.accept().unwrap();
+        assert!(has_socket(client, address).unwrap());
+        let script = format!("read </dev/tcp/127.0.0.1/{}", address.port());
+        let mut other = std::process::Command::new("bash").args(["-c", &script]).spawn().unwrap();
+        let (accepted, client) = server.accept().unwrap();
+        assert!(!has_socket(client, address).unwrap());
+        drop(accepted);
+        other.wait().unwrap();
     }
 
     #[test]

@@ -56,9 +56,9 @@ enum Shell {
 
 pub(crate) fn run(args: &CompletionArgs, command: Command) -> Result<(), Error> {
     let script = match args.shell {
-        Shell::Bash => include_str!("zk.bash"),
-        Shell::Zsh => include_str!("zk.zsh"),
-        Shell::Fish => include_str!("zk.fish"),
+        Shell::Bash => include_str!("completion/zk.bash"),
+        Shell::Zsh => include_str!("completion/zk.zsh"),
+        Shell::Fish => include_str!("completion/zk.fish"),
     };
     let text = match &args.line {
         Some(line) => complete_line(args, command, line).unwrap_or_default(),

@@ -9,6 +9,8 @@
 //! kills the group at that time, or when the pipe is closed. So no process keeps running without the lock if
 //! this process is killed or stopped. This process also signals the group directly, in case the
 //! supervisor does not respond.
+//!
+//! Deadlines are times since boot. On Linux, descendants that leave the group are found too.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -20,15 +22,17 @@ use std::time::Duration;
 
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpgrp, getpid, kill_process,
-    kill_process_group, set_child_subreaper, test_kill_process_group, waitid, waitpgid, waitpid,
+    kill_process_group, test_kill_process_group, waitid, waitpgid, waitpid,
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::cli::exit::FAILED;
-use crate::model::Deadline;
+use super::{signals, since_boot};
+
+/// Whether [`adopt_orphans`] has an effect. If not, only the process group shows what a command has started.
+pub(super) const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");
 
 /// How long to wait for processes to exit after KILL. A process that hangs in the kernel may take longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +63,7 @@ pub(crate) enum KillScope {
 }
 
 /// Returns the exit code of a process, as shells do: 128 plus the number of the signal that killed it.
-pub(crate) fn exit_code(status: WaitStatus) -> Option<u8> {
+pub(super) fn exit_code(status: WaitStatus) -> Option<u8> {
     let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
     u8::try_from(code?).ok()
 }
@@ -67,17 +71,16 @@ pub(crate) fn exit_code(status: WaitStatus) -> Option<u8> {
 impl ProcessGroup {
     /// Starts `command` with additional environment variables, and with `input` as its standard input.
     ///
-    /// The group may run until `until`, which can be extended. Processes that the command leaves behind get
-    /// TERM, and KILL after `kill_after`.
+    /// The group may run until `until`, which can be extended. `flags` are passed to `zk supervise`.
     pub(crate) fn start(
         command: &[OsString],
         environment: &[(&str, String)],
         input: Option<File>,
-        until: Deadline,
-        kill_after: Duration,
+        until: Duration,
+        flags: &[String],
     ) -> io::Result<ProcessGroup> {
         // If the supervisor is killed, its descendants become our children, so that we can kill them.
-        set_child_subreaper(Some(getpid()))?;
+        adopt_orphans()?;
         let children = signal(SignalKind::child())?;
         let mut earlier_children = self::children();
         // Reaps the daemons of earlier commands that have exited since.
@@ -86,14 +89,18 @@ impl ProcessGroup {
         let (feed_reader, feed) = io::pipe()?;
         let feed = pipe::Sender::from_owned_fd(OwnedFd::from(feed))?;
         let terminal = foreground().filter(|_| input.is_none());
-        let mut supervisor = Command::new("/proc/self/exe");
+        let mut supervisor = if cfg!(target_os = "linux") {
+            // Works even if an update has replaced the file.
+            Command::new("/proc/self/exe")
+        } else {
+            // The supervisor inherits the descriptor; see `feed_file`.
+            rustix::io::fcntl_setfd(&feed_reader, rustix::io::FdFlags::empty())?;
+            Command::new(std::env::current_exe()?)
+        };
         supervisor.arg0("zk").arg("supervise").process_group(0);
         supervisor.arg(format!("--parent={}", getpid().as_raw_nonzero()));
         supervisor.arg(format!("--feed={}", feed_reader.as_raw_fd()));
-        supervisor.arg(format!("--kill-after={}ns", kill_after.as_nanos()));
-        if crate::cli::term::log::is_json() {
-            supervisor.arg("--log-format=json");
-        }
+        supervisor.args(flags);
         if let Some(input) = input {
             supervisor.stdin(input);
         }
@@ -123,16 +130,15 @@ impl ProcessGroup {
     }
 
     /// Lets the group run until `until`.
-    pub(crate) fn set_deadline(&self, until: Deadline) {
-        let (now, left) = (Deadline::since_boot(), until.remaining());
-        let nanos = now.saturating_add(left).as_nanos().try_into().unwrap_or(u64::MAX);
+    pub(crate) fn set_deadline(&self, until: Duration) {
+        let nanos = until.as_nanos().try_into().unwrap_or(u64::MAX);
         // Fails if a stopped supervisor has not read the pipe. It gets the next message.
         let _ = self.feed.try_write(&u64::to_le_bytes(nanos));
     }
 
     /// Sends a signal to all processes of the group, and resumes stopped ones.
-    pub(crate) fn signal(&self, signal: Signal) {
-        for signal in [signal, Signal::CONT] {
+    pub(crate) fn signal(&self, signal: signals::Signal) {
+        for signal in [signal.into(), Signal::CONT] {
             // Fails if the group has exited.
             let _ = kill_process_group(self.leader, signal);
         }
@@ -162,17 +168,19 @@ impl ProcessGroup {
     fn has_exited(&self) -> bool {
         // Without NOWAIT, the pid would be free, and another group could get it.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        !matches!(waitid(WaitId::Pid(self.leader), options), Ok(None))
+        // macOS also reports a process that is only stopped.
+        let status = waitid(WaitId::Pid(self.leader), options);
+        status.map_or(true, |status| status.is_some_and(|status| !status.stopped()))
     }
 
     /// Kills the remaining processes, waits until they have exited, and returns the exit code.
     ///
     /// The second value is `false` if some processes could not be killed. Call this after
     /// [`exited`](Self::exited).
-    pub(crate) async fn finish(mut self, scope: KillScope) -> (u8, bool) {
+    pub(crate) async fn finish(mut self, scope: KillScope) -> (Option<u8>, bool) {
         self.kill();
         let mut code = None;
-        let deadline = Deadline::after(KILL_TIMEOUT);
+        let deadline = since_boot() + KILL_TIMEOUT;
         loop {
             while let Ok(Some((pid, status))) = waitpgid(self.leader, WaitOptions::NOHANG) {
                 if pid == self.leader {
@@ -182,8 +190,8 @@ impl ProcessGroup {
             }
             let escaped = if scope == KillScope::AllDescendants { self.kill_escaped() } else { 0 };
             let has_exited = escaped == 0 && test_kill_process_group(self.leader).is_err();
-            if has_exited || deadline.is_past() {
-                return (code.unwrap_or(FAILED), has_exited);
+            if has_exited || deadline <= since_boot() {
+                return (code, has_exited);
             }
             sleep(Duration::from_millis(5)).await;
         }
@@ -223,9 +231,28 @@ fn foreground() -> Option<Pid> {
     (tcgetpgrp(&terminal).ok()? == own).then_some(own)
 }
 
-/// Returns the children of this process.
-pub(crate) fn children() -> Vec<Pid> {
+/// Makes this process the parent of descendants whose parent exits, if the system can.
+pub(super) fn adopt_orphans() -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::process::set_child_subreaper(Some(getpid()))?;
+    Ok(())
+}
+
+/// Returns the file through which the supervisor opens the descriptor `number` of its `parent`.
+pub(super) fn feed_file(parent: i32, number: i32) -> String {
+    if cfg!(target_os = "linux") {
+        format!("/proc/{parent}/fd/{number}")
+    } else {
+        format!("/dev/fd/{number}")
+    }
+}
+
+/// Returns the children of this process; none without [`ADOPTS_ORPHANS`].
+pub(super) fn children() -> Vec<Pid> {
     let mut children = Vec::new();
+    if !ADOPTS_ORPHANS {
+        return children;
+    }
     let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     for thread in threads {
         let list = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();

@@ -1,0 +1,115 @@
+//! Finds, starts and signals other programs.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+#[cfg(unix)]
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::process::{Command, ExitStatus};
+
+#[cfg(unix)]
+use rustix::fs::{Access, access};
+
+use super::signals::Signal;
+
+/// The editor if the environment names none.
+pub(crate) const DEFAULT_EDITOR: &str = if cfg!(windows) { "notepad" } else { "vi" };
+
+/// Returns a command that runs `editor`, a shell command, on `file`.
+pub(crate) fn editor(editor: &str, file: &Path) -> Command {
+    let mut shell = Command::new(if cfg!(windows) { "cmd" } else { "/bin/sh" });
+    // Ctrl-C reaches the shell and this process too, but it is meant for the editor.
+    #[cfg(unix)]
+    shell.args(["-c", &format!("trap : INT; {editor} \"$1\""), "sh"]).arg(file);
+    #[cfg(windows)]
+    std::os::windows::process::CommandExt::raw_arg(
+        shell.env("ZK_EDIT_FILE", file),
+        format!(r#"/d /s /c "{editor} "%ZK_EDIT_FILE%"""#),
+    );
+    shell
+}
+
+/// Replaces this process with `command`. Returns only on failure.
+///
+/// Windows cannot do that, so there this process waits for the command, and exits with its exit code.
+pub(crate) fn exec(command: &mut Command) -> io::Error {
+    #[cfg(unix)]
+    return std::os::unix::process::CommandExt::exec(command);
+    #[cfg(windows)]
+    return match command.status() {
+        Ok(status) => std::process::exit(status.code().unwrap_or(1)),
+        Err(err) => err,
+    };
+}
+
+/// Returns the exit code of a process, as shells do: 128 plus the number of the signal that killed it.
+pub(crate) fn exit_code(status: ExitStatus) -> Option<u8> {
+    let code = status.code();
+    #[cfg(unix)]
+    let code = code.or(std::os::unix::process::ExitStatusExt::signal(&status).map(|it| 128 + it));
+    u8::try_from(code?).ok()
+}
+
+/// Sends `signal` to the child `pid`. On Windows, the child gets it from the console.
+#[cfg_attr(windows, expect(unused_variables))]
+pub(crate) fn forward_signal(pid: u32, signal: Signal) {
+    #[cfg(unix)]
+    if let Some(pid) = rustix::process::Pid::from_raw(pid.cast_signed()) {
+        // Fails if the child has just exited.
+        let _ = rustix::process::kill_process(pid, signal.into());
+    }
+}
+
+/// Returns a file without a name that holds `data`. Unlike a pipe, it does not need a command to read it.
+pub(crate) fn input_file(data: &[u8]) -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    let mut file = File::from(rustix::fs::memfd_create("item", rustix::fs::MemfdFlags::CLOEXEC)?);
+    #[cfg(not(target_os = "linux"))]
+    let mut file = tempfile::tempfile()?;
+    file.write_all(data)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+#[cfg(windows)]
+pub(crate) fn find_program(_program: &OsStr) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Fails unless `program` is an executable file, searched as `execvp` does.
+#[cfg(unix)]
+pub(crate) fn find_program(program: &OsStr) -> io::Result<()> {
+    let check = |file: &Path| -> io::Result<()> {
+        access(file, Access::EXEC_OK)?;
+        if file.is_dir() {
+            Err(io::ErrorKind::IsADirectory.into())
+        } else {
+            check_interpreter(file)
+        }
+    };
+    if program.as_bytes().contains(&b'/') {
+        return check(Path::new(program));
+    }
+    let dirs = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+    let mut files = std::env::split_paths(&dirs).map(|dir| dir.join(program));
+    if files.any(|file| check(&file).is_ok()) {
+        return Ok(());
+    }
+    Err(rustix::io::Errno::NOENT.into())
+}
+
+/// Fails if `file` is a script whose `#!` line names a program that cannot be executed.
+#[cfg(unix)]
+fn check_interpreter(file: &Path) -> io::Result<()> {
+    use std::io::Read as _;
+    let mut start = Vec::new();
+    // A binary need not be readable.
+    let _ = File::open(file).and_then(|file| file.take(256).read_to_end(&mut start));
+    let Some(line) = start.strip_prefix(b"#!") else { return Ok(()) };
+    let mut words = line.split(|byte| b" \t\n".contains(byte)).filter(|word| !word.is_empty());
+    let Some(interpreter) = words.next().map(OsStr::from_bytes) else { return Ok(()) };
+    access(interpreter, Access::EXEC_OK).map_err(|err| {
+        io::Error::new(err.kind(), format!("its interpreter {interpreter:?}: {err}"))
+    })
+}

@@ -1,0 +1,134 @@
+//! Permissions, identity and kinds of files.
+//!
+//! Windows has no modes: a new file inherits the ACL of its folder, and ACLs are not checked.
+
+use std::fs::{DirBuilder, File, Metadata, OpenOptions};
+use std::io;
+#[cfg(unix)]
+use std::os::unix::fs::{
+    DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _,
+    PermissionsExt as _,
+};
+use std::path::Path;
+use std::time::SystemTime;
+
+/// The name of standard input, which [`open`] knows on all systems.
+pub(crate) const STDIN: &str = "/dev/stdin";
+/// Another name of standard output. Opening it would truncate a file to which the shell appends.
+pub(crate) const STDOUT: &str = "/dev/stdout";
+
+/// Opens the file `name` for reading.
+pub(crate) fn open(name: &Path) -> io::Result<File> {
+    #[cfg(windows)]
+    if name == Path::new(STDIN) {
+        use std::os::windows::io::AsHandle as _;
+        return io::stdin().as_handle().try_clone_to_owned().map(File::from);
+    }
+    File::open(name)
+}
+
+/// Returns a duplicate of standard output.
+pub(crate) fn stdout() -> io::Result<File> {
+    #[cfg(unix)]
+    let duplicate = std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned();
+    #[cfg(windows)]
+    let duplicate = std::os::windows::io::AsHandle::as_handle(&io::stdout()).try_clone_to_owned();
+    duplicate.map(File::from)
+}
+
+/// Returns options whose new files get the permissions `mode`.
+#[cfg_attr(windows, expect(unused_variables, unused_mut))]
+pub(crate) fn options_with_mode(mode: u32) -> OpenOptions {
+    let mut options = File::options();
+    #[cfg(unix)]
+    options.mode(mode);
+    options
+}
+
+/// Creates `dir` and its missing ancestors, for their owner only.
+pub(crate) fn create_private_dirs(dir: &Path) -> io::Result<()> {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder.recursive(true).create(dir)
+}
+
+/// Returns a builder whose temporary files and directories get the permissions `mode`.
+#[cfg(feature = "archive")]
+#[cfg_attr(windows, expect(unused_variables, unused_mut))]
+pub(crate) fn temporary_with_mode(mode: u32) -> tempfile::Builder<'static, 'static> {
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::fs::Permissions::from_mode(mode));
+    builder
+}
+
+/// Removes the permissions of other users from `file`.
+#[cfg_attr(windows, expect(unused_variables))]
+pub(crate) fn hide_from_others(file: &File) -> io::Result<()> {
+    #[cfg(unix)]
+    {
+        let mode = file.metadata()?.mode();
+        if mode & 0o077 != 0 {
+            file.set_permissions(std::fs::Permissions::from_mode(mode & 0o700))?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the mode of a file lets other users write it.
+#[cfg_attr(windows, expect(unused_variables))]
+pub(crate) fn others_may_write(metadata: &Metadata) -> bool {
+    #[cfg(unix)]
+    return metadata.mode() & 0o022 != 0;
+    #[cfg(windows)]
+    return false;
+}
+
+pub(crate) fn is_pipe(file: &File) -> io::Result<bool> {
+    #[cfg(unix)]
+    return Ok(file.metadata()?.file_type().is_fifo());
+    #[cfg(windows)]
+    return Ok(winapi_util::file::typ(file)?.is_pipe());
+}
+
+/// Reads from `offset`. Later writes go to the end of the file, if they did before.
+pub(crate) fn read_at(file: &File, to: &mut [u8], offset: u64) -> io::Result<usize> {
+    #[cfg(unix)]
+    return file.read_at(to, offset);
+    #[cfg(windows)]
+    return std::os::windows::fs::FileExt::seek_read(file, to, offset)
+        .and_then(|count| io::Seek::seek(&mut &*file, io::SeekFrom::End(0)).map(|_| count));
+}
+
+/// Writes the entries of `dir` to the disk. Windows has no such call.
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+    if cfg!(windows) { Ok(()) } else { File::open(dir)?.sync_all() }
+}
+
+/// A value that changes when a file is written or replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stamp {
+    modified: Option<SystemTime>,
+    size: u64,
+    /// The inode and the time of its last change.
+    #[cfg(unix)]
+    inode: (u64, i64, i64),
+    #[cfg(windows)]
+    created: Option<SystemTime>,
+}
+
+impl Stamp {
+    /// Returns `None` if `file` cannot be read.
+    pub(crate) fn of(file: &Path) -> Option<Stamp> {
+        let metadata = file.metadata().ok()?;
+        Some(Stamp {
+            modified: metadata.modified().ok(),
+            size: metadata.len(),
+            #[cfg(unix)]
+            inode: (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),
+            #[cfg(windows)]
+            created: metadata.created().ok(),
+        })
+    }
+}

@@ -1,0 +1,91 @@
+//! Socket options, and what the system knows about a connection.
+
+use std::io;
+use std::net::SocketAddr;
+
+use tokio::net::TcpSocket;
+
+#[cfg(unix)]
+pub(crate) use super::next_socket::NextSocket;
+
+/// Does nothing, because Windows does not list the sockets of a process.
+#[cfg(windows)]
+pub(crate) struct NextSocket;
+
+#[cfg(windows)]
+impl NextSocket {
+    pub(crate) fn expect() -> Self {
+        NextSocket
+    }
+
+    pub(crate) fn set_nodelay(&self, _peer: SocketAddr) {}
+}
+
+/// Binds `address`, even if connections of an earlier listener are still closing.
+pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    // Windows allows that anyway. There, the option would take over a port that is in use.
+    socket.set_reuseaddr(cfg!(unix))?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
+/// Holds the port of `address` without listening, if this system then refuses connections to it.
+pub(crate) fn reserve(address: SocketAddr) -> Option<TcpSocket> {
+    cfg!(target_os = "linux").then(|| bind(address).ok())?
+}
+
+/// Whether the open socket `local`, which is connected to `remote`, certainly belongs to this user.
+#[cfg(target_os = "linux")]
+pub(crate) async fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
+    Ok(super::socket_owner::of(local, remote).await? == Some(rustix::process::geteuid().as_raw()))
+}
+
+/// Whether the open socket `local`, which is connected to `remote`, certainly belongs to this process.
+#[cfg(not(target_os = "linux"))]
+pub(crate) async fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
+    #[cfg(target_os = "macos")]
+    use super::next_socket::has_socket;
+    tokio::task::spawn_blocking(move || has_socket(local, remote)).await?
+}
+
+#[cfg(windows)]
+fn has_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
+    use netstat2::{AddressFamilyFlags, ProtocolFlags, ProtocolSocketInfo, TcpState};
+    /// Reading the table fails if it grows at that moment.
+    const ATTEMPTS: usize = 5;
+    let read = || netstat2::get_sockets_info(AddressFamilyFlags::IPV4, ProtocolFlags::TCP);
+    let table = (1..ATTEMPTS).fold(read(), |table, _| table.or_else(|_| read()));
+    Ok(table.map_err(io::Error::other)?.into_iter().any(|socket| {
+        let ProtocolSocketInfo::Tcp(tcp) = socket.protocol_socket_info else { return false };
+        SocketAddr::new(tcp.local_addr, tcp.local_port) == local
+            && SocketAddr::new(tcp.remote_addr, tcp.remote_port) == remote
+            && tcp.state == TcpState::Established
+            && socket.associated_pids == [std::process::id()]
+    }))
+}
+
+/// Whether the peer has closed its side of `stream`, even if data is still unread.
+#[cfg(feature = "serve")]
+pub(crate) fn has_peer_closed(stream: &tokio::net::TcpStream) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    #[cfg(target_os = "linux")]
+    let wanted = PollFlags::RDHUP;
+    // These systems report HUP as soon as one side is closed.
+    #[cfg(not(target_os = "linux"))]
+    let wanted = PollFlags::RDNORM;
+    let mut polled = [PollFd::new(stream, wanted)];
+    poll(&mut polled, Some(&Timespec::default())).is_ok()
+        && polled.iter().any(|it| !(it.revents() - PollFlags::RDNORM).is_empty())
+}
+
+/// Whether a lookup failed because of the resolver, not because of the name.
+pub(crate) fn is_temporary_lookup_error(err: &io::Error) -> bool {
+    const WSATRY_AGAIN: i32 = 11002;
+    if cfg!(windows) {
+        return err.raw_os_error() == Some(WSATRY_AGAIN);
+    }
+    // The standard library only passes on the text of the C library.
+    let text = err.to_string();
+    ["Temporary failure", "Try again"].iter().any(|words| text.contains(words))
+}

@@ -1,0 +1,180 @@
+//! This process's limits and parent, and the age of other processes.
+
+use std::time::Duration;
+
+#[cfg(unix)]
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Returns how long the process `pid` has been running, or `None` if there is none.
+///
+/// Fails if the system does not tell.
+#[cfg(target_os = "linux")]
+pub(crate) fn age(pid: u32) -> std::io::Result<Option<Duration>> {
+    /// Clock ticks per second in `/proc`, on all architectures that Rust supports.
+    const USER_HZ: u64 = 100;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The name in parentheses may hold anything; the start is the 20th field after it.
+    let start = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(19));
+    let start = start.and_then(|ticks| ticks.parse::<u64>().ok());
+    let start = start.map(|ticks| Duration::from_millis(ticks * 1000 / USER_HZ));
+    Ok(start.map(|start| super::since_boot().saturating_sub(start)))
+}
+
+#[cfg(windows)]
+pub(crate) fn age(pid: u32) -> std::io::Result<Option<Duration>> {
+    match with_process(pid, |process| (process.start_time(), process.run_time())) {
+        // Another user's process does not show its start.
+        Some((0, _)) => Err(std::io::ErrorKind::PermissionDenied.into()),
+        // Rounds up, so that a process never seems younger than it is.
+        found => Ok(found.map(|(_, seconds)| Duration::from_secs(seconds + 1))),
+    }
+}
+
+#[cfg(windows)]
+fn with_process<T>(pid: u32, read: impl FnOnce(&sysinfo::Process) -> T) -> Option<T> {
+    use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+    let (mut system, pid) = (System::new(), Pid::from_u32(pid));
+    let details = ProcessRefreshKind::nothing();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), true, details);
+    system.process(pid).map(read)
+}
+
+/// Returns the id and the `columns` of all processes but `ps` itself.
+#[cfg(any(target_os = "macos", all(unix, feature = "cli")))]
+pub(super) fn ps(columns: &[&str]) -> std::io::Result<Vec<(u32, Vec<String>)>> {
+    use std::os::unix::process::CommandExt as _;
+    use std::process::{Command, Stdio};
+    let mut ps = Command::new("/bin/ps");
+    ps.args(["-A", "-o", "pid="]).process_group(0);
+    for column in columns {
+        ps.arg("-o").arg(format!("{column}="));
+    }
+    let ps = ps.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let (own, output) = (ps.id(), ps.wait_with_output()?);
+    if !output.status.success() {
+        return Err(std::io::Error::other(format!("ps failed: {}", output.status)));
+    }
+    let row = |line: &str| {
+        let mut words = line.split_whitespace();
+        let pid = words.next()?.parse().ok().filter(|pid| *pid != own)?;
+        Some((pid, words.map(String::from).collect()))
+    };
+    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(row).collect())
+}
+
+#[cfg(target_os = "macos")]
+pub(crate) fn age(pid: u32) -> std::io::Result<Option<Duration>> {
+    let Some((_, row)) = ps(&["etime"])?.into_iter().find(|row| row.0 == pid) else {
+        return Ok(None);
+    };
+    let age = row.first().and_then(|text| parse_elapsed(text));
+    // Rounds up, so that a process never seems younger than it is.
+    Ok(Some(age.ok_or(std::io::ErrorKind::InvalidData)? + Duration::from_secs(1)))
+}
+
+/// Parses `[[days-]hours:]minutes:seconds`.
+#[cfg(any(target_os = "macos", all(unix, test)))]
+fn parse_elapsed(text: &str) -> Option<Duration> {
+    let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
+    parts.map(|(part, unit)| Duration::from_secs(unit).checked_mul(part.parse().ok()?)).sum()
+}
+
+/// The process that has started this one.
+#[derive(PartialEq)]
+pub(crate) struct Parent(
+    #[cfg(unix)] Option<rustix::process::Pid>,
+    /// Its id and start time. Windows keeps the id of a parent that has exited, and reuses ids.
+    #[cfg(windows)]
+    Option<(u32, u64)>,
+);
+
+impl Parent {
+    pub(crate) fn current() -> Self {
+        #[cfg(unix)]
+        return Parent(rustix::process::getppid());
+        #[cfg(windows)]
+        return Parent(
+            with_process(std::process::id(), sysinfo::Process::parent).flatten().and_then(|pid| {
+                with_process(pid.as_u32(), |parent| (pid.as_u32(), parent.start_time()))
+            }),
+        );
+    }
+
+    pub(crate) fn has_exited(&self) -> bool {
+        *self != Parent::current()
+    }
+}
+
+/// Returns the number of open files of this process, if the system tells.
+pub(crate) fn open_files() -> Option<usize> {
+    let dir = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
+    std::fs::read_dir(dir).ok().map(Iterator::count)
+}
+
+/// Returns the limit on open files, if there is one.
+pub(crate) fn max_open_files() -> Option<u64> {
+    #[cfg(unix)]
+    return getrlimit(Resource::Nofile).current;
+    #[cfg(windows)]
+    return None;
+}
+
+/// Raises the limit on open files as far as the system allows.
+pub(crate) fn raise_max_open_files() {
+    #[cfg(unix)]
+    {
+        /// `OPEN_MAX` of macOS, which may reject its own hard limit.
+        const FALLBACK: u64 = 10_240;
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        let set = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
+        if set(maximum).is_err() && current.is_some_and(|current| current < FALLBACK) {
+            // Otherwise the old limit stays.
+            let _ = set(Some(FALLBACK));
+        }
+    }
+}
+
+/// Runs `main` with the stack that a main thread has on Linux. On Windows, it has an eighth of that.
+pub(crate) fn with_main_stack<T: Send>(main: fn() -> T) -> T {
+    if cfg!(unix) {
+        return main();
+    }
+    std::thread::scope(|scope| {
+        match std::thread::Builder::new().stack_size(8 << 20).spawn_scoped(scope, main) {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            Err(_) => main(),
+        }
+    })
+}
+
+/// What a service tells its manager.
+#[derive(Clone, Copy)]
+pub(crate) enum ServiceState {
+    Ready,
+    Stopping,
+}
+
+/// Sends `state` to systemd. Does nothing if systemd did not start this process.
+#[cfg(feature = "serve")]
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+pub(crate) fn notify_systemd(state: ServiceState) -> std::io::Result<()> {
+    #[cfg(target_os = "linux")]
+    sd_notify::notify(&[match state {
+        ServiceState::Ready => sd_notify::NotifyState::Ready,
+        ServiceState::Stopping => sd_notify::NotifyState::Stopping,
+    }])?;
+    Ok(())
+}
+
+#[cfg(all(unix, test))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn elapsed_times_have_up_to_four_parts() {
+        for (text, seconds) in [("00:07", 7), ("02:00:07", 7207), ("3-00:01:00", 259_260)] {
+            assert_eq!(parse_elapsed(text), Some(Duration::from_secs(seconds)));
+        }
+        assert_eq!(parse_elapsed("-"), None);
+    }
+}
