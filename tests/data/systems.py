@@ -16,6 +16,7 @@ import urllib.request
 from pathlib import Path
 
 from kazoo.client import KazooClient
+from kazoo.retry import KazooRetry
 
 ZK = [*sys.argv[1:-1], os.path.abspath(sys.argv[-1])]
 IS_WINDOWS = ZK[-1].endswith(".exe")
@@ -53,6 +54,14 @@ def kazoo_has_watches_locks_and_ephemeral_nodes():
     assert kazoo.Lock("/kazoo/lock").acquire(timeout=TIMEOUT)
     other.stop()
     assert "zk_znode_count" in kazoo.command(b"mntr")
+
+
+def sessions_survive_a_restart():
+    kazoo.create("/survivor", ephemeral=True)
+    for action in ["stop", "start"]:
+        urllib.request.urlopen(f"http://{control}/{action}", b"", TIMEOUT)
+    until_connected = KazooRetry(max_tries=-1, deadline=TIMEOUT)
+    equal(until_connected(kazoo.exists, "/survivor").ephemeralOwner, kazoo.client_id[0])
 
 
 def a_port_in_use_is_not_taken_over():
@@ -153,6 +162,7 @@ with tempfile.TemporaryDirectory() as directory:
         kazoo = connect(address)
         for test in [
             kazoo_has_watches_locks_and_ephemeral_nodes,
+            sessions_survive_a_restart,
             a_port_in_use_is_not_taken_over,
             subcommands_read_and_write,
             an_editor_changes_a_node,
