@@ -4,6 +4,7 @@ const { spawn } = require("node:child_process");
 const { existsSync } = require("node:fs");
 const { join } = require("node:path");
 const { createInterface } = require("node:readline");
+const { inspect } = require("node:util");
 
 const packaged = join(__dirname, "bin", "zk");
 
@@ -15,7 +16,7 @@ const packaged = join(__dirname, "bin", "zk");
  * @returns {Promise<Server>}
  */
 async function serve(...settings) {
-  const options = settings.flatMap(toOptions);
+  const options = settings.filter((it) => it !== undefined).flatMap(toOptions);
   const has = (name) => options.some((option) => option.split("=")[0] === name);
   const fixed = ["serve", "--memory", "--control=127.0.0.1:0", "--exit-with-parent"];
   if (!has("--port")) fixed.push("--port=0");
@@ -36,6 +37,7 @@ async function serve(...settings) {
 
 function toOptions(settings) {
   if (typeof settings === "string") return [settings];
+  if (!isObject(settings)) throw new TypeError(`settings must be strings or objects, not ${inspect(settings)}`);
   return Object.entries(settings).flatMap(([name, values]) => {
     const option = `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
     const given = [values].flat().filter((value) => value != null && value !== false);
@@ -43,9 +45,23 @@ function toOptions(settings) {
   });
 }
 
+const isObject = (value) => Object.prototype.toString.call(value) === "[object Object]";
+const isString = (value) => typeof value === "string";
+
+/** For each parameter of the control API: what it must be, and the check for that. */
+const PARAMETERS = {
+  member: ["a member number", (value) => Number.isInteger(value) || isString(value)],
+  ms: ["whole milliseconds", (value) => Number.isInteger(value) || isString(value)],
+  // The server would read the decimal digits of a number as hexadecimal.
+  session: ["a session id as a hexadecimal string", isString],
+  op: ["an operation name", (value) => value == null || isString(value)],
+  path: ["a path", (value) => value == null || isString(value)],
+};
+
 /**
  * Each method resolves when its effect is complete, and rejects if the server refuses an argument.
  * Members are numbered from 1. Without a member or a session, a method acts on all of them.
+ * A surplus argument, or a member or session that is `null` or `undefined`, rejects with a `TypeError`.
  * A session is hexadecimal: `client.getSessionId().toString("hex")`.
  */
 class Server {
@@ -70,65 +86,72 @@ class Server {
 
   /** Deletes all nodes, except the nodes from --tree. Sessions stay open. */
   reset() {
-    return this.#post("reset");
+    return this.#post("reset", arguments);
   }
 
   /** Expires a session, as if it had timed out. */
   expire(session) {
-    return this.#post("expire", { session });
+    return this.#post("expire", arguments, "session");
   }
 
   /** Closes the connection of a session. Its client can reconnect at once, and keeps the session. */
   drop(session) {
-    return this.#post("drop", { session });
+    return this.#post("drop", arguments, "session");
   }
 
   /** Delays each reply from now on. */
   delay(milliseconds) {
-    return this.#post("delay", { ms: milliseconds });
+    return this.#post("delay", arguments, "ms");
   }
 
   /** Stops a member. Nodes and sessions survive. The quorum is lost while no majority runs. */
   stop(member) {
-    return this.#post("stop", { member });
+    return this.#post("stop", arguments, "member");
   }
 
   /** Starts a stopped member on the same port. */
   start(member) {
-    return this.#post("start", { member });
+    return this.#post("start", arguments, "member");
   }
 
   /** Stops a member and starts it again. */
   restart(member) {
-    return this.#post("restart", { member });
+    return this.#post("restart", arguments, "member");
   }
 
   /** Partitions all members from each other. With `readOnlyMode`, they serve read-only clients. */
   loseQuorum() {
-    return this.#post("lose-quorum");
+    return this.#post("lose-quorum", arguments);
   }
 
   /** Ends the partition of `loseQuorum`. */
   restoreQuorum() {
-    return this.#post("restore-quorum");
+    return this.#post("restore-quorum", arguments);
   }
 
   /**
    * Executes the next matching request, and closes its connection before the reply.
-   * `op` is a name such as "create" or "setData", and `path` is a prefix.
+   * `op` is a name such as "create" or "setData", and `path` is a prefix. Both are optional.
+   * `loseReply({ op, path })` is the same.
    */
-  loseReply({ op, path } = {}) {
-    return this.#post("lose-reply", { op, path });
+  async loseReply(op, path) {
+    let values = [...arguments];
+    if (isObject(op) && values.length === 1) {
+      const unknown = Object.keys(op).find((key) => key !== "op" && key !== "path");
+      if (unknown) throw new TypeError(`lose-reply: unknown key "${unknown}"; use "op" and "path"`);
+      values = [op.op, op.path];
+    }
+    return this.#post("lose-reply", values, "op", "path");
   }
 
   /** Moves the clock: disconnected sessions, TTL nodes and containers expire. Connected sessions survive. */
   advance(milliseconds) {
-    return this.#post("advance", { ms: milliseconds });
+    return this.#post("advance", arguments, "ms");
   }
 
-  /** Ends all faults: starts all members, restores the quorum, and cancels `delay` and `loseReply`. */
+  /** Ends all faults: starts all members, restores the quorum, and cancels `delay`, `loseReply` and `advance`. */
   heal() {
-    return this.#post("heal");
+    return this.#post("heal", arguments);
   }
 
   /**
@@ -150,9 +173,16 @@ class Server {
     return this.#exited;
   }
 
-  async #post(command, parameters = {}) {
-    const given = Object.entries(parameters).filter(([, value]) => value !== undefined);
-    await this.#request("POST", `${command}?${new URLSearchParams(given)}`);
+  /** Sends `values` as the parameters `names`. An ignored argument would widen a fault, so it is an error. */
+  async #post(command, values, ...names) {
+    const query = new URLSearchParams();
+    for (const [index, value] of [...values].entries()) {
+      if (index >= names.length) throw new TypeError(`${command}: unexpected argument ${inspect(value)}`);
+      const [expected, isValid] = PARAMETERS[names[index]];
+      if (!isValid(value)) throw new TypeError(`${command}: expected ${expected}, not ${inspect(value)}`);
+      if (value != null) query.set(names[index], value);
+    }
+    await this.#request("POST", `${command}?${query}`);
   }
 
   async #request(method, target) {

@@ -90,6 +90,40 @@ class DropInTest {
     }
 
     @Test
+    void portMayBeInUseUntilStart() throws Exception {
+        try (var first = new TestingServer();
+                var second = new TestingServer(first.getPort(), first.getTempDirectory(), false)) {
+            try (var client = connect(first.getConnectString())) {
+                client.create().forPath("/a");
+            }
+            first.stop();
+            second.start();
+            try (var client = connect(second.getConnectString())) {
+                assertNotNull(client.checkExists().forPath("/a"));
+            }
+        }
+    }
+
+    @Test
+    void sessionTimeoutOfMinusOneIsTheDefault() throws Exception {
+        var spec = new InstanceSpec(null, -1, -1, -1, true, -1, -1, -1, Map.of("maxSessionTimeout", "-1"));
+        try (var server = new TestingServer(spec, true); var client = connect(server.getConnectString())) {
+            await(ConnectionState.CONNECTED);
+            assertEquals(20_000, handle(client).getSessionTimeout());
+        }
+    }
+
+    @Test
+    void specsKeepTheirSettings() throws Exception {
+        InstanceSpec.reset();
+        var spec = new InstanceSpec(null, -1, -1, -1, false, -1, -1, -1, null, "127.0.0.1");
+        assertFalse(spec.deleteDataDirectoryOnClose());
+        try (var cluster = new TestingCluster(spec, InstanceSpec.newInstanceSpec())) {
+            assertTrue(cluster.getServers().get(1).getInstanceSpecs().contains(spec));
+        }
+    }
+
+    @Test
     void shortestSessionTimeoutIsOneTick() throws Exception {
         var spec = new InstanceSpec(null, -1, -1, -1, true, -1, 70_000, -1);
         try (var server = new TestingServer(spec, true); var client = connect(server.getConnectString())) {

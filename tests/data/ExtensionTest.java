@@ -1,6 +1,9 @@
 import static org.junit.jupiter.api.Assertions.*;
 
+import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -84,6 +87,47 @@ class ExtensionTest {
             assertEquals(List.of("kept", "zookeeper"), kept.getChildren().forPath("/").stream().sorted().toList());
             ensemble.expire(kept.getZookeeperClient().getZooKeeper().getSessionId());
             assertNull(kept.checkExists().forPath("/kept"));
+        }
+    }
+
+    @Test
+    void runningServerIsNotTakenOver() throws Exception {
+        try (var first = new TestingServer()) {
+            first.stop();
+            first.heal();
+            assertThrows(IOException.class, () -> new TestingServer(first.getPort(), first.getTempDirectory()));
+            assertEquals(List.of("standalone"), modes(first));
+        }
+    }
+
+    @Test
+    void stoppedServerIsNotTakenOverWithOtherSettings() throws Exception {
+        try (var first = new TestingServer(false)) {
+            var spec = new InstanceSpec(first.getTempDirectory(), first.getPort(), -1, -1, true, -1, 50, -1);
+            assertThrows(IllegalArgumentException.class, () -> new TestingServer(spec, true));
+            first.start();
+            assertEquals(List.of("standalone"), modes(first));
+        }
+    }
+
+    @Test
+    void replacedServerDoesNotControlItsSuccessor() throws Exception {
+        try (var first = new TestingServer(false)) {
+            try (var second = new TestingServer(first.getPort(), first.getTempDirectory())) {
+                assertThrows(IOException.class, first::restart);
+            }
+            assertEquals(List.of("stopped"), modes(first));
+        }
+    }
+
+    @Test
+    void closeFreesThePortOnAnInterruptedThread() throws Exception {
+        for (int round = 0; round < 10; round++) {
+            var server = new TestingServer();
+            Thread.currentThread().interrupt();
+            server.close();
+            assertTrue(Thread.interrupted());
+            new ServerSocket(server.getPort(), 1, InetAddress.getLoopbackAddress()).close();
         }
     }
 

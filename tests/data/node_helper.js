@@ -74,6 +74,34 @@ withServer("only the matching request loses its reply", {}, async (server, conne
   assert.equal(await call(other, "exists", "/a b&c"), null);
 });
 
+withServer("loseReply also takes the operation and the path as two arguments", {}, async (server, connect) => {
+  const client = await connect();
+  await server.loseReply("create", "/x");
+  await call(client, "getChildren", "/");
+  await call(client, "create", "/a");
+  await assert.rejects(call(client, "create", "/x"), { name: "CONNECTION_LOSS" });
+});
+
+withServer("no argument is ignored or misread", { members: 3 }, async (server) => {
+  const misuses = [
+    ["loseReply", { operation: "create" }],
+    ["loseReply", { op: "create" }, "/x"],
+    ["loseReply", ["create", "/x"]],
+    ["loseQuorum", 1],
+    ["heal", 1],
+    ["reset", "/app"],
+    ["delay", 100, 1],
+    ["stop", 1, 2],
+    ["stop", null],
+    ["stop", undefined],
+    ["expire", undefined],
+    ["drop", 1234n],
+  ];
+  for (const [method, ...values] of misuses) await assert.rejects(server[method](...values), TypeError, method);
+  await assert.rejects(serve(3), TypeError);
+  assert.deepEqual(await modes(server), ["follower", "follower", "leader"]);
+});
+
 withServer("the clock expires only disconnected sessions", { members: 3 }, async (server, connect) => {
   const [lost, kept] = [await connect(server.addresses[0]), await connect(server.addresses[1])];
   await call(lost, "create", "/lost", EPHEMERAL);

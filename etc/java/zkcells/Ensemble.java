@@ -1,26 +1,15 @@
 package zkcells;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-
-import java.io.BufferedReader;
 import java.io.Closeable;
 import java.io.IOException;
-import java.io.InputStream;
-import java.io.InputStreamReader;
 import java.io.UncheckedIOException;
-import java.net.HttpURLConnection;
-import java.net.Proxy;
-import java.net.URI;
 import java.net.URLEncoder;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
-import java.util.stream.Collectors;
 
 /**
  * An in-memory ZooKeeper server or ensemble with an empty tree: a child process that runs {@code zk serve --memory}.
@@ -33,13 +22,14 @@ import java.util.stream.Collectors;
  * jar, if that was built for this platform, or else {@code zk} from {@code PATH}.
  */
 public class Ensemble implements Closeable {
-    private static final int TIMEOUT_MILLIS = 60_000;
-    private static String unpacked;
+    /** Guards the processes of all instances, because one can take over the process of another. */
+    static final Object LOCK = new Object();
 
-    private final Process process;
     private final String connectString;
-    private final String control;
     private final String secureConnectString;
+    /** Null while a {@link TestingServer} has not needed a process yet, or has lost it to another. */
+    ServerProcess process;
+    private boolean isClosed;
 
     /**
      * Starts the server.
@@ -48,33 +38,14 @@ public class Ensemble implements Closeable {
      * @throws UncheckedIOException with the server's error message, if it does not start
      */
     public Ensemble(String... options) {
-        try {
-            List<String> command = new ArrayList<>(
-                    Arrays.asList(binary(), "serve", "--memory", "--control=127.0.0.1:0", "--exit-with-parent"));
-            if (!has(options, "--port")) {
-                command.add("--port=0");
-            }
-            command.addAll(Arrays.asList(options));
-            process = new ProcessBuilder(command).start();
-            BufferedReader output = reader(process.getInputStream());
-            connectString = nextAddress(output);
-            control = nextAddress(output);
-            secureConnectString = has(options, "--secure-port") ? nextAddress(output) : null;
-        } catch (IOException cause) {
-            throw new UncheckedIOException("cannot start zk serve: " + cause.getMessage(), cause);
-        }
-        // Build tools capture System.err, but not the standard error of a child process.
-        Thread log = new Thread(this::copyLog, "zkcells-log");
-        log.setDaemon(true);
-        log.start();
+        this(launchUnchecked(options), null);
     }
 
-    /** Takes over the process of {@code other}. */
-    Ensemble(Ensemble other) {
-        process = other.process;
-        connectString = other.connectString;
-        control = other.control;
-        secureConnectString = other.secureConnectString;
+    /** Uses {@code process}. If it is null, {@link #launch} provides one later, at {@code address}. */
+    Ensemble(ServerProcess process, String address) {
+        this.process = process;
+        connectString = process == null ? address : process.connectString;
+        secureConnectString = process == null ? null : process.secureConnectString;
     }
 
     /** Returns the addresses of all members, such as {@code 127.0.0.1:41234,127.0.0.1:41236}. */
@@ -164,7 +135,7 @@ public class Ensemble implements Closeable {
      * @param path a prefix, or null for any
      */
     public void loseReply(String op, String path) throws IOException {
-        post("lose-reply?" + parameter("op", op) + parameter("path", path));
+        post("lose-reply?" + (parameter("op", op) + parameter("path", path)).replaceFirst("^&", ""));
     }
 
     /** Moves the clock: disconnected sessions, TTL nodes and containers expire. Connected sessions survive. */
@@ -172,16 +143,23 @@ public class Ensemble implements Closeable {
         post("advance?ms=" + time.toMillis());
     }
 
-    /** Ends all faults: starts all members, restores the quorum, and cancels {@link #delay} and {@link #loseReply}. */
+    /**
+     * Ends all faults: starts all members, restores the quorum, and cancels {@link #delay}, {@link #loseReply} and
+     * {@link #advance}.
+     */
     public void heal() throws IOException {
         post("heal");
     }
 
     /** Returns the state of each member. */
     public List<Member> state() throws IOException {
+        return members(request("GET", "state"));
+    }
+
+    static List<Member> members(String state) {
         List<Member> members = new ArrayList<>();
         // The innermost objects of the reply are the members. No value contains a brace or a quote.
-        for (String member : find("(\\{[^{}]+})", request("GET", "state"))) {
+        for (String member : find("(\\{[^{}]+})", state)) {
             members.add(new Member(member));
         }
         return members;
@@ -190,10 +168,11 @@ public class Ensemble implements Closeable {
     /** Ends the server process, and frees its ports. Its data is lost. */
     @Override
     public void close() throws IOException {
-        try {
-            process.destroyForcibly().waitFor();
-        } catch (InterruptedException interrupted) {
-            Thread.currentThread().interrupt();
+        synchronized (LOCK) {
+            isClosed = true;
+            if (process != null) {
+                process.kill();
+            }
         }
     }
 
@@ -227,9 +206,16 @@ public class Ensemble implements Closeable {
         return Integer.parseInt(address.substring(address.lastIndexOf(':') + 1));
     }
 
-    /** Returns whether the process runs, even if all members are stopped. */
+    /** Returns whether there is a process that runs, even if all members are stopped. */
     boolean isOpen() {
-        return process.isAlive();
+        synchronized (LOCK) {
+            return process != null && process.isAlive();
+        }
+    }
+
+    /** Returns the process for an instance that has none. The caller holds {@link #LOCK}. */
+    ServerProcess launch() throws IOException {
+        throw new IllegalStateException("the server has no process");
     }
 
     private void post(String target) throws IOException {
@@ -237,66 +223,29 @@ public class Ensemble implements Closeable {
     }
 
     private String request(String method, String target) throws IOException {
-        if (!isOpen()) {
-            throw new IllegalStateException("the server is closed; use stop() to start it again later");
-        }
-        URI uri = URI.create("http://" + control + "/" + target);
-        HttpURLConnection http = (HttpURLConnection) uri.toURL().openConnection(Proxy.NO_PROXY);
-        try {
-            http.setRequestMethod(method);
-            http.setConnectTimeout(TIMEOUT_MILLIS);
-            http.setReadTimeout(TIMEOUT_MILLIS);
-            if (http.getResponseCode() == HttpURLConnection.HTTP_BAD_REQUEST) {
-                throw new IllegalArgumentException(text(http.getErrorStream()));
-            }
-            return text(http.getInputStream());
-        } finally {
-            http.disconnect();
-        }
-    }
-
-    private String nextAddress(BufferedReader output) throws IOException {
-        String line = output.readLine();
-        if (line == null) {
-            throw new IOException(text(process.getErrorStream()));
-        }
-        return line.substring(line.lastIndexOf(' ') + 1);
-    }
-
-    private void copyLog() {
-        try {
-            reader(process.getErrorStream()).lines().forEach(System.err::println);
-        } catch (UncheckedIOException closed) {
-            // close() also closes this stream.
-        }
-    }
-
-    private static synchronized String binary() throws IOException {
-        String configured = System.getProperty("zkcells.binary");
-        if (configured != null) {
-            return configured;
-        }
-        if (unpacked == null) {
-            String platform = System.getProperty("os.name") + "-" + System.getProperty("os.arch");
-            try (InputStream packaged = Ensemble.class.getResourceAsStream("bin/" + platform + "/zk")) {
-                if (packaged == null) {
-                    return "zk";
+        ServerProcess current;
+        synchronized (LOCK) {
+            if (process == null && !isClosed) {
+                process = launch();
+                // The members of a new process run, but this instance was stopped.
+                if (!target.matches("start|restart|heal")) {
+                    process.request("POST", "stop");
                 }
-                // Only the owner can write to this directory.
-                Path directory = Files.createTempDirectory("zkcells");
-                Path file = directory.resolve("zk");
-                directory.toFile().deleteOnExit();
-                file.toFile().deleteOnExit();
-                Files.copy(packaged, file);
-                file.toFile().setExecutable(true);
-                unpacked = file.toString();
             }
+            if (!isOpen()) {
+                throw new IllegalStateException("the server is closed; use stop() to start it again later");
+            }
+            current = process;
         }
-        return unpacked;
+        return current.request(method, target);
     }
 
-    private static boolean has(String[] options, String name) {
-        return Arrays.stream(options).anyMatch(option -> option.split("=", 2)[0].equals(name));
+    private static ServerProcess launchUnchecked(String[] options) {
+        try {
+            return new ServerProcess(Arrays.asList(options));
+        } catch (IOException cause) {
+            throw new UncheckedIOException(cause.getMessage(), cause);
+        }
     }
 
     private static String parameter(String name, String value) throws IOException {
@@ -310,15 +259,5 @@ public class Ensemble implements Closeable {
             found.add(matcher.group(1));
         }
         return found;
-    }
-
-    private static BufferedReader reader(InputStream stream) {
-        return new BufferedReader(new InputStreamReader(stream, UTF_8));
-    }
-
-    private static String text(InputStream stream) throws IOException {
-        try (BufferedReader lines = reader(stream)) {
-            return lines.lines().collect(Collectors.joining("\n"));
-        }
     }
 }

@@ -7,6 +7,7 @@ import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.nio.file.Files;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.Collections;
 import java.util.HashMap;
 import java.util.List;
@@ -15,6 +16,7 @@ import java.util.Map;
 /** The settings of one server, like Curator's class of this name. A negative number selects the default. */
 public final class InstanceSpec {
     private final int port;
+    private final boolean deleteOnClose;
     private final int serverId;
     private final int tickTime;
     private final int maxClientCnxns;
@@ -25,6 +27,9 @@ public final class InstanceSpec {
     public static InstanceSpec newInstanceSpec() {
         return new InstanceSpec(null, -1, -1, -1, true, -1);
     }
+
+    /** Does nothing: default server ids do not come from a counter, as they do in Curator. */
+    public static void reset() {}
 
     /** Returns a port that was free a moment ago. */
     public static int getRandomPort() {
@@ -47,16 +52,28 @@ public final class InstanceSpec {
         this(dataDirectory, port, electionPort, quorumPort, deleteOnClose, serverId, tickTime, maxClientCnxns, null);
     }
 
+    /** Uses the default host. */
+    public InstanceSpec(File dataDirectory, int port, int electionPort, int quorumPort, boolean deleteOnClose,
+            int serverId, int tickTime, int maxClientCnxns, Map<String, Object> customProperties) {
+        this(dataDirectory, port, electionPort, quorumPort, deleteOnClose, serverId, tickTime, maxClientCnxns,
+                customProperties, null);
+    }
+
     /**
      * Takes all settings. {@code electionPort}, {@code quorumPort} and {@code deleteOnClose} have no effect: the
      * members are one process, which writes no files.
      *
      * @param customProperties {@code minSessionTimeout}, {@code maxSessionTimeout}, {@code tickTime} and
      *     {@code maxClientCnxns}; a server with any other property does not start
+     * @param hostname null, {@code 127.0.0.1} or {@code localhost}, which all mean 127.0.0.1
      */
     public InstanceSpec(File dataDirectory, int port, int electionPort, int quorumPort, boolean deleteOnClose,
-            int serverId, int tickTime, int maxClientCnxns, Map<String, Object> customProperties) {
+            int serverId, int tickTime, int maxClientCnxns, Map<String, Object> customProperties, String hostname) {
+        if (hostname != null && !hostname.equals("127.0.0.1") && !hostname.equals("localhost")) {
+            throw new IllegalArgumentException("unsupported hostname " + hostname + "; use 127.0.0.1");
+        }
         this.directory = dataDirectory;
+        this.deleteOnClose = deleteOnClose;
         this.port = port < 0 ? getRandomPort() : port;
         this.serverId = serverId;
         this.tickTime = tickTime;
@@ -92,6 +109,11 @@ public final class InstanceSpec {
     /** Returns the connection limit per client address, or -1 for no limit. */
     public int getMaxClientCnxns() {
         return maxClientCnxns;
+    }
+
+    /** Returns the constructor's {@code deleteOnClose}, which has no effect. */
+    public boolean deleteDataDirectoryOnClose() {
+        return deleteOnClose;
     }
 
     /** Returns the custom properties. */
@@ -131,7 +153,8 @@ public final class InstanceSpec {
     /** Returns these settings for a member that listens on {@code actualPort}. */
     synchronized InstanceSpec asMember(int member, int actualPort) {
         int id = serverId < 0 ? member : serverId;
-        return new InstanceSpec(directory, actualPort, -1, -1, true, id, tickTime, maxClientCnxns, properties);
+        return new InstanceSpec(directory, actualPort, -1, -1, deleteOnClose, id, tickTime, maxClientCnxns,
+                properties);
     }
 
     /** Returns the options of {@code zk serve} for these settings and ZooKeeper's system properties, but no port. */
@@ -142,6 +165,10 @@ public final class InstanceSpec {
         settings.putIfAbsent("tickTime", tick);
         settings.putIfAbsent("minSessionTimeout", tick);
         settings.putIfAbsent("maxClientCnxns", Math.max(maxClientCnxns, 0));
+        // In ZooKeeper's configuration, -1 selects the default timeout, and turns the connection limit off.
+        for (String name : Arrays.asList("minSessionTimeout", "maxSessionTimeout", "maxClientCnxns")) {
+            settings.computeIfPresent(name, (ignored, value) -> value.toString().trim().equals("-1") ? null : value);
+        }
         List<String> options = new ArrayList<>();
         add(options, "--tick=%sms", settings.remove("tickTime"));
         add(options, "--max-per-address=%s", settings.remove("maxClientCnxns"));

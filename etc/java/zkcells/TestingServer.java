@@ -2,23 +2,21 @@ package zkcells;
 
 import java.io.File;
 import java.io.IOException;
+import java.util.ArrayList;
 import java.util.List;
-import java.util.Map;
-import java.util.concurrent.ConcurrentHashMap;
 
 /**
  * A single server with the constructors and methods of Curator's class of this name.
  *
  * <p>It writes no files, so its data is lost on {@link #close}. A new {@code TestingServer} with the port and the
- * directory of a stopped one takes over that server's nodes, sessions and settings.
+ * directory of a stopped one takes over that server's nodes and sessions when it starts. If their settings differ, it
+ * throws {@link IllegalArgumentException} instead.
  */
 public class TestingServer extends Ensemble {
-    /** The stopped servers that are not closed, by port. */
-    private static final Map<Integer, TestingServer> STOPPED = new ConcurrentHashMap<>();
+    /** The servers that have a process and are not closed. Guarded by {@link #LOCK}. */
+    private static final List<TestingServer> OWNERS = new ArrayList<>();
 
     private final InstanceSpec spec;
-    /** Whether a newer server has taken over the process. */
-    private volatile boolean isReplaced;
 
     /** Starts a server on a free port. */
     public TestingServer() throws IOException {
@@ -52,8 +50,13 @@ public class TestingServer extends Ensemble {
 
     /** Creates a server with the settings of {@code spec}. Without {@code start}, it is stopped. */
     public TestingServer(InstanceSpec spec, boolean start) throws IOException {
-        super(processFor(spec));
+        super(processForFreePort(spec), spec.getConnectString());
         this.spec = spec;
+        synchronized (LOCK) {
+            if (process != null) {
+                OWNERS.add(this);
+            }
+        }
         if (start) {
             start();
         } else {
@@ -72,41 +75,60 @@ public class TestingServer extends Ensemble {
     }
 
     @Override
-    public void start() throws IOException {
-        STOPPED.remove(getPort(), this);
-        super.start();
-    }
-
-    @Override
-    public void restart() throws IOException {
-        STOPPED.remove(getPort(), this);
-        super.restart();
-    }
-
-    @Override
     public void stop() throws IOException {
-        if (!isReplaced && isOpen()) {
+        if (isOpen()) {
             super.stop();
-            STOPPED.put(getPort(), this);
         }
     }
 
     @Override
     public void close() throws IOException {
-        STOPPED.remove(getPort(), this);
-        if (!isReplaced) {
+        synchronized (LOCK) {
+            OWNERS.remove(this);
             super.close();
         }
     }
 
-    private static Ensemble processFor(InstanceSpec spec) throws IOException {
+    @Override
+    ServerProcess launch() throws IOException {
         List<String> options = spec.options();
-        TestingServer stopped = STOPPED.remove(spec.getPort());
-        if (stopped != null && stopped.getTempDirectory().equals(spec.getDataDirectory())) {
-            stopped.isReplaced = true;
-            return stopped;
+        ServerProcess launched = takeOver(options);
+        if (launched == null) {
+            launched = onPort(options, getPort());
         }
-        options.add("--port=" + spec.getPort());
-        return new Ensemble(options.toArray(new String[0]));
+        OWNERS.add(this);
+        return launched;
+    }
+
+    /** Returns the process of the stopped server with this port and directory, or null. */
+    private ServerProcess takeOver(List<String> options) throws IOException {
+        for (TestingServer other : OWNERS) {
+            ServerProcess taken = other.process;
+            if (other.getPort() != getPort() || !other.getTempDirectory().equals(getTempDirectory())
+                    || !taken.isAlive() || !members(taken.request("GET", "state")).get(0).mode.equals("stopped")) {
+                continue;
+            }
+            List<String> before = new ArrayList<>(taken.options);
+            before.removeIf(option -> option.startsWith("--port="));
+            if (!before.equals(options)) {
+                throw new IllegalArgumentException("cannot keep the data of the stopped server on port " + getPort()
+                        + " with other settings; use the same settings, or close that server to start without data");
+            }
+            OWNERS.remove(other);
+            other.process = null;
+            return taken;
+        }
+        return null;
+    }
+
+    /** Returns null if the spec has a port, because that port may be in use until {@link #start}. */
+    private static ServerProcess processForFreePort(InstanceSpec spec) throws IOException {
+        List<String> options = spec.options();
+        return spec.getPort() == 0 ? onPort(options, 0) : null;
+    }
+
+    private static ServerProcess onPort(List<String> options, int port) throws IOException {
+        options.add("--port=" + port);
+        return new ServerProcess(options);
     }
 }

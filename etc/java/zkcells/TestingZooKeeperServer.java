@@ -3,14 +3,15 @@ package zkcells;
 import java.io.Closeable;
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.util.Collection;
 
 /** One member of a {@link TestingCluster}, like Curator's class of this name. */
 public final class TestingZooKeeperServer implements Closeable {
-    private final Ensemble ensemble;
+    private final TestingCluster ensemble;
     private final int member;
     private final InstanceSpec spec;
 
-    TestingZooKeeperServer(Ensemble ensemble, int member, InstanceSpec spec) {
+    TestingZooKeeperServer(TestingCluster ensemble, int member, InstanceSpec spec) {
         this.ensemble = ensemble;
         this.member = member;
         this.spec = spec;
@@ -19,6 +20,11 @@ public final class TestingZooKeeperServer implements Closeable {
     /** Returns the settings of this member. */
     public InstanceSpec getInstanceSpec() {
         return spec;
+    }
+
+    /** Returns the settings of all members of the ensemble. */
+    public Collection<InstanceSpec> getInstanceSpecs() {
+        return ensemble.getInstances();
     }
 
     /** Starts this member. */

@@ -119,7 +119,7 @@ class Server:
         self._post("advance", ms=_milliseconds(milliseconds))
 
     def heal(self) -> None:
-        """Ends all faults: starts all members, restores the quorum, and cancels `delay` and `lose_reply`."""
+        """Ends all faults: starts all members, restores the quorum, and cancels `delay`, `lose_reply` and `advance`."""
         self._post("heal")
 
     def state(self) -> list[Member]:
