@@ -2,16 +2,17 @@
 //!
 //! The task performs the handshake, passes request frames to the `MemoryQuorum`, and writes the `Outbox` to the socket.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::four_letter_words::{self, ServerConfig};
 use super::limits::Limits;
@@ -31,18 +32,12 @@ pub(super) struct ServerState {
     pub(super) config: ServerConfig,
     /// The number of open connections: in all, and by address.
     open: Mutex<(usize, HashMap<IpAddr, usize>)>,
-    /// How long each reply is delayed, in milliseconds.
-    pub(super) delay: AtomicU64,
+    /// How long each reply is delayed.
+    pub(super) delay: watch::Sender<Duration>,
 }
 
 /// Counts a connection against the limits of a member.
 pub(super) struct Admitted(Arc<ServerState>, IpAddr);
-
-impl Admitted {
-    pub(super) fn state(&self) -> &ServerState {
-        &self.0
-    }
-}
 
 impl Drop for Admitted {
     fn drop(&mut self) {
@@ -91,11 +86,12 @@ impl ServerState {
     }
 }
 
-/// Serves one connection until it closes.
+/// Serves one connection until it closes. It stops counting as `admitted` before its client can notice the end.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     address: SocketAddr,
-    shared: &ServerState,
+    shared: Arc<ServerState>,
+    admitted: Option<Admitted>,
 ) {
     let mut socket = Socket::new(stream);
     let answer = |word: &str| {
@@ -105,10 +101,12 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let out = Arc::new(Outbox::default());
     let Some(attached) = shared.quorum.attach(&request, (shared.member, address), &out) else {
         out.take(&mut socket.output);
+        drop(admitted);
         return socket.close().await;
     };
-    let done = run(&mut socket, &out, attached, shared).await;
+    let done = run(&mut socket, &out, attached, &shared).await;
     shared.quorum.detach(attached);
+    drop(admitted);
     if done.is_ok() {
         socket.output.clear();
         socket.close().await;
@@ -122,6 +120,35 @@ async fn abandoned(out: &Outbox) {
     let _ = timeout(LAST_FRAMES_TIMEOUT, out.ended(ConnectionEnd::Now)).await;
 }
 
+/// The frames that an injected delay holds back. Meanwhile, requests are still read and executed.
+#[derive(Default)]
+struct DelayedFrames {
+    batches: VecDeque<(Instant, BytesMut)>,
+    bytes: usize,
+}
+
+impl DelayedFrames {
+    /// Takes the frames of `output`, and gives back those that have waited for `delay`. Returns the time until the next.
+    fn exchange(&mut self, output: &mut BytesMut, delay: Duration) -> Option<Duration> {
+        if delay.is_zero() && self.batches.is_empty() {
+            return None;
+        }
+        if !output.is_empty() {
+            self.bytes += output.len();
+            self.batches.push_back((Instant::now(), std::mem::take(output)));
+        }
+        while let Some((since, frames)) = self.batches.front() {
+            if since.elapsed() < delay {
+                return Some(delay.saturating_sub(since.elapsed()));
+            }
+            self.bytes -= frames.len();
+            output.extend_from_slice(frames);
+            self.batches.pop_front();
+        }
+        None
+    }
+}
+
 /// Serves a session until the connection closes.
 async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut Socket<S>,
@@ -129,8 +156,10 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     attached: Attached,
     shared: &ServerState,
 ) -> io::Result<()> {
+    let (mut delay, mut delayed) = (shared.delay.subscribe(), DelayedFrames::default());
     loop {
-        while out.has_room(shared.limits.unsent) {
+        let room = shared.limits.unsent.checked_sub(delayed.bytes);
+        while room.is_some_and(|room| out.has_room(room)) {
             match socket.next_frame(shared.limits.frame) {
                 Ok(Some(payload)) => shared.quorum.answer(attached, payload, out),
                 Ok(None) => break,
@@ -142,28 +171,25 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         if end == ConnectionEnd::Now {
             return Ok(());
         }
+        let pause = delayed.exchange(&mut socket.output, *delay.borrow_and_update());
         if !socket.output.is_empty() {
-            let delay = shared.delay.load(Ordering::Relaxed);
-            let sending = async {
-                if delay > 0 {
-                    sleep(Duration::from_millis(delay)).await;
-                }
-                socket.flush().await
-            };
             tokio::select! {
                 biased;
-                sent = sending => sent?,
+                sent = socket.flush() => sent?,
                 // If the client has stopped reading, the write never finishes.
                 () = abandoned(out) => return Ok(()),
             }
             continue;
         }
-        if end == ConnectionEnd::WhenSent {
+        if end == ConnectionEnd::WhenSent && pause.is_none() {
             return Ok(());
         }
+        let takes_requests = end == ConnectionEnd::Open && delayed.bytes <= shared.limits.unsent;
+        let resumed = async { timeout(pause.unwrap_or_default(), delay.changed()).await };
         tokio::select! {
-            read = socket.fill() => read?,
+            read = socket.fill(), if takes_requests => read?,
             () = out.changed() => {}
+            _ = resumed, if pause.is_some() => {}
         }
     }
 }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
@@ -48,9 +49,18 @@ struct SessionQuery {
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Millis {
     ms: u64,
 }
+
+/// The query of a request that applies to all members.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NoQuery {}
+
+/// How far one request can move the clock: a century. Far beyond that, the clock would stop.
+const MAX_ADVANCE: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
 
 type Reply = Result<String, (StatusCode, String)>;
 
@@ -79,12 +89,16 @@ pub(super) async fn serve(listener: TcpListener, hosts: AllowedHosts, state: Arc
         .route("/stop", post(stop))
         .route("/start", post(start))
         .route("/restart", post(restart))
-        .route("/lose-quorum", post(async |ensemble| partition(ensemble, true)))
-        .route("/restore-quorum", post(async |ensemble| partition(ensemble, false)))
+        .route("/lose-quorum", post(async |ensemble, _: Query<NoQuery>| partition(ensemble, true)))
+        .route(
+            "/restore-quorum",
+            post(async |ensemble, _: Query<NoQuery>| partition(ensemble, false)),
+        )
         .route("/lose-reply", post(lose_reply))
         .route("/advance", post(advance))
         .route("/heal", post(heal))
         .route("/state", get(members))
+        .layer(middleware::from_fn(run_to_the_end))
         .layer(middleware::from_fn(refuse_web_pages))
         .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
         .with_state(state);
@@ -101,12 +115,23 @@ async fn refuse_web_pages(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
+/// Rejects a body, whose parameters would be ignored. Finishes the request even if its client disconnects.
+async fn run_to_the_end(request: Request, next: Next) -> Response {
+    let (parts, body) = request.into_parts();
+    if axum::body::to_bytes(body, 0).await.is_err() {
+        return bad_request("expected no body; put parameters in the URL: /stop?member=1")
+            .into_response();
+    }
+    let running = tokio::spawn(next.run(Request::from_parts(parts, Body::empty())));
+    running.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+}
+
 fn failed(err: Error) -> (StatusCode, String) {
     let cause = std::error::Error::source(&err).map(|cause| format!(": {cause}"));
     bad_request(format!("{err}{}", cause.unwrap_or_default()))
 }
 
-async fn reset(ensemble: Ensemble) -> Reply {
+async fn reset(ensemble: Ensemble, _: Query<NoQuery>) -> Reply {
     ensemble.reset().map_err(failed)?;
     Ok("reset\n".into())
 }
@@ -115,6 +140,11 @@ async fn expire(ensemble: Ensemble, query: Query<SessionQuery>) -> Reply {
     let quorum = &ensemble.quorum;
     let sessions = query.session()?.map_or_else(|| quorum.served_sessions(None), |one| vec![one]);
     let ended = sessions.into_iter().filter(|session| quorum.end_served_session(*session)).count();
+    if ended == 0 && query.session.is_some() {
+        return Err(bad_request(
+            "there is no such session; expected its id in hexadecimal, as in GET /state",
+        ));
+    }
     Ok(format!("{ended} sessions ended\n"))
 }
 
@@ -124,7 +154,7 @@ async fn cut(ensemble: Ensemble, query: Query<SessionQuery>) -> Reply {
 }
 
 async fn delay(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> String {
-    ensemble.delay(ms);
+    ensemble.delay(Duration::from_millis(ms));
     format!("each reply is delayed by {ms} ms\n")
 }
 
@@ -159,12 +189,15 @@ async fn lose_reply(ensemble: Ensemble, query: Query<RequestQuery>) -> Reply {
     Ok("the next matching request gets no reply\n".into())
 }
 
-async fn advance(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> String {
+async fn advance(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> Reply {
+    if Duration::from_millis(ms) > MAX_ADVANCE {
+        return Err(bad_request("that is too far; expected at most 100 years"));
+    }
     ensemble.quorum.advance(Duration::from_millis(ms));
-    format!("the clock has moved by {ms} ms\n")
+    Ok(format!("the clock has moved by {ms} ms\n"))
 }
 
-async fn heal(ensemble: Ensemble) -> Reply {
+async fn heal(ensemble: Ensemble, _: Query<NoQuery>) -> Reply {
     ensemble.heal().await.map_err(failed)?;
     Ok("healed\n".into())
 }

@@ -4,7 +4,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpSocket};
@@ -140,13 +139,23 @@ impl ServedEnsemble {
         self.quorum.reset(&self.tree)
     }
 
-    pub(super) fn delay(&self, millis: u64) {
-        self.members.iter().for_each(|member| member.delay.store(millis, Ordering::Relaxed));
+    pub(super) fn delay(&self, delay: Duration) {
+        for member in &self.members {
+            member.delay.send_replace(delay);
+        }
     }
 
     pub(super) fn lose_reply(&self, op: Option<OpCode>, prefix: &str) -> Result<(), Error> {
+        use OpCode::{Auth, CloseSession, Ping, Sasl, SetWatches, SetWatches2, WhoAmI};
         let why = if !prefix.is_empty() && !prefix.starts_with('/') {
             "expected the start of a path, such as /app"
+        } else if !prefix.is_empty()
+            && matches!(
+                op,
+                Some(Ping | CloseSession | Auth | Sasl | SetWatches | SetWatches2 | WhoAmI)
+            )
+        {
+            "that request has no path"
         } else if !self.quorum.lose_served_reply(op, prefix.into()) {
             "too many replies are waiting to be lost; heal the server"
         } else {
@@ -156,7 +165,7 @@ impl ServedEnsemble {
     }
 
     pub(super) async fn heal(&self) -> Result<(), Error> {
-        self.delay(0);
+        self.delay(Duration::ZERO);
         self.quorum.keep_served_replies();
         self.quorum.set_partitioned(false);
         self.start_again(0..self.members.len()).await
@@ -218,7 +227,6 @@ async fn accept(
         while connections.try_join_next().is_some() {}
         let Some(admitted) = state.admit(address.ip()) else { continue };
         let stream = SecurePort::accept(tls.as_ref(), stream, address);
-        connections
-            .spawn(async move { connection::serve(stream, address, admitted.state()).await });
+        connections.spawn(connection::serve(stream, address, state.clone(), Some(admitted)));
     }
 }

@@ -251,6 +251,8 @@ fn mntr(status: &ServerStatus, mode: &str) -> String {
         ("version", Some(full_version(status))),
         ("server_state", Some(mode.into())),
         ("packets_received", Some(status.received.to_string())),
+        // A gateway does not count them.
+        ("packets_sent", status.tree.map(|_| status.sent.to_string())),
         ("num_alive_connections", number(Some(status.connections.len()))),
         ("znode_count", number(status.tree.map(|tree| tree.nodes))),
         ("watch_count", number(Some(status.watches))),

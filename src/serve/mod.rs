@@ -143,6 +143,8 @@ impl Server {
     }
 
     /// Restores the initial tree. Sessions stay open, and their watches fire.
+    ///
+    /// It also undoes [`advance`](Self::advance), unless a `MemoryConn` has a session.
     pub fn reset(&self) {
         // Cannot fail: the same tree was loaded before.
         let _ = self.ensemble.reset();
@@ -158,9 +160,9 @@ impl Server {
         self.quorum().close_served_connections(None)
     }
 
-    /// Delays each reply from now on.
+    /// Delays each reply and event, also those that are waiting. Requests are still executed at once.
     pub fn delay(&self, delay: Duration) {
-        self.ensemble.delay(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
+        self.ensemble.delay(delay);
     }
 
     /// Stops all members: their connections close, and their ports refuse new ones.
@@ -413,7 +415,7 @@ impl ServerOptions {
     ///
     /// # Errors
     ///
-    /// `Input` if an address cannot be used, or the number of members is invalid. `Config` for an unusable certificate.
+    /// `Input` if an address cannot be used, or a setting is invalid. `Config` for an unusable certificate.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Server, Error> {
         let (tls, secure_ports) = self.tls.unzip();
         let secure_ports = secure_ports.unwrap_or_default();
@@ -422,6 +424,9 @@ impl ServerOptions {
             let why = format!("expected {needed} to {MAX_MEMBERS}, and at least one for each port");
             return Err(Error::new("serve", "members", ErrorKind::Input).with_detail(why));
         }
+        self.settings
+            .check()
+            .map_err(|why| Error::new("serve", "", ErrorKind::Input).with_detail(why))?;
         let tls = tls.as_ref().map(SecurePort::load).transpose()?;
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let listen = async |port: Option<&u16>| {

@@ -51,7 +51,13 @@ pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListen
 
 /// Converts an error of [`listen`].
 pub(super) fn listen_error(err: std::io::Error) -> Error {
-    Error::new("listen", "", ErrorKind::Input).with_cause(err)
+    let failed = Error::new("listen", "", ErrorKind::Input);
+    match err.kind() {
+        io::ErrorKind::AddrInUse => {
+            failed.with_detail("another program has this port; choose another, or 0 for a free one")
+        }
+        _ => failed.with_cause(err),
+    }
 }
 
 /// Waits for the next client.

@@ -293,13 +293,23 @@ async fn tests_stop_and_start_members_by_http() {
         ("/restore-quorum", "Mode: follower"),
         ("/restart?member=2", "Mode: follower"),
         ("/lose-reply?op=setData&path=/a", "Mode: follower"),
-        ("/advance?ms=18446744073709551615", "Mode: follower"),
+        ("/advance?ms=86400000", "Mode: follower"),
         ("/heal", "Mode: follower"),
     ] {
         assert!(post(control, request).await.starts_with("HTTP/1.1 200"), "{request}");
         assert!(ask(second, "srvr").await.contains(mode), "{request}");
     }
-    for request in ["/stop?member=4", "/stop?membre=1", "/lose-reply?op=make", "/advance"] {
+    for request in [
+        "/stop?member=4",
+        "/stop?membre=1",
+        "/lose-reply?op=make",
+        "/lose-reply?op=ping&path=/a",
+        "/advance",
+        "/advance?ms=9223372036854775807",
+        "/lose-quorum?member=1",
+        "/delay?ms=1&member=1",
+        "/expire?session=1",
+    ] {
         assert!(post(control, request).await.starts_with("HTTP/1.1 400"), "{request}");
     }
     let conn = ZkConn::connect(addresses, SessionOptions::default()).await.unwrap();

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use regex::Regex;
 use tokio::net::TcpStream;
 use zkcells::serve::{MemberMode, Server, ServerOptions};
@@ -305,12 +306,14 @@ async fn an_ephemeral_node_survives_a_lost_reply_and_a_partition() {
 #[tokio::test]
 async fn each_member_limits_the_connections_of_an_address() {
     let (server, first) = start(Server::memory().with_members(2).with_max_per_address(1)).await;
-    let admitted = RawClient::connect(&first).await;
+    let mut admitted = RawClient::connect(&first).await;
     let refused = RawClient::handshake(&first, &new_session(false)).await;
     assert_eq!(refused.map(drop), Err(Refusal::Closed));
     RawClient::connect(&server.members()[1].address.to_string()).await;
-    drop(admitted);
-    RawClient::resume(&first, &new_session(false)).await.unwrap();
+    // The client keeps its end open.
+    server.cut();
+    assert!(admitted.frame().await.is_none());
+    RawClient::connect(&first).await;
 }
 
 #[tokio::test]
@@ -326,4 +329,76 @@ async fn the_tls_port_stops_and_starts_with_its_member() {
     assert!(TcpStream::connect(&secure).await.is_err());
     server.start().await.unwrap();
     assert!(soon("a reply", conn.exists("/mine")).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_delay_holds_back_only_replies_and_ends_at_once() {
+    let (server, address) = start(Server::memory()).await;
+    let (mut client, conn) = (RawClient::connect(&address).await, server.quorum().connect());
+    server.delay(HOUR);
+    for path in ["/a", "/b"] {
+        client.send(&[create(path)]).await;
+        until("the write", || async { conn.exists(path).await.unwrap().is_some() }).await;
+    }
+    assert!(client.receive().now_or_never().is_none());
+    server.heal().await.unwrap();
+    assert_eq!(client.reply().await, Some(Ok(Response::Create { path: "/a".into() })));
+    server.delay(HOUR);
+    client.send(&[create("/c")]).await;
+    drop(client);
+    until("the disconnect", || async { server.members()[0].sessions.is_empty() }).await;
+}
+
+#[tokio::test]
+async fn nothing_changes_without_a_quorum() {
+    let (server, address) = start(Server::memory().with_read_only_mode()).await;
+    let (data, acl) = (None, acl("world", "anyone"));
+    let ttl = Request::CreateTtl { path: "/ttl".into(), data, acl, flags: 5, ttl: 1_000_000 };
+    let mut writer = RawClient::connect(&address).await;
+    writer.call_all([ttl]).await;
+    server.lose_quorum();
+    server.advance(HOUR);
+    for _ in 0..2 {
+        let mut reader = RawClient::handshake(&address, &new_session(true)).await.unwrap();
+        reader.call_all([get("/ttl"), Request::CloseSession {}]).await;
+        assert_eq!(reader.session.last_zxid_seen, writer.session.last_zxid_seen);
+    }
+    server.restore_quorum();
+    assert_eq!(RawClient::connect(&address).await.call(get("/ttl")).await, Err(ErrorCode::NO_NODE));
+}
+
+#[tokio::test]
+async fn a_reset_rewinds_the_clock_and_reaches_disconnected_watchers() {
+    let (server, address) = start(Server::memory()).await;
+    let mut client = RawClient::connect_with_timeout(&address, HOUR).await;
+    server.advance(HOUR * 24);
+    client.call_all([create("/a")]).await;
+    let ctime = |reply| match reply {
+        Ok(Response::GetData { stat, .. }) => stat.ctime,
+        other => panic!("{other:?}"),
+    };
+    let ahead = ctime(client.call(get("/a")).await);
+    server.cut();
+    server.reset();
+    let relative_zxid = client.session.last_zxid_seen;
+    let mut client = RawClient::resume(&address, &client.session).await.unwrap();
+    let child = vec!["/".into()];
+    client
+        .call_all([Request::SetWatches { relative_zxid, data: vec![], exist: vec![], child }])
+        .await;
+    assert_eq!(client.events.len(), 1);
+    client.call_all([create("/a")]).await;
+    assert!(ctime(client.call(get("/a")).await) < ahead);
+}
+
+#[tokio::test]
+async fn senseless_settings_are_refused() {
+    for options in [
+        Server::memory().with_tick(Duration::ZERO),
+        Server::memory().with_min_session_timeout(HOUR),
+        Server::memory().with_super_digest("super"),
+        Server::memory().with_member_ports([0]),
+    ] {
+        assert_eq!(options.bind("127.0.0.1:0").await.unwrap_err().kind(), ErrorKind::Input);
+    }
 }

@@ -62,7 +62,7 @@ With --control, the second line ends with the address of the control API. Use it
 `curl -X POST 'http://127.0.0.1:PORT/stop?member=1'`. Without a member or session, a request
 applies to all of them.
 
-  POST /reset                          reset the tree
+  POST /reset                          reset the tree and the clock
   POST /stop, /start, /restart         ?member=1; the tree and the sessions survive
   POST /lose-quorum, /restore-quorum   cut the members off from each other, and join them
   POST /expire, /drop                  ?session=0x1234; expire it, or close its connection
@@ -140,6 +140,7 @@ pub(crate) struct ServeArgs {
     max_frame: Option<usize>,
     /// The maximum number of client connections
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 100_000)]
+    #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     max_connections: usize,
     /// The maximum number of connections from one IP address, like maxClientCnxns; 0 is no limit
     /// [default: 20000 for a gateway; 0 with --memory]

@@ -139,7 +139,7 @@ impl LinkDialer {
                 let ((near, far), shared) = (tokio::io::duplex(PIPE_BYTES), shared.clone());
                 let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
                 // The task ends when the link is dropped.
-                tokio::spawn(async move { connection::serve(far, address, &shared).await });
+                tokio::spawn(connection::serve(far, address, shared, None));
                 ServerLink::open(Box::new(near), request)
                     .await
                     .map_err(|err| refusal(err.to_string()))

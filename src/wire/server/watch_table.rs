@@ -170,6 +170,11 @@ impl WatchTable {
         paths.map(move |path| (&**path, self.kinds_of(session, path)))
     }
 
+    /// Counts the watches of `session` as `mntr` does: a persistent watch is on the data and on the children.
+    pub(crate) fn watches_of(&self, session: i64) -> usize {
+        self.of(session).map(|(_, kinds)| kinds.0.count_ones() as usize).sum()
+    }
+
     pub(crate) fn count_of(&self, session: i64) -> usize {
         self.by_session.get(&session).map_or(0, HashSet::len)
     }

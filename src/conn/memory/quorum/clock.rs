@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::model::wall_clock;
 
-/// A clock that shows milliseconds since 1970 and never goes back.
+/// A clock that shows milliseconds since 1970. Only `rewind` makes it go back.
 #[derive(Debug)]
 pub(crate) struct Clock {
     offset: Duration,
@@ -22,6 +22,13 @@ impl Clock {
         let max = i64::MAX / 2;
         self.latest = self.latest.max(i64::try_from(millis).unwrap_or(max).min(max));
         self.latest
+    }
+
+    /// Undoes all advances. Returns by how many milliseconds the clock went back.
+    pub(super) fn rewind(&mut self) -> i64 {
+        let before = self.now();
+        *self = Clock::new();
+        before - self.now()
     }
 
     pub(super) fn advance(&mut self, by: Duration) {

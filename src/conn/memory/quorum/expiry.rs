@@ -145,7 +145,8 @@ impl QuorumState {
         {
             self.end_session(session, SessionState::Expired);
         }
-        loop {
+        // Without a quorum, nothing deletes containers and TTL nodes.
+        while self.served.leader().is_some() {
             while self.tree.expiry.ttl_due <= now {
                 for path in self.expired_ttl_nodes(now) {
                     self.delete_nodes(&[path]);
@@ -173,7 +174,8 @@ impl QuorumState {
         let session = self.expiry_queue.first().map(|(due, _)| *due);
         let ttl = self.tree.expiry.ttls().next().map(|_| self.tree.expiry.ttl_due);
         let container = self.tree.expiry.containers().next().map(|_| self.next_container_check);
-        let due = [session, ttl, container].into_iter().flatten().min()?;
+        let nodes = [ttl, container].into_iter().filter(|_| self.served.leader().is_some());
+        let due = nodes.chain([session]).flatten().min()?;
         let millis = due.saturating_sub(self.clock.now()).try_into().unwrap_or(0);
         (due < i64::MAX).then(|| Duration::from_millis(millis))
     }

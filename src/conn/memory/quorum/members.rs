@@ -29,7 +29,7 @@ impl NetworkClients {
         self.members.get(member).map_or(MemberMode::Stopped, |member| member.mode)
     }
 
-    fn leader(&self) -> Option<usize> {
+    pub(super) fn leader(&self) -> Option<usize> {
         let leads = |mode| matches!(mode, MemberMode::Leader | MemberMode::Standalone);
         self.members.iter().position(|member| leads(member.mode))
     }
@@ -111,13 +111,29 @@ impl QuorumState {
         self.expire_network_sessions(1);
     }
 
+    /// Undoes all advances of the clock, unless a `MemoryConn` may have seen them.
+    pub(crate) fn rewind_clock(&mut self) {
+        if self.clients.is_empty() {
+            let millis = self.clock.rewind();
+            self.next_container_check -= millis;
+            self.served.clients.values_mut().for_each(|client| client.last_request -= millis);
+        }
+    }
+
+    /// Deletes the ephemeral nodes of a session that ends. That uses a zxid, unless no quorum knows the session.
+    pub(crate) fn delete_ephemerals(&mut self, session: i64) {
+        if self.served.clients.get(&session).is_some_and(|client| client.local_to.is_none()) {
+            let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
+            self.delete_nodes(&paths);
+        }
+    }
+
     /// Ends a session with its ephemeral nodes. Its client gets their events before its connection closes.
     pub(crate) fn end_network_session(&mut self, session: i64) -> bool {
         if !self.served.clients.contains_key(&session) {
             return false;
         }
-        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
-        self.delete_nodes(&paths);
+        self.delete_ephemerals(session);
         self.served.disconnect(session, ConnectionEnd::WhenSent);
         self.served.clients.remove(&session);
         true

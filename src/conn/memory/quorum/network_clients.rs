@@ -57,6 +57,32 @@ pub(crate) struct ServedSettings {
     pub(crate) max_bytes: usize,
 }
 
+impl ServedSettings {
+    fn session_timeouts(&self) -> (i64, i64) {
+        let limit = |set: Option<Duration>, ticks| {
+            positive_millis(set.unwrap_or(self.tick.saturating_mul(ticks)))
+        };
+        (limit(self.min_session_timeout, 2), limit(self.max_session_timeout, 20))
+    }
+
+    /// Returns why the settings make no sense.
+    #[cfg(feature = "serve")]
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let (min, max) = self.session_timeouts();
+        if self.tick.as_millis() == 0 {
+            Err("the tick time is too short; expected at least 1ms".into())
+        } else if min > max {
+            Err(format!(
+                "the minimum session timeout, {min}ms, is above the maximum, {max}ms; set both"
+            ))
+        } else if self.super_digest.as_ref().is_some_and(|id| !id.contains(':')) {
+            Err("the superuser's digest has no colon; expected user:hash".into())
+        } else {
+            Ok(())
+        }
+    }
+}
+
 impl Default for ServedSettings {
     fn default() -> Self {
         ServedSettings {
@@ -170,12 +196,7 @@ impl NetworkClients {
 
     /// The shortest and the longest session timeout, in milliseconds.
     pub(crate) fn session_timeouts(&self) -> (i64, i64) {
-        let ServedSettings { tick, min_session_timeout: min, max_session_timeout: max, .. } =
-            self.settings;
-        let limit = |set: Option<Duration>, ticks| {
-            positive_millis(set.unwrap_or(tick.saturating_mul(ticks)))
-        };
-        (limit(min, 2), limit(max, 20))
+        self.settings.session_timeouts()
     }
 
     /// Counts a request of `attached` and its reply, which has `zxid`.

@@ -124,6 +124,16 @@ pub(crate) struct DataTree {
 }
 
 impl DataTree {
+    /// Becomes a new tree. The root keeps its `pzxid`, so that a client that reconnects learns of deleted children.
+    pub(crate) fn restart(&mut self) {
+        let old = std::mem::replace(self, DataTree::new());
+        if let (Some(old), Some(root)) =
+            (old.nodes.get(&ZkPath::root()), self.nodes.get_mut(&ZkPath::root()))
+        {
+            root.pzxid = old.pzxid;
+        }
+    }
+
     /// The nodes of a new server.
     pub(crate) fn new() -> Self {
         let open: Arc<[Acl]> = Acl::open().into();

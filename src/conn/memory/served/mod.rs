@@ -20,7 +20,6 @@ use super::quorum::members::ServedMember;
 pub(crate) use super::quorum::network_clients::{Attached, ServedSettings};
 use super::quorum::network_clients::{NetworkClient, NetworkLink};
 use super::quorum::transaction::is_system_node;
-use super::quorum::tree::DataTree;
 use super::quorum::{MemoryQuorum, json};
 use crate::model::{Error, ZkPath};
 use crate::tree::Entry;
@@ -153,7 +152,8 @@ impl MemoryQuorum {
         paths.sort_unstable_by(|one, other| other.cmp(one));
         state.delete_nodes(&paths);
         // Sequence numbers restart, too.
-        state.tree = DataTree::new();
+        state.tree.restart();
+        state.rewind_clock();
         state.restore(saved)?;
         state.fill(nodes)
     }

@@ -100,8 +100,7 @@ fn needs_quorum(request: &Request) -> bool {
 
 impl QuorumState {
     fn close(&mut self, caller: &Caller) -> Response {
-        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(caller.session).cloned().collect();
-        self.delete_nodes(&paths);
+        self.delete_ephemerals(caller.session);
         self.served.watches.end(caller.session);
         self.served.clients.remove(&caller.session);
         Response::CloseSession {}

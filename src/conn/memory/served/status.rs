@@ -39,7 +39,7 @@ impl MemoryQuorum {
                 ephemerals: state.tree.expiry.between(first, last).count(),
                 bytes: state.tree.bytes,
             }),
-            watches: connections.iter().map(|it| served.watches.count_of(it.session)).sum(),
+            watches: connections.iter().map(|it| served.watches.watches_of(it.session)).sum(),
             received: own.received,
             sent: own.sent,
             tick: served.settings.tick,
