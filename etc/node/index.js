@@ -149,7 +149,7 @@ class Server {
     return this.#post("advance", arguments, "ms");
   }
 
-  /** Ends all faults: starts all members, restores the quorum, and cancels `delay`, `loseReply` and `advance`. */
+  /** Ends all faults: starts all members, restores the quorum, and cancels `delay` and `loseReply`. */
   heal() {
     return this.#post("heal", arguments);
   }

@@ -144,8 +144,7 @@ public class Ensemble implements Closeable {
     }
 
     /**
-     * Ends all faults: starts all members, restores the quorum, and cancels {@link #delay}, {@link #loseReply} and
-     * {@link #advance}.
+     * Ends all faults: starts all members, restores the quorum, and cancels {@link #delay} and {@link #loseReply}.
      */
     public void heal() throws IOException {
         post("heal");

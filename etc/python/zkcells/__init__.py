@@ -119,7 +119,7 @@ class Server:
         self._post("advance", ms=_milliseconds(milliseconds))
 
     def heal(self) -> None:
-        """Ends all faults: starts all members, restores the quorum, and cancels `delay`, `lose_reply` and `advance`."""
+        """Ends all faults: starts all members, restores the quorum, and cancels `delay` and `lose_reply`."""
         self._post("heal")
 
     def state(self) -> list[Member]:
