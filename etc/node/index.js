@@ -84,7 +84,7 @@ class Server {
     child.stdout.unref();
   }
 
-  /** Deletes all nodes, except the nodes from --tree. Sessions stay open. */
+  /** Deletes all nodes, except the nodes from --tree, and puts the clock back. Sessions stay open. */
   reset() {
     return this.#post("reset", arguments);
   }

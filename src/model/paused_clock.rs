@@ -50,14 +50,11 @@ pub(crate) fn never_follow() {
     }
 }
 
-/// Returns `deadline` on the system's clock. If it was on Tokio's clock, also calls [`never_follow`].
+/// Returns `deadline` on the system's clock, and calls [`never_follow`].
 pub(crate) fn to_real_time(deadline: Deadline) -> Deadline {
-    if !is_followed() {
-        return deadline;
-    }
-    let remaining = deadline.remaining();
+    let remaining = is_followed().then(|| deadline.remaining());
     never_follow();
-    Deadline::after(remaining)
+    remaining.map_or(deadline, Deadline::after)
 }
 
 /// Whether the current runtime follows Tokio's clock. Its timers and background tasks must then run on it.

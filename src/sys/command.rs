@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 #[cfg(unix)]
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
 #[cfg(unix)]
@@ -28,6 +28,25 @@ pub(crate) fn editor(editor: &str, file: &Path) -> Command {
         format!(r#"/d /s /c "{editor} "%ZK_EDIT_FILE%"""#),
     );
     shell
+}
+
+/// Returns what to run for the user's `program`. Windows itself finds only `.exe` files, not scripts such as `mvn.cmd`.
+pub(crate) fn resolve(program: &OsStr) -> PathBuf {
+    let program = Path::new(program);
+    if !cfg!(windows) || program.extension().is_some() {
+        return program.into();
+    }
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let has_directory = program.components().count() > 1;
+    let dirs = if has_directory {
+        vec![PathBuf::new()]
+    } else {
+        std::env::split_paths(&search_path).collect()
+    };
+    let mut files = dirs
+        .iter()
+        .flat_map(|dir| ["exe", "cmd", "bat"].map(|it| dir.join(program).with_extension(it)));
+    files.find(|file| file.is_file()).unwrap_or_else(|| program.into())
 }
 
 /// Replaces this process with `command`. Returns only on failure.

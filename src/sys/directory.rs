@@ -12,6 +12,15 @@ pub(crate) use system::{OpenDirectory, is_in_the_way, open_plain};
 /// Whether file systems usually take `a` and `A` for one name.
 pub(crate) const IGNORES_CASE: bool = !cfg!(target_os = "linux");
 
+/// Returns a text that is equal for names that file systems usually take for one.
+pub(crate) fn folded(name: &str) -> String {
+    if !IGNORES_CASE {
+        return name.into();
+    }
+    // By character, because the lower case of a whole word depends on the position of a letter.
+    name.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase).collect()
+}
+
 /// Whether `name`, which has no slash, stands for a file with exactly this name.
 pub(crate) fn is_plain_name(name: &str) -> bool {
     !cfg!(windows) || is_plain_on_windows(name)

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use tokio::net::TcpSocket;
 
@@ -21,8 +22,18 @@ impl NextSocket {
     pub(crate) fn set_nodelay(&self, _peer: SocketAddr) {}
 }
 
+/// How long a local listener may take to accept a connection. Windows needs seconds to report that there is none.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
+
 /// Binds `address`, even if connections of an earlier listener are still closing.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+    // Other systems would let this socket take the local clients of a server that listens on all addresses.
+    if !cfg!(target_os = "linux")
+        && address.port() != 0
+        && std::net::TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok()
+    {
+        return Err(io::ErrorKind::AddrInUse.into());
+    }
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // Windows allows that anyway. There, the option would take over a port that is in use.
     socket.set_reuseaddr(cfg!(unix))?;

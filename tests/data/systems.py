@@ -66,6 +66,10 @@ def sessions_survive_a_restart():
 
 def a_port_in_use_is_not_taken_over():
     zk("serve", "--memory", "--port", address.split(":")[1], code=1)
+    # ZooKeeper listens on all addresses by default. Linux, also under Wine, refuses the port by itself.
+    if sys.platform != "linux":
+        with socket.create_server(("", 0)) as other:
+            zk("serve", "--memory", "--port", str(other.getsockname()[1]), code=1)
 
 
 def subcommands_read_and_write():
@@ -120,6 +124,12 @@ def trees_are_copied_to_and_from_directories():
         kazoo.create("/files/a\\c", b"data")
         assert b"reserved" in zk("cp", "-r", "/files", "file:odd", code=1)
         assert not Path("odd/a/c").exists()
+        assert b"reserved" in zk("cp", "/files/a*c", "file:out/", code=1)
+        assert not Path("out/a/c").exists()
+    if IS_WINDOWS or sys.platform == "darwin":
+        for name in ["n", "N"]:
+            kazoo.create(f"/cases/{name}", makepath=True)
+        assert b"another source" in zk("cp", "/cases/*", "file:out/", code=1)
 
 
 def the_server_exits_with_its_command():
@@ -128,6 +138,13 @@ def the_server_exits_with_its_command():
     host, port = zk("serve", "--memory", "--port", "0", "--", *command).decode().split(":")
     with socket.socket() as probe:
         assert probe.connect_ex((host, int(port))) != 0
+
+
+def a_wrapped_command_may_be_a_script():
+    Path("script.cmd" if IS_WINDOWS else "script").write_text("@exit 7" if IS_WINDOWS else "#!/bin/sh\nexit 7")
+    if not IS_WINDOWS:
+        os.chmod("script", 0o700)
+    zk("serve", "--memory", "--port", "0", "--", "./script", code=7)
 
 
 def commands_run_under_a_lock_except_on_windows():
@@ -170,6 +187,7 @@ with tempfile.TemporaryDirectory() as directory:
             backups_are_restored,
             trees_are_copied_to_and_from_directories,
             the_server_exits_with_its_command,
+            a_wrapped_command_may_be_a_script,
             commands_run_under_a_lock_except_on_windows,
         ]:
             test()

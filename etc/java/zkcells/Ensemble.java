@@ -58,7 +58,7 @@ public class Ensemble implements Closeable {
         return secureConnectString;
     }
 
-    /** Deletes all nodes, except the nodes from {@code --tree}. Sessions stay open. */
+    /** Deletes all nodes, except the nodes from {@code --tree}, and puts the clock back. Sessions stay open. */
     public void reset() throws IOException {
         post("reset");
     }

@@ -72,7 +72,7 @@ class Server:
         self.secure_address = secure[0] if secure else None
 
     def reset(self) -> None:
-        """Deletes all nodes, except the nodes from --tree. Sessions stay open."""
+        """Deletes all nodes, except the nodes from --tree, and puts the clock back. Sessions stay open."""
         self._post("reset")
 
     def expire(self, session: int | None = None) -> None:

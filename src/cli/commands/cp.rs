@@ -26,6 +26,7 @@ use crate::cli::term::sync_report::{self, GuardArgs};
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, if_exists};
+use crate::sys::directory::folded;
 use crate::sys::files;
 use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
 use crate::tree::{self, Aspects, Consistency, ScanOptions, Source as _, SyncOptions};
@@ -111,6 +112,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     let is_directory = match &to {
         Endpoint::Stream => false,
         _ if args.destination.ends_with('/') => true,
+        Endpoint::File(_) if args.destination.ends_with(std::path::is_separator) => true,
         // The number of matches must not decide whether the destination is overwritten.
         Endpoint::Node(_) => several || has_pattern,
         Endpoint::File(_) if args.recursive => several || has_pattern,
@@ -123,9 +125,13 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     };
     let mut copies = Vec::new();
     let mut destinations = HashSet::new();
+    let identity = |to: &Endpoint| match to {
+        Endpoint::File(file) => folded(&file.to_string_lossy()),
+        other => other.to_string(),
+    };
     for (from, missing) in sources {
         match if is_directory { to.child_for(&from) } else { Ok(to.clone()) } {
-            Ok(to) if to != Endpoint::Stream && !destinations.insert(to.clone()) => {
+            Ok(to) if to != Endpoint::Stream && !destinations.insert(identity(&to)) => {
                 let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
                 let why = format!("another source is copied to {}, too", to.display_name());
                 context.report(err.with_detail(why));

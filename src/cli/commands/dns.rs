@@ -197,7 +197,7 @@ async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop>
     }
     // Invariant: clap requires at least one value.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
-    let code = match Command::new(program).args(arguments).spawn() {
+    let code = match Command::new(command::resolve(program)).args(arguments).spawn() {
         Err(err) => report_spawn_error(program, err),
         Ok(mut child) => loop {
             let id = child.id();

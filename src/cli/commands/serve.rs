@@ -31,7 +31,7 @@ use crate::runtime::reports;
 #[cfg(feature = "dns")]
 use crate::serve::Dns;
 use crate::serve::{Gateway, GatewayOptions, Limits, ServerOptions};
-use crate::sys::command::exec;
+use crate::sys::command::{exec, resolve};
 use crate::sys::process::{self, Parent, ServiceState};
 use crate::sys::signals::{Listener, Signal};
 use crate::wire::frame;
@@ -257,7 +257,7 @@ fn exec_with_server(program: &OsString, args: &ServeArgs) -> io::Result<u8> {
         server.env("RUST_LOG", "warn");
     }
     let mut server = server.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-    let mut command = Command::new(program);
+    let mut command = Command::new(resolve(program));
     command.args(args.command.iter().skip(1));
     let mut lines = server.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines);
     for (name, is_wanted) in [("ZK_SERVER", true), ("ZK_CONTROL", args.in_memory.control.is_some())]

@@ -22,6 +22,7 @@ use crate::cli::term::names::display_name;
 use crate::cli::term::output::print_message;
 use crate::inspect::item::Item;
 use crate::model::{Error, Node, ZkPath};
+use crate::sys::command::resolve;
 use crate::sys::terminal::reader_gone;
 use crate::view::{self, Change, State, ViewOptions};
 
@@ -226,7 +227,7 @@ async fn run_after_changes(
             }
         }
         let Some(last) = last else { continue };
-        let mut command = Command::new(program);
+        let mut command = Command::new(resolve(program));
         command.args(arguments).stdin(Stdio::piped());
         command.env("ZK_PATH", last.path.as_str()).env("ZK_CHANGE", last.change);
         let mut child = match command.spawn() {

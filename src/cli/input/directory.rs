@@ -14,7 +14,7 @@ use futures::stream::{self, StreamExt as _};
 use super::new_file::{self, Readers, file_error};
 use crate::model::{Error, ErrorKind, Stat, ZkPath};
 use crate::sys::directory::{
-    IGNORES_CASE, OpenDirectory, is_in_the_way, is_plain_name, open_plain,
+    IGNORES_CASE, OpenDirectory, folded, is_in_the_way, is_plain_name, open_plain,
 };
 use crate::tree::{Entries, Entry, ScanOptions, Scope, Source, depth_first};
 
@@ -187,7 +187,7 @@ impl DirectoryWriter {
     pub(crate) fn write(&mut self, entry: &Entry, readers: Readers) -> Result<(), Error> {
         let file = self.file_of(&entry.path)?;
         if let Some(written) = &mut self.written
-            && !written.insert(entry.path.as_str().to_lowercase())
+            && !written.insert(folded(entry.path.as_str()))
         {
             let why = "another node has this name in another case; use zk backup";
             return Err(Error::new("", &entry.path, ErrorKind::BadArguments).with_detail(why));

@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use super::{address, target};
 use crate::cli::term::names::{display_name, is_node};
 use crate::model::{Error, ErrorKind, ZkPath};
+use crate::sys::directory::is_plain_name;
 
 /// A source or destination of data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -68,6 +69,11 @@ impl Endpoint {
         }
         Ok(match self {
             Endpoint::Node(path) => Endpoint::Node(path.join(name)?),
+            // On Windows, a name such as `..\a` or `C:\a` would lead out of the directory.
+            Endpoint::File(_) if !is_plain_name(&name) => {
+                let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
+                return Err(err.with_detail("this name is reserved in directories; name a file"));
+            }
             Endpoint::File(file) => Endpoint::File(file.join(name)),
             Endpoint::Stream => Endpoint::Stream,
         })

@@ -146,7 +146,7 @@ impl QuorumState {
             self.end_session(session, SessionState::Expired);
         }
         // Without a quorum, nothing deletes containers and TTL nodes.
-        while self.served.leader().is_some() {
+        while self.has_quorum() {
             while self.tree.expiry.ttl_due <= now {
                 for path in self.expired_ttl_nodes(now) {
                     self.delete_nodes(&[path]);
@@ -169,12 +169,20 @@ impl QuorumState {
         }
     }
 
+    /// Only a served ensemble can lose its quorum.
+    fn has_quorum(&self) -> bool {
+        #[cfg(any(test, feature = "serve"))]
+        return self.served.leader().is_some();
+        #[cfg(not(any(test, feature = "serve")))]
+        return true;
+    }
+
     /// The time until `expire_due` may have something to do; `None` if nothing can expire.
     pub(super) fn until_next_expiry(&mut self) -> Option<Duration> {
         let session = self.expiry_queue.first().map(|(due, _)| *due);
         let ttl = self.tree.expiry.ttls().next().map(|_| self.tree.expiry.ttl_due);
         let container = self.tree.expiry.containers().next().map(|_| self.next_container_check);
-        let nodes = [ttl, container].into_iter().filter(|_| self.served.leader().is_some());
+        let nodes = [ttl, container].into_iter().filter(|_| self.has_quorum());
         let due = nodes.chain([session]).flatten().min()?;
         let millis = due.saturating_sub(self.clock.now()).try_into().unwrap_or(0);
         (due < i64::MAX).then(|| Duration::from_millis(millis))
