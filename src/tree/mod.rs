@@ -48,7 +48,7 @@ pub(crate) use read::read;
 pub use remove::remove_all;
 pub use rename::{RenameOptions, RenamePhase, Renamed, rename};
 pub(crate) use scan::get_all;
-#[cfg(feature = "archive")]
+#[cfg(any(feature = "archive", feature = "serve"))]
 pub(crate) use scan::scan_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
 #[cfg(feature = "cli")]

@@ -38,6 +38,7 @@ mod groups;
 mod guides;
 mod history;
 mod http;
+mod http_api;
 mod isolation;
 mod keeper;
 mod key_stores;

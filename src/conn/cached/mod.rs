@@ -173,10 +173,10 @@ impl CachedConn {
         self.0.subtrees.watched(path.as_ref()).await;
     }
 
-    /// Whether changes of `path` are watched now.
+    /// Whether changes of `path` are watched now, on a session that is connected.
     #[cfg(feature = "serve")]
     pub(crate) fn is_watched(&self, path: &ZkPath) -> bool {
-        self.0.subtrees.ticket(path).is_some()
+        self.0.subtrees.ticket(path).is_some_and(|ticket| ticket.outage() == Some(None))
     }
 
     /// Reads a node, and says where the reply comes from.

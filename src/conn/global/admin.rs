@@ -179,6 +179,12 @@ impl GlobalConn {
         status.problem = Some(cell.error(ErrorKind::NotReplicated, why));
     }
 
+    /// Returns the state behind the metrics, which is read every 15 s. It is empty at first.
+    #[cfg(feature = "serve")]
+    pub(crate) fn reported_status(&self) -> Vec<QuorumStatus> {
+        self.0.reported.lock().clone()
+    }
+
     /// Like [`status`](Self::status), without comparing trees.
     pub(crate) async fn recorded_status(&self) -> Vec<QuorumStatus> {
         self.0.status(&MemberSurvey::take(&self.0, |_| false).await).await
@@ -447,7 +453,9 @@ impl ReplicatedCell {
             };
             let mut survey = MemberSurvey::new(self);
             survey.replies = join_all((0..self.ensembles.len()).map(read)).await;
-            for (number, status) in (1_usize..).zip(self.status(&survey).await) {
+            let all = self.status(&survey).await;
+            self.reported.lock().clone_from(&all);
+            for (number, status) in (1_usize..).zip(all) {
                 let labels = [
                     ("cell", self.options.home.name().to_string()),
                     ("quorum", number.to_string()),

@@ -97,6 +97,8 @@ struct ReplicatedCell {
     /// For each ensemble: its member id if it is a valid replica, or else why not.
     replicas: watch::Sender<Vec<Result<String, Error>>>,
     confirmations: Confirmations,
+    /// The state of each ensemble, as the metrics last reported it.
+    reported: Mutex<Vec<QuorumStatus>>,
     started: Once,
     is_stopped: watch::Sender<bool>,
 }
@@ -114,6 +116,7 @@ impl GlobalConn {
             route: watch::Sender::new(None),
             replicas: watch::Sender::new(Vec::new()),
             confirmations: Confirmations::default(),
+            reported: Mutex::default(),
             started: Once::new(),
             is_stopped: watch::Sender::new(false),
             ensembles,

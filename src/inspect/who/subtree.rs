@@ -34,7 +34,6 @@ impl WhoReport {
     /// # Errors
     ///
     /// The same as for [`find`].
-    #[cfg(feature = "cli")]
     pub(crate) async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<WhoReport, Error> {
         Ok(WhoReport { places: vec![(top.clone(), find(conn, top).await?)], failed: Vec::new() })
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
-use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::link::{LinkDialer, Refusal, ServerLink, handshake};
@@ -93,66 +92,6 @@ impl Drop for LinkPermit {
     }
 }
 
-/// A configured cell. Dropping it disconnects the cell's clients.
-pub(super) struct RunningCell {
-    pub(super) config: CellConfig,
-    /// A promotion replaces the upstream.
-    current: Arc<Mutex<Arc<Upstream>>>,
-    task: AbortHandle,
-}
-
-impl RunningCell {
-    /// Starts to connect to the cell.
-    pub(super) fn start(
-        config: CellConfig,
-        settings: &Arc<GatewaySettings>,
-    ) -> Result<RunningCell, Error> {
-        let first = Upstream::new(config.clone(), None, settings)?;
-        let current = Arc::new(Mutex::new(first.clone()));
-        let task = match &config.address {
-            Address::Replicated(_) => {
-                let (global, _) = dialer::replicated(&config, None, |_| {})?;
-                tokio::spawn(follow_primary(Arc::new(global), current.clone()))
-            }
-            _ => tokio::spawn(async move { first.run().await }),
-        };
-        Ok(RunningCell { config, current, task: task.abort_handle() })
-    }
-
-    pub(super) fn upstream(&self) -> Arc<Upstream> {
-        self.current.lock().clone()
-    }
-}
-
-impl Drop for RunningCell {
-    fn drop(&mut self) {
-        self.task.abort();
-        self.upstream().shared.retire();
-    }
-}
-
-/// Keeps `current` connected to the primary of a replicated cell.
-async fn follow_primary(
-    global: Arc<crate::conn::global::GlobalConn>,
-    current: Arc<Mutex<Arc<Upstream>>>,
-) {
-    let first = current.lock().clone();
-    let Address::Replicated(replicas) = &first.config.address else { return };
-    loop {
-        let primary = Primary::of(&global).await;
-        let Some(address) = replicas.quorums.get(primary.index).cloned() else { return };
-        let config = CellConfig { address, replica: primary.index, ..first.config.clone() };
-        let Ok(upstream) = Upstream::new(config, Some(primary.clone()), &first.settings) else {
-            return;
-        };
-        std::mem::replace(&mut *current.lock(), upstream.clone()).shared.retire();
-        tokio::select! {
-            () = upstream.run() => {}
-            () = primary.replaced() => {}
-        }
-    }
-}
-
 /// The ensemble that serves a cell.
 pub(super) struct Upstream {
     pub(super) config: CellConfig,
@@ -203,7 +142,7 @@ pub(super) struct RecordLookup {
 }
 
 impl Upstream {
-    fn new(
+    pub(super) fn new(
         config: CellConfig,
         primary: Option<Primary>,
         settings: &Arc<GatewaySettings>,
@@ -329,7 +268,7 @@ impl Upstream {
     }
 
     /// Runs for as long as this ensemble serves the cell.
-    async fn run(&self) {
+    pub(super) async fn run(&self) {
         match &self.dialer {
             LinkDialer::Memory(shared) => tokio::select! {
                 () = self.keep_shared_link() => {}

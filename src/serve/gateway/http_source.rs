@@ -1,10 +1,14 @@
-//! The anonymous connection behind the HTTP interface. It exists only while HTTP is in use.
+//! The connections behind the HTTP interface: an anonymous one, and one for each user's digest credentials.
+//!
+//! They exist only while they are in use. None has the credentials of the configuration.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
 use tokio::sync::broadcast;
 
 use super::cell::GatewaySettings;
@@ -13,21 +17,27 @@ use crate::conn::cached::{CacheOptions, CachedConn, Notification};
 use crate::conn::global::Replicate;
 use crate::conn::meta::MetaConn;
 use crate::conn::meta::dialer::{self, CellConnection, Dialer};
-use crate::model::{Deadline, Error, ZkPath};
+use crate::model::{Auth, Deadline, Error, ZkPath};
 
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The connection's cache gets the gateway's cache budget divided by this number.
+/// The anonymous cache gets the gateway's cache budget divided by this number. All others together get the same.
 const BUDGET_SHARE: u64 = 4;
 
-/// Opens sessions without the configured credentials.
-#[derive(Debug)]
-struct AnonymousDialer(Arc<dyn Dialer>);
+/// How many different credentials may be in use. Each has a session in every cell that it reads.
+const MAX_USERS: usize = 16;
 
-impl Dialer for AnonymousDialer {
+/// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
+const MAX_BUFFERED_CHANGES: usize = 1024;
+
+/// Opens sessions with a user's credentials or none, instead of the configured credentials.
+#[derive(Debug)]
+struct UserDialer(Arc<dyn Dialer>, Option<Auth>);
+
+impl Dialer for UserDialer {
     fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
-        let cell = CellConfig { auth: Vec::new(), ..cell.clone() };
+        let cell = CellConfig { auth: self.1.iter().cloned().collect(), ..cell.clone() };
         if !matches!(cell.address, Address::Replicated(_)) {
             return self.0.dial(&cell);
         }
@@ -42,6 +52,10 @@ impl Dialer for AnonymousDialer {
 pub(super) struct HttpSource {
     pub(super) uncached: Arc<MetaConn>,
     pub(super) conn: CachedConn,
+    /// The user name of the credentials.
+    pub(super) user: Option<String>,
+    /// Broadcasts changed paths to the `/v1/changes` streams.
+    pub(super) changes: broadcast::Sender<ZkPath>,
     /// The bytes that this cache reserves, and the gateway's count of them.
     reserved: (u64, Arc<AtomicU64>),
 }
@@ -52,43 +66,60 @@ impl Drop for HttpSource {
     }
 }
 
-/// The current `HttpSource`, with the time of its last use.
-#[derive(Default)]
-pub(super) struct LazyHttpSource(Mutex<Option<(Arc<HttpSource>, Deadline)>>);
+/// A connection with the time of its last use.
+type UsedSource = (Arc<HttpSource>, Deadline);
 
-impl LazyHttpSource {
-    pub(super) fn get_or_open(&self, open: impl FnOnce() -> HttpSource) -> Arc<HttpSource> {
-        let mut current = self.0.lock();
-        let source = current.take().map_or_else(|| Arc::new(open()), |(source, _)| source);
-        current.insert((source, Deadline::now())).0.clone()
+/// The open connections, by the hash of their credentials. So the time of a lookup reveals no password.
+#[derive(Default)]
+pub(super) struct HttpSources(Mutex<HashMap<Option<Vec<u8>>, UsedSource>>);
+
+impl HttpSources {
+    /// Returns the connection with `auth`. Returns `None` if there are too many, and all are in use.
+    pub(super) fn get_or_open(
+        &self,
+        auth: Option<Auth>,
+        cells: Cells,
+        settings: &GatewaySettings,
+    ) -> Option<Arc<HttpSource>> {
+        let hash = |auth: &Auth| digest(&SHA256, auth.secret.expose().as_bytes()).as_ref().to_vec();
+        let (key, mut all) = (auth.as_ref().map(hash), self.0.lock());
+        if key.is_some() && !all.contains_key(&key) && all.keys().flatten().count() >= MAX_USERS {
+            let idle =
+                all.iter().filter(|(key, it)| key.is_some() && Arc::strong_count(&it.0) == 1);
+            let oldest = idle.min_by_key(|(_, (_, used))| *used)?.0.clone();
+            all.remove(&oldest);
+        }
+        let open = || (Arc::new(HttpSource::new(cells, auth, settings)), Deadline::now());
+        let (source, used) = all.entry(key).or_insert_with(open);
+        *used = Deadline::now();
+        Some(source.clone())
     }
 
     pub(super) fn replace_cells(&self, cells: &Cells) {
-        if let Some((source, _)) = &*self.0.lock() {
+        for (source, _) in self.0.lock().values() {
             source.uncached.replace(cells.clone());
         }
     }
 
-    /// Closes the connection if it has not been used for a while. Its watches cost a frame for each write.
+    /// Closes the connections that have not been used for a while. Their watches cost a frame for each write.
     pub(super) fn close_if_idle(&self) {
-        let is_idle = |(source, used): &mut (Arc<HttpSource>, Deadline)| {
-            Arc::strong_count(source) == 1 && used.elapsed() > IDLE_TIMEOUT
+        let is_used = |(source, used): &UsedSource| {
+            Arc::strong_count(source) > 1 || used.elapsed() <= IDLE_TIMEOUT
         };
-        self.0.lock().take_if(is_idle);
+        self.0.lock().retain(|_, source| is_used(source));
     }
 }
 
 impl HttpSource {
-    /// Connects to `cells`, and broadcasts each changed path to `changes`.
-    pub(super) fn new(
-        cells: Cells,
-        settings: &GatewaySettings,
-        changes: broadcast::Sender<ZkPath>,
-    ) -> HttpSource {
-        let anonymous = |dialer| Arc::new(AnonymousDialer(dialer)) as Arc<dyn Dialer>;
-        let dialers = dialer::defaults(None).into_iter().map(anonymous).collect();
+    fn new(cells: Cells, auth: Option<Auth>, settings: &GatewaySettings) -> HttpSource {
+        let of_user = |dialer| Arc::new(UserDialer(dialer, auth.clone())) as Arc<dyn Dialer>;
+        let dialers = dialer::defaults(None).into_iter().map(of_user).collect();
         let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
-        let max_bytes = settings.cache.max_bytes / BUDGET_SHARE;
+        let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
+        let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
+        let max_bytes = settings.cache.max_bytes / BUDGET_SHARE / users;
+        let changes = broadcast::Sender::new(MAX_BUFFERED_CHANGES);
+        let sender = changes.clone();
         settings.cached_bytes.fetch_add(max_bytes, Ordering::Relaxed);
         let listener = Box::new(move |notification: Notification<'_>| {
             let path = match notification {
@@ -96,10 +127,11 @@ impl HttpSource {
                 Notification::Missed(root) => root,
             };
             // Fails if no stream is open.
-            let _ = changes.send(path.clone());
+            let _ = sender.send(path.clone());
         });
         let options = CacheOptions { max_bytes, ..settings.cache.clone() };
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
-        HttpSource { uncached, conn, reserved: (max_bytes, settings.cached_bytes.clone()) }
+        let reserved = (max_bytes, settings.cached_bytes.clone());
+        HttpSource { uncached, conn, user, changes, reserved }
     }
 }

@@ -31,6 +31,7 @@ mod log;
 mod login;
 mod meter;
 mod metrics;
+mod monitor;
 mod options;
 mod paths;
 mod peer;
@@ -38,6 +39,7 @@ mod port;
 mod rate_limit;
 mod record;
 mod relay;
+mod running_cell;
 mod shared_link;
 mod state;
 mod stream;
@@ -170,19 +172,11 @@ impl Gateway {
 
     /// Serves the web UI and the HTTP API at `address`. Returns the address.
     ///
-    /// | request | reply |
-    /// |---|---|
-    /// | `GET /` | the web UI, which shows the cells, their nodes, and who holds each lock |
-    /// | `GET /v1/cells` | the cells, and whether they are reachable |
-    /// | `GET /v1/zk/nyc/path` | a node with its children; with `?list=100` also the stats of that many children |
-    /// | `POST /v1/get` with `{"paths": […]}` | up to 1,000 nodes; status 413 if the reply would exceed 16 MiB |
-    /// | `GET /v1/who/nyc/path` | holders and waiters of locks and elections, members of barriers, ranges of shard locks, counts and claims of work queues, in the first 1,000 nodes of the subtree |
-    /// | `GET /v1/watch?pattern=/zk/*/vt/*` | the matching nodes, and then each change, as server-sent events |
-    /// | `GET /v1/changes?path=/zk/nyc` | the paths that change below this one, as server-sent events |
-    /// | `GET /v1/top?by=requests&limit=10` | the busiest clients, connections and paths, as `zk top --json` prints them; also by `bytes`, `watches` or `latency` |
-    /// | `GET /metrics`, `/healthz`, `/readyz` | for Prometheus and health checks |
+    /// `GET /` is the web UI, and `GET /v1/openapi.json` describes all requests: nodes, searches, change streams,
+    /// the state of the cells, `/metrics`, `/healthz` and `/readyz`.
     ///
-    /// Responses contain what an unauthenticated client may read. The `Host` of a request must be
+    /// Responses contain what an anonymous client may read, or a client with the digest credentials in the header
+    /// `ZooKeeper-Digest`. The `Host` of a request must be
     /// [allowed](GatewayOptions::with_allowed_host), except for `/healthz` and `/readyz`. The same holds for the
     /// [login](GatewayOptions::with_http_token_file), if there is one; a request without it gets status 401 or 403.
     ///

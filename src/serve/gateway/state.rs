@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, broadcast};
+use tokio::sync::{Semaphore, watch};
 
 use super::audit::AuditLog;
-use super::cell::{GatewaySettings, RunningCell, Upstream};
-use super::http_source::{HttpSource, LazyHttpSource};
+use super::cell::{GatewaySettings, Upstream};
+use super::http_source::{HttpSource, HttpSources};
 use super::log::{ClientLog, Warnings};
 use super::login::Login;
 use super::metrics::{ReplyCounts, Traffic};
@@ -19,17 +19,15 @@ use super::options::{GatewayOptions, GatewayRule};
 use super::peer::{Mail, Peer};
 use super::rate_limit::RateLimit;
 use super::record::SessionRecord;
+use super::running_cell::{MonitoredCell, RunningCell};
 use super::shared_link::Phase;
 use super::tls::ListenerTls;
 use super::top::Top;
 use crate::cells::Cells;
-use crate::model::{CellName, Deadline, Error, ZkPath};
+use crate::model::{Auth, CellName, Deadline, Error};
 use crate::serve::four_letter_words::Health;
 use crate::sys::process;
 use crate::wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
-
-/// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
-const MAX_BUFFERED_CHANGES: usize = 1024;
 
 /// How many file descriptors clients cannot take: for the process, and for each cell's links and probes.
 const RESERVED_FILES: (u64, u64) = (128, 16);
@@ -57,11 +55,11 @@ pub(super) struct Core {
     pub(super) audit: Option<Arc<AuditLog>>,
     pub(super) log: Arc<ClientLog>,
     is_draining: AtomicBool,
-    http: LazyHttpSource,
+    http: HttpSources,
     pub(super) login: Login,
     pub(super) has_metrics_port: AtomicBool,
-    /// Broadcasts changed paths to the `/v1/changes` streams.
-    pub(super) changes: broadcast::Sender<ZkPath>,
+    /// Signals that a monitor has seen a server change its role.
+    pub(super) cell_states: watch::Sender<()>,
 }
 
 /// The kind of a port.
@@ -140,10 +138,10 @@ impl Core {
             audit: options.audit_log.as_deref().map(AuditLog::open).transpose()?.map(Arc::new),
             log,
             is_draining: AtomicBool::new(false),
-            http: LazyHttpSource::default(),
+            http: HttpSources::default(),
             login: Login::load(&options.login)?,
             has_metrics_port: AtomicBool::new(false),
-            changes: broadcast::Sender::new(MAX_BUFFERED_CHANGES),
+            cell_states: watch::Sender::new(()),
             options,
             settings,
         };
@@ -177,10 +175,14 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the connection behind the HTTP interface, and opens it if necessary.
-    pub(super) fn http_source(&self) -> Arc<HttpSource> {
-        self.http
-            .get_or_open(|| HttpSource::new(self.cells(), &self.settings, self.changes.clone()))
+    /// Returns the connection of HTTP requests with `auth`, or `None` if too many others are in use.
+    pub(super) fn http_source(&self, auth: Option<Auth>) -> Option<Arc<HttpSource>> {
+        self.http.get_or_open(auth, self.cells(), &self.settings)
+    }
+
+    /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
+    pub(super) fn monitored_cells(&self) -> Vec<MonitoredCell> {
+        self.cells.lock().1.values().map(|cell| cell.monitored(&self.cell_states)).collect()
     }
 
     /// Returns the upstream of `cell`, which may be `local`.

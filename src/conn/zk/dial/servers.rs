@@ -86,11 +86,40 @@ impl Servers {
         found.into_iter().flat_map(|(_, addresses)| addresses.unwrap_or_default()).collect()
     }
 
+    /// Returns each address of each host without probing it, or why a host has none. Takes up to `wait`.
+    pub(crate) async fn list(
+        &self,
+        wait: Duration,
+    ) -> Result<Vec<(String, Result<ProbedServer, String>)>, String> {
+        let encryption = self.encryption().await?;
+        let lookups = async { futures::future::join_all(self.resolver.addresses().await).await };
+        let found = timeout(wait, lookups).await.map_err(|_| "the name lookup has timed out")?;
+        let mut all = Vec::new();
+        for (host, addresses) in found {
+            let server = |address| {
+                let (host, took) = (host.clone(), Duration::ZERO);
+                let candidate = Candidate { host, address, took, is_read_only: false };
+                ProbedServer { candidate, encryption: encryption.clone(), pace: DialPace::new() }
+            };
+            match addresses {
+                Ok(addresses) => {
+                    all.extend(addresses.into_iter().map(|it| (host.clone(), Ok(server(it)))))
+                }
+                Err(why) => all.push((host, Err(why))),
+            }
+        }
+        Ok(all)
+    }
+
+    async fn encryption(&self) -> Result<Option<Encryption>, String> {
+        match &self.tls {
+            None => Ok(None),
+            Some(tls) => Encryption::load(Tls::clone(tls)).await.map(Some),
+        }
+    }
+
     async fn probe(&self) -> Result<ProbedEnsemble, String> {
-        let encryption = match &self.tls {
-            None => None,
-            Some(tls) => Some(Encryption::load(Tls::clone(tls)).await?),
-        };
+        let encryption = self.encryption().await?;
         let mut found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
         // A session of a read-only server cannot move to a writable one, so callers never ask for it.
         for server in found.candidates.extract_if(.., |server| server.is_read_only) {
@@ -123,6 +152,11 @@ impl ProbedServer {
     /// Returns how long the probe took.
     pub(crate) fn latency(&self) -> Duration {
         self.candidate.took
+    }
+
+    /// Returns the reason for an error of [`connect`](Self::connect).
+    pub(crate) fn explain(&self, err: &io::Error) -> String {
+        self.encryption.as_ref().map_or_else(|| resolve::error_text(err), |tls| tls.explain(err))
     }
 
     /// Opens a connection. It has no deadline of its own.

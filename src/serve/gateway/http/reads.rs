@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::future::join_all;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::data;
@@ -23,7 +24,8 @@ const GROUP_LEN: usize = 16;
 /// A node with the names of its children.
 pub(super) struct NodeWithChildren {
     pub(super) node: Node,
-    pub(super) children: Vec<String>,
+    /// `None` if they were not asked for.
+    children: Option<Vec<String>>,
     is_cached: bool,
     age_ms: u64,
     is_reachable: bool,
@@ -33,29 +35,39 @@ impl NodeWithChildren {
     fn new(
         path: &ZkPath,
         node: CachedReply,
-        children: CachedReply,
+        children: Option<CachedReply>,
     ) -> Result<NodeWithChildren, Error> {
         let CachedReply { reply, is_cached, age, is_reachable } = node;
-        let (ReadReply::Node(node), ReadReply::Children(children)) = (reply, children.reply) else {
-            return Err(Error::unexpected_reply("get", path));
+        let (node, children) = match (reply, children.map(|children| children.reply)) {
+            (ReadReply::Node(node), Some(ReadReply::Children(children))) => (node, Some(children)),
+            (ReadReply::Node(node), None) => (node, None),
+            _ => return Err(Error::unexpected_reply("get", path)),
         };
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         Ok(NodeWithChildren { node, children, is_cached, age_ms, is_reachable })
     }
 
-    pub(super) fn to_json(&self, path: &ZkPath, list: &[Value], decoded: Option<&Value>) -> Value {
+    pub(super) fn to_json(&self, path: &ZkPath, decoded: Option<Value>) -> String {
+        /// The names of a large directory are written without a copy.
+        #[derive(Serialize)]
+        struct WithChildren<'a> {
+            #[serde(flatten)]
+            node: Value,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            children: &'a Option<Vec<String>>,
+        }
         let (key, text) = data(&self.node.data);
-        json!({
+        let node = json!({
             "path": path.as_str(),
-            "list": list,
             key: text,
             "decoded": decoded,
             "stat": self.node.stat,
-            "children": self.children,
             "cached": self.is_cached,
             "age_ms": self.age_ms,
             "reachable": self.is_reachable,
-        })
+        });
+        // Objects with string keys always convert.
+        serde_json::to_string(&WithChildren { node, children: &self.children }).unwrap_or_default()
     }
 }
 
@@ -63,6 +75,11 @@ impl NodeWithChildren {
 pub(super) async fn one(conn: &CachedConn, path: &ZkPath) -> Result<NodeWithChildren, Error> {
     let found = read_group(conn, &[path]).await.pop();
     found.unwrap_or_else(|| Err(Error::unexpected_reply("get", path)))
+}
+
+/// Reads the node at `path` without its children.
+pub(super) async fn alone(conn: &CachedConn, path: &ZkPath) -> Result<NodeWithChildren, Error> {
+    NodeWithChildren::new(path, conn.read(Read::Get(path.clone())).await?, None)
 }
 
 /// Returns the nodes at `paths` as a JSON array, or `None` if it would exceed [`MAX_REPLY_BYTES`].
@@ -101,7 +118,7 @@ async fn read_cell(
         };
         for ((index, path), found) in group.iter().zip(found) {
             let item = match &found {
-                Ok(found) => found.to_json(path, &[], None).to_string(),
+                Ok(found) => found.to_json(path, None),
                 Err(err) => error_item(path.as_str(), err),
             };
             if bytes.fetch_add(item.len(), Ordering::Relaxed) + item.len() > MAX_REPLY_BYTES {
@@ -121,7 +138,7 @@ async fn read_group(conn: &CachedConn, paths: &[&ZkPath]) -> Vec<Result<NodeWith
         Err(err) => return paths.iter().map(|path| Err(err.clone().at(*path))).collect(),
     };
     let found = paths.iter().map(|path| match (replies.next(), replies.next()) {
-        (Some(node), Some(children)) => NodeWithChildren::new(path, node?, children?),
+        (Some(node), Some(children)) => NodeWithChildren::new(path, node?, Some(children?)),
         _ => Err(Error::unexpected_reply("get", *path)),
     });
     found.collect()

@@ -7,44 +7,57 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::{Query, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
-use futures::future::join_all;
+use futures::FutureExt as _;
+use futures::future::{join_all, ready};
 use futures::stream::{self, Stream, StreamExt as _};
 use serde::Deserialize;
 use serde_json::json;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast};
+use tokio::time::{sleep, timeout};
 
+use super::extract::{Params, Source};
 use super::listable::Unlistable;
-use super::{AppState, MAX_PATHS, REACHABILITY_TIMEOUT, Reply, data, error_reply};
+use super::{AppState, MAX_PATHS, Reply, cells, data, error_reply, failure};
 use crate::cells::Cells;
 use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, ZkPath};
+use crate::serve::gateway::http_source::HttpSource;
 use crate::view::{self, Change, ViewOptions};
 use crate::wildcard;
 
 /// Changed paths are sent together if they come within this time.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
-/// The maximum number of paths in one event. With more, the event names only the watched path.
+/// The maximum number of paths in one event. With more, the event names the watched path.
 const MAX_CHANGED: usize = 100;
+
+/// How long the first event waits for the watches of all cells.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The longest time between two `status` events.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
 pub(super) struct PatternQuery {
     pattern: String,
 }
 
+/// The query parameters of `GET /v1/changes`.
 #[derive(Deserialize)]
-pub(super) struct PathQuery {
-    path: String,
+pub(super) struct ChangesQuery {
+    path: Option<String>,
+    pattern: Option<String>,
+    #[serde(default)]
+    status: bool,
 }
 
 /// Returns the response that sends `events`.
-fn respond(events: impl Stream<Item = Event> + Send + 'static) -> Response {
+pub(super) fn respond(events: impl Stream<Item = Event> + Send + 'static) -> Response {
     let events = Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default());
     // By default, nginx holds a response back until its buffer is full.
     ([("x-accel-buffering", "no")], events).into_response()
@@ -103,12 +116,31 @@ impl PublicChanges {
 }
 
 /// Reserves a slot for a stream. Fails with status 503 if all slots are taken.
-fn reserve_slot(app: &AppState) -> Reply<OwnedSemaphorePermit> {
-    app.streams.clone().try_acquire_owned().map_err(|_| {
-        let error =
-            json!({ "error": format!("too many streams; the limit is {}", super::MAX_STREAMS) });
-        (StatusCode::SERVICE_UNAVAILABLE, Json(error))
-    })
+pub(super) fn reserve_slot(slots: &Arc<Semaphore>, what: &str) -> Reply<OwnedSemaphorePermit> {
+    let why =
+        |_| failure(StatusCode::SERVICE_UNAVAILABLE, format!("too many {what}; try again later"));
+    slots.clone().try_acquire_owned().map_err(why)
+}
+
+/// Returns the names of the cells in which `pattern` can match. `/zk` stands for all cells.
+pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec<String>> {
+    let is_covered = |cell: &ZkPath| {
+        pattern.as_str() == Cells::PREFIX || pattern.matches(cell) || pattern.matches_below(cell)
+    };
+    let local = app.core.settings.local.as_ref().map(|_| CellName::local());
+    let is_local_named = pattern.as_str().split('/').nth(2) == local.as_ref().map(|it| it.as_str());
+    let known = app.core.cells().known().into_iter().chain(local.filter(|_| is_local_named));
+    let cells: Vec<String> = known
+        .filter(|cell| is_covered(&Cells::path_of(cell)))
+        .map(|cell| cell.to_string())
+        .collect();
+    if cells.is_empty() {
+        let why = "it matches no cell; expected a pattern such as /zk/*/app";
+        return Err(error_reply(
+            &Error::new("match", pattern.as_str(), ErrorKind::UnknownCell).with_detail(why),
+        ));
+    }
+    Ok(cells)
 }
 
 /// Sends the nodes that match a pattern, and then each change, as server-sent events.
@@ -116,10 +148,11 @@ fn reserve_slot(app: &AppState) -> Reply<OwnedSemaphorePermit> {
 /// The stream ends if a cell fails while a new node is checked. A new stream starts with all nodes.
 pub(super) async fn watch(
     State(app): State<AppState>,
-    Query(PatternQuery { pattern }): Query<PatternQuery>,
+    Source(source): Source,
+    Params(PatternQuery { pattern }): Params<PatternQuery>,
 ) -> Reply<Response> {
-    let slot = reserve_slot(&app)?;
-    let conn = app.source().uncached.clone();
+    let slot = reserve_slot(&app.streams, "streams")?;
+    let conn = source.uncached.clone();
     let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
     let changes = view::watch(conn.clone(), pattern.clone(), ViewOptions::default());
     let batches = changes.map_err(|err| error_reply(&err))?.ready_chunks(MAX_PATHS);
@@ -129,8 +162,8 @@ pub(super) async fn watch(
         Some((stream::iter(changes), (batches, public)))
     });
     let events = batches.flatten().map(move |change| {
-        // The closure holds the slot until the client closes the stream.
-        let _ = &slot;
+        // The closure holds the slot and the source until the client closes the stream.
+        let _ = (&slot, Arc::strong_count(&source));
         let path = change.path().as_str();
         let (event, body) = match &change {
             Change::Created(_, node) | Change::Updated(_, node) => {
@@ -148,79 +181,122 @@ pub(super) async fn watch(
     Ok(respond(events))
 }
 
-/// Streams lists of the changed paths at, above and below `path`.
+/// Streams lists of the changed paths at, above and below `path`. A `pattern` stands for the path before its first
+/// wildcard in each of its cells, so that events reveal nothing about names that the client may not list.
 ///
-/// Any node below a listed path may have changed, too. The first event lists `path` itself, because
+/// Any node below a listed path may have changed, too. The first event lists the watched paths, because
 /// anything may have changed before. A path below a private or deleted node is replaced by that node.
 ///
 /// No event covers a cell that is not watched: it is down, or has no persistent watches. Then the first event
-/// lists only the other cells, if there are any.
+/// lists only the other cells, if there are any. `status` events say which cells are watched.
 pub(super) async fn changes(
     State(app): State<AppState>,
-    Query(PathQuery { path }): Query<PathQuery>,
+    Source(source): Source,
+    Params(query): Params<ChangesQuery>,
 ) -> Reply<Response> {
-    let slot = reserve_slot(&app)?;
-    let path = ZkPath::new(path).map_err(|err: Error| error_reply(&err))?;
-    let source = app.source();
-    // Events come from the cache's watch of a cell, which starts at its first use. If it starts later, an
-    // event names the cell.
-    let cells: Vec<ZkPath> = match Cells::cell_of(&path) {
-        Ok(cell) => vec![Cells::path_of(&cell)],
-        Err(_) => {
-            let known = app.core.cells().known();
-            known.iter().map(Cells::path_of).filter(|cell| cell.is_in(&path)).collect()
+    let slot = reserve_slot(&app.streams, "streams")?;
+    let tops = match (query.path, query.pattern) {
+        (Some(path), None) => vec![ZkPath::new(path).map_err(|err| error_reply(&err))?],
+        (None, Some(pattern)) => {
+            let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
+            let top =
+                |cell: String| pattern.extend_to_wildcard(ZkPath::root().child("zk").child(&cell));
+            cells_of(&app, &pattern)?.into_iter().map(top).collect()
         }
+        (None, None) if query.status => Vec::new(),
+        _ => return Err(failure(StatusCode::BAD_REQUEST, "expected either path or pattern")),
     };
-    let receiver = app.core.changes.subscribe();
-    let started = join_all(cells.iter().map(|cell| source.conn.watched(cell)));
-    let _ = tokio::time::timeout(REACHABILITY_TIMEOUT, started).await;
-    let (watched, unwatched): (Vec<_>, Vec<_>) =
-        cells.into_iter().partition(|cell| source.conn.is_watched(cell));
-    let first = if unwatched.is_empty() { vec![path.clone()] } else { watched };
-    let first = stream::iter(Some(first).filter(|paths| !paths.is_empty()));
-    let later = stream::unfold(receiver, move |mut receiver| {
-        // The closure holds the slot and the source. An unused source would be dropped with its watches.
-        let _ = (&slot, Arc::strong_count(&source));
-        let (path, conn) = (path.clone(), source.uncached.clone());
-        async move {
-            let mut changed = BTreeSet::new();
-            let concerns = |one: &ZkPath| one.is_in(&path) || path.is_in(one);
-            while changed.is_empty() {
-                match receiver.recv().await {
-                    Ok(one) if concerns(&one) => drop(changed.insert(one)),
-                    Ok(_) => {}
-                    Err(RecvError::Lagged(_)) => drop(changed.insert(path.clone())),
-                    Err(RecvError::Closed) => return None,
-                }
-            }
-            tokio::time::sleep(BATCH_WINDOW).await;
-            loop {
-                match receiver.try_recv() {
-                    Ok(one) => changed.extend(concerns(&one).then_some(one)),
-                    Err(TryRecvError::Lagged(_)) => drop(changed.insert(path.clone())),
-                    Err(_) => break,
-                }
-            }
-            if changed.len() > MAX_CHANGED {
-                changed = BTreeSet::from([path.clone()]);
-            }
-            Some((public_paths(&*conn, &path, changed).await, receiver))
-        }
+    let known: Vec<ZkPath> = app.core.cells().known().iter().map(Cells::path_of).collect();
+    // One path for each cell.
+    let parts = tops.iter().flat_map(|top| match Cells::cell_of(top) {
+        Ok(_) => vec![top.clone()],
+        Err(_) => known.iter().filter(|cell| cell.is_in(top)).cloned().collect(),
     });
-    let events = first.chain(later).map(|changed| {
+    let parts: Vec<ZkPath> = parts.collect();
+    let status = query.status.then(|| status_events(app, source.clone(), parts.clone()));
+    let changes = ChangedPaths { receiver: source.changes.subscribe(), source, tops, _slot: slot };
+    let first = changes.first(parts).into_stream();
+    let later = stream::unfold(changes, async |mut changes| Some((changes.next().await?, changes)));
+    let changed = first.filter(|paths| ready(!paths.is_empty())).chain(later).map(|changed| {
         let paths: Vec<&str> = changed.iter().map(ZkPath::as_str).collect();
         Event::default().event("changed").data(json!(paths).to_string())
     });
-    Ok(respond(events))
+    Ok(respond(stream::select(changed, stream::iter(status).flatten())))
 }
 
-/// Replaces each path in `changed` with its highest ancestor in `top` that cannot be listed, if it has one.
-async fn public_paths(conn: &dyn Conn, top: &ZkPath, changed: BTreeSet<ZkPath>) -> Vec<ZkPath> {
-    let changed: Vec<_> = changed.into_iter().map(|path| (top.clone(), path)).collect();
-    let unlistable = Unlistable::among(conn, &changed).await;
-    let public = changed.iter().map(|(top, path)| match unlistable.above(top, path) {
-        Some((ancestor, _)) => ancestor.clone(),
-        None => path.clone(),
+/// Sends the state of all cells, and which of `parts` are watched: at once, after each change, and each second.
+fn status_events(
+    app: AppState,
+    source: Arc<HttpSource>,
+    parts: Vec<ZkPath>,
+) -> impl Stream<Item = Event> {
+    let changes = stream::unfold(app.core.cell_states.subscribe(), async |mut changed| {
+        // Either way, an event is due.
+        let _ = timeout(STATUS_INTERVAL, changed.changed()).await;
+        Some(((), changed))
     });
-    Vec::from_iter(public.collect::<BTreeSet<_>>())
+    stream::once(ready(())).chain(changes).map(move |()| {
+        let watched = parts.iter().filter(|part| source.conn.is_watched(part));
+        let mut status = cells::status(&app.core);
+        status["watched"] = watched.filter_map(|part| part.components().nth(1)).collect();
+        Event::default().event("status").data(status.to_string())
+    })
+}
+
+/// The changes at, above and below `tops`.
+struct ChangedPaths {
+    receiver: broadcast::Receiver<ZkPath>,
+    /// An unused source would be dropped with its watches.
+    source: Arc<HttpSource>,
+    tops: Vec<ZkPath>,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl ChangedPaths {
+    /// Starts the watches of the cells of `parts`. If one starts later, an event names its cell.
+    fn first(&self, parts: Vec<ZkPath>) -> impl Future<Output = Vec<ZkPath>> + use<> {
+        let (conn, tops) = (self.source.conn.clone(), self.tops.clone());
+        async move {
+            // The result is checked below.
+            let _ = timeout(WATCH_TIMEOUT, join_all(parts.iter().map(|it| conn.watched(it)))).await;
+            let (watched, others): (Vec<_>, Vec<_>) =
+                parts.into_iter().partition(|it| conn.is_watched(it));
+            if others.is_empty() { tops } else { watched }
+        }
+    }
+
+    /// Adds a path to `changed` with the top that it concerns. `None` stands for missed events.
+    fn add(&self, changed: &mut BTreeSet<(ZkPath, ZkPath)>, path: Option<ZkPath>) {
+        for top in &self.tops {
+            if path.as_ref().is_none_or(|path| path.is_in(top) || top.is_in(path)) {
+                let named = path.as_ref().filter(|_| changed.len() < MAX_CHANGED).unwrap_or(top);
+                changed.insert((top.clone(), named.clone()));
+            }
+        }
+    }
+
+    async fn next(&mut self) -> Option<Vec<ZkPath>> {
+        let mut changed = BTreeSet::new();
+        while changed.is_empty() {
+            match self.receiver.recv().await {
+                Err(RecvError::Closed) => return None,
+                path => self.add(&mut changed, path.ok()),
+            }
+        }
+        sleep(BATCH_WINDOW).await;
+        // Not more than have arrived: the cell may be faster than this loop.
+        for _ in 0..self.receiver.len() {
+            match self.receiver.try_recv() {
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+                path => self.add(&mut changed, path.ok()),
+            }
+        }
+        let changed = Vec::from_iter(changed);
+        let unlistable = Unlistable::among(&*self.source.uncached, &changed).await;
+        let public = changed.iter().map(|(top, path)| match unlistable.above(top, path) {
+            Some((ancestor, _)) => ancestor.clone(),
+            None => path.clone(),
+        });
+        Some(Vec::from_iter(public.collect::<BTreeSet<_>>()))
+    }
 }

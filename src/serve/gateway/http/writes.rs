@@ -1,24 +1,33 @@
 //! The gateway's `PUT` and `DELETE` handlers for `/v1/zk/…`, enabled by `with_http_writes`.
 
-use axum::extract::{Path, Query, State};
+use std::slice;
+
+use axum::extract::State;
 use axum::{Extension, Json};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::admission::HttpUser;
+use super::extract::{NodePath, Params, Source};
 use super::{AppState, Reply, error_reply};
-use crate::cells::Cells;
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Mode, Version};
+use crate::model::{Error, ErrorKind, Mode, MultiOp, Version, ZkPath};
 use crate::serve::gateway::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
+use crate::serve::gateway::http_source::HttpSource;
+use crate::tree;
 use crate::wire::OpCode;
+
+/// How many nodes of a subtree are deleted, and audited, in one step.
+const NODES_PER_DELETE: usize = 500;
 
 /// The query parameters that say which `Stat` the node must have.
 #[derive(Deserialize)]
 pub(super) struct Expected {
     version: Option<i32>,
     czxid: Option<i64>,
+    /// For a delete: the maximum number of nodes in the subtree. Without it, the node must have no children.
+    nodes: Option<usize>,
 }
 
 impl Expected {
@@ -32,9 +41,9 @@ impl Expected {
     /// Fails if the node at `path` was created again: its version then restarts at 0.
     ///
     /// ZooKeeper cannot make a write depend on `czxid`, so one round trip remains unguarded.
-    async fn check_czxid(&self, app: &AppState, path: &str) -> Result<(), Error> {
+    async fn check_czxid(&self, source: &HttpSource, path: &ZkPath) -> Result<(), Error> {
         let Some(czxid) = self.czxid else { return Ok(()) };
-        let conn = app.source().uncached.clone();
+        let conn = &source.uncached;
         conn.sync(path).await?;
         match conn.exists(path).await? {
             Some(stat) if stat.czxid == czxid => Ok(()),
@@ -49,82 +58,160 @@ impl Expected {
 struct AuditGuard {
     auditor: Option<Box<Auditor>>,
     op: OpCode,
-    path: String,
+    parts: Vec<AuditedOp>,
     result: String,
 }
 
 impl Drop for AuditGuard {
     fn drop(&mut self) {
         if let Some(auditor) = &self.auditor {
-            auditor.write(self.op, &[AuditedOp::new(self.op, &self.path)], &self.result);
+            auditor.write(self.op, &self.parts, &self.result);
         }
     }
 }
 
-/// Runs `write`, and adds it to the audit log.
-async fn audited<T>(
-    (app, user): (&AppState, &HttpUser),
-    (op, path): (OpCode, &str),
-    write: impl Future<Output = Result<T, Error>>,
-) -> Reply<T> {
-    let mut auditor = Auditor::new(&app.core, user.address, None);
-    if let (Some(auditor), Some(name)) = (&mut auditor, &user.name) {
-        auditor.add_identity(&format!("http:{name}"));
-    }
-    let mut parts: Vec<&str> = path.splitn(4, '/').collect();
-    let upstream = parts.get(2).and_then(|cell| app.core.upstream(cell));
-    if let (Some(auditor), Some(upstream), Some(cell)) = (&mut auditor, &upstream, parts.get_mut(2))
-    {
-        // The path may name the cell as `local`.
-        *cell = upstream.name();
-        auditor.set_cell(upstream.clone());
-    }
-    let mut guard =
-        AuditGuard { auditor, op, path: parts.join("/"), result: OUTCOME_UNKNOWN.into() };
-    let written = write.await;
-    guard.result = match &written {
-        Ok(_) => "Ok".into(),
-        Err(err) => {
-            format!("{:?}", err.kind()).chars().take_while(char::is_ascii_alphabetic).collect()
+/// The author of a write.
+struct Writer<'a> {
+    app: &'a AppState,
+    user: &'a HttpUser,
+    source: &'a HttpSource,
+}
+
+impl Writer<'_> {
+    /// Runs `write`, which does `op` to `paths` of one cell, and adds it to the audit log.
+    async fn audited<T>(
+        &self,
+        (op, paths): (OpCode, &[ZkPath]),
+        write: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let cell = paths.first().and_then(|path| path.components().nth(1));
+        let upstream = cell.and_then(|cell| self.app.core.upstream(cell));
+        let mut auditor = Auditor::new(&self.app.core, self.user.address, None);
+        if let Some(auditor) = &mut auditor {
+            self.user.name.iter().for_each(|name| auditor.add_identity(&format!("http:{name}")));
+            self.source
+                .user
+                .iter()
+                .for_each(|name| auditor.add_identity(&format!("digest:{name}")));
+            upstream.iter().for_each(|upstream| auditor.set_cell(upstream.clone()));
         }
-    };
-    written.map_err(|err| error_reply(&err))
+        let part = |path: &ZkPath| {
+            let mut names: Vec<&str> = path.as_str().splitn(4, '/').collect();
+            if let (Some(upstream), Some(cell)) = (&upstream, names.get_mut(2)) {
+                // The path may name the cell as `local`.
+                *cell = upstream.name();
+            }
+            AuditedOp::new(op, &names.join("/"))
+        };
+        let parts = paths.iter().map(part).collect();
+        let mut guard = AuditGuard { auditor, op, parts, result: OUTCOME_UNKNOWN.into() };
+        let written = write.await;
+        guard.result = match &written {
+            Ok(_) => "Ok".into(),
+            // Some of the nodes may be gone.
+            Err(_) if paths.len() > 1 => OUTCOME_UNKNOWN.into(),
+            Err(err) => {
+                format!("{:?}", err.kind()).chars().take_while(char::is_ascii_alphabetic).collect()
+            }
+        };
+        written
+    }
+
+    /// Deletes the descendants of `top` that exist now, if there are at most `max_nodes` with `top`.
+    /// Returns their number.
+    async fn delete_below(
+        &self,
+        top: &ZkPath,
+        expected: &Expected,
+        max_nodes: usize,
+    ) -> Result<usize, Error> {
+        let (conn, refuse) = (&self.source.conn, |kind| Error::new("delete", top, kind));
+        if top.components().count() <= 2 {
+            return Err(refuse(ErrorKind::BadArguments)
+                .with_detail("it is a whole cell; use zk rm --force-top"));
+        }
+        expected.check_czxid(self.source, top).await?;
+        let uncached = &*self.source.uncached;
+        let stat = uncached.exists(top).await?.ok_or_else(|| refuse(ErrorKind::NoNode))?;
+        if matches!(expected.version(), Version::Exact(version) if version != stat.version) {
+            return Err(refuse(ErrorKind::BadVersion));
+        }
+        let paths = tree::walk(uncached, top).await?;
+        if paths.len() >= max_nodes {
+            let why = format!(
+                "it has {} nodes now, not {max_nodes}; nothing was deleted",
+                paths.len() + 1
+            );
+            return Err(refuse(ErrorKind::NotEmpty).with_detail(why));
+        }
+        let mut deleted = 0;
+        for paths in paths.rchunks(NODES_PER_DELETE) {
+            let delete =
+                |path: &ZkPath| MultiOp::Delete { path: path.clone(), version: Version::Any };
+            let write = async {
+                let skipped =
+                    tree::batch::write(conn, paths.iter().map(delete).collect(), "delete").await?;
+                match skipped.iter().find(|it| it.kind == ErrorKind::NotEmpty) {
+                    Some(it) => Err(Error::new("delete", &it.path, ErrorKind::NotEmpty)),
+                    None => Ok(paths.len() - skipped.len()),
+                }
+            };
+            let partial =
+                |err: Error| err.with_detail("other nodes of the subtree may have been deleted");
+            deleted += self.audited((OpCode::Delete, paths), write).await.map_err(partial)?;
+        }
+        Ok(deleted)
+    }
 }
 
 /// Sets the data of a node; without a version, creates it.
 pub(super) async fn put(
     State(app): State<AppState>,
     Extension(user): Extension<HttpUser>,
-    Path(path): Path<String>,
-    Query(expected): Query<Expected>,
+    Source(source): Source,
+    NodePath(path): NodePath,
+    Params(expected): Params<Expected>,
     body: Bytes,
 ) -> Reply<Json<Value>> {
-    let path = format!("{}/{path}", Cells::PREFIX);
     let write = async {
-        expected.check_czxid(&app, &path).await?;
-        let conn = &app.source().conn;
+        expected.check_czxid(&source, &path).await?;
         match expected.version {
-            Some(_) => conn.set(&path, body, expected.version()).await,
-            None => conn.create(&path, body, Mode::Persistent).await.map(|created| created.1),
+            Some(_) => source.conn.set(&path, body, expected.version()).await,
+            None => {
+                source.conn.create(&path, body, Mode::Persistent).await.map(|created| created.1)
+            }
         }
     };
     let op = if expected.version.is_some() { OpCode::SetData } else { OpCode::Create };
-    let stat = audited((&app, &user), (op, &path), write).await?;
-    Ok(Json(json!({ "path": path, "stat": stat })))
+    let writer = Writer { app: &app, user: &user, source: &source };
+    let stat = writer.audited((op, slice::from_ref(&path)), write).await;
+    let stat = stat.map_err(|err| error_reply(&err))?;
+    Ok(Json(json!({ "path": path.as_str(), "stat": stat })))
 }
 
-/// Deletes a node without children.
+/// Deletes a node, and with `nodes` its subtree.
 pub(super) async fn delete(
     State(app): State<AppState>,
     Extension(user): Extension<HttpUser>,
-    Path(path): Path<String>,
-    Query(expected): Query<Expected>,
+    Source(source): Source,
+    NodePath(path): NodePath,
+    Params(expected): Params<Expected>,
 ) -> Reply<Json<Value>> {
-    let path = format!("{}/{path}", Cells::PREFIX);
-    let write = async {
-        expected.check_czxid(&app, &path).await?;
-        app.source().conn.delete(&path, expected.version()).await
+    let writer = Writer { app: &app, user: &user, source: &source };
+    let below = match expected.nodes {
+        Some(nodes @ 2..) => {
+            writer.delete_below(&path, &expected, nodes).await.map_err(|err| error_reply(&err))?
+        }
+        _ => 0,
     };
-    audited((&app, &user), (OpCode::Delete, &path), write).await?;
-    Ok(Json(json!({ "path": path })))
+    let write = async {
+        expected.check_czxid(&source, &path).await?;
+        source.conn.delete(&path, expected.version()).await
+    };
+    let deleted = writer.audited((OpCode::Delete, slice::from_ref(&path)), write).await;
+    deleted.map_err(|err| match below {
+        0 => error_reply(&err),
+        _ => error_reply(&err.with_detail(format!("{below} nodes below it were deleted"))),
+    })?;
+    Ok(Json(json!({ "path": path.as_str(), "deleted": below + 1 })))
 }

@@ -1,0 +1,87 @@
+//! `GET /v1/cells`: the cells with their servers, charts and replica lag. Its summary is the `status` of event streams.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use serde_json::{Value, json};
+
+use super::AppState;
+use crate::conn::global::Role;
+use crate::serve::gateway::monitor::CellState;
+use crate::serve::gateway::running_cell::MonitoredCell;
+use crate::serve::gateway::state::Core;
+
+/// How long a request waits for the first poll of all cells.
+const FIRST_POLL: Duration = Duration::from_secs(2);
+
+/// Returns the state of the ensemble that serves the cell, or `Degraded` if only a replica has a problem.
+fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
+    let ensembles = cell.monitor.ensembles.iter().enumerate();
+    let states: Vec<_> =
+        ensembles.map(|(index, it)| it.lock().state(cell.linked == Some(index))).collect();
+    let is_failing = |state: CellState| matches!(state, CellState::Degraded | CellState::Down);
+    let failing = states.iter().enumerate().find_map(|(index, (state, why))| {
+        let problem = cell.replicas.get(index).and_then(|it| it.problem.as_ref());
+        let why = why
+            .clone()
+            .filter(|_| is_failing(*state))
+            .map(|why| format!("ensemble {}: {why}", index + 1));
+        why.or(problem.map(ToString::to_string))
+    });
+    match states.get(cell.primary).cloned() {
+        Some((CellState::Up, _)) if failing.is_some() => (CellState::Degraded, failing),
+        own => own.unwrap_or((CellState::Checking, None)),
+    }
+}
+
+fn summary(core: &Core, cell: &MonitoredCell) -> Value {
+    let (state, error) = state_of(cell);
+    let revision: u64 = cell.monitor.ensembles.iter().map(|it| it.lock().revision).sum();
+    json!({
+        "name": cell.config.name.as_str(),
+        "local": core.settings.local.as_ref() == Some(&cell.config.name),
+        "global": cell.config.name.is_global(),
+        "state": state,
+        "error": error,
+        "revision": revision,
+    })
+}
+
+/// Returns the cells without their servers, and whether writes are allowed.
+pub(super) fn status(core: &Core) -> Value {
+    let cells: Vec<_> = core.monitored_cells().iter().map(|cell| summary(core, cell)).collect();
+    json!({ "cells": cells, "writable": core.options.allows_http_writes })
+}
+
+fn details(core: &Core, cell: &MonitoredCell) -> Value {
+    let ensembles = cell.monitor.ensembles.iter().enumerate().map(|(index, health)| {
+        let mut ensemble = json!(*health.lock());
+        if let Some(replica) = cell.replicas.get(index) {
+            let name = |(role, _)| if role == Role::Primary { "primary" } else { "replica" };
+            ensemble["replication"] = json!({
+                "role": replica.role.map(name),
+                "lag_seconds": replica.lag.map(|lag| lag.time.as_secs_f64()),
+                "lag_changes": replica.lag.map(|lag| lag.changes),
+                "error": replica.problem.as_ref().map(ToString::to_string),
+            });
+        }
+        ensemble
+    });
+    let mut all = summary(core, cell);
+    all["address"] = cell.config.address.to_string().into();
+    all["ensembles"] = ensembles.collect();
+    all
+}
+
+pub(super) async fn overview(State(AppState { core, .. }): State<AppState>) -> Json<Value> {
+    let mut changed = core.cell_states.subscribe();
+    let is_checking = |cell: &MonitoredCell| state_of(cell).0 == CellState::Checking;
+    let checked = async {
+        while core.monitored_cells().iter().any(is_checking) && changed.changed().await.is_ok() {}
+    };
+    // Cells that take longer are listed as `checking`.
+    let _ = tokio::time::timeout(FIRST_POLL, checked).await;
+    let cells: Vec<_> = core.monitored_cells().iter().map(|cell| details(&core, cell)).collect();
+    Json(json!({ "cells": cells, "writable": core.options.allows_http_writes }))
+}

@@ -1,0 +1,108 @@
+//! `RunningCell`: a configured cell, with the task that keeps it connected, and its monitor.
+
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+use super::cell::{GatewaySettings, Upstream};
+use super::monitor::CellMonitor;
+use crate::cells::{Address, CellConfig};
+use crate::conn::global::{GlobalConn, Primary, QuorumStatus};
+use crate::conn::meta::dialer;
+use crate::model::Error;
+
+/// A configured cell. Dropping it disconnects the cell's clients.
+pub(super) struct RunningCell {
+    pub(super) config: CellConfig,
+    /// A promotion replaces the upstream.
+    current: Arc<Mutex<Arc<Upstream>>>,
+    task: AbortHandle,
+    global: Option<Arc<GlobalConn>>,
+    /// Starts when it is first needed.
+    monitor: OnceLock<Arc<CellMonitor>>,
+}
+
+/// What is known about the health of a cell.
+pub(super) struct MonitoredCell {
+    pub(super) config: CellConfig,
+    pub(super) monitor: Arc<CellMonitor>,
+    /// The index of the ensemble that serves the cell.
+    pub(super) primary: usize,
+    /// The same index, while the shared link is connected.
+    pub(super) linked: Option<usize>,
+    /// The ensembles of a replicated cell.
+    pub(super) replicas: Vec<QuorumStatus>,
+}
+
+impl RunningCell {
+    /// Starts to connect to the cell.
+    pub(super) fn start(
+        config: CellConfig,
+        settings: &Arc<GatewaySettings>,
+    ) -> Result<RunningCell, Error> {
+        let first = Upstream::new(config.clone(), None, settings)?;
+        let current = Arc::new(Mutex::new(first.clone()));
+        let global = match &config.address {
+            Address::Replicated(_) => Some(Arc::new(dialer::replicated(&config, None, |_| {})?.0)),
+            _ => None,
+        };
+        let task = match global.clone() {
+            Some(global) => tokio::spawn(follow_primary(global, current.clone(), settings.clone())),
+            None => tokio::spawn(async move { first.run().await }),
+        };
+        let (task, monitor) = (task.abort_handle(), OnceLock::new());
+        Ok(RunningCell { config, current, task, global, monitor })
+    }
+
+    /// Starts the cell's monitor if necessary, which announces changes on `changed`.
+    pub(super) fn monitored(&self, changed: &watch::Sender<()>) -> MonitoredCell {
+        let monitor =
+            self.monitor.get_or_init(|| Arc::new(CellMonitor::start(&self.config, changed)));
+        monitor.look();
+        let upstream = self.upstream();
+        let primary = upstream.config.replica;
+        MonitoredCell {
+            config: self.config.clone(),
+            monitor: monitor.clone(),
+            primary,
+            linked: upstream.shared.status().down_since().is_none().then_some(primary),
+            replicas: self.global.as_deref().map(GlobalConn::reported_status).unwrap_or_default(),
+        }
+    }
+
+    pub(super) fn upstream(&self) -> Arc<Upstream> {
+        self.current.lock().clone()
+    }
+}
+
+impl Drop for RunningCell {
+    fn drop(&mut self) {
+        self.task.abort();
+        self.upstream().shared.retire();
+    }
+}
+
+/// Keeps `current` connected to the primary of a replicated cell.
+async fn follow_primary(
+    global: Arc<GlobalConn>,
+    current: Arc<Mutex<Arc<Upstream>>>,
+    settings: Arc<GatewaySettings>,
+) {
+    let first = current.lock().clone();
+    let Address::Replicated(replicas) = &first.config.address else { return };
+    loop {
+        let primary = Primary::of(&global).await;
+        let Some(address) = replicas.quorums.get(primary.index).cloned() else { return };
+        let config = CellConfig { address, replica: primary.index, ..first.config.clone() };
+        let Ok(upstream) = Upstream::new(config, Some(primary.clone()), &settings) else {
+            return;
+        };
+        std::mem::replace(&mut *current.lock(), upstream.clone()).shared.retire();
+        tokio::select! {
+            () = upstream.run() => {}
+            () = primary.replaced() => {}
+        }
+    }
+}
