@@ -272,21 +272,26 @@ async fn credentials_in_use_are_bounded_and_idle_ones_make_room() {
 #[tokio::test]
 async fn a_delete_takes_no_more_nodes_than_it_names() {
     let fleet = Fleet::new().await;
+    tree::ensure_path(&fleet.admin, "/zookeeper/quota/old").await.unwrap();
     let paths = (0..1200).map(|number| format!("/old/child/{}/{number}", number % 7));
     for path in paths {
         tree::ensure_path(&fleet.admin, path).await.unwrap();
     }
     for (query, status) in [
         ("old", 409),
-        ("old?nodes=1208", 409),
-        ("old?nodes=1209&version=1", 409),
-        ("?nodes=9999", 400),
+        ("old?force_top=true&nodes=1208", 409),
+        ("old?force_top=true&nodes=1209&version=1", 409),
+        ("?force_top=true&nodes=9999", 400),
+        ("old?nodes=1209", 400),
+        ("zookeeper?force_top=true&nodes=9", 400),
     ] {
         let line = format!("DELETE /v1/zk/nyc/{query}").replace("/?", "?");
         assert_eq!(fleet.send(&line, None, "").await.status, status, "{line}");
         assert_eq!(tree::walk(&fleet.admin, "/old").await.unwrap().len(), 1208);
     }
-    let deleted = fleet.send("DELETE /v1/zk/nyc/old?nodes=1209&version=0", None, "").await;
+    assert!(fleet.admin.exists("/zookeeper/quota/old").await.unwrap().is_some());
+    let deleted =
+        fleet.send("DELETE /v1/zk/nyc/old?force_top=true&nodes=1209&version=0", None, "").await;
     assert_eq!(deleted.json().await["deleted"], 1209);
     assert_eq!(fleet.admin.exists("/old").await.unwrap(), None);
 }

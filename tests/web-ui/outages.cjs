@@ -100,6 +100,18 @@ module.exports = {
     await page.says("live");
   },
 
+  async many_pages_of_one_browser_do_not_block_each_other(browser) {
+    put("/zk/nyc/popular", "before");
+    const [{ url }, context, pages] = [await gateway(), await browser.newContext(), []];
+    for (let count = 0; count < 7; count += 1) {
+      pages.push(await context.newPage());
+      await pages.at(-1).goto(`${url}#/zk/nyc/popular`);
+      await pages.at(-1).getByText("before").waitFor();
+    }
+    put("/zk/nyc/popular", "after");
+    for (const page of pages) await page.getByText("after").waitFor();
+  },
+
   async without_events_the_page_says_so_and_polls(browser) {
     put("/zk/nyc/unwatched", "before");
     const before = (page) => page.route("**/v1/changes*", () => {});

@@ -81,7 +81,7 @@ module.exports = {
     await page.locator("#child-0", { hasText: name(77_777) }).waitFor({ timeout: 120_000 });
     await page.says("live");
     await inspect(page, "directory");
-    await page.locator("#filter").fill("JOB-0777");
+    await page.locator("#filter").pressSequentially("JOB-0777");
     await page.shows("100 of 100,000 children");
     await page.reload();
     await page.locator("#child-0", { hasText: name(77_777) }).waitFor();

@@ -71,7 +71,9 @@ module.exports = {
     await page.row("b").waitFor();
     await keys("ArrowDown", "Enter");
     await page.shows("data of b");
-    await keys("c");
+    await keys("f", "a");
+    await page.shows("1 of 2 children");
+    await keys("Enter", "c");
     await page.shows("Found in 1 of 3 cells");
     await keys("?");
     await inspect(page, "keys");
@@ -194,6 +196,8 @@ module.exports = {
     }
     await page.goto(`${url}#/zk/nyc/odd/100%`);
     await page.shows("number 2.");
+    await page.enter("nyc/odd");
+    await page.shows("expected a path such as");
     put("/zk/sjc/dots", "data of sjc");
     await page.goto(`${url}#/zk/nyc/../sjc/dots`);
     await page.shows("cannot be named");
@@ -231,11 +235,13 @@ module.exports = {
     assert.ok(!logs.includes("canary") && !logs.includes(Buffer.from(`alice:${password}`).toString("base64")));
   },
 
-  async a_node_disappears_when_it_becomes_unreadable(browser) {
+  async changes_that_cause_no_event_are_found(browser) {
     put("/zk/sjc/closing", "a secret");
     const page = await open(browser, `${(await gateway()).url}#/zk/sjc/closing`);
     await page.shows("a secret");
     await page.says("live");
+    zk("create", "--acl", "world:anyone:a", "/zk/sjc/unannounced", "");
+    await page.row("unannounced").waitFor();
     zk("acl", "set", "world:anyone:a", "/zk/sjc/closing");
     await page.hides("a secret");
   },

@@ -30,6 +30,27 @@ module.exports = {
     }
   },
 
+  async an_emptied_line_does_not_join_the_line_ending_before_it(browser) {
+    const { dialog, replace, save } = await editor(browser, "/zk/nyc/bytes", "a\rb\nc\n");
+    await replace("b", "");
+    await save();
+    await dialog.waitFor({ state: "detached" });
+    assert.equal(zk("cat", "/zk/nyc/bytes"), "a\r\rc\n");
+  },
+
+  async escape_closes_only_an_editor_without_changes(browser) {
+    const { page, dialog, replace, save } = await editor(browser, "/zk/nyc/read-only", "old");
+    await page.keyboard.press("Escape");
+    await dialog.waitFor({ state: "detached" });
+    zk("acl", "set", "world:anyone:ra", "/zk/nyc/read-only");
+    await page.press("Edit");
+    await replace("old", "mine");
+    await save();
+    await dialog.getByText("permission denied").waitFor();
+    for (let count = 0; count < 4; count += 1) await page.keyboard.press("Escape");
+    assert.match(await dialog.innerText(), /mine/);
+  },
+
   async the_diff_of_random_texts_is_exact_and_shortest(browser) {
     const page = await open(browser, (await gateway()).url);
     const wrong = await page.evaluate(async () => {
@@ -49,7 +70,9 @@ module.exports = {
     const path = "/zk/nyc/settings";
     const json = (pool, owner) => `{\n  "pool": ${pool},\n  "owner": "${owner}"\n}\n`;
     const { page, dialog, replace, save } = await editor(browser, path, json(20, "ann"));
-    await replace("20,", "80");
+    // Real keys, which a handler could swallow.
+    for (const key of ["Control+Home", "ArrowDown", "End", "Backspace", "Backspace", "Backspace", "8", "0", "Tab"]) await page.keyboard.press(key);
+    assert.equal(await page.locator(":focus").innerText(), "Review changes");
     await dialog.getByText("no longer valid JSON").waitFor();
     await page.keyboard.press("Escape");
     await page.keyboard.press("Escape");
@@ -99,7 +122,8 @@ module.exports = {
     await page.shows("3 children");
     await page.press("Delete");
     await page.getByText("This deletes 5 nodes").waitFor();
-    await page.getByLabel("Type doomed to confirm").fill("doomed");
+    await page.getByLabel("Type doomed to confirm").pressSequentially("doomed");
+    await page.getByLabel("delete it anyway").check();
     await inspect(page, "delete");
     zk("touch", "/zk/nyc/doomed/late");
     await page.press("Delete 5 nodes");

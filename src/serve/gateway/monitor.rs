@@ -108,6 +108,8 @@ pub(super) struct EnsembleHealth {
     address: String,
     servers: Vec<ServerHealth>,
     history: VecDeque<Sample>,
+    /// When a server last changed its role, in ms since 1970.
+    changed_at: Option<u64>,
     /// Counts the changes of roles. After one, a session may be on a dead server without knowing it.
     #[serde(skip)]
     pub(super) revision: u64,
@@ -152,7 +154,7 @@ impl EnsembleHealth {
         let reports = || self.servers.iter().filter_map(|server| server.report.as_ref());
         let rates = self.servers.iter().filter_map(|server| server.requests_per_second);
         let sample = (
-            u64::try_from(wall_clock().as_millis()).unwrap_or(u64::MAX),
+            wall_millis(),
             rates.reduce(|one, other| rounded(one + other)),
             self.servers.iter().filter_map(|server| server.poll_ms).reduce(f64::max),
             reports().filter_map(|report| report.connections).reduce(u64::saturating_add),
@@ -163,6 +165,10 @@ impl EnsembleHealth {
         }
         self.history.push_back(sample);
     }
+}
+
+fn wall_millis() -> u64 {
+    u64::try_from(wall_clock().as_millis()).unwrap_or(u64::MAX)
 }
 
 fn rounded(value: f64) -> f64 {
@@ -446,6 +452,14 @@ impl Poller {
         let summary = |it: &ServerHealth| (it.role().map(String::from), it.error.is_some());
         let mut health = self.health.lock();
         let has_changed = !servers.iter().map(summary).eq(health.servers.iter().map(summary));
+        let was_known = |it: &ServerHealth| it.report.is_some() || it.error.is_some();
+        if servers
+            .iter()
+            .zip(&health.servers)
+            .any(|(now, before)| was_known(before) && now.role() != before.role())
+        {
+            health.changed_at = Some(wall_millis());
+        }
         health.servers = servers;
         health.revision += u64::from(has_changed);
         drop(health);

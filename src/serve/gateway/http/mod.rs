@@ -177,7 +177,17 @@ fn error_reply(err: &Error) -> Failure {
         ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    failure(status, err)
+    failure(status, describe(err))
+}
+
+/// Returns the text of `err` without advice about the gateway's configuration, which its users cannot see.
+fn describe(err: &Error) -> String {
+    match err.kind() {
+        ErrorKind::UnknownCell | ErrorKind::NoAuth => {
+            Error::new(err.op(), err.path(), err.kind()).to_string()
+        }
+        _ => err.to_string(),
+    }
 }
 
 impl AppState {

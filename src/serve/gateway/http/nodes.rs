@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::extract::{NodePath, Params, Source};
-use super::{AppState, MAX_PATHS, Reply, error_reply, failure, reads};
+use super::{AppState, MAX_PATHS, Reply, describe, error_reply, failure, reads};
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::decode::Decoded;
@@ -165,7 +165,7 @@ pub(super) async fn who(
     let report = report.map_err(|err| error_reply(&err))?;
     let failed = report.failed.iter().map(|err| {
         let item = Item::default().with("path", err.path());
-        item.with("kind", "incomplete").with("error", err.to_string())
+        item.with("kind", "incomplete").with("error", describe(err))
     });
     let found: Vec<_> =
         who_items(&report).into_iter().chain(failed).map(|it| it.to_string()).collect();

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::data;
+use super::{data, describe};
 use crate::cells::Cells;
 use crate::conn::cached::{CachedConn, CachedReply};
 use crate::model::{Error, Node, Read, ReadReply, ZkPath};
@@ -145,5 +145,5 @@ async fn read_group(conn: &CachedConn, paths: &[&ZkPath]) -> Vec<Result<NodeWith
 }
 
 fn error_item(path: &str, err: &Error) -> String {
-    json!({ "path": path, "error": err.to_string() }).to_string()
+    json!({ "path": path, "error": describe(err) }).to_string()
 }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::extract::{Params, Source};
 use super::streams::{cells_of, reserve_slot, respond};
-use super::{AppState, MAX_PATHS, Reply, error_reply, nodes};
+use super::{AppState, MAX_PATHS, Reply, describe, error_reply, nodes};
 use crate::conn::Conn;
 use crate::inspect::who::WhoReport;
 use crate::model::{Error, ErrorKind, ZkPath};
@@ -76,7 +76,7 @@ impl CellSearch {
             let body = json!({
                 "cell": self.cell,
                 "path": err.path(),
-                "error": err.to_string(),
+                "error": describe(err),
                 "unavailable": err.is_unavailable(),
             });
             self.send("failed", body).await;

@@ -25,7 +25,7 @@ use super::listable::Unlistable;
 use super::{AppState, MAX_PATHS, Reply, cells, data, error_reply, failure};
 use crate::cells::Cells;
 use crate::conn::Conn;
-use crate::model::{CellName, Error, ErrorKind, ZkPath};
+use crate::model::{CellName, ErrorKind, ZkPath};
 use crate::serve::gateway::http_source::HttpSource;
 use crate::view::{self, Change, ViewOptions};
 use crate::wildcard;
@@ -128,17 +128,16 @@ pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec
         pattern.as_str() == Cells::PREFIX || pattern.matches(cell) || pattern.matches_below(cell)
     };
     let local = app.core.settings.local.as_ref().map(|_| CellName::local());
-    let is_local_named = pattern.as_str().split('/').nth(2) == local.as_ref().map(|it| it.as_str());
+    let mut names = pattern.as_str().split('/').nth(2).unwrap_or_default().split(['{', ',', '}']);
+    let is_local_named = names.any(|name| name == CellName::local().as_str());
     let known = app.core.cells().known().into_iter().chain(local.filter(|_| is_local_named));
     let cells: Vec<String> = known
         .filter(|cell| is_covered(&Cells::path_of(cell)))
         .map(|cell| cell.to_string())
         .collect();
     if cells.is_empty() {
-        let why = "it matches no cell; expected a pattern such as /zk/*/app";
-        return Err(error_reply(
-            &Error::new("match", pattern.as_str(), ErrorKind::UnknownCell).with_detail(why),
-        ));
+        let why = "matches no cell; expected a pattern such as /zk/*/app";
+        return Err(failure(StatusCode::NOT_FOUND, format!("{} {why}", pattern.as_str())));
     }
     Ok(cells)
 }

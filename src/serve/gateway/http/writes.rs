@@ -28,6 +28,9 @@ pub(super) struct Expected {
     czxid: Option<i64>,
     /// For a delete: the maximum number of nodes in the subtree. Without it, the node must have no children.
     nodes: Option<usize>,
+    /// Whether that subtree may be directly below its cell, as with `zk rm --force-top`.
+    #[serde(default)]
+    force_top: bool,
 }
 
 impl Expected {
@@ -126,9 +129,14 @@ impl Writer<'_> {
         max_nodes: usize,
     ) -> Result<usize, Error> {
         let (conn, refuse) = (&self.source.conn, |kind| Error::new("delete", top, kind));
-        if top.components().count() <= 2 {
-            return Err(refuse(ErrorKind::BadArguments)
-                .with_detail("it is a whole cell; use zk rm --force-top"));
+        let protection = match top.components().skip(2).collect::<Vec<_>>()[..] {
+            [] => Some("it is a whole cell; use zk rm --force-top"),
+            ["zookeeper"] | ["zookeeper", "quota"] => Some("it belongs to the servers"),
+            [_] if !expected.force_top => Some("it is directly below its cell; add force_top=true"),
+            _ => None,
+        };
+        if let Some(why) = protection {
+            return Err(refuse(ErrorKind::BadArguments).with_detail(why));
         }
         expected.check_czxid(self.source, top).await?;
         let uncached = &*self.source.uncached;

@@ -1,16 +1,19 @@
 // The nodes that match a pattern: one node side by side in all cells, or a matrix of several nodes.
 
+import { isTransient } from "./api.js";
 import { diff, diffElement } from "./diff.js";
 import { age, badge, counted, faint, input, link, make, size, table, update, warning } from "./dom.js";
-import { Refresher, follow, isDown, loadCells, repeat } from "./fleet.js";
+import { RECHECK, Refresher, follow, isDown, loadCells } from "./fleet.js";
 import { TOP, address, addressOfNode, belowCell, cellOf, escape, literal, setParameters } from "./paths.js";
-import { isTransient, sleep } from "./api.js";
 
 /** With more cells than this, cells with equal data share a column by default. */
 const MAX_COLUMNS = 8;
-const MAX_ROWS = 1000;
-/** How often a node is read although no event came, in milliseconds. A changed ACL causes none. */
-export const RECHECK_INTERVAL = 15_000;
+/** The size of the matrix, in rows times cells. */
+const MAX_FIELDS = 4000;
+/** How many lines of a node are compared. */
+const MAX_LINES = 20_000;
+/** Nodes above this size in bytes are read again only after an event. */
+const MAX_RECHECKED = 1 << 16;
 
 /** Groups nodes with equal data. The largest group comes first. */
 const variants = (nodes) => [...Map.groupBy(nodes, ({ sha256 }) => sha256).values()].sort((one, other) => other.length - one.length);
@@ -21,7 +24,7 @@ const variantBadge = (index, text = letter(index)) => badge(text, index === 0 ? 
 const absence = (cell, result) => {
   if (isDown(cell)) return badge("down", "down");
   if (!result) return badge("loading", "");
-  return result.errors.length > 0 ? badge("unknown", "degraded") : badge("missing", "down");
+  return result.errors.length > 0 ? badge("unknown", "degraded") : badge("missing", "degraded");
 };
 
 /** The nodes of the cells that are up. What a cell had before it went down is no longer a fact. */
@@ -30,7 +33,7 @@ const nodesOf = (results) => [...results].flatMap(([cell, result]) => (isDown(ce
 const sideBySide = (results, below, isGrouped) => {
   const nodes = nodesOf(results);
   const groups = variants(nodes);
-  const linesOf = ([node]) => node.decoded.text.replace(/\n$/, "").split("\n");
+  const linesOf = ([node]) => node.decoded.text.replace(/\n$/, "").split("\n", MAX_LINES);
   const reference = groups.length > 0 ? linesOf(groups[0]) : [];
   const diffs = groups.map((group) => diff(reference, linesOf(group)));
   const varying = new Set(diffs.flat().filter(({ kind }) => kind === "-").map(({ from }) => from));
@@ -44,7 +47,7 @@ const sideBySide = (results, below, isGrouped) => {
         groups.length > 1 && variantBadge(index, index === 0 ? "A" : `${letter(index)}: differs from A`)),
       make("p", { className: "faint" }, [size(stat.data_length), ...decoded.formats].join(", "), group.length === 1
         && [`, version ${stat.version}, ${counted(stat.num_children, "child", "children")}, changed `, age(stat.mtime), " ago"]),
-      looksEqual && faint("The stored bytes differ, but not the decoded text."),
+      looksEqual && faint(reference.length < MAX_LINES ? "The stored bytes differ, but not the decoded text." : `The first ${counted(MAX_LINES, "line")} are equal.`),
       stat.data_length > 0 || index > 0 ? diffElement(`Data in ${cellOf(path)}`, diffs[index]) : faint("No data."));
   };
   const empty = (cell, result) => make("section", { className: "card", ariaLabel: cell },
@@ -55,22 +58,23 @@ const sideBySide = (results, below, isGrouped) => {
     if (!node) return [empty(cell, result)];
     return isGrouped ? groups.filter(([first]) => first === node).map(column) : [column([node])];
   });
-  const verdict = ["", ", with equal data"][groups.length] ?? `, with ${groups.length} different values`;
+  const verdict = ["", nodes.length > 1 ? ", with equal data" : ""][groups.length] ?? `, with ${groups.length} different values`;
   return [make("p", { className: "summary" }, `Found in ${nodes.length} of ${counted(results.size, "cell")}${verdict}.`),
     make("div", { className: "columns" }, columns)];
 };
 
 const matrix = (results) => {
   const rows = [...Map.groupBy(nodesOf(results), ({ path }) => belowCell(path))].map(([below, nodes]) => {
-    const groups = variants(nodes);
+    const [groups, byCell] = [variants(nodes), new Map(nodes.map((node) => [cellOf(node.path), node]))];
     const isMissing = [...results].some(([cell, result]) =>
-      !isDown(cell) && result?.errors.length === 0 && !nodes.some(({ path }) => cellOf(path) === cell));
-    return { below, nodes, groups, differs: groups.length > 1 || isMissing };
+      !isDown(cell) && result?.errors.length === 0 && !byCell.has(cell));
+    return { below, byCell, groups, differs: groups.length > 1 || isMissing };
   });
   rows.sort((one, other) => other.differs - one.differs || (one.below < other.below ? -1 : 1));
-  const row = ({ below, nodes, groups }) => ({
+  const maxRows = Math.ceil(MAX_FIELDS / results.size);
+  const row = ({ below, byCell, groups }) => ({
     cells: [link(address(`${TOP}/*${escape(below)}`), below), ...[...results].map(([cell, result]) => {
-      const node = nodes.find(({ path }) => cellOf(path) === cell);
+      const node = byCell.get(cell);
       if (!node) return absence(cell, result);
       const index = groups.findIndex((group) => group.includes(node));
       return make("a", { href: addressOfNode(node.path) }, variantBadge(index, `${letter(index)} ${size(node.stat.data_length)}`));
@@ -80,8 +84,8 @@ const matrix = (results) => {
     make("p", { className: "summary" }, `${counted(rows.length, "path")}, of which ${rows.filter(({ differs }) => differs).length} `
       + "differ between cells. In a row, equal letters mean equal data."),
     [...results.values()].flatMap((result) => result?.errors ?? []).slice(0, 10).map(warning),
-    rows.length > MAX_ROWS && warning(`Only the first ${MAX_ROWS} paths are shown; be more specific.`),
-    table("Matching nodes", ["Path", ...results.keys()], rows.slice(0, MAX_ROWS).map(row)),
+    rows.length > maxRows && warning(`Only ${maxRows} paths are shown, those that differ first; be more specific.`),
+    table("Matching nodes", ["Path", ...results.keys()], rows.slice(0, maxRows).map(row)),
   ].flat();
 };
 
@@ -101,14 +105,15 @@ export const compareView = ({ pattern, parameters }, signal) => {
     update(content, below === null ? matrix(results) : sideBySide(results, below, toggle.checked));
   };
   const cells = () => [...results.keys()];
-  const load = (changed, aborted) => loadCells("match", pattern, results, changed, aborted, draw).catch((error) => {
+  const rechecked = () => cells().filter((cell) => !(results.get(cell)?.items[0]?.stat.data_length > MAX_RECHECKED)).map((cell) => `${TOP}/${cell}`);
+  const expanded = (changed) => changed.flatMap((path) => (path === RECHECK ? rechecked() : [path]));
+  const load = (changed, aborted) => loadCells("match", pattern, results, expanded(changed), aborted, draw).catch((error) => {
     if (!aborted.aborted && (!isTransient(error) || results.size === 0)) update(content, warning(error.message));
     throw error;
   });
-  const refresher = new Refresher({ load, cells, idle: 2 });
+  const refresher = new Refresher({ load, cells, idle: 2, rechecks: below !== null });
   signal.addEventListener("abort", () => refresher.stop());
   follow({ pattern });
-  if (below !== null) sleep(RECHECK_INTERVAL).then(() => repeat(RECHECK_INTERVAL, signal, () => refresher.invalidate([TOP])));
   const element = make("div", {}, below !== null && make("label", { className: "option" }, toggle, "Group cells with equal data"), content);
   return { element, cells, status: () => results.size === 0 && content.hasChildNodes() && "not live" };
 };

@@ -47,7 +47,7 @@ export class Directory {
     this.#cursor = cursor;
     this.filter = input({ id: "filter", type: "search", value: filter, placeholder: "Filter", ariaLabel: "Filter the children by name" });
     this.filter.oninput = () => this.#rearrange();
-    this.filter.onkeydown = ({ key }) => ["Enter", "ArrowDown"].includes(key) && this.grid.focus();
+    this.filter.addEventListener("keydown", ({ key }) => ["Enter", "ArrowDown"].includes(key) && this.grid.focus());
     [this.heading, this.note] = [make("h2", {}), make("div", {})];
     [this.header, this.body] = [make("div", { role: "row", className: "header", ariaRowIndex: 1 }), make("div", { role: "rowgroup" })];
     this.grid = make("div", { role: "grid", tabIndex: 0, ariaLabel: `Children of ${visible(path)}` }, this.header, this.body);
@@ -101,7 +101,7 @@ export class Directory {
     if (isBurst || children.length > 0) {
       try {
         const isFirst = this.#names === null;
-        this.#names = (await requestNode("zk", path, { signal })).children;
+        ({ children: this.#names, stat: this.stat } = await requestNode("zk", path, { signal }));
         this.error = null;
         if (this.#stats.size > 2 * this.#names.length) this.#forgetDeleted();
         this.#arrange();
@@ -109,7 +109,7 @@ export class Directory {
       } catch (error) {
         signal.throwIfAborted();
         this.error = error;
-        if (!isTransient(error)) this.#names = null;
+        if (!isTransient(error)) this.#names = this.stat = null;
         this.#arrange();
         throw error;
       }

@@ -59,10 +59,19 @@ export const table = (label, columns, rows) => {
     make("table", {}, make("thead", {}, make("tr", {}, columns.map(heading))), make("tbody", {}, rows.map(row))));
 };
 
-/** Opens a modal dialog, which is removed when it closes. */
+/** Opens a modal dialog, which is removed when it closes. Escape does not close it while its `isBusy()` is true. */
 export const dialog = (title, ...children) => {
   const element = make("dialog", { ariaLabel: title }, make("h2", {}, visible(title)), ...children);
-  element.addEventListener("close", () => element.remove());
+  const closed = new AbortController();
+  const guard = (event) => element.isBusy?.() && event.preventDefault();
+  // A browser ignores the refusal of a second `cancel`, but not of a key.
+  addEventListener("keydown", (event) => event.key === "Escape" && guard(event), { signal: closed.signal });
+  addEventListener("beforeunload", guard, { signal: closed.signal });
+  element.addEventListener("cancel", guard);
+  element.addEventListener("close", () => {
+    closed.abort();
+    element.remove();
+  });
   document.body.append(element);
   element.showModal();
   return element;
@@ -71,19 +80,23 @@ export const dialog = (title, ...children) => {
 /** Opens a dialog with a form. It closes when `act` succeeds, and shows the error otherwise. */
 export const ask = (title, fields, submit, act) => {
   const refusal = make("p", { className: "error", role: "alert" });
+  const cancel = button("Cancel", () => opened.close());
   const onsubmit = async (event) => {
     event.preventDefault();
-    submit.disabled = true;
+    // A write that was sent cannot be cancelled.
+    submit.disabled = cancel.disabled = true;
     try {
       await act();
       opened.close();
     } catch (error) {
       refusal.textContent = visible(error.message);
     }
-    submit.disabled = false;
+    submit.disabled = cancel.disabled = false;
+    submit.focus();
   };
   const opened = dialog(title, make("form", { onsubmit }, fields, refusal,
-    make("div", { className: "buttons" }, submit, button("Cancel", () => opened.close()))));
+    make("div", { className: "buttons" }, submit, cancel)));
+  opened.isBusy = () => cancel.disabled || opened.querySelector("textarea")?.value;
   return opened;
 };
 

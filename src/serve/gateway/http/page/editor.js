@@ -3,7 +3,7 @@
 import { bytesOf, requestNode, stream } from "./api.js";
 import { diff, diffElement } from "./diff.js";
 import { ask, button, counted, dialog, faint, fill, input, labelled, make, update, visible, warning } from "./dom.js";
-import { addressOfNode, escape, nameOf, parent } from "./paths.js";
+import { TOP, addressOfNode, escape, nameOf, parent } from "./paths.js";
 
 /** The parameters of a write that fails if the node has changed, or was deleted and created again. */
 const ifUnchanged = ({ stat }) => ({ version: stat.version, czxid: stat.czxid });
@@ -26,7 +26,9 @@ const withLineEndings = (original, edited) => {
   const lines = diff(original.split(/\r\n|\r|\n/), edited.split("\n")).filter(({ kind }) => kind !== "-");
   let ending = endings[0] ?? "\n";
   return lines.map(({ text, from }, index) => {
-    ending = endings[from] ?? ending;
+    const own = endings[from] ?? ending;
+    // After a CR, the LF of an empty line would join it.
+    ending = index > 0 && ending === "\r" && text === "" && own === "\n" ? "\r" : own;
     return index === lines.length - 1 ? text : text + ending;
   }).join("");
 };
@@ -97,17 +99,12 @@ export const edit = (opened) => {
       if (theirs) conflict(theirs);
       else update(notice, warning(error.message));
       pressed.disabled = false;
+      pressed.focus();
     }
   };
 
   const element = dialog(`Edit ${path}`, notice, syntax, content);
-  const guard = (event) => isDirty() && event.preventDefault();
-  element.className = "wide";
-  // Escape must not lose the text. A browser ignores the refusal of a second `cancel`, but not of a key.
-  element.onkeydown = (event) => event.key === "Escape" && guard(event);
-  element.oncancel = guard;
-  addEventListener("beforeunload", guard);
-  element.addEventListener("close", () => removeEventListener("beforeunload", guard));
+  Object.assign(element, { className: "wide", isBusy: isDirty });
   area.oninput = checkSyntax;
   noticeChange = (node) => node.path === path && node.stat.mzxid > base.stat.mzxid
     && update(notice, warning("Another client has changed the data since you started editing."));
@@ -141,10 +138,13 @@ export const remove = async (node) => {
   const [summary, counting] = [make("p", { role: "status" }), new AbortController()];
   const typed = stat.num_children > 0 && input({ required: true });
   const submit = make("button", { className: "danger", disabled: true }, "Delete");
+  const force = typed && parent(parent(path)) === TOP && input({ type: "checkbox", required: true });
+  const fields = [summary, typed && labelled(`Type ${visible(nameOf(path))} to confirm`, typed),
+    force && make("label", { className: "option" }, force, "It is directly below its cell; delete it anyway")];
   let nodes = 1;
-  const opened = ask(`Delete ${path}?`, [summary, typed && labelled(`Type ${visible(nameOf(path))} to confirm`, typed)], submit, async () => {
+  const opened = ask(`Delete ${path}?`, fields, submit, async () => {
     if (typed && ![nameOf(path), visible(nameOf(path))].includes(typed.value)) throw new Error("That is not the name of the node.");
-    await requestNode("zk", path, { method: "DELETE", query: { ...ifUnchanged(node), nodes } });
+    await requestNode("zk", path, { method: "DELETE", query: { ...ifUnchanged(node), nodes, force_top: Boolean(force) } });
     location.hash = addressOfNode(parent(path));
   });
   opened.addEventListener("close", () => counting.abort());

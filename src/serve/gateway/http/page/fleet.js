@@ -13,6 +13,15 @@ const MAX_DELAY = 1000;
 /** With more changed paths than this, a reload covers everything. */
 const MAX_CHANGED = 2000;
 
+/** How often a view reads although no event came, in milliseconds. These reads replace the session's pings. */
+const RECHECK_INTERVAL = 5000;
+/** Stands for such a read among the changed paths. */
+export const RECHECK = "recheck";
+/** How many pages of one browser may have an event stream. Together they have six connections to a site. */
+const MAX_STREAMS = 3;
+/** The pause between two drawings of results that are still arriving, in milliseconds. */
+const DRAW_INTERVAL = 100;
+
 export const fleet = {
   /** The cells by name. */
   cells: new Map(),
@@ -48,10 +57,15 @@ export class Refresher {
   #notBefore = 0;
   #timer = null;
   #runs = 0;
+  #rechecking = null;
 
-  /** The pause after a load is `idle` times as long as the load. `cells` returns the cells that it reads. */
-  constructor({ load, cells, idle = 1 }) {
+  /**
+   * The pause after a load is `idle` times as long as the load. `cells` returns the cells that it reads.
+   * With `rechecks`, it gets `RECHECK` regularly, to find a dead session and changes that cause no event.
+   */
+  constructor({ load, cells, idle = 1, rechecks = false }) {
     Object.assign(this, { load, cells, idle });
+    if (rechecks) this.#rechecking = setInterval(() => document.hidden || this.invalidate([RECHECK]), RECHECK_INTERVAL);
     refreshers.add(this);
     this.restart();
   }
@@ -81,6 +95,7 @@ export class Refresher {
 
   stop() {
     this.#cancel();
+    clearInterval(this.#rechecking);
     refreshers.delete(this);
   }
 
@@ -125,7 +140,11 @@ export const loadCells = async (route, pattern, results, changed, signal, draw) 
   const [loading, enough] = [new Map(), new AbortController()];
   const endIfDone = () => [...loading.keys()].every(isDown) && enough.abort();
   const add = (item) => loading.get(cellOf(item.path))?.items.push(item);
-  let hasOutage = false;
+  let [hasOutage, drawing] = [false, null];
+  const drawSoon = () => (drawing ??= setTimeout(() => {
+    draw();
+    drawing = null;
+  }, DRAW_INTERVAL));
   const query = { pattern: isAll ? pattern : `${TOP}/{${names}}${belowCell(pattern)}` };
   await stream(route, query, AbortSignal.any([signal, enough.signal]), {
     cells: (cells) => {
@@ -134,6 +153,7 @@ export const loadCells = async (route, pattern, results, changed, signal, draw) 
         loading.set(cell, { items: [], errors: [] });
         if (!results.has(cell)) results.set(cell, null);
       }
+      drawSoon();
       endIfDone();
     },
     node: add,
@@ -145,12 +165,12 @@ export const loadCells = async (route, pattern, results, changed, signal, draw) 
     done: ({ cell }) => {
       results.set(cell, loading.get(cell));
       loading.delete(cell);
+      drawSoon();
       endIfDone();
     },
-    paused: draw,
   }).catch((error) => {
     if (!enough.signal.aborted) throw error;
-  });
+  }).finally(() => clearTimeout(drawing));
   signal.throwIfAborted();
   draw();
   if (hasOutage || ![...loading.keys()].every(isDown)) throw new Error("some cells could not be read");
@@ -201,13 +221,21 @@ const listen = async (signal) => {
 
 let connectedAt = 0;
 
+/** The visible pages of this browser that were opened before this one, and when each last said so. */
+const olderPages = new Map();
+const pages = new BroadcastChannel("zkcells");
+pages.onmessage = ({ data: openedAt }) => {
+  if (openedAt < performance.timeOrigin) olderPages.set(openedAt, performance.now());
+};
+const isCrowded = () => [...olderPages.values()].filter((seen) => performance.now() - seen < SILENCE).length >= MAX_STREAMS;
+
 const connect = () => {
   connection?.abort();
   connection = new AbortController();
   connectedAt = performance.now();
   fleet.watched.clear();
-  // A browser has few connections for each site, and a hidden page needs none.
-  if (!document.hidden) listen(connection.signal);
+  // A hidden page needs no connection.
+  if (!document.hidden && !isCrowded()) listen(connection.signal);
 };
 
 /** Opens the stream again, and reloads the view. */
@@ -227,6 +255,7 @@ export const follow = (wanted) => {
 
 /** Takes the place of events: behind a proxy that holds them back, and for servers before 3.6. */
 const poll = async () => {
+  if (isCrowded()) connect();
   if (!hasEvents()) {
     if (performance.now() - Math.max(connectedAt, fleet.heardAt) > RECONNECT_AFTER) connect();
     try {
@@ -246,6 +275,7 @@ const poll = async () => {
 export const startPolling = async () => {
   document.addEventListener("visibilitychange", () => (document.hidden ? connect() : reconnect()));
   setInterval(() => fleet.onStatus(), 250);
+  setInterval(() => document.hidden || pages.postMessage(performance.timeOrigin), 1000);
   for (;;) {
     await sleep(POLL_INTERVAL);
     if (!document.hidden) await poll();

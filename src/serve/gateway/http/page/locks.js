@@ -68,15 +68,16 @@ export const participants = (path, items) => recipesOf(items).flatMap((recipe) =
     make("h2", {}, visible([kind, recipe.path !== path && recipe.path, detail].filter(Boolean).join(": "))),
     recipe.warning && warning(recipe.warning),
     ...rangeBars(members),
-    members.length > 0 && table(kind, ["State", "Who", "Age", ...(column ? [column[0]] : []), "Node"], members.slice(0, MAX_ROWS).map(row)),
+    members.length > 0 && table(kind, ["State", "Who", "Node age", ...(column ? [column[0]] : []), "Node"], members.slice(0, MAX_ROWS).map(row)),
     members.length > MAX_ROWS && faint(`and ${count(members.length - MAX_ROWS)} more`),
   ];
 });
 
 const oldestFirst = (members) => members.toSorted((one, other) => one.ctime - other.ctime);
 
+/** A node shows when its owner joined the queue, not when it got the lock. */
 const named = (members) => members.length > 0 ? [
-  ...members.slice(0, MAX_NAMED).map((one) => make("div", {}, ownerOf(one), make("small", {}, " for ", age(one.ctime)))),
+  ...members.slice(0, MAX_NAMED).map((one) => make("div", {}, ownerOf(one), make("small", {}, " queued ", age(one.ctime), " ago"))),
   members.length > MAX_NAMED && make("small", {}, `and ${count(members.length - MAX_NAMED)} more`),
 ] : null;
 

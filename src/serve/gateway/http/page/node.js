@@ -1,14 +1,13 @@
 // One node: its data, the participants of its recipe, its stat and its ACL. Beside it are its children, or the
 // siblings of a leaf.
 
-import { bytesOf, currentUser, isTransient, requestNode, sleep } from "./api.js";
-import { RECHECK_INTERVAL } from "./compare.js";
+import { bytesOf, currentUser, isTransient, request, requestNode } from "./api.js";
 import { Directory } from "./directory.js";
 import { age, button, count, faint, fill, make, scrolling, table, time, update, visible, visibleText, warning } from "./dom.js";
 import { create, edit, noticeChange, remove } from "./editor.js";
-import { Refresher, fleet, follow, repeat } from "./fleet.js";
+import { RECHECK, Refresher, fleet, follow } from "./fleet.js";
 import { participants } from "./locks.js";
-import { TOP, cellOf, isIn, nameOf, parent } from "./paths.js";
+import { TOP, belowCell, cellOf, isIn, nameOf, parent } from "./paths.js";
 
 /** Finding the participants of a node reads its children. With more than this, it is left to the view of locks. */
 const MAX_PARTICIPANTS = 1000;
@@ -22,6 +21,8 @@ export const forgetDirectory = () => {
   directory?.stop();
   directory = null;
 };
+
+const isSameStat = (one, other) => (one && other ? Object.keys(one).every((key) => one[key] === other[key]) : !one && !other);
 
 const download = (node) => {
   const href = URL.createObjectURL(new Blob([bytesOf(node)], { type: "application/octet-stream" }));
@@ -57,7 +58,7 @@ export const nodeView = ({ path, parameters }, signal) => {
   const [note, actions, data, who, stat, acl] = ["note", "actions", "data", "who", "stat", "acl"].map((id) => make("div", { id }));
   const [listing, cells] = [make("div", { className: "listing" }), () => [cellOf(path)]];
   const cameFrom = directory && parent(directory.path) === path ? nameOf(directory.path) : null;
-  let [node, wantsFocus, isRefused, needsSync] = [null, false, false, false];
+  let [node, wantsFocus, isRefused, rechecks] = [null, false, false, 0];
 
   const list = (wanted) => {
     if (directory?.path !== wanted) {
@@ -79,7 +80,7 @@ export const nodeView = ({ path, parameters }, signal) => {
     node.stat.data_length > 0 && button("Download", () => download(node)),
     fleet.writable && button("Edit", () => edit(node)),
     fleet.writable && node.stat.ephemeral_owner === "0x0" && button("New child", () => create(node)),
-    fleet.writable && parent(path) !== TOP && button("Delete", () => remove(node), "danger"),
+    fleet.writable && !["", "/zookeeper", "/zookeeper/quota"].includes(belowCell(path)) && button("Delete", () => remove(node), "danger"),
   ]);
 
   /** With `sync`, the gateway empties its cache of the cell first. */
@@ -126,29 +127,29 @@ export const nodeView = ({ path, parameters }, signal) => {
     update(who, participants(path, items));
   };
 
+  /** Checks the node and the listed directory in turn. Returns whether one has changed without an event. */
+  const hasChangedSilently = async (aborted) => {
+    rechecks += 1;
+    if (rechecks % 2 === 0 || !directory?.stat || directory.path === path) return !isSameStat(await readAcl(aborted), node?.stat);
+    const [current] = await request("stat", { json: { paths: [directory.path] }, signal: aborted });
+    return !isSameStat(current, directory.stat);
+  };
+
   const load = async (changed, aborted) => {
-    const concerns = (one) => isIn(path, one) || parent(one) === path;
-    if (changed.some(concerns)) {
-      const sync = needsSync;
-      needsSync = false;
-      await readNode(aborted, sync);
-      if (sync) directory?.refresher.invalidate([directory.path]);
-      if ((await readAcl(aborted))?.aversion !== node.stat.aversion) await readNode(aborted, true);
+    const isRestart = changed.includes(TOP);
+    const hasChanged = changed.some((one) => isIn(path, one) || parent(one) === path);
+    const sync = !isRestart && !hasChanged && changed.includes(RECHECK) && await hasChangedSilently(aborted);
+    if (isRestart || hasChanged || sync) {
+      await readNode(aborted, sync).finally(() => sync && directory?.refresher.invalidate([directory.path]));
+      const current = await readAcl(aborted);
+      // The cache misses a new ACL, and all changes while its session is on a dead server.
+      if (isRestart ? !isSameStat(current, node.stat) : current?.aversion !== node.stat.aversion) await readNode(aborted, true);
     }
-    if (node && changed.some((one) => isIn(path, one) || isIn(one, path))) await readParticipants(aborted);
+    if (node && (isRestart || sync || changed.some((one) => isIn(path, one) || isIn(one, path)))) await readParticipants(aborted);
   };
 
-  const recheck = async () => {
-    const current = await readAcl(signal).catch(() => null);
-    const isEqual = current && node ? Object.keys(current).every((key) => current[key] === node.stat[key]) : current === undefined && !node;
-    if (isEqual) return;
-    needsSync = current !== null;
-    refresher.invalidate([path]);
-  };
-
-  const refresher = new Refresher({ load, cells });
+  const refresher = new Refresher({ load, cells, rechecks: true });
   signal.addEventListener("abort", () => refresher.stop());
-  sleep(RECHECK_INTERVAL).then(() => repeat(RECHECK_INTERVAL, signal, recheck));
   const onShown = (hadFocus) => {
     wantsFocus = hadFocus;
     if (directory && [path, parent(path)].includes(directory.path)) {

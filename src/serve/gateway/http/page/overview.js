@@ -1,7 +1,7 @@
 // The overview: each cell with its servers, its replica lag, and charts of the last five minutes.
 
 import { request } from "./api.js";
-import { badge, count, counted, duration, faint, link, make, table, update, visible, warning } from "./dom.js";
+import { age, badge, count, counted, duration, faint, link, make, table, update, visible, warning } from "./dom.js";
 import { POLL_INTERVAL, fleet, follow, repeat } from "./fleet.js";
 import { TOP, address } from "./paths.js";
 
@@ -31,7 +31,7 @@ const chart = (history, name, index, isDown) => {
   return make("figure", { title: label },
     svg("svg", { viewBox: "0 0 100 30", preserveAspectRatio: "none", role: "img", "aria-label": label },
       svg("path", { d: values.map(step).join("") })),
-    make("figcaption", {}, make("b", {}, count(isDown ? null : values.at(-1))), ` ${name}`));
+    make("figcaption", {}, make("b", {}, count(isDown ? null : values.at(-1))), ` ${name}`, make("div", {}, `max ${count(max)}`)));
 };
 
 const serverRow = (server, _, all) => {
@@ -43,6 +43,7 @@ const serverRow = (server, _, all) => {
       make("span", { className: `state ${isServing ? "up" : "down"}` }, text(isShared ? server.address : server.host)),
       text(server.error ?? server.role), text(server.version),
       typeof server.latency_ms === "number" ? `${count(server.latency_ms)} ms` : null, count(server.nodes), count(server.connections),
+      count(server.outstanding),
     ],
   };
 };
@@ -52,10 +53,11 @@ const lagOf = ({ role, lag_seconds: seconds, lag_changes: changes }) => {
   return seconds === null ? "lag unknown" : `replica, lag ${count(seconds)} s, ${counted(changes, "write")} behind`;
 };
 
-const ensemble = ({ servers, history, replication }, index, { length }) => [
+const ensemble = ({ servers, history, replication, changed_at: changedAt }, index, { length }) => [
   length > 1 && make("h3", {}, `Ensemble ${index + 1}: ${replication ? lagOf(replication) : "lag unknown"}`),
   make("div", { className: "charts" }, SERIES.map((name, series) => chart(history, name, series, !servers.some(({ role }) => role)))),
-  table("Servers", ["Server", "Role", "Version", ">Latency", ">Nodes", ">Clients"], servers.map(serverRow)),
+  table("Servers", ["Server", "Role", "Version", ">Latency", ">Nodes", ">Clients", ">Queued"], servers.map(serverRow)),
+  changedAt && make("small", {}, "A server last changed its role ", age(changedAt), " ago."),
 ];
 
 const card = ({ name, state, error, local, ensembles }) => make("section", { className: `card ${state}`, ariaLabel: name },
