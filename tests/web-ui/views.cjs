@@ -86,6 +86,7 @@ module.exports = {
     const sjc = page.getByRole("region", { name: "sjc" });
     await sjc.getByText("missing").waitFor();
     put("/zk/sjc/app/config", settings(80));
+    await sjc.getByText('"pool": 80').waitFor();
     await page.shows("Found in 3 of 3 cells, with 2 different values");
     assert.deepEqual(await sjc.locator("mark").allTextContents(), ["2", "8"]);
     assert.match(await page.getByRole("region", { name: "nyc" }).locator(".varies").innerText(), /"pool": 20/);

@@ -131,13 +131,14 @@ export class Directory {
     const text = this.filter.value.toLowerCase();
     const { key } = COLUMNS.get(this.sort);
     const sign = this.isReversed ? -1 : 1;
-    let names = (this.#names ?? []).filter((name) => !text || name.toLowerCase().includes(text));
+    let names = this.#names ?? [];
+    if (text) names = names.filter((name) => name.toLowerCase().includes(text));
     if (key) {
       const keyed = names.map((name) => [name, this.#stats.get(name)?.stat]).map(([name, stat]) => [name, stat && key(stat), !stat]);
       keyed.sort(([, one, lacksOne], [, other, lacksOther]) => lacksOne - lacksOther || sign * ((one > other) - (one < other)));
       names = keyed.map(([name]) => name);
     } else if (this.isReversed) {
-      names.reverse();
+      names = names.toReversed();
     }
     this.#shown = names;
     this.body.style.height = `${names.length * ROW_HEIGHT}px`;

@@ -156,6 +156,8 @@ export const nodeView = ({ path, parameters }, signal) => {
       list(directory.path);
     } else {
       forgetDirectory();
+      // The children are read at once, in case there are any.
+      directory = new Directory(path, parameters, cameFrom);
       follow({ path });
     }
   };
