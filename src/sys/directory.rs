@@ -12,11 +12,8 @@ pub(crate) use system::{OpenDirectory, is_in_the_way, open_plain};
 /// Whether file systems usually take `a` and `A` for one name.
 pub(crate) const IGNORES_CASE: bool = !cfg!(target_os = "linux");
 
-/// Returns a text that is equal for names that file systems usually take for one.
+/// Returns a text that is equal for names that differ only in case.
 pub(crate) fn folded(name: &str) -> String {
-    if !IGNORES_CASE {
-        return name.into();
-    }
     // By character, because the lower case of a whole word depends on the position of a letter.
     name.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase).collect()
 }

@@ -26,7 +26,7 @@ use crate::cli::term::sync_report::{self, GuardArgs};
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, if_exists};
-use crate::sys::directory::folded;
+use crate::sys::directory::{IGNORES_CASE, folded};
 use crate::sys::files;
 use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
 use crate::tree::{self, Aspects, Consistency, ScanOptions, Source as _, SyncOptions};
@@ -126,7 +126,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     let mut copies = Vec::new();
     let mut destinations = HashSet::new();
     let identity = |to: &Endpoint| match to {
-        Endpoint::File(file) => folded(&file.to_string_lossy()),
+        Endpoint::File(file) if IGNORES_CASE => folded(&file.to_string_lossy()),
         other => other.to_string(),
     };
     for (from, missing) in sources {

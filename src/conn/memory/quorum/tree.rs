@@ -125,6 +125,7 @@ pub(crate) struct DataTree {
 
 impl DataTree {
     /// Becomes a new tree. The root keeps its `pzxid`, so that a client that reconnects learns of deleted children.
+    #[cfg(any(test, feature = "serve"))]
     pub(crate) fn restart(&mut self) {
         let old = std::mem::replace(self, DataTree::new());
         if let (Some(old), Some(root)) =
