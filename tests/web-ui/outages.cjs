@@ -2,7 +2,7 @@
 "use strict";
 const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");
-const { cleanups, freePort, freeze, gateway, inspect, open, put, signal, sleep, slowed } = require("./support.cjs");
+const { cleanups, forgetful, freePort, freeze, gateway, inspect, open, put, signal, sleep, slowed } = require("./support.cjs");
 
 /** Waits until the page lists `cell` in `state`, and returns how long that took in milliseconds. */
 const until = async (page, cell, state) => {
@@ -73,6 +73,21 @@ module.exports = {
     served.kill("SIGCONT");
     await page.says("live");
     await page.locator("pre", { hasText: "after" }).waitFor({ timeout: 1000 });
+  },
+
+  async a_session_that_dies_silently_is_not_live_for_long(browser) {
+    put("/zk/sjc/firewalled", "before");
+    const { address, forget } = await forgetful("sjc");
+    const page = await open(browser, `${(await gateway([], { sjc: address })).url}#/zk/sjc/firewalled`);
+    await page.says("live");
+    await sleep(500);
+    forget();
+    const start = Date.now();
+    await page.waitForFunction(() => document.getElementById("live").textContent !== "live", null, { polling: 20 });
+    console.log(`        no longer live after ${Date.now() - start} ms`);
+    assert.ok(Date.now() - start < 6500);
+    put("/zk/sjc/firewalled", "after");
+    await page.locator("pre", { hasText: "after" }).waitFor({ timeout: 60_000 });
   },
 
   async slow_and_dead_cells_delay_no_others(browser) {

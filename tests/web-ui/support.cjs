@@ -66,6 +66,17 @@ const slowed = async (cell, millis) => {
   return `127.0.0.1:${server.address().port}`;
 };
 
+/** Returns an `address` of `cell`, and `forget()`, after which its open connections get nothing, as behind a firewall. */
+const forgetful = async (cell) => {
+  const open = [];
+  const server = await listen((client) => {
+    const upstream = net.connect(...config[cell].split(":").reverse());
+    client.on("error", () => {}).pipe(upstream).on("error", () => {}).pipe(client);
+    open.push(client, upstream);
+  });
+  return { address: `127.0.0.1:${server.address().port}`, forget: () => open.forEach((socket) => socket.unpipe()) };
+};
+
 const freePort = async () => {
   const server = await listen();
   const { port } = server.address();
@@ -112,5 +123,5 @@ const inspect = async (page, name) => {
 };
 
 module.exports = {
-  background, bytes, cleanups, config, freePort, freeze, gateway, inspect, open, pageErrors, put, run, signal, sleep, slowed, zk,
+  background, bytes, cleanups, config, forgetful, freePort, freeze, gateway, inspect, open, pageErrors, put, run, signal, sleep, slowed, zk,
 };
