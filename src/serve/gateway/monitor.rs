@@ -26,7 +26,7 @@ use crate::model::wall_clock;
 use crate::serve::four_letter_words::{self, ServerConfig};
 
 /// The time between two polls while somebody is looking. With `LATE` and `SILENT`, a frozen cell shows within 2 s.
-/// With the pings of the page's session, an ensemble gets at most one request a second.
+/// With the pings of the page's session, an ensemble gets about one request a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(1300);
 /// After this time without a reply, the other servers are asked. A distant server gets longer.
 const LATE: Duration = Duration::from_millis(150);
