@@ -4,7 +4,7 @@
 //!
 //! One worker takes and acknowledges items of a queue that is refilled between measurements. The rounds of the
 //! three libraries alternate, and the results are medians. Then 20 workers, each with a session, share a queue.
-//! The figures for idle workers include the put and the pings.
+//! The figures for idle workers include the put, the pings, and the first item, which wakes all workers.
 //! Wasted requests are the packets that the server receives for each item, minus those with a single worker.
 
 #[path = "support/cells.rs"]
@@ -162,7 +162,8 @@ async fn waste(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Failu
     let supplies = [
         (Supply::Backlog, MEDIUM / 2, "a backlog"),
         (Supply::Trickle(Duration::from_millis(20)), 400, "idle workers, a put every 20 ms"),
-        (Supply::Trickle(Duration::from_secs(3)), 3, "idle workers, a put every 3 s"),
+        (Supply::Trickle(Duration::from_millis(500)), 100, "idle workers, a put every 0.5 s"),
+        (Supply::Trickle(Duration::from_secs(3)), 20, "idle workers, a put every 3 s"),
     ];
     for (n, (supply, count, what)) in supplies.into_iter().enumerate() {
         let mut figures = [0.0; 2];

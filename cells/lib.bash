@@ -2,6 +2,7 @@
 #
 #   <run>/lock                  locked while a process changes other files
 #   <run>/zk_client.json        the configuration for clients
+#   <run>/age                   the seed of the age with which the cells first started, or `new`
 #   <run>/peers                 optional; proxies between servers, one per line: cell, number of the
 #                               connecting and of the other server, quorum port, election port
 #   <run>/properties            optional; more Java properties for all servers

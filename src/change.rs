@@ -84,7 +84,7 @@ where
     D: Into<Bytes>,
     E: From<Error>,
 {
-    retry_change_by(conn, path, options, Deadline::after(Deadline::DEFAULT), compute)
+    change(conn, path, options, None, compute)
 }
 
 /// Like [`retry_change`], with `deadline` instead of the limit of 10 s.
@@ -100,12 +100,28 @@ pub fn retry_change_by<D, E>(
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
     deadline: Deadline,
+    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, E>,
+) -> impl Future<Output = Result<Change, E>>
+where
+    D: Into<Bytes>,
+    E: From<Error>,
+{
+    change(conn, path, options, Some(deadline), compute)
+}
+
+/// Runs `retry_change`. Without a `limit`, each request has the timeout of the connection.
+fn change<D, E>(
+    conn: &dyn Conn,
+    path: impl IntoPath,
+    options: impl Into<CreateOptions>,
+    limit: Option<Deadline>,
     mut compute: impl FnMut(Option<&Node>) -> Result<Option<D>, E>,
 ) -> impl Future<Output = Result<Change, E>>
 where
     D: Into<Bytes>,
     E: From<Error>,
 {
+    let deadline = limit.unwrap_or_else(|| Deadline::after(Deadline::DEFAULT));
     let path = path.into_path();
     let options = options.into();
     async move {
@@ -115,7 +131,7 @@ where
             let err = Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why);
             return Err(err.into());
         }
-        let mut attempt = ChangeAttempt { conn, path, options, deadline, conflicts: 0 };
+        let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, conflicts: 0 };
         loop {
             let old = attempt.get().await?;
             let Some(data) = compute(old.as_ref())? else { return Ok(Change::Unchanged(old)) };
@@ -141,7 +157,10 @@ struct ChangeAttempt<'a> {
     conn: &'a dyn Conn,
     path: ZkPath,
     options: CreateOptions,
+    /// When to stop trying again.
     deadline: Deadline,
+    /// The latest deadline of each request.
+    limit: Option<Deadline>,
     /// How many tries have failed because of other clients.
     conflicts: u32,
 }
@@ -176,8 +195,7 @@ impl ChangeAttempt<'_> {
     }
 
     async fn call(&self, op: Op) -> Result<Reply, Error> {
-        let mut request = Request::new(op, self.path.clone());
-        request.deadline = request.deadline.min(self.deadline);
+        let request = Request::new(op, self.path.clone()).no_later_than(self.limit).reorderable();
         self.conn.call(request).await
     }
 

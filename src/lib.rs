@@ -172,7 +172,7 @@ pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
 pub use conn::timeout::WithTimeout;
 pub use conn::zk::ZkConn;
-pub use conn::{Conn, ConnExt, MemoryConn, MemoryQuorum, Pending};
+pub use conn::{Conn, ConnExt, LocalSessions, MemoryConn, MemoryQuorum, MemorySnapshot, Pending};
 pub use model::{
     Acl, Auth, CellName, Children, CreateOptions, Deadline, Error, ErrorKind, Event, EventKind,
     Hosts, Identity, IntoPath, Lease, Loss, Mode, Multi, MultiOp, MultiReply, Node, Perms, Read,

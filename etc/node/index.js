@@ -134,14 +134,38 @@ class Server {
    * `op` is a name such as "create" or "setData", and `path` is a prefix. Both are optional.
    * `loseReply({ op, path })` is the same.
    */
-  async loseReply(op, path) {
-    let values = [...arguments];
+  loseReply(op, path) {
+    return this.#planFault("lose-reply", [...arguments]);
+  }
+
+  /** Replies ThrottledOp to the next matching request. The arguments are the same as for `loseReply`. */
+  throttleRequest(op, path) {
+    return this.#planFault("throttle-request", [...arguments]);
+  }
+
+  async #planFault(name, values) {
+    const [op] = values;
     if (isObject(op) && values.length === 1) {
       const unknown = Object.keys(op).find((key) => key !== "op" && key !== "path");
-      if (unknown) throw new TypeError(`lose-reply: unknown key "${unknown}"; use "op" and "path"`);
+      if (unknown) throw new TypeError(`${name}: unknown key "${unknown}"; use "op" and "path"`);
       values = [op.op, op.path];
     }
-    return this.#post("lose-reply", values, "op", "path");
+    return this.#post(name, values, "op", "path");
+  }
+
+  /** Replies ThrottledOp to this share of all requests. */
+  throttle(percent) {
+    return this.#post("throttle", arguments, "percent");
+  }
+
+  /** Saves the tree and its zxid for `restore`. */
+  snapshot() {
+    return this.#post("snapshot", arguments);
+  }
+
+  /** Goes back to the last snapshot, and expires all sessions. */
+  restore() {
+    return this.#post("restore", arguments);
   }
 
   /** Moves the clock: disconnected sessions, TTL nodes and containers expire. Connected sessions survive. */

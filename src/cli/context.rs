@@ -15,6 +15,7 @@ use super::term::names::is_cell_list;
 use super::term::output::{Output, OutputFormat, print_error, print_error_as_typed};
 use super::term::progress::Progress;
 use crate::cells::Cells;
+use crate::conn::reorderable::Reorderable;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -117,7 +118,7 @@ impl Context {
     /// Returns a new connection like `conn`, with separate sessions.
     pub(super) fn new_conn(&self) -> Result<Arc<dyn Conn>, Error> {
         let tree = connect::open(self.cells.clone(), self.is_single_ensemble, self.give_up_after)?;
-        Ok(Arc::new(WithTimeout::new(tree, self.timeout)))
+        Ok(Arc::new(WithTimeout::new(Reorderable(tree), self.timeout)))
     }
 
     /// Returns a connection to `servers`, with the credentials of the command line.
@@ -130,7 +131,10 @@ impl Context {
         {
             return Ok(self.conn.clone());
         }
-        let conn = WithTimeout::new(connect::open(cells, true, self.give_up_after)?, self.timeout);
+        let conn = WithTimeout::new(
+            Reorderable(connect::open(cells, true, self.give_up_after)?),
+            self.timeout,
+        );
         Ok(self.close_at_end(servers, Arc::new(conn)))
     }
 
@@ -148,7 +152,10 @@ impl Context {
         };
         let is_single_ensemble = servers.is_some() || self.is_single_ensemble;
         let conn = connect::open(security.apply(&cells)?, is_single_ensemble, self.give_up_after)?;
-        Ok(self.close_at_end(security.flag, Arc::new(WithTimeout::new(conn, self.timeout))))
+        Ok(self.close_at_end(
+            security.flag,
+            Arc::new(WithTimeout::new(Reorderable(conn), self.timeout)),
+        ))
     }
 
     /// Registers `conn` to be closed at the end of the command, and returns it.

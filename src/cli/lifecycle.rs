@@ -22,6 +22,7 @@ use super::term::output::print_message;
 use super::term::{names, suggest};
 use crate::cells::Cells;
 use crate::conn::Conn;
+use crate::conn::reorderable::Reorderable;
 use crate::conn::timeout::WithTimeout;
 use crate::model::{Deadline, Error, ErrorKind};
 use crate::runtime::reports;
@@ -103,7 +104,7 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
         _ if waits => (tree, Deadline::DEFAULT),
         timeout => {
             let timeout = timeout.unwrap_or(Deadline::DEFAULT);
-            (Arc::new(WithTimeout::new(tree, timeout)), timeout)
+            (Arc::new(WithTimeout::new(Reorderable(tree), timeout)), timeout)
         }
     };
     let owner = SignalOwner::default();

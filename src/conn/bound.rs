@@ -58,9 +58,9 @@ impl<C: Conn> BoundConn<C> {
 impl<C: Conn> Conn for BoundConn<C> {
     fn call(&self, mut request: Request) -> Pending<Reply> {
         request.session = Some(self.session);
-        request.deadline = self.deadline.map_or(request.deadline, |end| end.min(request.deadline));
+
         request.ack = self.ack.or(request.ack);
-        self.inner.call(request)
+        self.inner.call(request.no_later_than(self.deadline))
     }
 
     fn close(&self) -> Pending<()> {

@@ -320,7 +320,7 @@ pub trait ConnExt: Conn {
     ) -> impl Future<Output = Result<(), Error>> + Send {
         let (path, deadline) = (path.into_path(), Deadline::after(wait));
         async move {
-            let sync = Request { deadline, ..Request::new(Op::Sync, path?) };
+            let sync = Request::new(Op::Sync, path?).with_deadline(deadline);
             let mut pauses = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
             loop {
                 match self.call(sync.clone()).await {

@@ -16,6 +16,7 @@ pub(crate) mod mounted;
 pub(crate) mod options;
 mod pending;
 pub(crate) mod rebase;
+pub(crate) mod reorderable;
 pub(crate) mod timeout;
 pub(crate) mod zk;
 
@@ -37,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use ext::ConnExt;
-pub use memory::{MemoryConn, MemoryQuorum};
+pub use memory::{LocalSessions, MemoryConn, MemoryQuorum, MemorySnapshot};
 pub use pending::Pending;
 pub(crate) use pending::Responder;
 
@@ -56,12 +57,13 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Implementations must keep these rules. The contract suite in `testing` checks them:
 ///
 /// - **Order.** `call` queues the request before it returns, and never blocks. Requests to one cell
-///   are sent in the order of the calls, also across a reconnect.
+///   are sent in the order of the calls, also across a reconnect. A throttled write that a later write has
+///   overtaken fails with `NotSent`.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.
 /// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its
 ///   caller does not claim the reply, its ephemeral nodes are deleted, even after a lost reply or an error.
-/// - **Deadline.** The reply comes by `request.deadline`, dialling included, whatever the server
+/// - **Deadline.** The reply comes by `request.deadline()`, dialling included, whatever the server
 ///   does.
 /// - **Outcome.** `NotSent` means that the request was not applied. If a write was sent and its
 ///   reply is missing, the error is `OutcomeUnknown`; for a read it is `ConnectionLoss` or

@@ -25,6 +25,9 @@ pub struct WithTimeout<C> {
 
 impl<C: Conn> WithTimeout<C> {
     /// Gives each request to `inner` a deadline of `wait` after the call.
+    ///
+    /// It replaces only the default of 10 s. A call that has a time limit of its own keeps it, and of two nested
+    /// wrappers the outer one applies.
     pub fn new(inner: C, wait: Duration) -> Self {
         WithTimeout { inner, wait }
     }
@@ -32,7 +35,7 @@ impl<C: Conn> WithTimeout<C> {
 
 impl<C: Conn> Conn for WithTimeout<C> {
     fn call(&self, request: Request) -> Pending<Reply> {
-        self.inner.call(request.with_timeout(self.wait))
+        self.inner.call(request.with_default_timeout(self.wait))
     }
 
     /// Closes the inner connection, but waits at most `wait`. Closing then continues in the

@@ -73,7 +73,10 @@ pub enum ErrorKind {
     /// A quota of the server is exceeded.
     #[error("quota exceeded")]
     QuotaExceeded,
-    /// No server received the request, so it was not applied.
+    /// The directory has had about 2³¹ creates, so new sequence numbers have no order. Nothing was acquired or stored.
+    #[error("sequence numbers are used up")]
+    SequenceExhausted,
+    /// No server received the request, or it was throttled, so it was not applied.
     #[error("not sent")]
     NotSent,
     /// No server replied to a read by the deadline, or a wait did not end by then.
@@ -173,6 +176,11 @@ impl Error {
     pub(crate) fn unexpected_reply(op: &'static str, path: impl Into<Arc<str>>) -> Self {
         let err = Error::new(op, path, ErrorKind::Unexpected);
         err.with_detail("the reply does not match the request; this is a bug of the connection")
+    }
+
+    /// Returns the error for an ephemeral node in a local session that cannot be upgraded.
+    pub(crate) fn ephemeral_on_local_session() -> Self {
+        Error::from(ErrorKind::Unsupported).with_detail("local sessions cannot have ephemeral nodes; set localSessionsUpgradingEnabled=true on the servers")
     }
 
     /// Adds what was expected, or what to do.

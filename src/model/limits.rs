@@ -47,7 +47,7 @@ impl Request {
     /// - `TooLarge` if the request is larger than `largest`.
     /// - `BadPath` if a path ends in `/` and the operation is not a sequential create.
     /// - `InvalidAcl` if an ACL is empty.
-    /// - `BadArguments` if a TTL is not between 1 ms and 2^40 − 1 ms, or a version is negative.
+    /// - `BadArguments` if a TTL is not between 1 ms and 2^40 − 1 ms, or if a check or an ACL change expects version -1.
     /// - `NodeExists` for a create of `/` that is not sequential.
     pub fn check(&self, largest: usize) -> Result<(), Error> {
         match &self.op {
@@ -55,8 +55,10 @@ impl Request {
             Op::SetAcl { acl, .. } if acl.is_empty() => {
                 return Err(self.error(ErrorKind::InvalidAcl).with_detail("the list is empty"));
             }
-            Op::Set { version, .. } | Op::Delete { version } | Op::SetAcl { version, .. } => {
-                check_version(self.op.name(), &self.path, *version)?;
+            Op::SetAcl { version: Version::MINUS_ONE, .. } => {
+                let why =
+                    "ZooKeeper cannot compare ACL version -1; set the ACL once without a version";
+                return Err(self.error(ErrorKind::BadArguments).with_detail(why));
             }
             Op::ReadMany(reads) => {
                 if let Some(read) = reads.iter().find(|read| read.path().is_bare_prefix()) {
@@ -65,12 +67,11 @@ impl Request {
             }
             Op::Multi(ops) => {
                 for (index, op) in ops.iter().enumerate() {
-                    if let MultiOp::Set { version, .. }
-                    | MultiOp::Delete { version, .. }
-                    | MultiOp::Check { version, .. } = op
-                    {
-                        check_version("multi", op.path(), *version)
-                            .map_err(|err| err.with_index(index))?;
+                    if let MultiOp::Check { path, version: Version::MINUS_ONE } = op {
+                        let why = "ZooKeeper cannot check version -1; write the node once, for example with zk touch";
+                        return Err(Error::new("multi", path, ErrorKind::BadArguments)
+                            .with_detail(why)
+                            .with_index(index));
                     }
                     if let MultiOp::Create { path, options, .. } = op {
                         self.check_create(path, options).map_err(|err| err.with_index(index))?;
@@ -117,7 +118,12 @@ impl Request {
     pub fn wire_size(&self) -> usize {
         let body = match &self.op {
             Op::Create { data, options } => create_size(&self.path, data, options),
-            Op::Set { data, .. } => text_size(&self.path) + 4 + data.len() + 4,
+            Op::Set { data, version } => {
+                text_size(&self.path) + 4 + data.len() + 4 + size_of_condition(&self.path, *version)
+            }
+            Op::Delete { version } => {
+                text_size(&self.path) + 8 + size_of_condition(&self.path, *version)
+            }
             Op::SetAcl { acl, .. } => text_size(&self.path) + acl_size(acl) + 4,
             Op::Multi(ops) => MULTI_HEADER + ops.iter().map(MultiOp::wire_size).sum::<usize>(),
             Op::ReadMany(reads) => {
@@ -136,21 +142,20 @@ impl MultiOp {
         MULTI_HEADER
             + match self {
                 MultiOp::Create { path, data, options } => create_size(path, data, options),
-                MultiOp::Set { path, data, .. } => text_size(path) + 4 + data.len() + 4,
-                MultiOp::Delete { path, .. } | MultiOp::Check { path, .. } => text_size(path) + 4,
+                MultiOp::Set { path, data, version } => {
+                    text_size(path) + 4 + data.len() + 4 + size_of_condition(path, *version)
+                }
+                MultiOp::Delete { path, version } => {
+                    text_size(path) + 4 + size_of_condition(path, *version)
+                }
+                MultiOp::Check { path, .. } => text_size(path) + 4,
             }
     }
 }
 
-/// Rejects negative versions: -1 would mean any version on the wire.
-fn check_version(op: &'static str, path: &ZkPath, version: Version) -> Result<(), Error> {
-    match version {
-        Version::Exact(number) if number < 0 => {
-            let detail = format!("no node has version {number}; use Version::Any for any");
-            Err(Error::new(op, path, ErrorKind::BadArguments).with_detail(detail))
-        }
-        _ => Ok(()),
-    }
+/// The most bytes that a write at version -1 adds to a request, in which it is two operations of a multi.
+fn size_of_condition(path: &ZkPath, version: Version) -> usize {
+    if version == Version::MINUS_ONE { 3 * MULTI_HEADER + text_size(path) + 8 } else { 0 }
 }
 
 fn bare_prefix(op: &'static str, path: &ZkPath) -> Error {

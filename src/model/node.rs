@@ -59,6 +59,19 @@ impl Stat {
         self.cversion.wrapping_add(self.num_children).cast_unsigned() / 2
     }
 
+    /// How many more children get a sequence number of their own.
+    ///
+    /// At 0, servers repeat numbers, and a new child no longer changes `pzxid`.
+    pub(crate) fn sequences_left(&self) -> u32 {
+        i32::MAX.unsigned_abs() - self.next_sequence()
+    }
+
+    /// Whether the node has gained or lost a child since it had the stat `before`.
+    pub(crate) fn has_other_children_than(&self, before: &Stat) -> bool {
+        // A deletion always changes `pzxid`, and creates alone always change the count.
+        self.pzxid != before.pzxid || self.num_children != before.num_children
+    }
+
     /// Whether the node is ephemeral: it is deleted when the session that created it ends.
     pub fn is_ephemeral(&self) -> bool {
         self.ephemeral_owner != 0 && !self.is_container()
@@ -446,8 +459,9 @@ pub struct CreateOptions {
 impl CreateOptions {
     /// Declares that the node's name or data contains `id`, and no other node does.
     ///
-    /// If the reply to the create is lost, the node is recognized by it. So the outcome is always resolved, and
-    /// a sequential create never creates a second node. Without an id, the error is mostly `OutcomeUnknown`.
+    /// If the reply to the create is lost, the node is recognized by it. So the call usually succeeds, and a
+    /// sequential create never creates a second node. [`promises`](crate::promises) lists the cases that remain
+    /// `OutcomeUnknown`. Without an id, most do.
     #[must_use]
     pub fn with_id(mut self, id: impl Into<Arc<str>>) -> Self {
         self.id = Some(id.into());
@@ -486,10 +500,18 @@ pub enum Version {
     /// Any version.
     Any,
     /// Exactly this version; otherwise the write fails with `BadVersion`.
+    ///
+    /// Versions are negative after 2³¹ writes, and pass through -1, which servers take for "any". A set or delete at
+    /// -1 is still conditional, because it is sent as a transaction. That set also needs the permission `READ`. That
+    /// delete also needs `WRITE`, and watches see a change of data before it. A check or an ACL change at -1 fails
+    /// with `BadArguments`.
     Exact(i32),
 }
 
 impl Version {
+    /// The version that a request cannot name.
+    pub(crate) const MINUS_ONE: Version = Version::Exact(-1);
+
     /// ZooKeeper's number; -1 for any.
     pub fn number(self) -> i32 {
         match self {

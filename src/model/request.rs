@@ -28,8 +28,7 @@ pub struct Request {
     pub op: Op,
     /// The path. For [`Op::Multi`] and [`Op::ReadMany`], the path of the first operation, or `/`.
     pub path: ZkPath,
-    /// The time by which a reply is needed.
-    pub deadline: Deadline,
+    pub(crate) timing: Timing,
     /// The id of the session to use; `None` for the current one.
     ///
     /// In any other session the request fails with `SessionExpired` and is not sent.
@@ -45,6 +44,18 @@ pub struct Request {
     pub(crate) ack: Option<Ack>,
     /// Whether the reads of an [`Op::ReadMany`] in one cell must be one request to a server.
     pub(crate) is_atomic: bool,
+    /// Whether it may be sent again after later requests were executed, if a server has throttled it.
+    pub(crate) is_reorderable: bool,
+}
+
+/// The parts of a request's deadline.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    deadline: Deadline,
+    /// Whether no caller or wrapper has chosen `deadline`.
+    is_default: bool,
+    /// The end of the work that the request is part of.
+    limit: Option<Deadline>,
 }
 
 /// Which ensembles of a replicated cell must have a write before it is acknowledged.
@@ -178,6 +189,15 @@ impl Op {
             Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(WatchKind::Data),
             Op::Children(LeaveWatch::Yes) => Some(WatchKind::Children),
             _ => None,
+        }
+    }
+
+    /// Whether the operation creates an ephemeral node.
+    pub(crate) fn creates_ephemeral(&self) -> bool {
+        match self {
+            Op::Create { options, .. } => options.mode.is_ephemeral(),
+            Op::Multi(ops) => ops.iter().any(MultiOp::creates_ephemeral),
+            _ => false,
         }
     }
 
@@ -352,19 +372,20 @@ impl Request {
         Request {
             op,
             path,
-            deadline,
+            timing: Timing { deadline, is_default: true, limit: None },
             session: None,
             delete_if_abandoned: false,
             retryable_prefix: 0,
             ack: None,
             is_atomic: false,
+            is_reorderable: false,
         }
     }
 
     /// A request that is part of this one: same deadline, session and required confirmations.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
-        let Request { deadline, session, ack, .. } = *self;
-        Request { deadline, session, ack, ..Request::new(op, path) }
+        let Request { timing, session, ack, is_reorderable, .. } = *self;
+        Request { timing, session, ack, is_reorderable, ..Request::new(op, path) }
     }
 
     /// Sets `acl` for created nodes without an ACL of their own.
@@ -402,11 +423,62 @@ impl Request {
         }
     }
 
-    /// Sets the deadline to `wait` from now.
+    /// The time by which a reply is needed.
+    pub fn deadline(&self) -> Deadline {
+        let Timing { deadline, limit, .. } = self.timing;
+        limit.map_or(deadline, |limit| limit.min(deadline))
+    }
+
+    /// Sets the deadline. [`WithTimeout`](crate::WithTimeout) does not change it afterwards.
     #[must_use]
-    pub fn with_timeout(mut self, wait: Duration) -> Self {
-        self.deadline = Deadline::after(wait);
+    pub fn with_deadline(mut self, deadline: Deadline) -> Self {
+        self.timing = Timing { deadline, is_default: false, limit: None };
         self
+    }
+
+    /// [Sets the deadline](Self::with_deadline) to `wait` from now.
+    #[must_use]
+    pub fn with_timeout(self, wait: Duration) -> Self {
+        self.with_deadline(Deadline::after(wait))
+    }
+
+    /// Replaces the default timeout by `wait`. A deadline that was chosen before stays.
+    pub(crate) fn with_default_timeout(mut self, wait: Duration) -> Self {
+        if self.timing.is_default {
+            self.timing.deadline = Deadline::after(wait);
+            self.timing.is_default = false;
+        }
+        self
+    }
+
+    /// Keeps the deadline at or before `limit`, whatever the default timeout becomes.
+    pub(crate) fn no_later_than(mut self, limit: Option<Deadline>) -> Self {
+        self.timing.limit = self.timing.limit.into_iter().chain(limit).min();
+        self
+    }
+
+    /// Declares that no later request depends on the order of this one.
+    pub(crate) fn reorderable(self) -> Self {
+        Request { is_reorderable: true, ..self }
+    }
+
+    /// The paths that the request reads or writes.
+    pub(crate) fn paths(&self) -> Vec<&ZkPath> {
+        match &self.op {
+            Op::Multi(ops) => ops.iter().map(MultiOp::path).collect(),
+            Op::ReadMany(reads) => reads.iter().map(Read::path).collect(),
+            _ => vec![&self.path],
+        }
+    }
+
+    /// The paths that the request deletes.
+    pub(crate) fn deleted_paths(&self) -> impl Iterator<Item = &ZkPath> {
+        let single = matches!(self.op, Op::Delete { .. }).then_some(&self.path);
+        let ops = if let Op::Multi(ops) = &self.op { ops.as_slice() } else { &[] };
+        ops.iter()
+            .filter(|op| matches!(op, MultiOp::Delete { .. }))
+            .map(MultiOp::path)
+            .chain(single)
     }
 
     /// An error of kind `kind` for this request.
@@ -444,6 +516,10 @@ impl Request {
 }
 
 impl MultiOp {
+    pub(crate) fn creates_ephemeral(&self) -> bool {
+        matches!(self, MultiOp::Create { options, .. } if options.mode.is_ephemeral())
+    }
+
     pub(crate) fn rebased(mut self, rebase: &Rebase) -> Result<MultiOp, ZkPath> {
         let path = match &self {
             MultiOp::Create { path, options, .. } if options.mode.is_sequential() => {

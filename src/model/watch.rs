@@ -54,16 +54,16 @@ impl WatchKind {
     /// The event that a watch has missed between two states of its node, by the rules of
     /// ZooKeeper's `SetWatches`.
     pub(crate) fn missed(self, before: Option<Stat>, now: Option<Stat>) -> Option<EventKind> {
-        let changed = |stat: &Stat| match self {
-            WatchKind::Data => stat.mzxid,
-            WatchKind::Children => stat.pzxid,
+        let has_changed = |before: &Stat, now: &Stat| match self {
+            WatchKind::Data => now.mzxid != before.mzxid,
+            WatchKind::Children => now.has_other_children_than(before),
         };
         match (before, now) {
             (None, None) => None,
             (None, Some(_)) => Some(EventKind::Created),
             (Some(_), None) => Some(EventKind::Deleted),
             (Some(before), Some(now)) => {
-                let is_same = before.czxid == now.czxid && changed(&before) == changed(&now);
+                let is_same = before.czxid == now.czxid && !has_changed(&before, &now);
                 (!is_same).then(|| self.any_change())
             }
         }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 
 use super::common::may_be_applied;
-use super::common::receipt::{sweep, write_once};
+use super::common::receipt::{Receipt, sweep, write_once};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, CreateOptions, Deadline, Error, ErrorKind, IntoPath, Mode, MultiOp, Node, Version, ZkPath,
@@ -82,8 +82,7 @@ impl CounterEncoding {
 /// add a day later.
 ///
 /// Only one add succeeds for each version of the node, so many clients slow each other down:
-/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding. A node has 2³¹
-/// versions; after that many adds, they fail until the node is created again with its value.
+/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding.
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedAtomicLong", alias = "DistributedAtomicInteger", alias = "SharedCount")]
 pub struct Counter {
@@ -220,7 +219,9 @@ impl Counter {
         }
         let version = Version::Exact(old.stat.version);
         let set = MultiOp::Set { path: path.clone(), data: data.clone(), version };
-        match write_once(&self.conn, path, &self.acl, vec![set]).await {
+        let mut receipt = Receipt::new(self.conn.clone(), path);
+        let written = write_once(&mut receipt, &self.acl, vec![set]).await;
+        match written.map_err(|err| receipt.final_error(err)) {
             // The node takes no receipt.
             Err(err)
                 if err.index().is_none()

@@ -306,8 +306,8 @@ mod tests {
         assert_eq!(line.len(), 2);
         assert_eq!((&line[0].path, line[0].holds), (held.path(), true));
         conn.create("/app/lock/lock-2147483647", "", Mode::Ephemeral).await.unwrap();
-        let err = lock.acquire().await.unwrap_err();
-        assert_eq!(err.kind(), ErrorKind::NodeExists, "{err}");
+        let err = lock.acquire().within(Duration::from_millis(10)).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::Timeout, "{err}");
         assert!(err.to_string().contains("numbers are used up"), "{err}");
     }
 

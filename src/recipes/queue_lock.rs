@@ -19,6 +19,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::common::sequence_reset::used_up;
 use super::common::{
     GrantRecord, Guard, Json, LockMode, PrimaryAckConn, Token, Wait, WaitLimit, Waiter, may_retry,
     retry_after_expiry, wait_for_session,
@@ -273,6 +274,9 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition, Er
         // An earlier wait got the grant, or its reply was lost.
         return Ok(LockPosition::Granted(node));
     }
+    if node.stat.sequences_left() == 0 && has_overflowed_number(own) {
+        return Err(used_up(dir, "the number of this node does not tell its turn"));
+    }
     // Connections list names in the order of their bytes.
     if let Some(before) = names.iter().take_while(|name| *name != own).last() {
         return Ok(LockPosition::Behind(dir.child(before)));
@@ -290,6 +294,15 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition, Er
         }
     }
     Ok(LockPosition::First(node))
+}
+
+/// Whether `name` ends with 2147483647, or with one of the negative numbers that servers give out after it.
+fn has_overflowed_number(name: &str) -> bool {
+    let prefix = name.trim_end_matches(|last: char| last.is_ascii_digit());
+    // A single minus sign is usually the end of the prefix, so only the first negative number is clear without two.
+    name.ends_with("2147483647")
+        || name.ends_with("-2147483648")
+        || prefix.ends_with("--") && prefix != name
 }
 
 #[cfg(test)]

@@ -39,6 +39,10 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
+    /// The pauses after `ThrottledOp`. They stay short, so that a lease renewal gets many attempts.
+    pub(crate) const THROTTLED: Backoff =
+        Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+
     /// A backoff whose limit starts at `first` and doubles up to `max`.
     pub(crate) const fn new(first: Duration, max: Duration) -> Self {
         Backoff { first, max, next: first }

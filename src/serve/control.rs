@@ -18,6 +18,7 @@ use tokio::net::TcpListener;
 
 use super::allowed_hosts::{self, AllowedHosts};
 use super::ensemble::ServedEnsemble;
+use crate::conn::memory::served::RequestFault;
 use crate::model::Error;
 use crate::wire::OpCode;
 
@@ -31,7 +32,7 @@ struct MemberQuery {
     member: Option<usize>,
 }
 
-/// The query parameters of `/lose-reply`.
+/// The query parameters of `/lose-reply` and `/throttle-request`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RequestQuery {
@@ -52,6 +53,12 @@ struct SessionQuery {
 #[serde(deny_unknown_fields)]
 struct Millis {
     ms: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Percent {
+    percent: u8,
 }
 
 /// The query of a request that applies to all members.
@@ -95,6 +102,10 @@ pub(super) async fn serve(listener: TcpListener, hosts: AllowedHosts, state: Arc
             post(async |ensemble, _: Query<NoQuery>| partition(ensemble, false)),
         )
         .route("/lose-reply", post(lose_reply))
+        .route("/throttle-request", post(throttle_request))
+        .route("/throttle", post(throttle))
+        .route("/snapshot", post(snapshot))
+        .route("/restore", post(restore))
         .route("/advance", post(advance))
         .route("/heal", post(heal))
         .route("/state", get(members))
@@ -179,14 +190,49 @@ fn partition(ensemble: Ensemble, is_partitioned: bool) -> &'static str {
 }
 
 async fn lose_reply(ensemble: Ensemble, query: Query<RequestQuery>) -> Reply {
+    plan_fault(&ensemble, RequestFault::LoseReply, &query)?;
+    Ok("the next matching request gets no reply\n".into())
+}
+
+async fn throttle_request(ensemble: Ensemble, query: Query<RequestQuery>) -> Reply {
+    plan_fault(&ensemble, RequestFault::Throttle, &query)?;
+    Ok("the next matching request gets ThrottledOp\n".into())
+}
+
+fn plan_fault(
+    ensemble: &ServedEnsemble,
+    fault: RequestFault,
+    query: &RequestQuery,
+) -> Result<(), (StatusCode, String)> {
     let named = |name: &String| {
         let op = OpCode::ALL.iter().find(|op| op.name().eq_ignore_ascii_case(name)).copied();
         op.ok_or_else(|| {
             bad_request("expected an op such as create, delete, setData, getData or multi")
         })
     };
-    ensemble.lose_reply(query.op.as_ref().map(named).transpose()?, &query.path).map_err(failed)?;
-    Ok("the next matching request gets no reply\n".into())
+    let op = query.op.as_ref().map(named).transpose()?;
+    ensemble.plan_fault(fault, op, &query.path).map_err(failed)
+}
+
+async fn throttle(ensemble: Ensemble, Query(Percent { percent }): Query<Percent>) -> Reply {
+    if percent > 100 {
+        return Err(bad_request("expected a percent from 0 to 100"));
+    }
+    ensemble.quorum.set_throttled_percent(percent);
+    Ok(format!("{percent} % of the requests get ThrottledOp\n"))
+}
+
+async fn snapshot(ensemble: Ensemble, _: Query<NoQuery>) -> &'static str {
+    *ensemble.snapshot.lock() = Some(ensemble.quorum.snapshot());
+    "saved\n"
+}
+
+async fn restore(ensemble: Ensemble, _: Query<NoQuery>) -> Reply {
+    let Some(snapshot) = &*ensemble.snapshot.lock() else {
+        return Err(bad_request("there is no snapshot; POST /snapshot first"));
+    };
+    ensemble.quorum.restore(snapshot);
+    Ok("restored; all sessions have expired\n".into())
 }
 
 async fn advance(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> Reply {

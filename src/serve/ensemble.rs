@@ -14,8 +14,9 @@ use tokio::time::sleep;
 use super::connection::{self, ServerState};
 use super::gateway::SecurePort;
 use super::socket::{self, listen_error};
+use crate::conn::MemorySnapshot;
 use crate::conn::memory::MemoryQuorum;
-use crate::conn::memory::served::InitialTree;
+use crate::conn::memory::served::{InitialTree, RequestFault};
 use crate::model::{Error, ErrorKind};
 use crate::sys::net;
 use crate::wire::OpCode;
@@ -54,6 +55,8 @@ pub(super) struct MemberPort {
 
 /// The members of an in-memory server, and the faults that tests inject.
 pub(super) struct ServedEnsemble {
+    /// The copy that the control port has saved.
+    pub(super) snapshot: parking_lot::Mutex<Option<MemorySnapshot>>,
     pub(super) quorum: MemoryQuorum,
     tree: InitialTree,
     pub(super) members: Vec<Arc<ServerState>>,
@@ -82,7 +85,14 @@ impl ServedEnsemble {
             }
             states.push(state);
         }
-        ServedEnsemble { quorum, tree, members: states, ports: Mutex::new(ports), alive }
+        ServedEnsemble {
+            quorum,
+            tree,
+            snapshot: parking_lot::Mutex::default(),
+            members: states,
+            ports: Mutex::new(ports),
+            alive,
+        }
     }
 
     pub(super) fn status(&self) -> Vec<Member> {
@@ -145,7 +155,12 @@ impl ServedEnsemble {
         }
     }
 
-    pub(super) fn lose_reply(&self, op: Option<OpCode>, prefix: &str) -> Result<(), Error> {
+    pub(super) fn plan_fault(
+        &self,
+        fault: RequestFault,
+        op: Option<OpCode>,
+        prefix: &str,
+    ) -> Result<(), Error> {
         use OpCode::{Auth, CloseSession, Ping, Sasl, SetWatches, SetWatches2, WhoAmI};
         let why = if !prefix.is_empty() && !prefix.starts_with('/') {
             "expected the start of a path, such as /app"
@@ -156,17 +171,21 @@ impl ServedEnsemble {
             )
         {
             "that request has no path"
-        } else if !self.quorum.lose_served_reply(op, prefix.into()) {
-            "too many replies are waiting to be lost; heal the server"
+        } else if !self.quorum.plan_fault(fault, op, prefix.into()) {
+            "too many faults are waiting for their requests; heal the server"
         } else {
             return Ok(());
         };
-        Err(Error::new("lose a reply", prefix, ErrorKind::Input).with_detail(why))
+        let action = match fault {
+            RequestFault::LoseReply => "lose a reply",
+            RequestFault::Throttle => "throttle a request",
+        };
+        Err(Error::new(action, prefix, ErrorKind::Input).with_detail(why))
     }
 
     pub(super) async fn heal(&self) -> Result<(), Error> {
         self.delay(Duration::ZERO);
-        self.quorum.keep_served_replies();
+        self.quorum.clear_request_faults();
         self.quorum.set_partitioned(false);
         self.start_again(0..self.members.len()).await
     }

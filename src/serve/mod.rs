@@ -46,8 +46,9 @@ use self::gateway::SecurePort;
 pub use self::gateway::{Gateway, GatewayOptions};
 pub use self::limits::Limits;
 use self::socket::listen_error;
+use crate::conn::LocalSessions;
 use crate::conn::memory::MemoryQuorum;
-use crate::conn::memory::served::{InitialTree, ServedSettings};
+use crate::conn::memory::served::{InitialTree, RequestFault, ServedSettings};
 use crate::model::{Error, ErrorKind, Secret, Tls};
 use crate::tree::{ScanOptions, Scope, Source};
 use crate::wire::OpCode;
@@ -233,9 +234,25 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `Input` if `prefix` is neither empty nor starts with `/`, or if 1,000 replies are waiting to be lost.
+    /// `Input` if `prefix` is neither empty nor starts with `/`, or if 1,000 faults are waiting for their requests.
     pub fn lose_reply(&self, op: Option<OpCode>, prefix: &str) -> Result<(), Error> {
-        self.ensemble.lose_reply(op, prefix)
+        self.ensemble.plan_fault(RequestFault::LoseReply, op, prefix)
+    }
+
+    /// Replies `ThrottledOp` to the next matching request, and does not execute it.
+    ///
+    /// # Errors
+    ///
+    /// The arguments and errors are the same as for [`lose_reply`](Self::lose_reply).
+    pub fn throttle_request(&self, op: Option<OpCode>, prefix: &str) -> Result<(), Error> {
+        self.ensemble.plan_fault(RequestFault::Throttle, op, prefix)
+    }
+
+    /// Replies `ThrottledOp` to about `percent` of 100 requests, like a busy server with `throttled_op_wait_time`.
+    ///
+    /// Pings, authentication, and requests that open or close a session are exempt.
+    pub fn throttle(&self, percent: u8) {
+        self.quorum().set_throttled_percent(percent);
     }
 
     /// Moves the server's clock, so that TTL nodes, emptied containers and disconnected sessions expire.
@@ -301,6 +318,20 @@ impl ServerOptions {
     /// Sets the ZooKeeper version to report, and to imitate where versions differ; by default 3.9.5.
     pub fn with_version(mut self, version: [u32; 3]) -> Self {
         self.quorum = self.quorum.with_version(version);
+        self
+    }
+
+    /// Makes the server look as if it had run for years, also after a reset. See [`MemoryQuorum::with_age`].
+    pub fn with_age(mut self, seed: u64) -> Self {
+        self.quorum = self.quorum.with_age(seed);
+        self
+    }
+
+    /// Gives the ensemble local sessions, which end at each election and cannot move to another member.
+    ///
+    /// As in ZooKeeper, this needs at least two [members](Self::with_members). Unlike there, no write arrives late.
+    pub fn with_local_sessions(mut self, local_sessions: LocalSessions) -> Self {
+        self.quorum = self.quorum.with_local_sessions(local_sessions);
         self
     }
 
@@ -424,6 +455,10 @@ impl ServerOptions {
             let why = format!("expected {needed} to {MAX_MEMBERS}, and at least one for each port");
             return Err(Error::new("serve", "members", ErrorKind::Input).with_detail(why));
         }
+        if self.members == 1 && self.quorum.has_local_sessions() {
+            let why = "a standalone server has no local sessions; use at least 2 members";
+            return Err(Error::new("serve", "members", ErrorKind::Input).with_detail(why));
+        }
         self.settings
             .check()
             .map_err(|why| Error::new("serve", "", ErrorKind::Input).with_detail(why))?;
@@ -439,8 +474,8 @@ impl ServerOptions {
                 Some(first) => first,
                 None => listen(self.ports.get(index - 1)).await?,
             };
-            let (max_per_address, id) =
-                (self.max_per_address, index + usize::from(self.members > 1));
+            let max_per_address = self.max_per_address;
+            let id = if self.members > 1 { self.quorum.server_id(index) } else { 0 };
             let mut config = ServerConfig { max_per_address, id, ..ServerConfig::new(address) };
             let mut listeners = vec![(listener, address, None)];
             if tls.is_some() {

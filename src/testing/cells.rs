@@ -1,11 +1,13 @@
 //! Real ZooKeeper servers on this machine, started when a test needs them.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::conn::MemoryQuorum;
 use crate::model::{Error, ErrorKind, wall_clock};
 
 /// The cells of `cells/cells.map`, running.
@@ -63,6 +65,29 @@ impl LocalCells {
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.addrs.keys().map(String::as_str)
     }
+}
+
+/// The node of an aged ensemble that tests use as a chroot or `root`.
+pub const AGED_ROOT: &str = "/apps/main";
+
+/// Returns the seed for the age of the calling test's next cell, and prints how to repeat it.
+///
+/// It depends on `ZKCELLS_AGE`, by default 1, on the name of the thread, and on the number of its earlier calls.
+pub fn next_age() -> u64 {
+    thread_local!(static CALLS: Cell<u64> = const { Cell::new(0) });
+    let seed: u64 =
+        std::env::var("ZKCELLS_AGE").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    let calls = CALLS.replace(CALLS.get() + 1);
+    if calls == 0 {
+        println!("ZKCELLS_AGE={seed}");
+    }
+    let test: u64 = std::thread::current().name().unwrap_or_default().bytes().map(u64::from).sum();
+    seed.wrapping_add(test + calls)
+}
+
+/// Returns an in-memory ensemble with the [next age](next_age).
+pub fn aged_quorum() -> MemoryQuorum {
+    MemoryQuorum::new().with_age(next_age())
 }
 
 /// A unique name for the root node of a test, also across processes.

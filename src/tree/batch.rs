@@ -10,10 +10,10 @@ use futures::stream::{FuturesOrdered, StreamExt, TryStreamExt};
 
 use super::{MAX_IN_FLIGHT, ancestors};
 use crate::cells::Cells;
-use crate::conn::{Conn, ConnExt};
+use crate::conn::{Conn, Pending};
 use crate::model::{
-    Acl, CellName, CreateOptions, Error, ErrorKind, LeaveWatch, MAX_REQUEST, MultiOp, Op, Request,
-    Version, ZkPath,
+    Acl, CellName, CreateOptions, Error, ErrorKind, LeaveWatch, MAX_REQUEST, MultiOp, Op, Reply,
+    Request, Version, ZkPath,
 };
 
 /// The maximum number of operations in a batch of a `Wave`.
@@ -181,7 +181,7 @@ async fn write_batch(
 ) -> Result<Vec<Skipped>, Error> {
     let mut skipped = Vec::new();
     for is_retry in [false, true] {
-        match conn.multi(ops.clone()).await {
+        match send_batch(conn, ops.clone()).await {
             Ok(_) => return Ok(skipped),
             // The limit of this cell is lower than the default.
             Err(err) if err.kind() == ErrorKind::TooLarge => break,
@@ -223,7 +223,7 @@ async fn write_individually(
     operation: &'static str,
 ) -> Result<Vec<Skipped>, Error> {
     let mut replies: FuturesOrdered<_> =
-        ops.iter().map(|op| conn.call(to_request(op.clone()))).collect();
+        ops.iter().map(|op| conn.call(to_request(op.clone()).reorderable())).collect();
     let mut skipped = Vec::new();
     for op in &ops {
         match replies.next().await {
@@ -235,6 +235,14 @@ async fn write_individually(
         }
     }
     Ok(skipped)
+}
+
+/// Sends `ops` as one multi. A later batch may overtake it, because a batch that depends on it fails without it.
+pub(super) fn send_batch(conn: &dyn Conn, ops: Vec<MultiOp>) -> Pending<Reply> {
+    let Some(path) = ops.first().map(|op| op.path().clone()) else {
+        return Pending::ready(Ok(Reply::Multi(Vec::new())));
+    };
+    conn.call(Request::new(Op::Multi(ops), path).reorderable())
 }
 
 pub(super) fn to_request(op: MultiOp) -> Request {

@@ -110,10 +110,11 @@ mod tests {
     use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::{Acl, Mode, Op, Perms, Read, Version};
     use crate::spy::Spy;
+    use crate::testing::cells::aged_quorum;
     use crate::tree::{create_all, walk};
 
     async fn source() -> MemoryConn {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         for (path, data) in [("/from", "top"), ("/from/a", "1"), ("/from/a/b", "2")] {
             conn.create(path, data, Mode::Persistent).await.unwrap();
         }
@@ -164,7 +165,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_tree_is_copied_in_chunks() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let nodes = (0..2000).map(|n| (format!("/from/{}/{n}", n % 5), format!("{n}")));
         crate::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);

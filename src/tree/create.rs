@@ -249,13 +249,13 @@ pub fn put(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::MemoryConn;
     use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
     use crate::spy::{Spy, refuse};
+    use crate::testing::cells::aged_quorum;
 
     #[tokio::test]
     async fn with_an_existing_parent_it_takes_one_request() {
-        let spy = Spy::new(MemoryConn::new());
+        let spy = Spy::new(aged_quorum().connect());
         create_all(&spy, "/a", "1", Mode::Persistent).await.unwrap();
         create_all(&spy, "/a/b", "2", Mode::Persistent).await.unwrap();
         assert_eq!(spy.take(), ["create /a", "create /a/b"]);
@@ -263,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_missing_nodes_are_created_in_one_atomic_write() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         let (path, stat) = create_all(&spy, "/a/b/c/d", "x", Mode::Persistent).await.unwrap();
@@ -285,7 +285,7 @@ mod tests {
             (Mode::Ttl(ttl), "/a/b/c"),
             (Mode::TtlSequential(ttl), "/a/b/c0000000000"),
         ] {
-            let conn = MemoryConn::new();
+            let conn = aged_quorum().connect();
             let (path, stat) = create_all(&conn, "/a/b/c", "", mode).await.unwrap();
             assert_eq!((path.as_str(), stat.is_ephemeral()), (expected, mode.is_ephemeral()));
             for ancestor in ["/a", "/a/b"] {
@@ -297,7 +297,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_sequential_name_may_be_only_a_number() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let (path, _) = create_all(&conn, "/a/q/", "", Mode::PersistentSequential).await.unwrap();
         assert_eq!(path, "/a/q/0000000000");
         let err = create_all(&conn, "/a/q/", "", Mode::Persistent).await.unwrap_err();
@@ -306,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn ancestors_allow_the_same_clients_with_directory_permissions() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let leaf = vec![
             Acl::world(Perms::READ),
             Acl::digest(Perms::FILE, "alice", "secret"),
@@ -325,7 +325,7 @@ mod tests {
 
     #[tokio::test]
     async fn protected_ancestors_are_not_touched() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let closed = CreateOptions::default().with_acl(vec![Acl::world(Perms::ADMIN)]);
         conn.create("/p", "", &closed).await.unwrap();
         conn.set_acl("/p", Acl::open(), Version::Any).await.unwrap();
@@ -339,7 +339,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_existing_node_is_an_error() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/a/b", "1", Mode::Persistent).await.unwrap();
         let err = create_all(&conn, "/a/b", "2", Mode::Persistent).await.unwrap_err();
         assert_eq!(err.to_string(), "create_all /a/b: node exists");
@@ -348,7 +348,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_another_client_creates_meanwhile_is_an_error() {
-        let spy = Spy::meddling(MemoryConn::new(), |request, other| {
+        let spy = Spy::meddling(aged_quorum().connect(), |request, other| {
             if matches!(request.op, Op::Multi(_)) {
                 drop(other.create("/a", "", Mode::Persistent));
                 drop(other.create("/a/b", "", Mode::Persistent));
@@ -361,7 +361,7 @@ mod tests {
 
     #[tokio::test]
     async fn ancestors_that_other_clients_create_or_delete_are_read_again() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let mut turn = 0;
         let spy = Spy::meddling(conn, move |request, other| {
@@ -382,7 +382,7 @@ mod tests {
 
     #[tokio::test]
     async fn ancestors_that_are_deleted_on_every_try_are_contended() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let spy = Spy::meddling(conn, |request, other| {
             match request.op {
                 Op::ReadMany(_) => drop(other.create("/a", "", Mode::Persistent)),
@@ -397,7 +397,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_outcome_is_not_tried_again() {
-        let spy = Spy::meddling(MemoryConn::new(), |request, _| match request.op {
+        let spy = Spy::meddling(aged_quorum().connect(), |request, _| match request.op {
             Op::Multi(_) => refuse(request, ErrorKind::OutcomeUnknown),
             _ => None,
         });
@@ -408,7 +408,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_path_that_is_too_long_for_one_batch_is_created() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let deep = format!("/{}", vec!["component"; 600].join("/"));
         create_all(&conn, &deep, "x", Mode::Persistent).await.unwrap();
         assert_eq!(conn.get(&deep).await.unwrap().data, "x");
@@ -420,7 +420,7 @@ mod tests {
 
     #[tokio::test]
     async fn put_takes_one_request_for_an_existing_node() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         conn.create("/a", "1", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         let stat = put(&spy, "/a", "2", Mode::Persistent).await.unwrap();
@@ -430,7 +430,7 @@ mod tests {
     /// Vitess ignored both.
     #[tokio::test]
     async fn put_creates_a_node_with_the_given_mode_and_acl() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
         let stat = put(&conn, "/a/b", "1", &options).await.unwrap();
         assert!(stat.is_ephemeral());
@@ -442,7 +442,7 @@ mod tests {
     #[tokio::test]
     async fn put_writes_to_a_node_that_another_client_creates_meanwhile() {
         let mut first = true;
-        let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
+        let spy = Spy::meddling(aged_quorum().connect(), move |request, other| {
             if matches!(request.op, Op::Create { .. }) && std::mem::take(&mut first) {
                 drop(other.create("/a", "theirs", Mode::Persistent));
             }
@@ -454,7 +454,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_chroot_is_not_retried() {
-        let spy = Spy::meddling(MemoryConn::new(), |request, _| refuse(request, ErrorKind::NoNode));
+        let spy =
+            Spy::meddling(aged_quorum().connect(), |request, _| refuse(request, ErrorKind::NoNode));
         let err = create_all(&spy, "/a", "", Mode::Persistent).await.unwrap_err();
         assert_eq!((err.kind(), spy.take().len()), (ErrorKind::NoNode, 1));
     }
@@ -471,7 +472,7 @@ mod tests {
 
     #[tokio::test]
     async fn ensure_path_takes_one_read_for_an_existing_path_without_write_access() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         ensure_path(&conn, "/a/b").await.unwrap();
         conn.set_acl("/a", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
         let spy = Spy::new(conn);

@@ -96,10 +96,11 @@ mod tests {
     use crate::conn::MemoryConn;
     use crate::model::{Acl, CreateOptions, Mode, Op, Perms, ZkPath};
     use crate::spy::{Spy, refuse};
+    use crate::testing::cells::aged_quorum;
     use crate::tree::{create_all, create_many};
 
     async fn wide(nodes: usize) -> MemoryConn {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let nodes = (0..nodes).map(|n| (format!("/top/{}/{n}", n % 7), ""));
         create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         conn
@@ -107,7 +108,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_without_children_takes_one_request() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         assert_eq!(remove_all(&spy, "/a").await.unwrap(), 1);
@@ -130,7 +131,7 @@ mod tests {
     /// Vitess changed the ACL of the top, and did not restore it after an error.
     #[tokio::test]
     async fn acls_are_not_changed() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();
         for _ in 0..3 {
             conn.set("/a", "other version", Version::Any).await.unwrap();
@@ -148,7 +149,7 @@ mod tests {
     #[tokio::test]
     async fn nodes_that_another_client_deletes_are_not_an_error() {
         for victim in ["/a/b/c", "/a/b", "/a"] {
-            let conn = MemoryConn::new();
+            let conn = aged_quorum().connect();
             create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();
             let victim = ZkPath::new(victim).unwrap();
             let spy = Spy::meddling(conn, move |request, other| {
@@ -164,7 +165,7 @@ mod tests {
             remove_all(&spy, "/a").await.unwrap();
             assert_eq!(spy.exists("/a").await.unwrap(), None);
         }
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         let spy = Spy::meddling(conn, |request, other| {
             if matches!(request.op, Op::Children(_)) {
@@ -205,7 +206,7 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_that_are_created_on_every_try_are_contended() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         let mut turn = 0;
         let spy = Spy::meddling(conn, move |request, other| {
@@ -222,7 +223,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_is_created_once_is_deleted_too() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         let mut first = true;
         let spy = Spy::meddling(conn, move |request, other| {
@@ -237,7 +238,7 @@ mod tests {
 
     #[tokio::test]
     async fn other_failures_keep_their_kind() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let options = CreateOptions::default();
         create_all(&conn, "/a/b", "", options).await.unwrap();
         let spy = Spy::meddling(conn, |request, _| match request.op {
@@ -256,7 +257,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_leaf_that_may_not_be_listed_is_deleted() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/a/b/hidden", "", Mode::Persistent).await.unwrap();
         hide(&conn, "/a/b/hidden").await;
         assert_eq!(remove_all(&conn, "/a").await.unwrap(), 3);
@@ -265,7 +266,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_error_names_a_node_whose_children_may_not_be_listed() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/a/hidden/x", "", Mode::Persistent).await.unwrap();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         hide(&conn, "/a/hidden").await;

@@ -338,7 +338,7 @@ impl Move<'_> {
             }
             // A copy that was written in more steps than its original is as good.
             if let (Some(entry), Some(copy)) = (&pair.source, &pair.target)
-                && copy.stat.version >= entry.stat.version
+                && copy.stat.version.cast_unsigned() >= entry.stat.version.cast_unsigned()
             {
                 aspects.versions = Versions::Ignored;
             }

@@ -109,14 +109,14 @@ pub(crate) fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::MemoryConn;
     use crate::model::{Acl, Mode, Op, Perms, Version};
     use crate::spy::Spy;
+    use crate::testing::cells::aged_quorum;
     use crate::tree::{create_all, create_many};
 
     #[tokio::test]
     async fn subtrees_stay_together_and_siblings_are_sorted() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         for path in ["/t/a/x", "/t/a-b", "/t/a/é", "/t/B", "/t/a.c/y"] {
             create_all(&conn, path, "", Mode::Persistent).await.unwrap();
         }
@@ -130,14 +130,14 @@ mod tests {
 
     #[tokio::test]
     async fn the_top_must_exist() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let err = walk(&conn, "/none").await.unwrap_err();
         assert_eq!(err.to_string(), "walk /none: no such node");
     }
 
     #[tokio::test]
     async fn nodes_that_are_deleted_meanwhile_are_skipped() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         for path in ["/t/a/x", "/t/b"] {
             create_all(&conn, path, "", Mode::Persistent).await.unwrap();
         }
@@ -152,7 +152,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_error_names_the_node_that_cannot_be_listed() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         create_all(&conn, "/t/a/x", "", Mode::Persistent).await.unwrap();
         conn.set_acl("/t/a", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
         let err = walk(&conn, "/t").await.unwrap_err();
@@ -161,7 +161,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_partial_walk_continues_after_a_node_that_cannot_be_listed() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         for path in ["/t/a/x", "/t/b/y/z"] {
             create_all(&conn, path, "", Mode::Persistent).await.unwrap();
         }
@@ -174,7 +174,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hundred_thousand_nodes_are_listed() {
-        let conn = MemoryConn::new();
+        let conn = aged_quorum().connect();
         let nodes = (0..100_000).map(|n| (format!("/t/{}/{}/{n}", n % 10, n % 1000), ""));
         create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);

@@ -11,7 +11,7 @@ pub(crate) const STATS_NODE: &str = "zookeeper_stats";
 pub(crate) const NO_LIMIT: i64 = -1;
 
 /// The fields of a node with limits or usage, such as `count=2,bytes=3`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Fields(HashMap<String, i64>);
 
 impl Fields {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::replication::Replicate;
 use zkcells::serve::{Gateway, Server};
-use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells::testing::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
 use zkcells::testing::contract::Subject;
 use zkcells::{
     Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Conn, ConnExt, Error, ErrorKind,
@@ -41,7 +41,7 @@ struct Memory(MemoryQuorum);
 
 impl Memory {
     fn new() -> Self {
-        Memory(MemoryQuorum::new())
+        Memory(aged_quorum())
     }
 }
 
@@ -103,7 +103,12 @@ impl Subject for Served {
         let server = self.0.clone();
         Pending::new(async move {
             // Sessions must outlast the minutes by which clauses advance the clock.
-            let start = || Server::memory().with_tick(Duration::from_secs(30)).bind("127.0.0.1:0");
+            let start = || {
+                Server::memory()
+                    .with_age(next_age())
+                    .with_tick(Duration::from_secs(30))
+                    .bind("127.0.0.1:0")
+            };
             let options = options(&auth).with_session_timeout(Duration::from_secs(600));
             let address = server.get_or_try_init(start).await?.address().to_string();
             Ok(Arc::new(ZkConn::connect(&address, options).await?) as Arc<dyn Conn>)
@@ -178,7 +183,7 @@ impl Meta {
     fn new(address: &str, top: &'static str) -> Self {
         let text = format!("{{\"nyc\": {address}}}");
         let cells = Cells::builder().config_json(text).local_cell("nyc").build();
-        Meta { cells: cells.expect("a configuration"), memory: MemoryQuorum::new(), top }
+        Meta { cells: cells.expect("a configuration"), memory: aged_quorum(), top }
     }
 }
 
@@ -223,7 +228,8 @@ struct Global {
 
 impl Global {
     fn memory() -> Self {
-        let memory = [(); 3].map(|()| MemoryQuorum::new());
+        // With an odd seed, a replica would need 2³¹ writes to catch up with the counter of its root.
+        let memory = [(); 3].map(|()| MemoryQuorum::new().with_age(next_age().wrapping_mul(2)));
         Global { memory, servers: None, is_listed: false, replicator: Arc::default() }
     }
 
@@ -244,9 +250,12 @@ impl Global {
                     as Arc<dyn Conn>
             }
             None if replicate == Replicate::Preferred => {
-                Arc::new(self.memory[index].connect_as_superuser())
+                Arc::new(MountedConn::new(self.memory[index].connect_as_superuser(), AGED_ROOT))
             }
-            None => Arc::new(self.memory[index].connect_with(options(auth))),
+            None => Arc::new(MountedConn::new(
+                self.memory[index].connect_with(options(auth)),
+                AGED_ROOT,
+            )),
         });
         let options = GlobalOptions::default().with_home(ZkPath::new("/zkcells/nyc").unwrap());
         GlobalConn::new(quorums, options.with_top(self.top()).with_replicate(replicate))
@@ -371,13 +380,13 @@ contract_suite!(cached_zk, Cached(Zk::of("sjc")));
 contract_suite!(cached_meta, Cached(Meta::new("\"memory:\"", "/zk/local")));
 contract_suite!(listed_memory, Global::memory().listed());
 contract_suite!(memory, Memory::new());
-contract_suite!(memory_3_9, Memory(MemoryQuorum::new().with_version([3, 9, 5])));
+contract_suite!(memory_3_9, Memory(aged_quorum().with_version([3, 9, 5])));
 contract_suite!(global_memory, Global::memory());
 contract_suite!(global_zk, Global::zk());
 contract_suite!(gateway, ThroughGateway::default());
 contract_suite!(served, Served::default());
 contract_suite!(zk_of_three, Zk::of("global"));
-contract_suite!(zk_below_a_node, Zk::below("sjc", "/contract-chroot"));
+contract_suite!(zk_below_a_node, Zk::below("nyc", AGED_ROOT));
 contract_suite!(meta_memory, Meta::new("\"memory:\"", "/zk/nyc"));
 contract_suite!(meta_local, Meta::new("\"memory:\"", "/zk/local"));
 contract_suite!(meta_root, Meta::new(r#"{"addrs": "memory:", "root": "/"}"#, "/zk/nyc"));

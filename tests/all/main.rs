@@ -49,6 +49,7 @@ mod meta;
 mod moves;
 mod naming;
 mod observability;
+mod old_ensembles;
 mod outcomes;
 mod paused_clock;
 mod read_only;

@@ -132,6 +132,22 @@ async fn relayed(options: SessionOptions) -> (FaultProxy, ZkConn) {
 }
 
 #[test]
+fn an_ack_is_no_lost_lease() {
+    in_own_process(an_ack_is_no_lost_lease, async {
+        let (_relay, conn) = relayed(SessionOptions::default().with_label("ack")).await;
+        let queue = zkcells::recipes::Queue::new(conn.clone(), format!("/{}", fresh_root()));
+        queue.put("item").await.unwrap();
+        let claim = queue.take().await.unwrap();
+        // A claim that is held for a while has such a watch.
+        let _watch = conn.exists_watch(claim.path()).await.unwrap();
+        claim.ack().await.unwrap();
+        conn.close().await.unwrap();
+        event("ack", "session closed").await;
+        assert!(!lines("ack").iter().any(|line| line.starts_with("WARN")), "{:?}", lines("ack"));
+    });
+}
+
+#[test]
 fn a_session_logs_its_states() {
     in_own_process(a_session_logs_its_states, async {
         let (relay, conn) = relayed(SessionOptions::default().with_label("life")).await;

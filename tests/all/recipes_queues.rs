@@ -85,7 +85,8 @@ async fn a_worker_that_is_woken_for_nothing_looks_at_most_twice_a_second() {
             conn.delete("/q/items/100/other", Version::Any).await.unwrap();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let looks = requests.load(Ordering::SeqCst) - before;
+        // Joining the line of idle workers, with its directory, takes five requests once.
+        let looks = (requests.load(Ordering::SeqCst) - before).saturating_sub(5);
         assert!(looks as f64 <= 6.0 + 2.0 * start.elapsed().as_secs_f64(), "{looks} requests");
         producer.put("second").await.unwrap();
     };

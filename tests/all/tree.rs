@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells::testing::cells::{AGED_ROOT, LocalCells, fresh_root};
 use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, Error, ErrorKind, MetaConn, Mode, Perms, Version,
     WithTimeout, ZkPath, change, tree, wildcard,
@@ -12,13 +12,12 @@ use zkcells::{
 /// Connects to the cells with new sessions. The cell `down` has no server.
 fn connect() -> MetaConn {
     let local = LocalCells::up().unwrap();
-    let cells = Cells::builder()
-        .cell("nyc", local.addrs("nyc").unwrap())
-        .cell("sjc", local.addrs("sjc").unwrap())
-        .cell("down", "127.0.0.1:1")
-        .local_cell("nyc")
-        .build()
-        .unwrap();
+    let config = serde_json::json!({
+        "nyc": {"addrs": local.addrs("nyc").unwrap(), "root": AGED_ROOT},
+        "sjc": local.addrs("sjc").unwrap(),
+        "down": "127.0.0.1:1",
+    });
+    let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc").build().unwrap();
     MetaConn::new(cells)
 }
 

@@ -138,6 +138,26 @@ public class Ensemble implements Closeable {
         post("lose-reply?" + (parameter("op", op) + parameter("path", path)).replaceFirst("^&", ""));
     }
 
+    /** Replies ThrottledOp to the next matching request. The arguments are the same as for {@link #loseReply}. */
+    public void throttleRequest(String op, String path) throws IOException {
+        post("throttle-request?" + (parameter("op", op) + parameter("path", path)).replaceFirst("^&", ""));
+    }
+
+    /** Replies ThrottledOp to this share of all requests. */
+    public void throttle(int percent) throws IOException {
+        post("throttle?percent=" + percent);
+    }
+
+    /** Saves the tree and its zxid for {@link #restore}. */
+    public void snapshot() throws IOException {
+        post("snapshot");
+    }
+
+    /** Goes back to the last snapshot, and expires all sessions. */
+    public void restore() throws IOException {
+        post("restore");
+    }
+
     /** Moves the clock: disconnected sessions, TTL nodes and containers expire. Connected sessions survive. */
     public void advance(Duration time) throws IOException {
         post("advance?ms=" + time.toMillis());

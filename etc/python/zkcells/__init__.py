@@ -114,6 +114,22 @@ class Server:
         """
         self._post("lose-reply", op=op, path=path)
 
+    def throttle_request(self, op: str | None = None, path: str | None = None) -> None:
+        """Replies ThrottledOp to the next matching request. The arguments are the same as for `lose_reply`."""
+        self._post("throttle-request", op=op, path=path)
+
+    def throttle(self, percent: int) -> None:
+        """Replies ThrottledOp to this share of all requests."""
+        self._post("throttle", percent=percent)
+
+    def snapshot(self) -> None:
+        """Saves the tree and its zxid for `restore`."""
+        self._post("snapshot")
+
+    def restore(self) -> None:
+        """Goes back to the last snapshot, and expires all sessions."""
+        self._post("restore")
+
     def advance(self, milliseconds: int | timedelta) -> None:
         """Moves the clock: disconnected sessions, TTL nodes and containers expire. Connected sessions survive."""
         self._post("advance", ms=_milliseconds(milliseconds))

@@ -8,6 +8,8 @@ use std::io::IsTerminal as _;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::try_join;
 use tokio::time::sleep;
 
 use super::signals::{SignalHandler, Signals};
@@ -53,6 +55,17 @@ pub(crate) async fn run(
     args: &RunArgs,
     acquire: impl Future<Output = Result<Guard, Error>>,
 ) -> Result<(), Stop> {
+    run_and_report(context, path, args, acquire, async |_| ()).await
+}
+
+/// Like [`run`], and runs `on_start` beside the command once that has been started.
+pub(crate) async fn run_and_report(
+    context: &mut Context,
+    path: &ZkPath,
+    args: &RunArgs,
+    acquire: impl Future<Output = Result<Guard, Error>>,
+    on_start: impl AsyncFnOnce(&Grant),
+) -> Result<(), Stop> {
     let guard = match wait_showing_holder(context, path, acquire).await {
         // With a timeout of zero, the error does not name the holder.
         Err(err) if err.kind() == ErrorKind::Timeout && err.detail().is_none() => {
@@ -64,7 +77,9 @@ pub(crate) async fn run(
     let mut signals = claim_signals(context, path).await?;
     let environment = vec![("ZK_LOCK_PATH", display_name(path))];
     let job = Job { args, environment, input: None };
-    let Ended { code, lost, .. } = supervise(context, path, &guard, job, &mut signals).await?;
+    // The first poll of `supervise` starts the command, or fails.
+    let supervised = supervise(context, path, &guard, job, &mut signals);
+    let (Ended { code, lost, .. }, ()) = try_join(supervised, on_start(&guard).map(Ok)).await?;
     let session = guard.session().clone();
     let released = guard.release().await;
     if lost.is_some() {

@@ -1,16 +1,18 @@
 //! `zk lock --once-per`: decides under the lock whether the command is due, and records the run before it starts.
 //!
 //! ```text
-//! <lock>/once-per    persistent; data: the process that ran last, and the start of its period (JSON)
+//! <lock>/once-per    persistent; data: the process that ran last, when, and in which period (JSON)
 //! ```
 //!
 //! The time of an attempt is the `ctime` of its lock node. So only the servers' clock counts, and a host that
-//! has waited behind a long run still belongs to the period in which it arrived. The `mtime` of the record
-//! is the time at which the last run really started, and its period begins no earlier than that.
+//! has waited behind a long run still belongs to the period in which it arrived. A run belongs to the period
+//! in which it starts. All times are in the record's data, because a copy of the tree has other stats.
 //!
-//! Periods are not aligned to the clock, because cron fires exactly at such boundaries. An attempt is due if it
-//! comes at most a tenth of a period before the end of the last period. The next period then begins at that
-//! end, so early runs do not add up to more than one run per period.
+//! Periods are not aligned to the clock, because cron fires exactly at such boundaries. They are counted from the
+//! first run, and each one opens a tenth of a period early. Early and late runs do not move them.
+//!
+//! A skip looks normal, so nobody notices a wrong one. It needs a record that was written for this lock, by a
+//! plausible clock, for a command that was really started. Any other record is an error until the next run is due.
 
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::guarded;
+use super::supervisor::report_spawn_error;
 use crate::cli::context::Context;
 use crate::cli::exit::{SKIPPED, Stop};
 use crate::cli::input::args::RunArgs;
@@ -28,28 +31,70 @@ use crate::conn::ConnExt as _;
 use crate::inspect::who::LAST_RUN;
 use crate::model::{Error, ErrorKind, Mode, Multi, Version, ZkPath, if_exists};
 use crate::recipes::{Grant, Guard, Json as _, Owner};
+use crate::sys::command::find_program;
 
 /// How often the record is read and written before a transient error is reported.
 const MAX_ATTEMPTS: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The last run.
+/// How far the clocks of successive leaders may differ, in milliseconds.
+const CLOCK_TOLERANCE: i64 = 5000;
+
+/// The last run. Times are in milliseconds since 1970 by the servers' clock.
 #[derive(Debug, Serialize, Deserialize)]
 struct LastRun {
-    /// The start of its period, in milliseconds since 1970 by the servers' clock.
+    /// The start of its period.
     period_start_ms: i64,
+    /// When it was recorded, just before its command was started.
+    run_ms: i64,
+    /// The `ctime` of the lock's directory, which a copy does not keep.
+    lock_created_ms: i64,
+    /// Whether its command is known to have been started.
+    started: bool,
     #[serde(flatten)]
     owner: Owner,
 }
 
 impl LastRun {
-    fn period_end(&self, period: Duration) -> i64 {
-        self.period_start_ms.saturating_add(millis(period))
+    /// The start of the period that is open at `time`.
+    fn period_at(&self, time: i64, period: i64) -> i64 {
+        let ahead = time.saturating_add(period / 10);
+        ahead.saturating_sub(ahead.saturating_sub(self.period_start_ms).rem_euclid(period))
     }
 
-    /// The earliest time of the next run.
+    /// The earliest time of the next run. Hosts that fire together count as one attempt, even at the end of a period.
     fn next_due(&self, period: Duration) -> i64 {
-        self.period_end(period).saturating_sub(millis(period / 10))
+        let period = millis(period);
+        let next_opens = self.period_at(self.run_ms, period).saturating_add(period - period / 10);
+        next_opens.max(self.run_ms.saturating_add(period / 10))
+    }
+
+    /// The start of the period of a run at `now`.
+    ///
+    /// A schedule that fires just when periods open would miss some of them by its jitter. So the periods move to a
+    /// run near that moment, if it comes a whole number of periods after the last run.
+    fn next_period(&self, now: i64, period: Duration) -> i64 {
+        let period = millis(period);
+        let start = self.period_at(now, period);
+        let is_just_before_opening = now.saturating_sub(start) >= period - period / 5;
+        let is_early_after_gap =
+            now < start && now.saturating_sub(self.run_ms) > period.saturating_add(period / 2);
+        let drift = now.saturating_sub(self.run_ms).rem_euclid(period);
+        let is_on_schedule = drift.min(period - drift) <= period / 10;
+        if is_on_schedule && (is_just_before_opening || is_early_after_gap) { now } else { start }
+    }
+
+    /// Why this record may not be trusted to skip a run, at the time `now`.
+    fn doubt(&self, now: i64, lock_created_ms: i64) -> Option<&'static str> {
+        if self.run_ms > now.saturating_add(CLOCK_TOLERANCE) {
+            Some("is in the future, so a server's clock was or is wrong")
+        } else if self.lock_created_ms != lock_created_ms {
+            Some("was copied or restored from another tree")
+        } else if !self.started {
+            Some("may not have started its command")
+        } else {
+            None
+        }
     }
 }
 
@@ -71,17 +116,32 @@ pub(crate) async fn run(
     period: Duration,
     acquire: impl Future<Output = Result<Guard, Error>>,
 ) -> Result<(), Stop> {
+    // A command that cannot be started must not count as run.
+    if let Some(program) = args.command.first()
+        && let Err(err) = find_program(program)
+    {
+        context.exit_with(report_spawn_error(program, err));
+        return Ok(());
+    }
+    let record = path.child(LAST_RUN);
     let mut earlier = None;
     let acquire_if_due = async {
         let guard = acquire.await?;
-        earlier = claim(&guard, &path.child(LAST_RUN), period).await?;
+        earlier = claim(&guard, &record, period).await?;
         if earlier.is_none() {
             return Ok(guard);
         }
         guard.release().await;
         Err(ErrorKind::Cancelled.into())
     };
-    let done = guarded::run(context, path, args, acquire_if_due).await;
+    let on_start = async |lock: &Grant| {
+        if let Err(err) = with_retries(lock, || confirm_start(lock, &record)).await {
+            print_message(format_args!(
+                "lock: warning: other attempts in this period may fail instead of skipping: {err}"
+            ));
+        }
+    };
+    let done = guarded::run_and_report(context, path, args, acquire_if_due, on_start).await;
     let Some(last) = earlier else { return done };
     print_message(format_args!(
         "lock {}: skipped: already started by {} pid {}; the next run is due at {}",
@@ -98,20 +158,35 @@ pub(crate) async fn run(
 async fn claim(lock: &Grant, record: &ZkPath, period: Duration) -> Result<Option<LastRun>, Error> {
     // The token is unique, so a record with it shows that a write with a lost reply was applied.
     let owner = Owner::here(&lock.token().to_string());
-    let mut attempts = 1;
-    loop {
-        match try_claim(lock, record, period, &owner).await {
-            Err(err) if is_transient(&err) && lock.is_valid() && attempts < MAX_ATTEMPTS => {
-                attempts += 1;
-                sleep(RETRY_PAUSE).await;
-            }
-            Err(err) if is_transient(&err) => {
-                let why = "the command was not run, but may count as run in this period";
-                return Err(err.with_detail(why));
-            }
-            claimed => return claimed,
+    match with_retries(lock, || try_claim(lock, record, period, &owner)).await {
+        Err(err) if is_transient(&err) => Err(err
+            .with_detail("the command was not run, and further attempts in this period may fail")),
+        claimed => claimed,
+    }
+}
+
+/// Repeats `attempt` after transient errors, while `lock` is held.
+async fn with_retries<T, F>(lock: &Grant, attempt: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    for _ in 1..MAX_ATTEMPTS {
+        match attempt().await {
+            Err(err) if is_transient(&err) && lock.is_valid() => sleep(RETRY_PAUSE).await,
+            done => return done,
         }
     }
+    attempt().await
+}
+
+/// Records that the command was started, unless an operator or the command has deleted the record.
+async fn confirm_start(lock: &Grant, record: &ZkPath) -> Result<(), Error> {
+    let Some(node) = if_exists(lock.conn.get(record).await)? else { return Ok(()) };
+    let Some(last) = LastRun::from_json(&node.data) else { return Ok(()) };
+    let data = LastRun { started: true, ..last }.to_json();
+    lock.multi_on_primary(Multi::new().set(record, data, Version::Exact(node.stat.version)))
+        .await
+        .map(drop)
 }
 
 async fn try_claim(
@@ -120,25 +195,44 @@ async fn try_claim(
     period: Duration,
     owner: &Owner,
 ) -> Result<Option<LastRun>, Error> {
-    let (own_node, node) = (lock.conn.exists(lock.path()), lock.conn.get(record));
-    let own_node =
-        own_node.await?.ok_or_else(|| Error::new("", lock.path(), ErrorKind::Revoked))?;
-    let run_from = |period_start_ms| LastRun { period_start_ms, owner: owner.clone() }.to_json();
+    // Only a write shows the servers' clock.
+    let own_data = lock.conn.get(lock.path()).await?.data;
+    let own_node = lock.conn.set(lock.path(), own_data, Version::Any);
+    let directory = lock.conn.get(record.parent().unwrap_or_else(ZkPath::root));
+    let node = lock.conn.get(record);
+    let own_node = own_node.await?;
+    let now = own_node.mtime;
+    let lock_created_ms = directory.await?.stat.ctime;
+    let run_from = |period_start_ms| {
+        LastRun {
+            period_start_ms,
+            run_ms: now,
+            lock_created_ms,
+            started: false,
+            owner: owner.clone(),
+        }
+        .to_json()
+    };
     let write = match if_exists(node.await)? {
         None => Multi::new().create(record, run_from(own_node.ctime), Mode::Persistent),
         Some(node) => {
-            let mut last = LastRun::from_json(&node.data).ok_or_else(|| {
+            let last = LastRun::from_json(&node.data).ok_or_else(|| {
                 let why = "it is not a record of --once-per; delete it to allow the next run";
                 Error::new("", record, ErrorKind::Input).with_detail(why)
             })?;
             if last.owner == *owner {
                 return Ok(None);
             }
-            last.period_start_ms = last.period_start_ms.max(node.stat.mtime);
+
             if own_node.ctime < last.next_due(period) {
-                return Ok(Some(last));
+                let Some(doubt) = last.doubt(now, lock_created_ms) else { return Ok(Some(last)) };
+                let why = format!(
+                    "the run of {} {doubt}; the command was not run now; delete this node to allow it",
+                    time(last.run_ms, "%F %T")
+                );
+                return Err(Error::new("", record, ErrorKind::Input).with_detail(why));
             }
-            let data = run_from(own_node.ctime.max(last.period_end(period)));
+            let data = run_from(last.next_period(now, period));
             Multi::new().set(record, data, Version::Exact(node.stat.version))
         }
     };
@@ -163,7 +257,11 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     async fn is_due(guard: Guard) -> bool {
-        let last = claim(&guard, &ZkPath::new("/job/once-per").unwrap(), HOUR).await.unwrap();
+        let record = ZkPath::new("/job/once-per").unwrap();
+        let last = claim(&guard, &record, HOUR).await.unwrap();
+        if last.is_none() {
+            confirm_start(&guard, &record).await.unwrap();
+        }
         guard.release().await;
         last.is_none()
     }
@@ -256,5 +354,55 @@ mod tests {
             conn.quorum().advance(HOUR);
         }
         assert_eq!(conn.fault_counts().swallowed, 2);
+    }
+
+    #[tokio::test]
+    async fn a_late_run_does_not_cost_the_next_one() {
+        for late in [4800, 6600] {
+            let attempts = [0, late, 7200, 10_800];
+            assert_eq!(runs(attempts).await, attempts);
+        }
+    }
+
+    /// Runs the job on an ensemble whose clock is `ahead`, and copies the record to one whose clock is `later`.
+    async fn attempt_on_copy(ahead: Duration, later: Duration) -> Result<Option<LastRun>, Error> {
+        let record = ZkPath::new("/job/once-per").unwrap();
+        let original = Arc::new(MemoryConn::new());
+        original.quorum().advance(ahead);
+        assert!(is_due(Lock::new(original.clone(), "/job").acquire().await.unwrap()).await);
+        let copy = Arc::new(MemoryConn::new());
+        copy.quorum().advance(later);
+        let data = original.get(&record).await.unwrap().data;
+        crate::tree::create_all(&copy, &record, data, Mode::Persistent).await.unwrap();
+        claim(&Lock::new(copy, "/job").acquire().await.unwrap(), &record, HOUR).await
+    }
+
+    #[tokio::test]
+    async fn a_copied_record_never_causes_a_silent_skip() {
+        assert!(attempt_on_copy(Duration::ZERO, HOUR).await.unwrap().is_none());
+        let err = attempt_on_copy(Duration::ZERO, HOUR / 2).await.unwrap_err();
+        assert!(err.to_string().contains("copied"), "{err}");
+    }
+
+    #[tokio::test]
+    async fn a_run_in_the_future_is_an_error() {
+        let err = attempt_on_copy(HOUR * 720, HOUR).await.unwrap_err();
+        assert!(err.to_string().contains("clock"), "{err}");
+    }
+
+    #[tokio::test]
+    async fn a_run_that_may_not_have_started_is_an_error() {
+        let lock = Lock::new(MemoryConn::new(), "/job");
+        let record = ZkPath::new("/job/once-per").unwrap();
+        claim(&lock.acquire().await.unwrap(), &record, HOUR).await.unwrap();
+        let err = claim(&lock.acquire().await.unwrap(), &record, HOUR).await.unwrap_err();
+        assert!(err.to_string().contains("may not have started"), "{err}");
+    }
+
+    #[tokio::test]
+    async fn periods_move_away_from_a_schedule_that_fires_when_they_open() {
+        let scheduled = (0..20).map(|hour| hour * 3600 + if hour % 2 == 0 { 3300 } else { 3180 });
+        // Only the first attempt before the opening is skipped.
+        assert_eq!(runs([0].into_iter().chain(scheduled)).await.len(), 20);
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct EditArgs {
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
     /// Edit only if the node has this version
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
     version: Option<i32>,
     /// An existing node, without wildcards
     path: String,

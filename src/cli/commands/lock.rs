@@ -50,8 +50,9 @@ who else uses it, so always pass --names for a path shared with other libraries.
 
 With --once-per, the command is skipped if it was already started in this period,
 by the servers' clock. A run may come a tenth of the period early, so hourly cron
-jobs may differ by 6 minutes. A run counts even if it fails, is killed or cannot
-start. To allow another one, delete the node PATH/once-per.
+jobs may differ by 6 minutes. A run counts even if it fails or is killed. To allow
+another one, delete the node PATH/once-per. If that record is from the future or
+from another tree, or its command may not have started, zk fails instead of skipping.
 
 With --permits, PATH is a semaphore. The first client stores N in PATH; from then on
 the stored limit applies. Change it with: zk set PATH '{\"permits\":5}'. A lower limit

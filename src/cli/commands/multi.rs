@@ -62,7 +62,7 @@ enum ScriptLine {
 
 #[derive(Debug, clap::Args)]
 struct ExistingNode {
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
     version: Option<i32>,
     path: String,
 }

@@ -1,4 +1,4 @@
-//! `zk queue`: adds items to a work queue, lists them, or runs a command for each.
+//! `zk queue`: adds items to a work queue, lists or requeues them, or runs a command for each.
 
 use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
@@ -29,6 +29,8 @@ const MAX_BATCH_LINES: usize = 500;
 const READ_BYTES: usize = 64 << 10;
 /// The pause after an error that servers may recover from.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+/// The exit code with which a command says that its item is not to blame: `EX_TEMPFAIL` of `sysexits.h`.
+const TEMPORARY_FAILURE: u8 = 75;
 /// The shortest `--retry-after`.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -41,6 +43,8 @@ pub(crate) enum QueueCommand {
     Ls(LsArgs),
     /// Run a command for each item, one at a time
     Work(WorkArgs),
+    /// Move items that are set aside back into the queue
+    Requeue(RequeueArgs),
 }
 
 /// The options that select the nodes of another library.
@@ -111,6 +115,28 @@ pub(crate) struct LsArgs {
     layout: LayoutArgs,
 }
 
+/// The arguments of `zk queue requeue`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  zk queue requeue --all /zk/nyc/jobs/resize
+
+Each item goes to the end of its priority, with a new name and no attempts. zk prints
+the nodes that it has requeued. To discard an item instead, delete its node with zk rm.")]
+pub(crate) struct RequeueArgs {
+    /// The queue, without wildcards
+    #[arg(value_name = "PATH")]
+    path: String,
+    /// The nodes as `zk queue ls` prints them, or the names as `zk queue work` does
+    #[arg(value_name = "ITEM", required_unless_present = "all")]
+    items: Vec<String>,
+    /// Requeue all items that are set aside
+    #[arg(long, conflicts_with = "items")]
+    all: bool,
+    #[command(flatten)]
+    layout: LayoutArgs,
+}
+
 /// The arguments of `zk queue work`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -128,11 +154,15 @@ The command reads the item from standard input. Its environment:
 
 What happens to the item depends on the command's exit code:
   0          it is removed
+  75         a temporary failure, such as an outage elsewhere: the attempt does not
+             count, and the item is delayed by --retry-after while others go on.
+             With --kazoo or --curator, it is like any other code
   126, 127   the command could not be run: the item is given back, and zk exits
   any other  it is given back after --retry-after, or set aside at --max-attempts
 
 An item that is given back keeps its position. So without --max-attempts, an item
-that always fails keeps one worker busy.
+that always fails keeps one worker busy. `zk queue requeue` brings back the items
+that are set aside.
 
 If the claim is lost, zk terminates the command as `zk lock` does, and continues.
 That item is delivered again, as it is if zk is killed. So the command can run
@@ -161,7 +191,7 @@ pub(crate) struct WorkArgs {
     /// Set an item aside after this many attempts by any worker, interrupted ones included [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
-    /// How long to keep the claim after a failure, so that no worker retries sooner; at least 10ms
+    /// How long after a failure no worker retries the item; at least 10ms
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_retry_pause)]
     retry_after: Duration,
     #[command(flatten)]
@@ -203,6 +233,7 @@ pub(super) async fn run(context: &mut Context, command: QueueCommand) -> Result<
     match command {
         QueueCommand::Put(args) => put(context.named("queue put"), args).await,
         QueueCommand::Ls(args) => ls(context.named("queue ls"), args).await,
+        QueueCommand::Requeue(args) => requeue(context.named("queue requeue"), args).await,
         QueueCommand::Work(args) => work(context.named("queue work"), args).await,
     }
 }
@@ -327,16 +358,22 @@ impl PutArgs {
 
 async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let items = args.layout.open(context, &path)?.list().await?;
-    if items.is_empty() && context.conn.exists(&path).await?.is_none() {
-        return Err(Error::new("", &path, ErrorKind::NoNode).into());
-    }
+    let items = list(context, &args.layout.open(context, &path)?, &path).await?;
     for item in &items {
         context.out.item(|| json(item))?;
     }
     let rows: Vec<_> = items.iter().map(row).collect();
     let header = ["STATE", "PRIORITY", "ATTEMPTS", "BYTES", "TIME", "NODE"];
     table_with_header(&mut context.out, &header, &rows)
+}
+
+/// Lists the items of a queue, which must exist.
+async fn list(context: &Context, queue: &Queue, path: &ZkPath) -> Result<Vec<QueueItem>, Error> {
+    let items = queue.list().await?;
+    if items.is_empty() && context.conn.exists(path).await?.is_none() {
+        return Err(Error::new("", path, ErrorKind::NoNode));
+    }
+    Ok(items)
 }
 
 /// Returns the name of the item's state, and when a delayed item is due, in milliseconds since 1970.
@@ -376,6 +413,44 @@ fn row(item: &QueueItem) -> Vec<String> {
         time(due.unwrap_or(item.stat.ctime), "%F %T"),
         display_name(&item.path),
     ]
+}
+
+// --- requeue
+
+async fn requeue(context: &mut Context, args: RequeueArgs) -> Result<(), Stop> {
+    let path = target::literal(&args.path)?;
+    let queue = args.layout.open(context, &path)?;
+    let mut items = list(context, &queue, &path).await?;
+    items.retain(|item| item.state == ItemState::SetAside);
+    if let Some(unknown) =
+        args.items.iter().find(|name| !items.iter().any(|item| is_named(item, name)))
+    {
+        let why = format!("{} is not set aside; see zk queue ls", display_name(unknown));
+        return Err(Error::new("", &path, ErrorKind::NoNode).with_detail(why).into());
+    }
+    items.retain(|item| args.all || args.items.iter().any(|name| is_named(item, name)));
+    if items.is_empty() {
+        print_message(format_args!("queue requeue {}: no item is set aside", display_name(&path)));
+    }
+    items.sort_by_key(|item| item.stat.czxid);
+    for item in &items {
+        match queue.requeue(item).await {
+            // Another client has requeued or discarded it.
+            Err(err) if err.kind() == ErrorKind::NoNode && item.path == err.path() => continue,
+            requeued => requeued?,
+        }
+        context.out.item(|| Item::new(&item.path))?;
+        context.out.line(display_name(&item.path))?;
+        context.out.flush()?;
+    }
+    Ok(())
+}
+
+/// Whether `name` is the path or the name of a node that is set aside, or the name that the item had before.
+fn is_named(item: &QueueItem, name: &str) -> bool {
+    item.path == name
+        || item.name == name
+        || item.name.rsplit_once('-').is_some_and(|(before, _)| before == name)
 }
 
 // --- work
@@ -484,6 +559,12 @@ async fn process(
         report("the command could not be run, so this worker stops");
         claim.release().await;
         Ok(Next::Exit(code))
+    } else if code == TEMPORARY_FAILURE && claim.attempt().is_some() {
+        let postponed = claim.postpone(args.retry_after).await;
+        if postponed.is_ok() {
+            report(&format!("postponed by {}", humantime::format_duration(args.retry_after)));
+        }
+        postponed.map(|()| Next::Again)
     } else if let Some(attempts) = last_attempt {
         let set_aside = claim.set_aside().await;
         if set_aside.is_ok() {

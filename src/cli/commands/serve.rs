@@ -67,6 +67,9 @@ applies to all of them.
   POST /lose-quorum, /restore-quorum   cut the members off from each other, and join them
   POST /expire, /drop                  ?session=0x1234; expire it, or close its connection
   POST /lose-reply?op=create&path=/a   execute the next such request, and lose its reply
+  POST /throttle-request?op=create     reply ThrottledOp to the next such request
+  POST /throttle?percent=30            reply ThrottledOp to this share of the requests
+  POST /snapshot, /restore             save the tree; go back to it, and expire all sessions
   POST /delay?ms=100                   delay each reply
   POST /advance?ms=60000               move the clock; connected sessions survive
   POST /heal                           end all faults

@@ -13,7 +13,7 @@ use crate::model::{ErrorKind, Version};
 #[derive(Debug, clap::Args)]
 pub(crate) struct SetArgs {
     /// Write only if the node has this version
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
     version: Option<i32>,
     /// An existing node, without wildcards
     path: String,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::cli::input::saved;
 use crate::cli::term::output::print_message;
+use crate::conn::LocalSessions;
 use crate::model::{Error, ErrorKind, Secret, Tls};
 use crate::offline::{self, OfflineOptions};
 use crate::serve::{Server, ServerOptions};
@@ -53,6 +54,19 @@ pub(crate) struct MemoryArgs {
     /// Reject writes that exceed the hard limit of a quota, like enforceQuota; see zk quota
     #[arg(long, requires = "memory")]
     enforce_quota: bool,
+    /// Look years old: high zxids and server ids, and other applications' nodes. With an odd SEED, the
+    /// sequence counters and versions of the initial nodes are about to overflow
+    #[arg(long, value_name = "SEED", requires = "memory")]
+    age: Option<u64>,
+    /// Use local sessions, like localSessionsEnabled; needs at least 2 members
+    #[arg(long, value_enum, value_name = "MODE", requires = "memory")]
+    local_sessions: Option<LocalSessionsArg>,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum LocalSessionsArg {
+    Upgrading,
+    NotUpgrading,
 }
 
 impl MemoryArgs {
@@ -85,7 +99,17 @@ impl MemoryArgs {
         let options = if self.enforce_quota { options.with_enforced_quotas() } else { options };
         let options =
             tls.into_iter().fold(options, |it, tls| it.with_tls(tls, self.secure_port.clone()));
+        let options = match self.age {
+            Some(seed) => options.with_age(seed),
+            None => options,
+        };
+        let local_sessions = match self.local_sessions {
+            None => LocalSessions::Disabled,
+            Some(LocalSessionsArg::Upgrading) => LocalSessions::Upgrading,
+            Some(LocalSessionsArg::NotUpgrading) => LocalSessions::NotUpgrading,
+        };
         Ok(options
+            .with_local_sessions(local_sessions)
             .with_members(self.members.map_or(more_ports.len() + 1, usize::from))
             .with_member_ports(more_ports)
             .with_container_check_interval(self.container_check_interval))

@@ -389,12 +389,12 @@ impl CacheState {
             let can_join = reuse == Reuse::All
                 && self.subtrees.is_current(&fill.ticket)
                 && !fill.ticket.predates_sync()
-                && fill.deadline <= request.deadline;
+                && fill.deadline <= request.deadline();
             if can_join { fill.answer.upgrade() } else { None }
         });
         let is_joined = joined.is_some();
         let answer = joined.unwrap_or_else(|| {
-            let (id, deadline) = (fastrand::u64(..), request.deadline);
+            let (id, deadline) = (fastrand::u64(..), request.deadline());
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let (stored, sent) = (ticket.clone(), Deadline::now());
             let read = self.conn.call(request.clone());

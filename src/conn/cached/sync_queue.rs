@@ -70,7 +70,7 @@ impl SyncQueues {
             match shared.await {
                 Ok(()) => Ok(Reply::Done),
                 // The deadline may have been another caller's.
-                Err(_) if !request.deadline.is_past() => conn.call(request).await,
+                Err(_) if !request.deadline().is_past() => conn.call(request).await,
                 Err(err) => Err(err.at(&request.path)),
             }
         })

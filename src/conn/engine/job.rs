@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, trace};
 
+use super::late_copy::Origin;
 use super::meters::Meters;
 use super::outcome::{self, WriteOutcome};
 use super::owned_node::{Call, unclaimed};
@@ -19,15 +20,17 @@ use crate::runtime::reports;
 pub(crate) struct Job<S = ()> {
     pub(crate) request: Arc<Request>,
     pub(crate) state: S,
-    /// The highest zxid that the connection had seen when the request was sent.
+    /// The bound of `SeenZxids` when the request was sent.
     pub(crate) zxid_before: i64,
+    /// Set when the reply to a write is lost.
+    pub(crate) origin: Origin,
     /// The meters that count the reply, and the time of the call.
     pub(crate) meter: Option<(Arc<Meters>, Instant)>,
     /// `None` after the reply. A call that times out gets its error before the server replies.
     responder: Option<Responder<Reply>>,
     /// Sends the deletes if the reply is not claimed. `None` unless the request deletes abandoned nodes.
     abandon: Option<Call>,
-    /// Whether an earlier attempt may have been applied, and undone by another client.
+    /// Whether an earlier attempt may have been applied, and undone by another client, or may still be.
     may_be_applied: bool,
 }
 
@@ -41,6 +44,7 @@ impl<S: Default> Job<S> {
             request,
             state: S::default(),
             zxid_before: 0,
+            origin: Origin::default(),
             meter: None,
             responder: Some(responder),
             abandon,

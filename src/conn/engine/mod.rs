@@ -1,6 +1,8 @@
 //! What `ZkConn` and `MemoryConn` share: requests in progress, lost replies, cleanup and metrics.
 
 pub(crate) mod job;
+pub(crate) mod late_copy;
 pub(crate) mod meters;
 pub(crate) mod outcome;
 pub(crate) mod owned_node;
+pub(crate) mod zxids;

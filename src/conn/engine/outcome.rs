@@ -4,14 +4,15 @@
 //! `WriteOutcome`.
 //!
 //! The check runs after the quorum has committed something newer. So nothing that an earlier connection of
-//! the session sent can still be applied. ZooKeeper has one exception, which `ZkConn` avoids when it chooses a
-//! server (see `Avoided`).
+//! the session sent can still be applied. ZooKeeper has two exceptions: `ZkConn` avoids one when it chooses a
+//! server (see `Avoided`), and `late_copy` describes the other.
 //!
 //! The checks compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
 //! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
 
 use bytes::Bytes;
 
+use super::late_copy::LateCopy;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     CreateOptions, Error, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Stat, Version, ZkPath,
@@ -24,19 +25,12 @@ pub(crate) enum WriteOutcome<T = Reply> {
     Applied(T),
     /// It was not applied, so it can be sent again.
     NotApplied,
-    /// Its node does not exist now, but may have existed.
+    /// It shows no effect now. But its node may have existed, or a late copy may compete with the next one.
     ///
     /// It can be sent again. If that fails, the first attempt may still have been applied.
     Absent,
     /// The servers cannot tell. The text says what they show.
     Unknown(String),
-}
-
-impl WriteOutcome {
-    /// The highest zxid in the reply of an applied write; otherwise 0.
-    pub(crate) fn max_zxid(&self) -> i64 {
-        if let WriteOutcome::Applied(reply) = self { max_zxid(reply) } else { 0 }
-    }
 }
 
 /// The outcome of one operation. If it created a node, with its path and stat.
@@ -50,6 +44,66 @@ type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 ///
 /// The errors of `conn`, except `NoNode`.
 pub(crate) async fn resolve(
+    conn: &dyn Conn,
+    request: &Request,
+    zxid_before: i64,
+    late_copy: LateCopy,
+) -> Result<WriteOutcome, Error> {
+    let only_checks = matches!(&request.op, Op::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Check { .. })));
+    // Checks change nothing and can be repeated.
+    if only_checks {
+        return Ok(WriteOutcome::NotApplied);
+    }
+    // This is read first, because the late copy can arrive between two reads.
+    let guard = match late_copy {
+        LateCopy::Impossible => return resolve_so_far(conn, request, zxid_before).await,
+        LateCopy::Possible => version_guard(conn, request).await?,
+    };
+    Ok(match (resolve_so_far(conn, request, zxid_before).await?, guard) {
+        (WriteOutcome::NotApplied, VersionGuard::Open) => WriteOutcome::Absent,
+        (WriteOutcome::NotApplied | WriteOutcome::Absent, VersionGuard::None) => {
+            WriteOutcome::Unknown(
+                "it shows no effect yet, but servers with local sessions can still apply it".into(),
+            )
+        }
+        (outcome, _) => outcome,
+    })
+}
+
+/// How an expected version keeps two copies of a write from both being applied.
+enum VersionGuard {
+    /// The write uses up no version.
+    None,
+    /// The first copy to arrive uses up the version.
+    Open,
+    /// The version is used up, so no copy can be applied any more.
+    Passed,
+}
+
+async fn version_guard(conn: &dyn Conn, request: &Request) -> Result<VersionGuard, Error> {
+    let condition = match &request.op {
+        Op::Set { version: Version::Exact(expected), .. } => Some((&request.path, *expected)),
+        Op::SetAcl { version: Version::Exact(_), .. } => return Ok(VersionGuard::Open),
+        Op::Multi(ops) => ops.iter().find_map(|op| match op {
+            MultiOp::Set { path, version: Version::Exact(expected), .. }
+                if is_set_once(ops, path) =>
+            {
+                Some((path, *expected))
+            }
+            _ => None,
+        }),
+        _ => None,
+    };
+    let Some((path, expected)) = condition else { return Ok(VersionGuard::None) };
+    Ok(match conn.exists(path).await? {
+        Some(stat) if stat.version.wrapping_sub(expected) > 0 => VersionGuard::Passed,
+        Some(_) => VersionGuard::Open,
+        None => VersionGuard::None,
+    })
+}
+
+/// Finds out whether `request` has been applied until now.
+async fn resolve_so_far(
     conn: &dyn Conn,
     request: &Request,
     zxid_before: i64,
@@ -106,11 +160,13 @@ impl Resolver<'_> {
 
     /// Whether the parent of `path` has neither gained nor lost a child since the write was sent.
     async fn is_parent_unchanged(&self, path: &ZkPath) -> Result<bool, Error> {
-        Ok(self
-            .conn
-            .exists(parent_of(path))
-            .await?
-            .is_some_and(|stat| stat.pzxid <= self.zxid_before))
+        let parent = parent_of(path);
+        // At a gateway, `/zk` belongs to no cell, and its stat never changes.
+        if parent == "/zk" {
+            return Ok(false);
+        }
+        let stat = self.conn.exists(parent).await?;
+        Ok(stat.is_some_and(|stat| stat.pzxid <= self.zxid_before && stat.sequences_left() > 0))
     }
 
     async fn create(
@@ -265,10 +321,6 @@ impl Resolver<'_> {
 
     /// The outcome of a transaction. If it is known for one operation, it is known for all.
     async fn multi(&self, ops: &[MultiOp]) -> Result<WriteOutcome, Error> {
-        // Checks change nothing and can be repeated.
-        if ops.iter().all(|op| matches!(op, MultiOp::Check { .. })) {
-            return Ok(WriteOutcome::NotApplied);
-        }
         let mut seen = String::new();
         for op in ops {
             let step = match op {
@@ -366,33 +418,4 @@ pub(crate) fn after_retry(request: &Request, result: Result<Reply, Error>) -> Re
             .error(ErrorKind::OutcomeUnknown)
             .with_detail(format!("the connection broke; tried again: {err}")),
     })
-}
-
-/// The highest zxid in the stats of `reply`; 0 if it has none.
-pub(crate) fn max_zxid(reply: &Reply) -> i64 {
-    let of = |stat: &Stat| stat.czxid.max(stat.mzxid).max(stat.pzxid);
-    match reply {
-        Reply::Node(node, _) => of(&node.stat),
-        Reply::Children(children, _) => of(&children.stat),
-        Reply::Exists(Some(stat), _)
-        | Reply::Acl(_, stat)
-        | Reply::Created(_, stat)
-        | Reply::Stat(stat) => of(stat),
-        Reply::Many(found) => {
-            let each = found.iter().map(|reply| match reply {
-                Ok(crate::model::ReadReply::Node(node)) => of(&node.stat),
-                Ok(crate::model::ReadReply::Exists(Some(stat))) => of(stat),
-                _ => 0,
-            });
-            each.max().unwrap_or(0)
-        }
-        Reply::Multi(replies) => {
-            let each = replies.iter().map(|reply| match reply {
-                MultiReply::Created { stat: Some(stat), .. } | MultiReply::Set(stat) => of(stat),
-                _ => 0,
-            });
-            each.max().unwrap_or(0)
-        }
-        _ => 0,
-    }
 }

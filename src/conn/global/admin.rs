@@ -214,7 +214,7 @@ impl ReplicatedCell {
     /// Returns the route to the primary, after a fresh read has shown that its identity is unchanged.
     pub(super) async fn current_route(self: &Arc<Self>) -> Result<Arc<Route>, Error> {
         let request = self.admin_request();
-        while !request.deadline.is_past() {
+        while !request.deadline().is_past() {
             self.call(request.clone(), None).await?;
             let Some(route) = self.route.borrow().clone() else {
                 MemberSurvey::take(self, |it| it.is_new() || it.primary().is_ok())
@@ -239,7 +239,7 @@ impl ReplicatedCell {
     ) -> Result<(), Error> {
         let request = self.admin_request();
         let position = (route.identity.term, self.announce(route, &request, paths).await?);
-        self.wait_for(position, paths, enough, request.deadline).await
+        self.wait_for(position, paths, enough, request.deadline()).await
     }
 
     /// Gives all ensembles identities with the same members. Returns whether anything has changed.

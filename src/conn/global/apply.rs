@@ -83,7 +83,10 @@ impl Plan {
 
 /// Whether a node is known to be unchanged since `zxid`. An ACL change has no zxid, so `aversion` must be 0.
 fn is_unchanged_since(stat: &Stat, zxid: i64) -> bool {
-    zxid > 0 && stat.mzxid.max(stat.pzxid) <= zxid && stat.aversion == 0
+    zxid > 0
+        && stat.mzxid.max(stat.pzxid) <= zxid
+        && stat.aversion == 0
+        && stat.sequences_left() > 0
 }
 
 /// Whether the node `path` exists on both sides, and has children on the replica.

@@ -160,7 +160,7 @@ impl ReplicatedCell {
             replicas.map(|index| self.compare_replica(route, index, &reads)).collect();
         let compared = tokio::select! {
             compared = futures::future::try_join_all(all) => compared,
-            () = sleep(request.deadline.remaining()) => {
+            () = sleep(request.deadline().remaining()) => {
                 let why = "not all replicas could be compared";
                 return Err(request.error(ErrorKind::Timeout).with_detail(why));
             }

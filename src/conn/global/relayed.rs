@@ -53,9 +53,8 @@ impl Primary {
         };
         paths.retain(|path| cell.options.is_replicated(path));
         let request = Request {
-            deadline,
             session: Some(route.session.id()),
-            ..Request::new(Op::Sync, cell.options.home.clone())
+            ..Request::new(Op::Sync, cell.options.home.clone()).with_deadline(deadline)
         };
         // This write is guarded, so it fails if the primary was sealed before.
         let zxid = cell.announce(&route, &request, &paths).await?;

@@ -74,7 +74,7 @@ impl ReplicatedCell {
         {
             return self.send(&route, request, gate.calls);
         }
-        let (not_sent, deadline) = (request.error(ErrorKind::NotSent), request.deadline);
+        let (not_sent, deadline) = (request.error(ErrorKind::NotSent), request.deadline());
         if gate.waiting.len() >= MAX_WAITING {
             let err = not_sent.with_detail("too many calls wait for the primary");
             return Pending::ready(Err(err));

@@ -129,7 +129,7 @@ impl ReplicatedCell {
         match note.await {
             // The ACL is set, so the write cannot be repeated as a whole. Only its note can.
             Err(err) if err.kind() == ErrorKind::WrongQuorum => {
-                *route = self.renew_route(route.clone(), request.deadline).await;
+                *route = self.renew_route(route.clone(), request.deadline()).await;
                 self.announce(route, request, std::slice::from_ref(&request.path)).await.ok()
             }
             reply => reply.ok().and_then(|reply| zxid(&reply)),
@@ -176,7 +176,7 @@ impl ReplicatedCell {
             zxid = Some(self.announce(route, request, announced).await?);
         }
         let position = (route.identity.term, zxid.unwrap_or_default());
-        self.wait_for(position, &paths, |have| have.len() >= required, request.deadline).await
+        self.wait_for(position, &paths, |have| have.len() >= required, request.deadline()).await
     }
 
     /// Makes replicators copy `paths`, and returns a zxid after all earlier changes.

@@ -27,3 +27,5 @@ mod tests;
 
 pub use link::MemoryConn;
 pub use quorum::MemoryQuorum;
+pub use quorum::age::MemorySnapshot;
+pub use quorum::local_sessions::LocalSessions;

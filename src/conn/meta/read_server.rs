@@ -118,7 +118,7 @@ impl Conn for ReadServer {
                 reply.await
             });
         }
-        let timeout = (request.deadline.remaining() / 2).min(READ_SERVER_TIMEOUT);
+        let timeout = (request.deadline().remaining() / 2).min(READ_SERVER_TIMEOUT);
         let attempt = request.clone().with_timeout(timeout);
         let synced = sync_first.then(|| self.0.through_server(sync(&attempt)));
         let reply = self.0.through_server(attempt);

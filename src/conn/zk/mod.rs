@@ -184,7 +184,8 @@ impl ZkConn {
 
 impl Conn for ZkConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
-        request.deadline = paused_clock::to_real_time(request.deadline);
+        let deadline = paused_clock::to_real_time(request.deadline());
+        request = request.with_deadline(deadline);
         if let Some(Err(err)) = self.member.as_ref().map(|member| member.check(&request)) {
             return Pending::ready(Err(err));
         }

@@ -171,7 +171,7 @@ impl UnsentCalls {
     pub(super) fn insert(&mut self, seq: u64, job: Job) {
         self.since_sweep.calls += 1;
         self.since_sweep.bytes += job.request.wire_size();
-        self.deadlines.insert((job.request.deadline, seq));
+        self.deadlines.insert((job.request.deadline(), seq));
         self.calls.insert(seq, job);
         if self.since_sweep.calls >= SWEEP_AFTER.calls
             || self.since_sweep.bytes >= SWEEP_AFTER.bytes
@@ -187,16 +187,31 @@ impl UnsentCalls {
         self.calls.retain(|seq, job| {
             let stays = !job.is_withdrawn();
             if !stays {
-                deadlines.remove(&(job.request.deadline, *seq));
+                deadlines.remove(&(job.request.deadline(), *seq));
             }
             stays
         });
     }
 
+    pub(super) fn first(&self) -> Option<&Job> {
+        self.calls.values().next()
+    }
+
+    /// Removes the call at position `seq`, if there is one and it matches.
+    pub(super) fn remove_if(
+        &mut self,
+        seq: u64,
+        matches: impl FnOnce(&Request) -> bool,
+    ) -> Option<Job> {
+        let job = self.calls.get(&seq).filter(|job| matches(&job.request))?;
+        self.deadlines.remove(&(job.request.deadline(), seq));
+        self.calls.remove(&seq)
+    }
+
     /// Removes the first call.
     pub(super) fn pop(&mut self) -> Option<(u64, Job)> {
         let (seq, job) = self.calls.pop_first()?;
-        self.deadlines.remove(&(job.request.deadline, seq));
+        self.deadlines.remove(&(job.request.deadline(), seq));
         Some((seq, job))
     }
 

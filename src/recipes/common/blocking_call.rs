@@ -60,9 +60,15 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         self
     }
 
-    /// Ends the wait with `Cancelled` when `stop` completes.
+    /// Ends the wait with `Cancelled` when `stop`, or the `stop` of an earlier call, completes.
     pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'a) -> Self {
-        self.stop = Some(Box::pin(stop));
+        let earlier = self.stop.take();
+        self.stop = Some(Box::pin(async move {
+            tokio::select! {
+                () = or_pending(earlier) => {}
+                () = stop => {}
+            }
+        }));
         self
     }
 

@@ -27,6 +27,7 @@ use super::node_names::{self, ContenderName, LockNames, LockRole, QueuePosition,
 use super::owner::Owner;
 use super::permits::is_semaphore;
 use super::primary_ack::PrimaryAckConn;
+use super::sequence_reset::{has_ordered_number, used_up, wait_for_numbers};
 use super::token::Token;
 use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
 use crate::conn::bound::BoundConn;
@@ -240,6 +241,8 @@ impl ContenderQueue {
     ) -> Result<(Waiter, Result<T, Error>), Error> {
         let dir = &limit.path;
         let retry_until = Deadline::after(Deadline::DEFAULT);
+        let mut obstacle = Error::new(self.op, dir, ErrorKind::Contended)
+            .with_detail("other clients keep deleting the directory");
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             let session = self.session(limit, attempt == 0).await?;
@@ -259,22 +262,27 @@ impl ContenderQueue {
             let created = OwnedNode::create(&conn, &session, &dir.child(&stem), data, &options);
             let listing = read(&conn);
             match Waiter::new(&conn, &session, limit, created).await {
-                Ok(waiter) => return Ok((waiter, listing.await)),
+                Ok(waiter) if has_ordered_number(&waiter.path, &stem) => {
+                    return Ok((waiter, listing.await));
+                }
+                Ok(mut waiter) => {
+                    waiter.delete_node().await;
+                    wait_for_numbers(&conn, &session, limit).await?;
+                    obstacle = used_up(dir, "the server gives out negative numbers");
+                }
                 Err(err) if err.kind() == ErrorKind::NoNode => self.create_dir(&conn, dir).await?,
                 // The cached session has ended; the next attempt opens another one.
                 Err(err) if err.kind() == ErrorKind::SessionExpired && attempt == 0 => {}
                 // The connection deletes the node, if there is one. The next node has another id.
                 Err(err) if err.kind() == ErrorKind::OutcomeUnknown && !retry_until.is_past() => {}
                 Err(err) if err.kind() == ErrorKind::NodeExists => {
-                    return Err(err.with_detail(
-                        "the directory's numbers are used up; delete it while it is not in use",
-                    ));
+                    wait_for_numbers(&conn, &session, limit).await?;
+                    obstacle = used_up(dir, "an existing child has the next number");
                 }
                 Err(err) => return Err(err),
             }
         }
-        Err(Error::new(self.op, dir, ErrorKind::Contended)
-            .with_detail("other clients keep deleting the directory"))
+        Err(obstacle)
     }
 
     /// Returns the cached session if `use_cached` is set and that session is alive. Otherwise asks the

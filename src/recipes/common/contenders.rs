@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
-use super::node_names::{ContenderName, LockMode, LockNames, distance};
+use super::node_names::{ContenderName, LockMode, LockNames};
 use super::owner::Owner;
 use super::read_nodes::{NodeRead, read_nodes};
+use super::sequence_reset::is_ordered;
 use super::token::Token;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, IntoPath, Stat, ZkPath, if_exists};
@@ -58,18 +59,24 @@ pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Cont
     let dir = path.into_path().map_err(|err| err.with_op(OP))?;
     let listed = if_exists(conn.children(&dir).await).map_err(|err| err.with_op(OP))?;
     let names = listed.map(|children| children.names).unwrap_or_default();
-    let mut queue: Vec<(&String, ContenderName<'_>)> =
+    let queue: Vec<(&String, ContenderName<'_>)> =
         names.iter().filter_map(|name| Some((name, ContenderName::parse(name)?))).collect();
-    let Some(reference) = queue.first().map(|(_, name)| name.sequence) else {
+    if queue.is_empty() {
         return Ok(Vec::new());
-    };
-    queue.sort_by_key(|(_, name)| distance(reference, name.sequence));
+    }
     let session = conn.session(&dir).await.map_err(|err| err.with_op(OP))?;
     let paths: Vec<ZkPath> = queue.iter().map(|(name, _)| dir.child(name)).collect();
     let found = read_nodes(conn, &paths).await.map_err(|err| err.with_op(OP))?;
     let mut contenders = Vec::with_capacity(queue.len());
     let (mut any_ahead, mut writer_ahead) = (false, false);
-    for (((_, parsed), path), found) in queue.iter().zip(paths).zip(found) {
+    let mut queue: Vec<_> = queue.iter().zip(paths).zip(found).collect();
+    // Other libraries keep using a directory after its last number. Those nodes are the newest.
+    queue.sort_by_key(|(((_, parsed), _), found)| match found {
+        _ if is_ordered(parsed.sequence) => (parsed.sequence, 0),
+        NodeRead::Node(_, stat) => (i32::MAX, stat.czxid),
+        NodeRead::Hidden | NodeRead::Gone => (i32::MAX, 0),
+    });
+    for (((_, parsed), path), found) in queue {
         if found == NodeRead::Gone {
             continue;
         }

@@ -5,7 +5,8 @@ use std::ops::Deref;
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
 use crate::conn::bound::BoundConn;
-use crate::conn::{ConnExt, Pending};
+use crate::conn::reorderable::Reorderable;
+use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Ack, Error, ErrorKind, Lease, Loss, Multi, MultiOp, MultiReply, SessionState, Version, ZkPath,
 };
@@ -84,11 +85,12 @@ impl Grant {
         self.multi_if_held(self.conn.clone(), ops)
     }
 
-    fn multi_if_held(
-        &self,
-        conn: BoundConn<PrimaryAckConn>,
-        ops: Multi,
-    ) -> Pending<Vec<MultiReply>> {
+    /// Same as [`multi`](Self::multi), for a write that its recipe awaits before the next one.
+    pub(crate) fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
+        self.multi_if_held(Reorderable(self.conn.clone().with_ack(Ack::Replicas)), ops)
+    }
+
+    fn multi_if_held(&self, conn: impl Conn, ops: Multi) -> Pending<Vec<MultiReply>> {
         if let Some(loss) = self.loss() {
             return Pending::ready(Err(loss_error("multi", self.path(), loss)));
         }

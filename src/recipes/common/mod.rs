@@ -17,6 +17,7 @@ mod read_nodes;
 pub(super) mod receipt;
 mod record;
 mod retry;
+pub(super) mod sequence_reset;
 mod token;
 mod waiter;
 pub(super) mod watched_read;

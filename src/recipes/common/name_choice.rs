@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::node_names::{self, ContenderName, LockNames, LockRole, distance};
+use super::sequence_reset::is_ordered;
 use crate::model::ZkPath;
 
 /// The names of one kind of lock in one library.
@@ -90,7 +91,13 @@ fn listed(styles: &[Style]) -> String {
 
 /// Returns a warning if one of the contenders among the nodes `children` cannot see another one.
 pub(crate) fn mixed_names_warning<'a>(children: impl Iterator<Item = &'a str>) -> Option<String> {
-    let styles = Style::all_of(children.filter_map(ContenderName::parse));
+    let contenders: Vec<_> = children.filter_map(ContenderName::parse).collect();
+    if contenders.iter().filter(|name| !is_ordered(name.sequence)).count() > 1 {
+        let warning = "the sequence numbers are used up, so several clients of other libraries can hold the lock; \
+                       delete the directory and create it again while it is not in use";
+        return Some(warning.into());
+    }
+    let styles = Style::all_of(contenders.into_iter());
     let blind = styles.iter().find(|one| !styles.iter().all(|other| one.sees(*other)))?;
     Some(format!(
         "the contenders mix the names of {}; by default {blind} ignores the others, so there can be two \

@@ -160,10 +160,10 @@ pub(crate) fn random_id() -> String {
     uuid::Uuid::new_v4().simple().to_string()
 }
 
-/// How far number `a` is before number `b`: positive if `a` was given first. Numbers overflow after
-/// 2147483647, so they are compared by wrapping subtraction.
-pub(crate) fn distance(a: i32, b: i32) -> i32 {
-    b.wrapping_sub(a)
+/// How far number `a` is before number `b`: positive if `a` was given first. Negative numbers come after
+/// 2147483647.
+pub(crate) fn distance(a: i32, b: i32) -> i64 {
+    i64::from(b.cast_unsigned()) - i64::from(a.cast_unsigned())
 }
 
 /// The position of a contender among the children of its directory.

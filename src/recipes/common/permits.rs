@@ -53,8 +53,7 @@ impl<'a> PermitName<'a> {
     /// The contenders among `names` in the order of arrival, each with the sum of the counts up to its own.
     pub(crate) fn queue(names: &'a [String]) -> Vec<(Self, u64)> {
         let mut queue: Vec<Self> = names.iter().filter_map(|name| Self::parse(name)).collect();
-        let reference = queue.first().map_or(0, |first| first.sequence);
-        queue.sort_by_key(|one| distance(reference, one.sequence));
+        queue.sort_by_key(|one| one.sequence.cast_unsigned());
         let sums = queue.into_iter().scan(0, |sum, one| {
             *sum += u64::from(one.count);
             Some((one, *sum))

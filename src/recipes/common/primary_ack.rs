@@ -19,7 +19,8 @@ impl PrimaryAckConn {
 
 impl Conn for PrimaryAckConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
-        // `Grant::multi` sets its own `ack`, which stays.
+        // The writes of `Grant::multi` are its caller's. They keep their `ack` and their order.
+        request.is_reorderable |= request.ack.is_none();
         request.ack.get_or_insert(Ack::Primary);
         self.0.call(request)
     }

@@ -3,6 +3,9 @@
 //! The transaction also creates a *receipt*, a persistent node with a random name. So it is safe to send again:
 //! if it was applied, the receipt exists, and the repetition fails. The writer then deletes the receipt. A
 //! receipt that stays, because its writer died, is deleted by [`sweep`] after a day.
+//!
+//! A receipt also stays if a copy of the transaction is unaccounted for. With local sessions, a follower can forward
+//! that copy later, and only the receipt makes it fail.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -10,7 +13,8 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::node_names::random_id;
-use super::retry::{LONG_PAUSE, is_unreachable};
+use super::retry::{LONG_PAUSE, is_unreachable, may_be_applied};
+use crate::conn::reorderable::Reorderable;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Ack, Acl, CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Op, Read, ReadReply,
@@ -27,54 +31,60 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// The most receipts that one sweep examines.
 const MAX_SWEPT: usize = 256;
 
-/// Applies `ops` once, with a receipt in `dir`.
+/// Applies `ops` once, with `receipt`. After an error, the caller may correct its cause and use `receipt` again.
 ///
 /// # Errors
 ///
 /// - `OutcomeUnknown` if a reply was lost, and no server confirmed or rejected `ops` within a minute.
 /// - `NotReplicated` if the primary of a replicated cell has applied `ops`.
-/// - After any other error, nothing was written. Its index refers to `ops`; errors of the receipt have none.
+/// - After any other error, nothing is written so far. Its index refers to `ops`; errors of the receipt have none.
+///   A caller that gives up passes it through [`Receipt::final_error`].
 pub(crate) async fn write_once(
-    conn: &Arc<dyn Conn>,
-    dir: &ZkPath,
+    receipt: &mut Receipt,
     acl: &[Acl],
     ops: Vec<MultiOp>,
 ) -> Result<(), Error> {
-    let mut receipt = Receipt::new(conn.clone(), dir);
+    // Such a version stops a late copy, too.
+    let uses_up_version =
+        ops.iter().any(|op| matches!(op, MultiOp::Set { version: Version::Exact(_), .. }));
     let mut steps = receipt.creation(acl);
     steps.extend(ops);
     let give_up = Deadline::after(RESEND_FOR);
     let mut pauses = Backoff::new(Duration::from_millis(10), LONG_PAUSE);
-    let mut unknown = None;
     loop {
-        let err = match conn.multi(steps.clone()).await {
-            Ok(_) => return Ok(()),
-            Err(err) if err.kind() == ErrorKind::NodeExists && err.index() == Some(0) => {
-                match receipt.is_committed().await {
-                    Ok(true) => return Ok(()),
-                    // A failover has undone the transaction.
-                    Ok(false) => err,
-                    Err(err) => err.at_index(None),
+        let Err(err) = receipt.conn.multi(steps.clone()).await else {
+            if uses_up_version {
+                receipt.lost_copies.clear();
+            }
+            return Ok(());
+        };
+        match (err.kind(), err.index()) {
+            (ErrorKind::NodeExists, Some(0)) => match receipt.is_committed().await {
+                Ok(true) => {
+                    receipt.lost_copies.pop();
+                    return Ok(());
                 }
-            }
-            Err(err) => err,
-        };
-        let unknown = match (err.kind(), err.index(), &mut unknown) {
-            (ErrorKind::NodeExists, Some(0), Some(unknown)) => unknown,
-            (ErrorKind::NotReplicated, ..) => return Err(err),
-            (ErrorKind::OutcomeUnknown, _, unknown) => unknown.insert(err),
-            // The receipt could have been created, so no earlier attempt was applied.
-            (_, Some(1..), _) | (_, _, None) => {
+                // A failover has undone the transaction.
+                Ok(false) => {}
+                Err(err) if is_unreachable(err.kind()) => {}
+                Err(err) => return Err(receipt.final_error(err.at_index(None))),
+            },
+            (ErrorKind::NotReplicated, _) => return Err(err),
+            (ErrorKind::OutcomeUnknown, _) => receipt.lost_copies.push(err.clone()),
+            // The receipt could have been created, so no earlier copy has been applied.
+            (kind, index) if index > Some(0) || receipt.lost_copies.is_empty() => {
+                if kind == ErrorKind::BadVersion {
+                    receipt.lost_copies.clear();
+                }
                 receipt.may_exist = false;
-                let index = err.index().and_then(|index| index.checked_sub(1));
-                return Err(err.at_index(index));
+                return Err(err.at_index(index.and_then(|index| index.checked_sub(1))));
             }
-            (kind, _, Some(unknown)) if is_unreachable(kind) => unknown,
-            (_, _, Some(unknown)) => return Err(unknown.clone()),
-        };
+            (kind, _) if is_unreachable(kind) => {}
+            _ => return Err(receipt.final_error(err)),
+        }
         sleep(pauses.next_delay()).await;
         if give_up.is_past() {
-            return Err(unknown.clone());
+            return Err(receipt.final_error(err));
         }
     }
 }
@@ -84,16 +94,32 @@ pub(crate) struct Receipt {
     conn: Arc<dyn Conn>,
     path: ZkPath,
     may_exist: bool,
+    /// The errors of the copies of the transaction that may still be applied.
+    lost_copies: Vec<Error>,
 }
 
 impl Receipt {
     pub(crate) fn new(conn: impl Conn, dir: &ZkPath) -> Self {
         let path = dir.child(&format!("{PREFIX}{}", random_id()));
-        Receipt { conn: Arc::new(conn), path, may_exist: true }
+        Receipt {
+            conn: Arc::new(Reorderable(conn)),
+            path,
+            may_exist: false,
+            lost_copies: Vec::new(),
+        }
+    }
+
+    /// Returns `OutcomeUnknown` if a copy of the transaction is unaccounted for, and otherwise `err`.
+    pub(crate) fn final_error(&self, err: Error) -> Error {
+        match self.lost_copies.last() {
+            Some(unknown) if !may_be_applied(err.kind()) => unknown.clone().with_cause(err),
+            _ => err,
+        }
     }
 
     /// Returns the start of the transaction.
-    pub(crate) fn creation(&self, acl: &[Acl]) -> Multi {
+    pub(crate) fn creation(&mut self, acl: &[Acl]) -> Multi {
+        self.may_exist = true;
         Multi::new().create(
             &self.path,
             "",
@@ -114,7 +140,7 @@ impl Receipt {
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        if self.may_exist {
+        if self.may_exist && self.lost_copies.is_empty() {
             let request = Request::new(Op::Delete { version: Version::Any }, self.path.clone());
             let deleted = self.conn.call(Request { ack: Some(Ack::Primary), ..request });
             // If the deletion fails, a later sweep finds the receipt.
@@ -153,11 +179,15 @@ mod tests {
             memory.create("/dir", "", Mode::Persistent).await.unwrap();
             let conn: Arc<dyn Conn> = Arc::new(memory.quorum().connect());
             let faulty = memory.quorum().connect();
+            // After this read, the connection can tell that a request was lost. Otherwise the receipt must stay.
+            faulty.get("/dir").await.unwrap();
             fault(&faulty, OpKind::Multi);
             let ops = Multi::new().create("/dir/item-", "", Mode::PersistentSequential);
             let (faulty, dir): (Arc<dyn Conn>, _) =
                 (Arc::new(faulty), ZkPath::new("/dir").unwrap());
-            write_once(&faulty, &dir, &[], ops.into_ops().unwrap()).await.unwrap();
+            write_once(&mut Receipt::new(faulty.clone(), &dir), &[], ops.into_ops().unwrap())
+                .await
+                .unwrap();
             faulty.sync("/dir").await.unwrap();
             assert_eq!(conn.children("/dir").await.unwrap().names, ["item-0000000001"]);
         }

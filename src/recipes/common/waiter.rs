@@ -291,8 +291,7 @@ pub(crate) async fn wait_for_session(
     conn: &PrimaryAckConn,
     limit: &WaitLimit,
 ) -> Result<Session, Error> {
-    let mut request = Request::new(Op::Session, limit.path.clone());
-    request.deadline = limit.deadline.map_or(request.deadline, |by| by.min(request.deadline));
+    let request = Request::new(Op::Session, limit.path.clone()).no_later_than(limit.deadline);
     match conn.call(request).await? {
         Reply::Session(session) => Ok(session),
         _ => Err(Error::new("session", &limit.path, ErrorKind::Unexpected)),

@@ -251,7 +251,7 @@ impl<'a> Entrant<'a> {
         let children_changed = async {
             // If the list has changed already, or the read failed, the caller reads again at once.
             if let Ok((now, changed)) = or_pending(watched).await
-                && now.stat.cversion == children.stat.cversion
+                && !now.stat.has_other_children_than(&children.stat)
             {
                 changed.due().await;
             }

@@ -95,7 +95,7 @@ pub(super) async fn members(
 
 /// How many children a directory has ever had. `cversion` is twice that number, minus the current children.
 fn creation_count(dir: &Stat) -> i32 {
-    dir.cversion.wrapping_add(dir.num_children) / 2
+    dir.next_sequence().cast_signed()
 }
 
 /// The number of children that have been deleted from a directory.

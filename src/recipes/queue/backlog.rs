@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, OptionFuture, Shared, try_join_all};
 use tokio::sync::watch;
 
 use super::Queue;
-use super::layout::{Dirs, ItemName};
+use super::layout::{Dirs, ItemName, is_delayed};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Deadline, Error, ErrorKind, Lease, Op, Read, ReadReply, Reply, Request, ZkPath, wall_clock,
@@ -41,7 +41,7 @@ const SHORT_LANE: usize = 256;
 /// Completes when a listing may be out of date.
 pub(super) type Stale = Shared<BoxFuture<'static, ()>>;
 
-fn stale(hint: Option<Hint>) -> Stale {
+pub(super) fn stale(hint: Option<Hint>) -> Stale {
     let recheck = Deadline::after(RECHECK_AFTER.mul_f64(0.75 + fastrand::f64() / 2.0));
     let due = async move {
         tokio::select! {
@@ -155,6 +155,8 @@ pub(super) struct Backlog {
     spread: usize,
     /// How many items the last probe found claimed or removed by other workers.
     behind: usize,
+    /// How many claims have failed because of other workers.
+    conflicts: u32,
 }
 
 struct Lane {
@@ -162,15 +164,24 @@ struct Lane {
     names: BTreeSet<ItemName>,
     listing: Option<Stale>,
     listed: Deadline,
+    /// How many items it had ever got at its last watched listing.
+    arrivals: u32,
 }
 
 impl Backlog {
     /// Records that another worker had claimed or removed a chosen item.
     pub(super) fn note_conflict(&mut self, was_probed: bool) {
         self.is_shared = true;
+        self.conflicts = self.conflicts.wrapping_add(1);
         if was_probed {
             self.spread = (self.spread * 4).clamp(4, MAX_SPREAD);
         }
+    }
+
+    /// Returns a number that changes with each item that could have been taken.
+    pub(super) fn chances(&self) -> u32 {
+        let undelayed = self.lanes.iter().filter(|lane| !is_delayed(&lane.dir));
+        undelayed.map(|lane| lane.arrivals).fold(self.conflicts, u32::wrapping_add)
     }
 
     /// Makes the next choice list everything again.
@@ -261,6 +272,7 @@ impl Backlog {
                 names: BTreeSet::new(),
                 listing: None,
                 listed: Deadline::now(),
+                arrivals: 0,
             };
             self.lanes.push(known.remove(&dir).unwrap_or_else(new));
         }
@@ -378,6 +390,7 @@ impl Lane {
         }
         let (children, hint) = watched_read::children(conn, self.dir.clone()).await?;
         self.set_names(dirs, children.names)?;
+        self.arrivals = children.stat.next_sequence();
         (self.listing, self.listed) = (Some(stale(Some(hint))), Deadline::now());
         Ok(true)
     }

@@ -7,20 +7,21 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 
 use super::Queue;
 use super::backlog::Ticket;
-use super::layout::{Dirs, create_dir};
+use super::layout::{Dirs, create_dir, earlier_attempts, first_name};
 use super::removal::{Removal, remove};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Session,
-    Stat, Version, ZkPath, if_exists,
+    Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::{
     Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, is_session_over,
@@ -89,9 +90,10 @@ impl Drop for ClaimGuard {
 }
 
 impl Claim {
-    /// The name of the item's node. It stays the same across attempts.
+    /// The name with which the item's node was stored. It stays the same across attempts.
     pub fn name(&self) -> &str {
-        self.ticket.item.name()
+        let name = self.ticket.item.name();
+        if self.site.dirs.is_native() { first_name(name) } else { name }
     }
 
     /// The item's data.
@@ -101,7 +103,7 @@ impl Claim {
 
     /// How often the item has been claimed, this claim included. `None` unless the layout is native.
     pub fn attempt(&self) -> Option<u32> {
-        self.site.dirs.is_native().then(|| attempts(&self.stat))
+        self.site.dirs.is_native().then(|| attempts(self.ticket.item.name(), &self.stat))
     }
 
     /// Removes the item. Of all claims on an item, at most one removes it.
@@ -145,7 +147,7 @@ impl Claim {
         remove(std::slice::from_mut(self), ops).await.map_err(|err| err.with_op("ack"))
     }
 
-    /// Moves the item to the queue's directory `failed`, where no worker takes it and it is never deleted.
+    /// Moves the item to the queue's directory `failed`, where no worker takes it until [`Queue::requeue`].
     ///
     /// # Errors
     ///
@@ -155,17 +157,72 @@ impl Claim {
     ///
     /// If the future is dropped, the item is either set aside or given back.
     #[doc(alias = "dead letter")]
-    pub async fn set_aside(mut self) -> Result<(), Error> {
+    pub async fn set_aside(self) -> Result<(), Error> {
+        let path = self.site.dirs.failed.child(&format!("{}-", self.name()));
+        self.move_to(path, Mode::PersistentSequential).await.map_err(|err| err.with_op("set_aside"))
+    }
+
+    /// Gives the item back after a failed attempt. No worker takes it for `delay`, and other items go on meanwhile.
+    ///
+    /// Then it goes before the undelayed items of its priority, as with [`NewItem::with_delay`](super::NewItem::with_delay).
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` unless the layout is native, and the errors of [`ack`](Self::ack). The item is then given back
+    /// without a delay, unless the error says that it may have been written.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the item is given back with or without the delay.
+    pub async fn retry_after(self, delay: Duration) -> Result<(), Error> {
+        let attempts = self.attempt();
+        self.give_back(delay, attempts).await.map_err(|err| err.with_op("retry_after"))
+    }
+
+    /// Like [`retry_after`](Self::retry_after), but this attempt does not count. Use it if the item is not to blame.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # use {std::time::Duration, zkcells::{MemoryConn, recipes::Queue}};
+    /// let queue = Queue::new(MemoryConn::new(), "/app/jobs").with_max_attempts(2);
+    /// queue.put("send mail").await?;
+    /// // The mail server is down.
+    /// queue.take().await?.postpone(Duration::from_millis(10)).await?;
+    /// // The mail server rejects this mail.
+    /// queue.take().await?.retry_after(Duration::from_millis(10)).await?;
+    /// assert_eq!(queue.take().await?.attempt(), Some(2));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Errors and cancel safety are the same. If the item is given back without the delay, the attempt counts.
+    pub async fn postpone(self, delay: Duration) -> Result<(), Error> {
+        let attempts = self.attempt().map(|attempt| attempt.saturating_sub(1));
+        self.give_back(delay, attempts).await.map_err(|err| err.with_op("postpone"))
+    }
+
+    async fn give_back(self, delay: Duration, attempts: Option<u32>) -> Result<(), Error> {
+        let item = &self.ticket.item;
+        let refuse = |why| Error::new("", item, ErrorKind::BadArguments).with_detail(why);
+        let attempts =
+            attempts.ok_or_else(|| refuse("a delay needs the native layout; use release"))?;
+        let path =
+            self.site.dirs.postponed(item.name(), wall_clock().saturating_add(delay), attempts);
+        let path = path.ok_or_else(|| refuse("the delay is too long"))?;
+        self.move_to(path, Mode::Persistent).await
+    }
+
+    /// Removes the item and creates `path` with its data, in one transaction.
+    async fn move_to(mut self, path: ZkPath, mode: Mode) -> Result<(), Error> {
         let site = self.site.clone();
-        let path = site.dirs.failed.child(&format!("{}-", self.name()));
-        let options = CreateOptions::from(Mode::PersistentSequential).with_acl(site.acl.clone());
+        let dir = path.parent().unwrap_or_else(ZkPath::root);
+        let options = CreateOptions::from(mode).with_acl(site.acl.clone());
         let copy = vec![MultiOp::Create { path, data: self.data.clone(), options }];
         let mut moved = remove(std::slice::from_mut(&mut self), copy.clone()).await;
         if moved.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode) {
-            create_dir(&site.conn, &site.dirs.failed, &site.acl).await?;
+            create_dir(&site.conn, &dir, &site.acl).await?;
             moved = remove(std::slice::from_mut(&mut self), copy).await;
         }
-        moved.map_err(|err| err.at_index(None).with_op("set_aside"))
+        moved.map_err(|err| err.at_index(None))
     }
 
     /// Gives the item back, and waits for that as [`Guard::release`] does.
@@ -203,9 +260,9 @@ impl fmt::Debug for Claim {
     }
 }
 
-/// How often the item with this `stat` has been claimed, in the native layout.
-pub(super) fn attempts(stat: &Stat) -> u32 {
-    stat.cversion.cast_unsigned() / 2
+/// How often the item `name` with this `stat` has been claimed, in the native layout.
+pub(super) fn attempts(name: &str, stat: &Stat) -> u32 {
+    earlier_attempts(name).unwrap_or(0).saturating_add(stat.cversion.cast_unsigned() / 2)
 }
 
 /// Claims all items of `tickets`, or none. Their data is not decoded yet.

@@ -87,6 +87,8 @@ pub(super) struct Dirs {
     pub(super) claims: ZkPath,
     pub(super) failed: ZkPath,
     pub(super) receipts: ZkPath,
+    /// The line of idle workers. It is created when it is first needed.
+    pub(super) idle: ZkPath,
 }
 
 impl Dirs {
@@ -97,7 +99,15 @@ impl Dirs {
             QueueLayout::Curator { lock_path } => (root.clone(), lock_path.clone(), lock_path),
         };
         let (failed, receipts) = (ours.child("failed"), ours.child("receipts"));
-        Dirs { layout: layout.clone(), root: root.clone(), items, claims, failed, receipts }
+        Dirs {
+            layout: layout.clone(),
+            root: root.clone(),
+            items,
+            claims,
+            failed,
+            receipts,
+            idle: ours.child("idle"),
+        }
     }
 
     pub(super) fn is_native(&self) -> bool {
@@ -173,7 +183,7 @@ impl Dirs {
 
     /// Whether new items of `lane` always sort after the present ones.
     pub(super) fn is_append_only(&self, lane: &ZkPath) -> bool {
-        self.is_native() && !lane.name().ends_with(DELAYED)
+        self.is_native() && !is_delayed(lane)
     }
 
     /// Whether the child `name` of `lane` is an item.
@@ -219,6 +229,24 @@ impl Dirs {
                 self.items.child(&format!("queue-1{priority:08X}"))
             }
         })
+    }
+
+    /// Returns the path to which the native item `name` moves until `due`; `None` if `due` is too late.
+    ///
+    /// The new name keeps the item's sequence number, its `attempts` so far, and its first name:
+    /// `<priority>-<due>_<attempts>-<sequence>+<first name>`.
+    pub(super) fn postponed(&self, name: &str, due: Duration, attempts: u32) -> Option<ZkPath> {
+        let first = first_name(name);
+        let priority = first.get(..3)?;
+        let sequence = first.rsplit('-').next()?;
+        // A name must not repeat, because claims are named after it.
+        let old_due =
+            self.due(name).and_then(|due| due.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let due = due.as_millis().max(old_due.unwrap_or_default().as_millis() + 1);
+        let due = format!("{due:0DUE_DIGITS$}");
+        let lane = self.items.child(&format!("{priority}{DELAYED}"));
+        is_number(&due, DUE_DIGITS)
+            .then(|| lane.child(&format!("{priority}-{due}_{attempts:08x}-{sequence}+{first}")))
     }
 
     /// Returns the time before which the item `name` must not be taken.
@@ -289,6 +317,22 @@ pub(super) async fn create_dir(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Re
         Err(err) if err.kind() != ErrorKind::NodeExists && !may_be_applied(err.kind()) => Err(err),
         _ => Ok(()),
     }
+}
+
+/// Returns the name with which the native item `name` was stored, before it was postponed.
+pub(super) fn first_name(name: &str) -> &str {
+    name.split_once('+').map_or(name, |(_, first)| first)
+}
+
+/// Returns the attempts that the native item `name` had when it was last postponed.
+pub(super) fn earlier_attempts(name: &str) -> Option<u32> {
+    let (head, _) = name.split_once('+')?;
+    let (_, rest) = head.split_once('_')?;
+    u32::from_str_radix(rest.get(..8)?, 16).ok()
+}
+
+pub(super) fn is_delayed(lane: &ZkPath) -> bool {
+    lane.name().ends_with(DELAYED)
 }
 
 fn is_number(text: &str, digits: usize) -> bool {

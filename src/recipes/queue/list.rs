@@ -77,7 +77,7 @@ pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>,
         items.push(QueueItem {
             priority: dirs.priority(&name),
             claim: (state == ItemState::Claimed).then(|| dirs.claims.child(&name)),
-            attempts: (dirs.is_native() && index < waiting).then(|| attempts(&stat)),
+            attempts: (dirs.is_native() && index < waiting).then(|| attempts(&name, &stat)),
             name,
             path,
             state,

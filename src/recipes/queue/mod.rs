@@ -18,6 +18,7 @@
 
 mod backlog;
 mod claim;
+mod idle;
 mod layout;
 mod list;
 mod put;
@@ -25,17 +26,19 @@ mod removal;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, select_all};
+use futures::future::{BoxFuture, join, select_all};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, OnceCell, watch};
 use tracing::warn;
 
 use self::backlog::{Backlog, Choice, Local};
 pub use self::claim::Claim;
+use self::idle::IdlePlace;
 use self::layout::Dirs;
 pub use self::layout::QueueLayout;
 pub use self::list::{ItemState, QueueItem};
@@ -43,7 +46,7 @@ pub use self::put::NewItem;
 use super::common::{
     PrimaryAckConn, Wait, WaitLimit, may_retry, pause_or_reopen, wait_for_session,
 };
-use crate::conn::Conn;
+use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, Session, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
@@ -54,6 +57,8 @@ const MAX_BATCH: usize = 1000;
 const IDLE_PAUSES: [Duration; 3] = [Duration::ZERO, Duration::ZERO, Duration::from_millis(250)];
 /// The pause after `IDLE_PAUSES`. A wait of twice this length starts them again.
 const MAX_IDLE_PAUSE: Duration = Duration::from_secs(1);
+/// A take with less time left does not join the line of idle workers, which would cost more than it saves.
+const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 
 /// A work queue: each item is stored exactly once, and stays until one worker acknowledges it.
 ///
@@ -89,10 +94,13 @@ const MAX_IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// With other workers on the queue, one more request looks for free items. A worker keeps the item names in memory,
 /// and has one watch for each priority ever used; so keep the `Queue`, or clone it, instead of creating one per item.
 ///
-/// A new item wakes all idle workers, for about five requests each. A worker that keeps finding the items taken by
-/// others looks less often, down to once a second, so it can be up to a second late for the next item.
+/// Idle workers that lose an item to another one form a line, of which only the first two watch the queue. An item
+/// for which no other worker is free waits up to 0.2 s for them, or up to 40 s if both are frozen. Takes with a
+/// timeout below 10 s, and clones that wait at the same time, stay outside the line. Any worker that keeps finding the
+/// items taken looks less often, so it can be up to a second later.
 ///
-/// A put is one round trip, and three with a length limit. The servers keep all items in memory: a queue suits
+/// A put is one round trip, and three with a length limit. Once a minute, one more checks the sequence counter.
+/// The servers keep all items in memory: a queue suits
 /// thousands of small jobs, not a stream of events.
 ///
 /// The protocol of claims is that of Kazoo's `LockingQueue`. See [`QueueLayout`] for sharing a queue with Kazoo
@@ -118,6 +126,8 @@ struct SharedState {
     local: Arc<watch::Sender<Local>>,
     /// Set once a put has checked the layout.
     prepared: OnceCell<()>,
+    /// When a put has last seen plenty of sequence numbers in each lane.
+    checked_lanes: parking_lot::Mutex<HashMap<ZkPath, Deadline>>,
     /// The session of the last successful claim. Asking the connection would cost a switch of threads.
     session: parking_lot::Mutex<Option<Session>>,
 }
@@ -187,6 +197,8 @@ impl Queue {
     /// - `Timeout` or `Cancelled` from the [`Wait`]. `NotSent` if no server is reachable.
     /// - `BadArguments` if the path has another layout, or the layout cannot keep a setting.
     /// - `TooLarge` above 1,000,000 bytes.
+    /// - `SequenceExhausted` after about 2³¹ items of one priority, until workers have taken all of them. The numbers
+    ///   restart by themselves if one of the 66 million puts before that finds no item of its priority.
     ///
     /// # Cancel safety
     ///
@@ -284,6 +296,41 @@ impl Queue {
         items.await.map_err(|err| err.with_op("list"))
     }
 
+    /// Moves an item that is set aside to the end of the queue. It keeps its priority, and gets a new name and a new
+    /// count of attempts.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # use zkcells::{MemoryConn, recipes::Queue};
+    /// let queue = Queue::new(MemoryConn::new(), "/app/jobs");
+    /// queue.put("send mail").await?;
+    /// queue.take().await?.set_aside().await?;
+    /// queue.requeue(&queue.list().await?[0]).await?;
+    /// assert_eq!(queue.take().await?.data(), "send mail");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if the item is not set aside in this queue. `NoNode` if another client has requeued or deleted it.
+    /// The other errors and cancel safety are the same as for [`put`](Self::put).
+    #[doc(alias = "redrive")]
+    pub fn requeue<'a>(&'a self, item: &'a QueueItem) -> Wait<'a, ()> {
+        Wait::with_end("requeue", &self.path, async move |limit, end| {
+            if item.path.parent() != Some(self.dirs()?.failed) {
+                return Err(Error::new("requeue", &item.path, ErrorKind::BadArguments)
+                    .with_detail("it is not set aside in this queue"));
+            }
+            let mut new = NewItem::new(self.primary.get(&item.path).await?.data);
+            if let Some(priority) = item.priority {
+                // Curator has more priorities, which `put` refuses.
+                new = new.with_priority(priority.try_into().unwrap_or(u16::MAX));
+            }
+            new.replaces = Some(item.path.clone());
+            put::put(self, vec![new], limit, end).await
+        })
+    }
+
     /// Returns the directories, if the settings are valid.
     fn dirs(&self) -> Result<Dirs, Error> {
         let dirs = Dirs::new(&self.path.clone()?, &self.layout);
@@ -330,7 +377,16 @@ impl Queue {
                 .error(ErrorKind::BadArguments)
                 .with_detail("a batch has 1 to 1,000 items"));
         }
-        let mut take = Take { queue: self, dirs, max, limit, misses: 0, waits: 0, is_fresh: false };
+        let mut take = Take {
+            queue: self,
+            dirs,
+            max,
+            limit,
+            misses: 0,
+            waits: 0,
+            is_fresh: false,
+            standing: Standing::New,
+        };
         let mut may_wait_for_servers = limit.deadline.is_some();
         loop {
             match take.step().await {
@@ -361,6 +417,29 @@ struct Take<'a> {
     waits: usize,
     /// Whether this call has discarded the backlog and listed the queue again.
     is_fresh: bool,
+    standing: Standing,
+}
+
+/// Where a take stands with respect to the line of idle workers.
+enum Standing {
+    /// It has not waited yet.
+    New,
+    /// It joins the line when `Backlog::chances` is no longer this number.
+    Outside(u32),
+    Inside(IdlePlace),
+    /// It may not use the line.
+    Refused,
+}
+
+impl Standing {
+    /// Returns the standing after an error of the line. The take goes on without it.
+    fn after(err: &Error) -> Standing {
+        if may_retry(err.kind()) || err.kind() == ErrorKind::NoNode {
+            Standing::New
+        } else {
+            Standing::Refused
+        }
+    }
 }
 
 impl Take<'_> {
@@ -403,14 +482,11 @@ impl Take<'_> {
                     return Err(timeout);
                 }
                 pause.await;
-                let pause = IDLE_PAUSES.get(self.waits).unwrap_or(&MAX_IDLE_PAUSE);
-                let pause = sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
-                let quiet = Deadline::after(2 * MAX_IDLE_PAUSE);
+                self.join_line_if_surplus().await;
                 tokio::select! {
-                    _ = join(pause, select_all(reasons)) => self.misses = 0,
-                    _ = local.changed() => return Ok(Vec::new()),
+                    () = self.wait(reasons) => self.misses = 0,
+                    _ = local.changed() => {}
                 }
-                self.waits = if quiet.is_past() { 0 } else { self.waits + 1 };
             }
             Err(err) if err.kind() == ErrorKind::NoNode => {
                 backlog.lock().await.note_deletion();
@@ -419,6 +495,42 @@ impl Take<'_> {
             Err(err) => return Err(err),
         }
         Ok(Vec::new())
+    }
+
+    /// Joins the line of idle workers if another worker has got an item since this take began to wait.
+    async fn join_line_if_surplus(&mut self) {
+        let shared = &self.queue.shared;
+        let chances = shared.backlog.lock().await.chances();
+        // Clones share their listings, and wake each other anyway.
+        let is_only_clone = shared.local.receiver_count() == 1;
+        let has_time = self.limit.deadline.is_none_or(|end| end.remaining() > MIN_TIME_IN_LINE);
+        self.standing = match self.standing {
+            Standing::Outside(before) if before != chances && is_only_clone && has_time => {
+                match IdlePlace::join(self.queue, &self.dirs.idle).await {
+                    Ok(place) => Standing::Inside(place),
+                    Err(err) => Standing::after(&err),
+                }
+            }
+            Standing::New | Standing::Outside(_) => Standing::Outside(chances),
+            Standing::Inside(_) | Standing::Refused => return,
+        };
+    }
+
+    /// Waits for one of the `reasons` to look again, and for this worker's turn.
+    async fn wait(&mut self, reasons: Vec<BoxFuture<'static, ()>>) {
+        let pause = IDLE_PAUSES.get(self.waits).unwrap_or(&MAX_IDLE_PAUSE);
+        let pause = sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+        let quiet = Deadline::after(2 * MAX_IDLE_PAUSE);
+        let changed = join(pause, select_all(reasons));
+        match &mut self.standing {
+            Standing::Inside(place) => {
+                if let Err(err) = place.wait(changed).await {
+                    self.standing = Standing::after(&err);
+                }
+            }
+            _ => drop(changed.await),
+        }
+        self.waits = if quiet.is_past() { 0 } else { self.waits + 1 };
     }
 
     /// Returns the claims that the caller may have, and sets the other items aside.

@@ -12,7 +12,8 @@ use crate::conn::ConnExt;
 use crate::model::{
     CreateOptions, Deadline, Error, ErrorKind, Mode, MultiOp, Version, ZkPath, wall_clock,
 };
-use crate::recipes::common::receipt::{sweep, write_once};
+use crate::recipes::common::receipt::{Receipt, sweep, write_once};
+use crate::recipes::common::sequence_reset::{try_reset, used_up};
 use crate::recipes::common::watched_read::{self, wait_for_change};
 use crate::recipes::common::{WaitLimit, pause_after};
 use crate::runtime::backoff;
@@ -22,6 +23,12 @@ const MAX_PRIORITY: u16 = 999;
 const MAX_ITEM_BYTES: usize = 1_000_000;
 /// How often directories are created for one put, while other clients delete them.
 const MAX_CREATE_ATTEMPTS: u32 = 10;
+/// A lane with fewer sequence numbers left is checked before each put, and is reset when it is found empty.
+const FEW_NUMBERS: u32 = 1 << 26;
+/// How long other lanes go unchecked. Using up `FEW_NUMBERS` meanwhile would take a million creates a second.
+const RECHECK_NUMBERS_AFTER: Duration = Duration::from_secs(60);
+/// A lane with fewer numbers left refuses puts. The rest is for puts that have passed the check already.
+const RESERVED_NUMBERS: u32 = 1 << 20;
 
 /// An item for [`Queue::put`]: data, and optionally a priority and a delay. Strings and bytes convert into it.
 ///
@@ -35,6 +42,8 @@ pub struct NewItem {
     data: Bytes,
     priority: Option<u16>,
     delay: Duration,
+    /// The node that is deleted when the item is stored.
+    pub(super) replaces: Option<ZkPath>,
 }
 
 impl NewItem {
@@ -44,6 +53,7 @@ impl NewItem {
             data: Bytes::copy_from_slice(data.as_ref()),
             priority: None,
             delay: Duration::ZERO,
+            replaces: None,
         }
     }
 
@@ -99,9 +109,23 @@ pub(super) async fn put(
     queue: &Queue,
     items: Vec<NewItem>,
     limit: WaitLimit,
-    mut end: BoxFuture<'_, Error>,
+    end: BoxFuture<'_, Error>,
 ) -> Result<(), Error> {
     let dirs = queue.dirs()?;
+    // All attempts share one receipt, so that only one of them is applied.
+    let mut receipt = Receipt::new(queue.conn.clone(), &dirs.receipts);
+    let stored = store(queue, dirs, items, &mut receipt, limit, end).await;
+    stored.map_err(|err| receipt.final_error(err))
+}
+
+async fn store(
+    queue: &Queue,
+    dirs: Dirs,
+    items: Vec<NewItem>,
+    receipt: &mut Receipt,
+    limit: WaitLimit,
+    mut end: BoxFuture<'_, Error>,
+) -> Result<(), Error> {
     let most = queue.max_len.unwrap_or(MAX_BATCH).min(MAX_BATCH);
     if items.len() > most {
         let why =
@@ -118,11 +142,20 @@ pub(super) async fn put(
         };
         let mut ops = to_ops(queue, &dirs, &items)?;
         let lanes: BTreeSet<ZkPath> = ops.iter().filter_map(|op| op.path().parent()).collect();
+        tokio::select! {
+            biased;
+            checked = try_join_all(lanes.iter().map(|lane| ensure_numbers(queue, lane))) => checked?,
+            err = &mut end => return Err(err),
+        };
         ops.extend(room);
-        let written = write_once(&queue.conn, &dirs.receipts, &queue.acl, ops).await;
+        let first_replaced = ops.len();
+        let replaced = items.iter().filter_map(|item| item.replaces.clone());
+        ops.extend(replaced.map(|path| MultiOp::Delete { path, version: Version::Any }));
+        let written = write_once(receipt, &queue.acl, ops).await;
         queue.shared.local.send_modify(|local| local.changed_lanes.extend(lanes.iter().cloned()));
         let Err(err) = written else { break };
         match err.kind() {
+            _ if err.index() >= Some(first_replaced) => return Err(err.at_index(None)),
             ErrorKind::BadVersion => conflicts += 1,
             ErrorKind::NoNode if creations < MAX_CREATE_ATTEMPTS => {
                 creations += 1;
@@ -132,13 +165,37 @@ pub(super) async fn put(
             }
             ErrorKind::NodeExists => {
                 let why =
-                    "the directory's sequence numbers are used up; delete it when it is empty";
+                    "an existing item has the next sequence number; wait until the queue is empty";
                 return Err(err.at_index(None).with_detail(why));
             }
             _ => return Err(err.at_index(None).at(&dirs.root)),
         }
     }
     Ok(())
+}
+
+/// Makes sure that the next items of `lane` get ascending sequence numbers.
+async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<(), Error> {
+    let checked_lanes = &queue.shared.checked_lanes;
+    if checked_lanes.lock().get(lane).is_some_and(|at| at.elapsed() < RECHECK_NUMBERS_AFTER) {
+        return Ok(());
+    }
+    for _ in 0..MAX_CREATE_ATTEMPTS {
+        let stat = queue.primary.exists(lane).await?;
+        let Some(stat) = stat.filter(|stat| stat.sequences_left() < FEW_NUMBERS) else {
+            checked_lanes.lock().insert(lane.clone(), Deadline::now());
+            return Ok(());
+        };
+        let reset = match stat.num_children {
+0 => try_reset(&queue.primary, lane, stat.next_sequence()).await,
+_ => Err(Error::new("put", lane, ErrorKind::SequenceExhausted).with_detail("they restart when the directory is empty; let workers take its items, and put again")),
+};
+        if stat.sequences_left() >= RESERVED_NUMBERS {
+            return Ok(());
+        }
+        reset?;
+    }
+    Err(used_up(lane, "other clients keep adding items"))
 }
 
 fn to_ops(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<Vec<MultiOp>, Error> {

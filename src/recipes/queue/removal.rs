@@ -34,14 +34,14 @@ pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<
         let (site, grant) = (first.site.clone(), first.guard.grant.clone());
         let mut receipt =
             (!extra.is_empty()).then(|| Receipt::new(site.conn.clone(), &site.dirs.receipts));
-        let mut ops = receipt.as_ref().map(|it| it.creation(&site.acl)).unwrap_or_default();
+        let mut ops = receipt.as_mut().map(|it| it.creation(&site.acl)).unwrap_or_default();
         ops.extend(claims.iter().flat_map(operations));
         let (has_receipt, own) = (receipt.is_some(), ops.len());
         ops.extend(extra.iter().cloned());
         for claim in claims.iter_mut() {
             claim.guard.removal = Removal::InDoubt(receipt.take());
         }
-        let Err(err) = grant.multi(ops).await else {
+        let Err(err) = grant.multi_reorderable(ops).await else {
             claims.iter_mut().for_each(mark_removed);
             return Ok(());
         };

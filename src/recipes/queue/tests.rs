@@ -300,3 +300,89 @@ async fn a_batch_that_is_too_large_for_one_request_shrinks() {
     assert_eq!(claims.len(), 500);
     queue.ack_all(claims).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_postponed_item_keeps_its_name_and_attempts_and_lets_others_pass() {
+    let (conn, queue, _) = pair(&QueueLayout::Native);
+    let queue = queue.with_max_attempts(2);
+    queue.put_all(["a", "b"]).await.unwrap();
+    let first = queue.take().await.unwrap();
+    let name = first.name().to_owned();
+    first.retry_after(Duration::from_secs(60)).await.unwrap();
+    assert_eq!(drain(&queue).await, ["b"]);
+    for lose in [MemoryConn::swallow_reply, MemoryConn::drop_request] {
+        let claim = queue.take().await.unwrap();
+        assert_eq!((claim.name(), claim.attempt()), (&*name, Some(2)));
+        lose(&conn, OpKind::Multi);
+        claim.postpone(Duration::ZERO).await.unwrap();
+    }
+    assert_eq!(queue.list().await.unwrap()[0].attempts, Some(1));
+    queue.take().await.unwrap().ack().await.unwrap();
+    assert_eq!(states(&queue).await, []);
+}
+
+#[tokio::test]
+async fn an_item_is_requeued_once_with_its_priority() {
+    for layout in layouts() {
+        let (conn, queue, other) = pair(&layout);
+        queue
+            .put_all([NewItem::new("a").with_priority(1), NewItem::new("b").with_priority(2)])
+            .await
+            .unwrap();
+        queue.take().await.unwrap().set_aside().await.unwrap();
+        let items = queue.list().await.unwrap();
+        assert_eq!(queue.requeue(&items[0]).await.unwrap_err().kind(), ErrorKind::BadArguments);
+        conn.swallow_reply(OpKind::Multi);
+        queue.requeue(&items[1]).await.unwrap();
+        assert_eq!(other.requeue(&items[1]).await.unwrap_err().kind(), ErrorKind::NoNode);
+        assert_eq!(drain(&queue).await, ["a", "b"], "{layout:?}");
+        assert_eq!(states(&queue).await, []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_wakes_few_of_many_idle_workers_and_a_backlog_wakes_all() {
+    let (conn, producer, _) = pair(&QueueLayout::Native);
+    let spies: Vec<_> = (0..20).map(|_| Arc::new(Spy::new(conn.quorum().connect()))).collect();
+    for spy in &spies {
+        let queue = Queue::new(spy.clone(), "/q");
+        tokio::spawn(async move {
+            while let Ok(claim) = queue.take().await {
+                if claim.data() == "long" {
+                    std::future::pending::<()>().await;
+                }
+                claim.ack().await.unwrap();
+            }
+        });
+    }
+    let put_and_settle = async |items: Vec<&str>| {
+        producer.put_all(items).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+    };
+    for _ in 0..3 {
+        put_and_settle(vec!["short"]).await;
+    }
+    let count_active = || spies.iter().filter(|spy| !spy.take().is_empty()).count();
+    count_active();
+    put_and_settle(vec!["short"]).await;
+    assert_eq!(count_active(), 3);
+    put_and_settle(vec!["long"; 20]).await;
+    assert_eq!(states(&producer).await, [ItemState::Claimed; 20]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_workers_at_the_head_of_the_line_only_delay_an_item() {
+    let (conn, rival, worker) = pair(&QueueLayout::Native);
+    for _ in 0..2 {
+        tree::create_all(&conn, "/q/idle/frozen-", "", Mode::EphemeralSequential).await.unwrap();
+    }
+    let mut taking = worker.take();
+    assert!(futures::poll!(&mut taking).is_pending());
+    rival.put("a").await.unwrap();
+    drain(&rival).await;
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut taking).await.is_err());
+    assert_eq!(conn.children("/q/idle").await.unwrap().names.len(), 3);
+    rival.put("b").await.unwrap();
+    let claim = tokio::time::timeout(Duration::from_secs(40), taking).await.unwrap().unwrap();
+    assert_eq!(claim.data(), "b");
+}

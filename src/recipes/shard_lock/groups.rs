@@ -8,19 +8,16 @@ use std::time::Duration;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Children, CreateOptions, Error, ErrorKind, Mode, Multi, Node, Read, ReadReply, Stat, Version,
-    ZkPath, if_exists,
+    Children, CreateOptions, Error, ErrorKind, Multi, Node, Read, ReadReply, Stat, Version, ZkPath,
+    if_exists,
 };
+use crate::recipes::common::sequence_reset::expect_creations;
 use crate::recipes::common::{PrimaryAckConn, retry_pause};
 use crate::runtime::background::{BACKGROUND, sleep};
 use crate::runtime::backoff::Backoff;
 
 use super::list::decode;
 use super::sequence_numbers::{ACK, GROUP, NODE, number_in, number_of_group, overflow_error};
-
-/// The name prefix of the temporary node of `expect_creations`. Such a name is never mistaken for a group,
-/// member or ack.
-const PROBE: &str = "probe-";
 
 /// The pauses after failed attempts to delete a group.
 const CLEANUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -307,20 +304,10 @@ pub(super) fn first(base: &ZkPath) -> ZkPath {
     base.child(&format!("{GROUP}{:010}", 0))
 }
 
-/// Adds steps that fail unless `count` children were created in `dir` so far.
-///
-/// The steps create a sequential node and delete it by the name that it has if the count is right. Both are
-/// in one transaction, so no other client sees the node. It counts as one more creation.
-pub(super) fn expect_creations(steps: Multi, dir: &ZkPath, count: i32) -> Multi {
-    steps
-        .create(dir.child(PROBE), "", Mode::PersistentSequential)
-        .delete(dir.child(&format!("{PROBE}{count:010}")), Version::Any)
-}
-
 /// The number of the next sequential node in a directory, without its highest bit: the number of creations so
 /// far. `cversion` is twice that number, minus the children.
 pub(super) fn creations(dir: &Stat) -> i32 {
-    (dir.cversion.wrapping_add(dir.num_children).cast_unsigned() >> 1).cast_signed()
+    dir.next_sequence().cast_signed()
 }
 
 #[cfg(test)]

@@ -45,6 +45,7 @@ use crate::conn::ConnExt;
 use crate::model::{
     Children, Error, ErrorKind, Lease, Multi, MultiReply, Read, ReadReply, Stat, Version, ZkPath,
 };
+use crate::recipes::common::sequence_reset::expect_creations;
 use crate::recipes::common::{LockMode, Token, Waiter};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
@@ -356,7 +357,7 @@ impl GroupMember<'_> {
             count if count > self.number => count,
             count => count | i32::MIN,
         };
-        steps = groups::expect_creations(steps, &self.group, count);
+        steps = expect_creations(steps, &self.group, count);
         let list = list::encode(members.iter().copied());
         let steps = steps.set(&self.group, list, Version::Exact(stat.version));
         match self.waiter.conn.multi(steps).await {

@@ -312,7 +312,7 @@ impl LinkCache {
             (None, Some(_)) => [Some(EventKind::Created), None],
             (Some(seen), Some(now)) if seen.czxid == now.czxid => [
                 (seen.mzxid != now.mzxid).then_some(EventKind::DataChanged),
-                (seen.pzxid != now.pzxid).then_some(EventKind::ChildrenChanged),
+                now.has_other_children_than(&seen).then_some(EventKind::ChildrenChanged),
             ],
             (Some(_), _) => [Some(EventKind::Deleted), None],
         };

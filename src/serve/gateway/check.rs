@@ -14,7 +14,9 @@ use crate::cells::{Address, CellConfig, Cells};
 use crate::conn::meta::{MetaConn, dialer};
 use crate::conn::zk::servers::Servers;
 use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{Acl, CellName, Deadline, Error, ErrorKind, Perms, Tls, ZkPath, if_exists};
+use crate::model::{
+    Acl, CellName, Deadline, Error, ErrorKind, Mode, Perms, Tls, ZkPath, if_exists,
+};
 use crate::tree;
 use crate::wire::rules::in_network;
 
@@ -65,6 +67,7 @@ async fn check_cell(
     for (replica, address) in ensembles.into_iter().enumerate() {
         let ensemble = dialer::ensemble(&CellConfig { address, replica, ..config.clone() })?;
         problems.extend(check_directory(&*ensemble, cell).await.err());
+        problems.extend(check_ephemerals(&*ensemble, cell).await.err());
         // If the server is unreachable, the session expires.
         let _ = ensemble.close().await;
     }
@@ -114,6 +117,17 @@ async fn check_servers(address: &Address, config: &CellConfig) -> Result<(), Err
     }
     let err = Error::new("serve", Cells::path_of(&config.name).as_str(), ErrorKind::NotSent);
     Err(err.with_detail(explain_full(&survey.full)))
+}
+
+/// Fails if the ensemble refuses ephemeral nodes. The parent of the probe does not exist, so nothing is created.
+async fn check_ephemerals(ensemble: &dyn crate::conn::Conn, cell: &CellName) -> Result<(), Error> {
+    let probe = ZkPath::new(DIRECTORY)?.child("missing").child("probe");
+    match ensemble.create(probe, "", Mode::Ephemeral).await {
+        Err(err) if err.kind() == ErrorKind::Unsupported => {
+            Err(err.with_op("serve").at(&Cells::path_of(cell)))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Fails unless anyone may create records and nobody may delete them, or the gateway can arrange that.

@@ -189,6 +189,10 @@ async fn open_any(
         }
         let mut order: Vec<&ProbedServer> = survey.servers.iter().collect();
         fastrand::shuffle(&mut order);
+        // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
+        if let [only] = order[..] {
+            order.push(only);
+        }
         let (mut failures, mut is_silent) = (vec![survey.failures.clone()], false);
         let tried = Deadline::now();
         for server in order {
@@ -206,6 +210,7 @@ async fn open_any(
         }
         if !is_silent && since >= start {
             failures.retain(|failure| !failure.is_empty());
+            failures.dedup();
             return Err(Refusal { why: failures.join("; "), is_full: !survey.full.is_empty() });
         }
         (since, wait) = (tried, wait * 2);

@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::cache::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
 use super::cell::GatewaySettings;
@@ -23,6 +23,7 @@ use super::metrics::CacheCounts;
 use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
 use crate::model::{Deadline, EventKind};
+use crate::runtime::backoff::Backoff;
 use crate::wire::raw::{self, RawReply};
 use crate::wire::server::watch_table::{Kinds, List};
 use crate::wire::{ErrorCode, Request};
@@ -334,7 +335,7 @@ impl SharedLink {
         SharedOutcome::Sent
     }
 
-    /// Sends `requests`, resends them if the link breaks, and returns the last reply.
+    /// Sends `requests`, resends them if the link breaks or one is throttled, and returns the last reply.
     ///
     /// Returns `None` if the link is down at the deadline, or if the cell enforces authentication.
     pub(super) async fn call(
@@ -342,24 +343,32 @@ impl SharedLink {
         requests: &[Request],
         deadline: Deadline,
     ) -> Option<SharedReply> {
-        let (last, earlier) = requests.split_last()?;
+        let mut pauses = Backoff::THROTTLED;
+        let give_up = deadline.max(Deadline::after(MAX_SILENCE));
         loop {
             let is_settled = |phase| matches!(phase, Phase::Up | Phase::Enforcing);
             self.until(deadline, is_settled).await.filter(|phase| *phase == Phase::Up)?;
-            let (sender, reply) = oneshot::channel();
+            let mut replies = Vec::new();
             {
                 let mut state = self.state.lock();
-                if self.status().phase == Phase::Up {
-                    earlier.iter().for_each(|request| state.send(request, SharedPurpose::Nobody));
-                    state.send(last, SharedPurpose::Caller(sender));
-                    self.waker.wake();
-                } else {
+                if self.status().phase != Phase::Up {
                     continue;
                 }
+                for request in requests {
+                    let (sender, reply) = oneshot::channel();
+                    state.send(request, SharedPurpose::Caller(sender));
+                    replies.push(reply);
+                }
+                self.waker.wake();
             }
-            if let Ok(reply) = reply.await {
-                return Some(reply);
+            let Ok(mut replies) = futures::future::try_join_all(replies).await else { continue };
+            if replies.iter().all(|it| it.reply.code != ErrorCode::THROTTLED_OP) {
+                return replies.pop();
             }
+            if give_up.is_past() {
+                return None;
+            }
+            sleep(pauses.next_delay()).await;
         }
     }
 

@@ -232,13 +232,9 @@ pub async fn a_negative_version_refuses_the_whole_multi(b: Bench) {
     b.make("/a", "").await;
     let wrong = Version::Exact(-1);
     let steps = || Multi::new().create(b.at("/b"), "", Mode::Persistent);
-    for steps in [
-        steps().set(b.at("/a"), "", wrong),
-        steps().delete(b.at("/a"), wrong),
-        steps().check(b.at("/a"), wrong),
-    ] {
-        refused_at(&b, steps, 1, ErrorKind::BadArguments).await;
-    }
+    refused_at(&b, steps().set(b.at("/a"), "", wrong), 1, ErrorKind::BadVersion).await;
+    refused_at(&b, steps().delete(b.at("/a"), wrong), 1, ErrorKind::BadVersion).await;
+    refused_at(&b, steps().check(b.at("/a"), wrong), 1, ErrorKind::BadArguments).await;
     assert_eq!(b.ok(b.conn.children(b.at("")).await).names, ["a"], "{b}");
 }
 

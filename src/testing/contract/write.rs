@@ -89,9 +89,10 @@ pub async fn a_negative_version_is_refused(b: Bench) {
     b.make("/a", "kept").await;
     for version in [-1, -2, i32::MIN] {
         let wrong = Version::Exact(version);
-        let refused = ErrorKind::BadArguments;
+        let refused = ErrorKind::BadVersion;
+        let acl_refused = if version == -1 { ErrorKind::BadArguments } else { refused };
         b.refused(b.conn.set(b.at("/a"), "", wrong).await, refused);
-        b.refused(b.conn.set_acl(b.at("/a"), Acl::open(), wrong).await, refused);
+        b.refused(b.conn.set_acl(b.at("/a"), Acl::open(), wrong).await, acl_refused);
         b.refused(b.conn.delete(b.at("/a"), wrong).await, refused);
     }
     assert_eq!(b.data("/a").await, "kept", "{b}");

@@ -96,7 +96,29 @@ impl Ensemble {
         properties: &str,
         settings: &str,
     ) -> Result<Ensemble, Error> {
+        Self::launch(servers, properties, settings, "new").await
+    }
+
+    /// Like [`start`](Self::start), with an age as in [`MemoryQuorum::with_age`](crate::MemoryQuorum::with_age).
+    ///
+    /// Only `/apps/main` depends on whether `seed` is odd. The nodes `/apps/old/0` to `/apps/old/31` are always two
+    /// writes below `i32::MAX` child creates and versions, and `/apps/old/minus-two-0` and so on have version -2.
+    ///
+    /// # Errors
+    ///
+    /// `Config` with the output of `cells/up`.
+    pub async fn start_aged(servers: usize, seed: u64) -> Result<Ensemble, Error> {
+        Self::launch(servers, "", "", &seed.to_string()).await
+    }
+
+    async fn launch(
+        servers: usize,
+        properties: &str,
+        settings: &str,
+        age: &str,
+    ) -> Result<Ensemble, Error> {
         let mut run = EnsembleRun::begin()?;
+        run.write("age", age)?;
         run.write("properties", properties)?;
         run.write("settings", settings)?;
         let ports = run.dir().join(CELL).join("ports");

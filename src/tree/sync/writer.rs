@@ -8,10 +8,10 @@ use super::{OPERATION, Step, SyncOptions};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Mode, Multi, MultiOp, MultiReply, Perms,
-    Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Mode, Multi, MultiOp, Op, Perms, Reply,
+    Request, Version, ZkPath,
 };
-use crate::tree::batch::{Batch, counter_step, to_request};
+use crate::tree::batch::{Batch, counter_step, send_batch, to_request};
 use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
 
 /// The maximum number of queued ACLs, and of cached results of `missing_permissions`.
@@ -49,7 +49,7 @@ pub(super) struct SyncWriter<'a> {
     batch: Batch,
     /// The steps that `batch` completes.
     steps: Vec<Step>,
-    sent: VecDeque<(Pending<Vec<MultiReply>>, Vec<Step>)>,
+    sent: VecDeque<(Pending<Reply>, Vec<Step>)>,
     /// ACLs to set. They wait for all earlier writes, which they may forbid.
     acls: Vec<(ZkPath, Vec<Acl>)>,
     /// The cached results of `missing_permissions`, by ACL.
@@ -283,8 +283,10 @@ impl<'a> SyncWriter<'a> {
         self.send();
         self.await_replies(0).await?;
         let conn = self.conn;
-        let acls =
-            self.acls.drain(..).map(|(path, acl)| (conn.set_acl(&path, acl, Version::Any), path));
+        let acls = self.acls.drain(..).map(|(path, acl)| {
+            let request = Request::new(Op::SetAcl { acl, version: Version::Any }, path.clone());
+            (conn.call(request.reorderable()), path)
+        });
         let mut done = Ok(());
         for (reply, path) in acls.collect::<Vec<_>>() {
             done = done.and(reply.await.map(|_| self.report(Step::AclSet(path))));
@@ -313,7 +315,7 @@ impl<'a> SyncWriter<'a> {
     fn send(&mut self) {
         let ops = std::mem::take(&mut self.batch).ops;
         if !ops.is_empty() {
-            self.sent.push_back((self.conn.multi(ops), std::mem::take(&mut self.steps)));
+            self.sent.push_back((send_batch(self.conn, ops), std::mem::take(&mut self.steps)));
         }
     }
 

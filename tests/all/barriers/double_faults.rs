@@ -105,7 +105,7 @@ async fn one_enter_counts_for_one_round_at_most() {
         let forgetful = Intercept::new(conn.clone()).on(move |request| {
             let reply = first.take_if(|_| matches!(request.op, Op::Create { .. }))?;
             let unknown = request.error(ErrorKind::OutcomeUnknown);
-            let (created, deadline) = (inner.call(request.clone()), request.deadline);
+            let (created, deadline) = (inner.call(request.clone()), request.deadline());
             Some(Pending::new(async move {
                 reply.wait().await;
                 if !expires {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::recipes::Released;
+use zkcells::testing::cells::next_age;
 use zkcells::{
     Acl, ConnExt as _, ErrorKind, Loss, MemoryConn, MemoryQuorum, Mode, Perms, SessionOptions,
     Version, ZkPath, tree,
@@ -29,7 +30,8 @@ struct Rig {
 impl Rig {
     async fn new(recipe: Arc<dyn Recipe>) -> Rig {
         println!("{}", recipe.name());
-        let quorum = MemoryQuorum::new();
+        let age = next_age();
+        let quorum = MemoryQuorum::new().with_age(age);
         let options = SessionOptions::default().with_session_timeout(TIMEOUT);
         let [faulty, healthy] = [(); 2].map(|()| Arc::new(quorum.connect_with(options.clone())));
         let path = format!("/app/{}", recipe.name());
@@ -37,6 +39,11 @@ impl Rig {
         rig.recipe.prepare(rig.healthy.clone(), &rig.path).await;
         // Later requests come from contenders, and create no directories.
         tree::ensure_path(&rig.healthy, &rig.dir).await.unwrap();
+        // The first contender meets the limits. `old_ensembles` has contenders that meet them together.
+        if age % 2 == 1 && rig.recipe.outlives_its_numbers() {
+            rig.quorum.set_sequence(&rig.dir, i32::MAX).unwrap();
+            rig.quorum.set_data_version(&rig.dir, i32::MAX).unwrap();
+        }
         assert_eq!(rig.acquire(&rig.healthy).await.release().await, Released::Released);
         rig
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells::testing::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
 use zkcells::{
     Cells, Conn, ConnExt as _, MemoryQuorum, MetaConn, MountedConn, SessionOptions, ZkConn,
 };
@@ -24,23 +24,24 @@ enum Place {
 
 impl Backend {
     pub fn memory() -> Backend {
-        Backend { place: Place::Memory(MemoryQuorum::new()), root: format!("/{}", fresh_root()) }
+        Backend { place: Place::Memory(aged_quorum()), root: format!("/{}", fresh_root()) }
     }
 
     pub fn mounted() -> Backend {
-        let quorum = MemoryQuorum::from_json(r#"{"/zk/nyc": ""}"#).unwrap();
+        let quorum = MemoryQuorum::from_json(r#"{"/zk/nyc": ""}"#).unwrap().with_age(next_age());
         Backend { place: Place::Mounted(quorum), ..Backend::memory() }
     }
 
     pub fn quorum() -> Backend {
         let addrs = LocalCells::up().unwrap().addrs("nyc").unwrap();
-        Backend { place: Place::Quorum(addrs), root: format!("/{}", fresh_root()) }
+        Backend { place: Place::Quorum(addrs + AGED_ROOT), root: format!("/{}", fresh_root()) }
     }
 
     pub fn meta() -> Backend {
         let local = LocalCells::up().unwrap();
         let (nyc, sjc) = (local.addrs("nyc").unwrap(), local.addrs("sjc").unwrap());
-        let config = format!(r#"{{"nyc": "{nyc}", "sjc": "{sjc}"}}"#);
+        let config =
+            format!(r#"{{"nyc": "{nyc}", "sjc": {{"addrs": "{sjc}", "root": "{AGED_ROOT}"}}}}"#);
         Backend { place: Place::Meta(config), root: format!("/zk/sjc/{}", fresh_root()) }
     }
 

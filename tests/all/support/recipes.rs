@@ -88,6 +88,11 @@ pub trait Recipe: Send + Sync + 'static {
         ""
     }
 
+    /// Whether it keeps working when its directory has no sequence numbers left.
+    fn outlives_its_numbers(&self) -> bool {
+        true
+    }
+
     /// Whether one client holds everything, instead of a part.
     fn is_exclusive(&self) -> bool {
         true
@@ -228,6 +233,10 @@ impl ForATurn {
 }
 
 impl Recipe for TheQueue {
+    fn outlives_its_numbers(&self) -> bool {
+        false
+    }
+
     fn name(&self) -> &'static str {
         "queue"
     }

@@ -7,6 +7,7 @@ use fastrand::Rng;
 use futures::future::select_all;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
+use zkcells::testing::cells::next_age;
 use zkcells::testing::servers::Ensemble;
 use zkcells::{SessionOptions, ZkConn};
 
@@ -50,7 +51,7 @@ impl<T> Drop for Taken<'_, T> {
 /// Returns three healthy servers.
 pub async fn ensemble() -> Taken<'static, Ensemble> {
     static SHARED: Pool<Ensemble, 3> = Pool::new();
-    let start = async || Ensemble::start(3).await.unwrap();
+    let start = async || Ensemble::start_aged(3, next_age()).await.unwrap();
     let ensemble = SHARED.take(start).await;
     heal(&ensemble).await;
     ensemble

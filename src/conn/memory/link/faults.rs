@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::conn::MemoryConn;
+use crate::model::SessionState;
 use crate::model::fault::{FaultCounts, Target};
 
 impl MemoryConn {
@@ -197,6 +198,37 @@ impl MemoryConn {
     pub fn drop_request(&self, target: impl Into<Target>) {
         let target = target.into();
         self.link.update(|_, state| state.faults.drop.push(target));
+    }
+
+    /// Delivers the last [dropped](Self::drop_request) request after all, as a frozen follower does when it resumes.
+    /// Returns whether it has succeeded.
+    ///
+    /// Only an ensemble with [local sessions](crate::MemoryQuorum::with_local_sessions) accepts it, and only after
+    /// its session has ended.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// use zkcells::{ConnExt, ErrorKind, LocalSessions, MemoryQuorum, Mode, fault::OpKind};
+    /// let conn = MemoryQuorum::new().with_local_sessions(LocalSessions::Upgrading).connect();
+    /// conn.drop_request(OpKind::Create);
+    /// let created = conn.create("/a", "", Mode::Persistent).await;
+    /// assert_eq!(created.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    /// assert!(conn.deliver_dropped());
+    /// assert!(conn.exists("/a").await?.is_some());
+    /// # Ok(()) }
+    /// ```
+    pub fn deliver_dropped(&self) -> bool {
+        let link = &self.link;
+        let Some((session, request)) = link.state().faults.dropped.take() else { return false };
+        if !link.quorum.state().accepts_late(session, &request.op) {
+            return false;
+        }
+        // The request keeps the permissions of its ended session.
+        let stand_in = link.quorum.open(&link.params, 1, &link.events).id();
+        let mut quorum = link.quorum.state();
+        let result = quorum.execute(stand_in, &request.op, &request.path);
+        quorum.end_session(stand_in, SessionState::Closed);
+        result.is_ok()
     }
 
     // --- events

@@ -28,7 +28,8 @@ use super::quorum::events::EventDelivery;
 use super::quorum::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::engine::job::Job;
-use crate::conn::engine::outcome::max_zxid;
+use crate::conn::engine::zxids::SeenZxids;
+
 use crate::conn::engine::owned_node::{Call, unclaimed};
 use crate::model::fault::{FaultCounts, OpKind, Target, take};
 use crate::model::{
@@ -64,8 +65,7 @@ struct LinkState {
     /// Writes whose replies were lost.
     unresolved: BTreeMap<u64, Job>,
     next_seq: u64,
-    /// The highest zxid that any reply has shown.
-    last_zxid: i64,
+    zxids: SeenZxids,
     /// Whether the task of the module `timer` is running.
     is_timer_running: bool,
     /// The id of the last session whose end was added to `counts`.
@@ -99,6 +99,8 @@ struct InjectedFaults {
     swallow: Vec<Target>,
     /// Each target matches one request, which is lost before it is executed.
     drop: Vec<Target>,
+    /// The last request that `drop` has matched, with its session.
+    dropped: Option<(i64, Arc<Request>)>,
 }
 
 impl MemoryLink {
@@ -119,7 +121,7 @@ impl MemoryLink {
             delayed: VecDeque::new(),
             unresolved: BTreeMap::new(),
             next_seq: 0,
-            last_zxid: 0,
+            zxids: SeenZxids::default(),
             is_timer_running: false,
             counted_session: 0,
         };
@@ -180,7 +182,7 @@ impl MemoryLink {
         if matches!(state.status, LinkStatus::Closed) {
             return Err(request.error(ErrorKind::Closed));
         }
-        if request.deadline.is_past() {
+        if request.deadline().is_past() {
             return Err(request.error(ErrorKind::NotSent).with_detail("its deadline had passed"));
         }
         if let Some(why) = &self.params.auth_failure {
@@ -197,27 +199,33 @@ impl MemoryLink {
             if job.is_withdrawn() {
                 continue;
             }
-            if job.request.deadline.is_past() {
+            if job.request.deadline().is_past() {
                 job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
                 continue;
             }
             let kind = kind_of(&job.request.op);
-            let paths = paths_of(&job.request);
+            let paths: Vec<String> =
+                job.request.paths().into_iter().map(ToString::to_string).collect();
             let take_fault = |targets: &mut Vec<Target>| {
                 !targets.is_empty() && kind.is_some_and(|kind| take(targets, kind, &paths))
             };
-            job.zxid_before = state.last_zxid;
+            // The session may have ended with a restore of the ensemble.
+            if state.session.state().is_over() {
+                state.zxids = SeenZxids::default();
+            }
+            job.zxid_before = state.zxids.bound(&job.request.path);
+            job.origin = self.quorum.state().origin(state.session.id(), &job.request);
             if take_fault(&mut state.faults.drop) {
                 state.counts.dropped += 1;
+                state.faults.dropped = Some((state.session.id(), job.request.clone()));
                 state.requeue(seq, job);
                 self.disconnect(state);
                 continue;
             }
             let swallowed = take_fault(&mut state.faults.swallow);
-            let before = state.last_zxid;
+
             let result = self.execute(state, &job.request);
             if swallowed {
-                state.last_zxid = before;
                 state.counts.swallowed += 1;
                 // Dropping the lost reply also withdraws any watch that the request has set.
                 drop(result);
@@ -240,7 +248,9 @@ impl MemoryLink {
                     self.open_next_session(state)
                 }
                 result => {
-                    state.last_zxid = state.last_zxid.max(result.as_ref().map_or(0, max_zxid));
+                    if let Ok(reply) = &result {
+                        state.zxids.observe(request, reply);
+                    }
                     return result;
                 }
             }
@@ -248,6 +258,7 @@ impl MemoryLink {
     }
 
     fn open_next_session(&self, state: &mut LinkState) {
+        state.zxids = SeenZxids::default();
         let generation = state.session.generation() + 1;
         state.session = self.quorum.open(&self.params, generation, &self.events);
     }
@@ -316,13 +327,4 @@ fn kind_of(op: &Op) -> Option<OpKind> {
         Op::Session => return None,
         _ => OpKind::Read,
     })
-}
-
-/// The paths that a request reads or writes.
-fn paths_of(request: &Request) -> Vec<String> {
-    match &request.op {
-        Op::Multi(ops) => ops.iter().map(|op| op.path().to_string()).collect(),
-        Op::ReadMany(reads) => reads.iter().map(|read| read.path().to_string()).collect(),
-        _ => vec![request.path.to_string()],
-    }
 }

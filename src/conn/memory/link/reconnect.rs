@@ -5,11 +5,14 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 
 use super::{LinkState, LinkStatus, MemoryLink};
 use crate::conn::Pending;
+use crate::conn::engine::late_copy::ServerKind;
 use crate::conn::engine::outcome;
 use crate::conn::engine::owned_node::CallbackConn;
+use crate::conn::engine::zxids::SeenZxids;
 use crate::model::{ErrorKind, Request, SessionState};
 
 impl MemoryLink {
@@ -48,6 +51,9 @@ impl MemoryLink {
         // Delayed events are delivered with the changes that were missed.
         self.events.flush();
         let session = state.session.id();
+        if self.quorum.state().is_local(session) {
+            self.quorum.expire(session);
+        }
         let expired = client.and_then(|it| self.quorum.state().reconnect(session, it).err());
         if let Some(client) = expired {
             client.end(SessionState::Expired);
@@ -63,19 +69,28 @@ impl MemoryLink {
         if !unresolved.is_empty() && state.session.state().is_over() {
             self.open_next_session(state);
         }
-        let (quorum, session) = (self.quorum.clone(), state.session.id());
+        let quorum = self.quorum.clone();
+        let session = state.session.id();
+        let server =
+            if quorum.has_local_sessions() { ServerKind::Member } else { ServerKind::Standalone };
+        // As with `ZkConn`, a new connection knows only the zxids that it has read itself.
+        let zxids = Arc::new(Mutex::new(SeenZxids::default()));
+        let seen = zxids.clone();
         let reader = CallbackConn(Arc::new(move |request: Request| {
-            Pending::ready(quorum.state().execute(session, &request.op, &request.path))
+            let result = quorum.state().execute(session, &request.op, &request.path);
+            Pending::ready(result.inspect(|reply| seen.lock().observe(&request, reply)))
         }));
         for (seq, job) in unresolved {
+            let late_copy = job.origin.late_copy(&job.request, session, server);
             // Never pending: the ensemble answers at once.
-            let outcome = outcome::resolve(&reader, &job.request, job.zxid_before).now_or_never();
+            let outcome =
+                outcome::resolve(&reader, &job.request, job.zxid_before, late_copy).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
-            state.last_zxid =
-                state.last_zxid.max(outcome.as_ref().map_or(0, outcome::WriteOutcome::max_zxid));
+
             state.waiting.extend(job.resolved(outcome).map(|job| (seq, job)));
         }
+        state.zxids = std::mem::take(&mut zxids.lock());
     }
 
     /// Ends the session and all waiting calls.

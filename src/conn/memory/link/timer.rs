@@ -46,20 +46,20 @@ impl MemoryLink {
             next = Some(next.map_or(deadline, |next: Deadline| next.min(deadline)));
         };
         state.waiting.retain(|_, job| {
-            let past = job.request.deadline.is_past();
+            let past = job.request.deadline().is_past();
             if past {
                 job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
             } else {
-                schedule(job.request.deadline);
+                schedule(job.request.deadline());
             }
             !past
         });
         let delayed = state.delayed.iter_mut().map(|it| &mut it.job);
         for job in state.unresolved.values_mut().chain(delayed).filter(|job| !job.is_withdrawn()) {
-            if job.request.deadline.is_past() {
+            if job.request.deadline().is_past() {
                 job.unanswered("no reply by the deadline");
             } else {
-                schedule(job.request.deadline);
+                schedule(job.request.deadline());
             }
         }
         state.unresolved.retain(|_, job| job.is_needed());

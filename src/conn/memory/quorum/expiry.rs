@@ -47,7 +47,7 @@ fn millis(ttl: Duration) -> i64 {
 }
 
 /// The nodes with a limited lifetime.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ExpiryIndex {
     nodes: BTreeSet<(Lifetime, ZkPath)>,
     /// The earliest time at which a TTL node may expire.

@@ -5,11 +5,13 @@
 //! server side.
 
 pub(super) mod access;
+pub(super) mod age;
 mod clock;
 pub(super) mod disconnected;
 pub(super) mod events;
 pub(super) mod expiry;
 pub(super) mod json;
+pub(super) mod local_sessions;
 #[cfg(any(test, feature = "serve"))]
 pub(super) mod members;
 #[cfg(any(test, feature = "serve"))]
@@ -30,7 +32,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::AbortHandle;
 
-use crate::model::{Deadline, Error, ErrorKind, IntoPath, Session, SessionState, paused_clock};
+use crate::model::{Deadline, Error, ErrorKind, Session, SessionState, paused_clock};
 use crate::runtime::background::sleep;
 use events::EventDelivery;
 use session_params::SessionParams;
@@ -156,7 +158,7 @@ impl MemoryQuorum {
         MemoryQuorum(Arc::new(SharedQuorum {
             name: file.unwrap_or_else(|| format!("#{number}")),
             // Different ensembles of a process never share session ids, so that mixing them up is detected.
-            last_session: AtomicI64::new((1 << 56) | ((number & 0xff_ffff) << 32)),
+            last_session: AtomicI64::new((number & 0xff_ffff) << 32),
             state: Mutex::new(QuorumState::new()),
             listeners: Mutex::default(),
             expiry_timer: Mutex::default(),
@@ -225,24 +227,6 @@ impl MemoryQuorum {
         self.state().end_session(session, SessionState::Expired)
     }
 
-    /// Sets the number of the next sequential node below `parent`, as if that many had been created.
-    ///
-    /// For tests of counter overflow. As in 3.8.0, numbers wrap after `i32::MAX` only within one multi.
-    ///
-    /// # Errors
-    ///
-    /// `BadPath`, `NoNode`.
-    #[doc(hidden)]
-    pub fn set_sequence(&self, parent: impl IntoPath, next: i32) -> Result<(), Error> {
-        let parent = parent.into_path()?;
-        let mut state = self.state();
-        let Some(record) = state.tree.get_mut(&parent) else {
-            return Err(Error::new("set_sequence", &parent, ErrorKind::NoNode));
-        };
-        (record.creates, record.next) = (next, next);
-        Ok(())
-    }
-
     /// Opens a session for a connection that gets its watch events through `events`.
     pub(super) fn open(
         &self,
@@ -250,7 +234,8 @@ impl MemoryQuorum {
         generation: u64,
         events: &Arc<EventDelivery>,
     ) -> Session {
-        let id = self.0.last_session.fetch_add(1, Ordering::Relaxed) + 1;
+        let number = self.0.last_session.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = (self.state().first_server_id << 56) | number;
         let timeout = params.options.session_timeout;
         let cell =
             params.options.label.clone().unwrap_or_else(|| format!("memory({})", self.0.name));
@@ -264,6 +249,7 @@ impl MemoryQuorum {
             events: events.clone(),
             sender: Some(sender),
             expiry_key: None,
+            is_upgraded: false,
         });
         session
     }

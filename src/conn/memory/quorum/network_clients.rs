@@ -27,11 +27,25 @@ pub(crate) struct NetworkClients {
     pub(crate) members: Vec<ServedMember>,
     /// Whether the members cannot reach each other.
     pub(crate) is_partitioned: bool,
-    pub(crate) lost_replies: Vec<LostReply>,
+    pub(crate) request_faults: Vec<PlannedFault>,
+    /// The share of requests that get `ThrottledOp`, in percent.
+    pub(crate) throttled_percent: u8,
+    /// Chooses those requests, in the same way in each run.
+    pub(crate) throttle_rng: fastrand::Rng,
 }
 
-/// Describes a request whose reply is to be lost.
-pub(crate) struct LostReply {
+/// What happens to one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestFault {
+    /// It is executed, and its connection closes before the reply.
+    LoseReply,
+    /// It is not executed, and gets `ThrottledOp`.
+    Throttle,
+}
+
+/// A fault that waits for a matching request.
+pub(crate) struct PlannedFault {
+    pub(crate) fault: RequestFault,
     pub(crate) op: Option<OpCode>,
     /// The start of its path.
     pub(crate) prefix: String,
@@ -107,7 +121,7 @@ pub(crate) struct NetworkClient {
     pub(crate) last_request: i64,
     /// `None` while the client is disconnected.
     pub(crate) link: Option<NetworkLink>,
-    /// The read-only member that has opened the session. No other member knows it.
+    /// The member that has opened a local or read-only session. No other member knows it.
     pub(crate) local_to: Option<usize>,
 }
 
@@ -151,7 +165,9 @@ impl Default for NetworkClients {
             settings: ServedSettings::default(),
             members: vec![ServedMember::default()],
             is_partitioned: false,
-            lost_replies: Vec::new(),
+            request_faults: Vec::new(),
+            throttled_percent: 0,
+            throttle_rng: fastrand::Rng::with_seed(0),
         }
     }
 }

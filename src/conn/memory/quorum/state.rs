@@ -10,14 +10,16 @@ use super::access::{self, ClientIdentity};
 use super::clock::Clock;
 use super::events::EventDelivery;
 use super::expiry::CONTAINER_CHECK_INTERVAL;
+use super::local_sessions::LocalSessions;
 #[cfg(any(test, feature = "serve"))]
 use super::network_clients::NetworkClients;
 use super::transaction::Transaction;
 use super::tree::{DataNode, DataTree, TxnStamp};
 use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
+use crate::conn::engine::late_copy::Origin;
 use crate::model::{
     Children, Deadline, Error, ErrorKind, Identity, Lease, LeaseFrom, MultiOp, Op, Perms, Reply,
-    Session, SessionSender, TreeWatch, Watch, ZkPath, null,
+    Request, Session, SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
 /// A session on the ensemble.
@@ -29,6 +31,8 @@ pub(super) struct LocalClient {
     pub(super) sender: Option<SessionSender>,
     /// The session's entry in [`QuorumState::expiry_queue`] while the client is disconnected.
     pub(super) expiry_key: Option<(i64, i64)>,
+    /// Whether it has asked for an ephemeral node, which makes a local session global.
+    pub(super) is_upgraded: bool,
 }
 
 /// The mutable state of an ensemble, protected by one lock.
@@ -40,6 +44,11 @@ pub(crate) struct QuorumState {
     pub(super) watches: LocalWatches,
     pub(crate) clock: Clock,
     pub(crate) zxid: i64,
+    /// The id of the first server. A server's id is the first byte of its session ids.
+    pub(crate) first_server_id: i64,
+    /// The seed of `MemoryQuorum::with_age`.
+    pub(super) age: Option<u64>,
+    pub(crate) local_sessions: LocalSessions,
     /// Clients that speak ZooKeeper's protocol.
     #[cfg(any(test, feature = "serve"))]
     pub(crate) served: NetworkClients,
@@ -64,6 +73,9 @@ impl QuorumState {
             watches: LocalWatches::default(),
             clock,
             zxid: 0,
+            first_server_id: 1,
+            age: None,
+            local_sessions: LocalSessions::Disabled,
             #[cfg(any(test, feature = "serve"))]
             served: NetworkClients::default(),
             version: [3, 8, 0],
@@ -103,7 +115,9 @@ impl QuorumState {
     }
 
     fn answer(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
-        let client = self.clients.get(&session).ok_or(ErrorKind::SessionExpired)?;
+        let client = self.clients.get_mut(&session).ok_or(ErrorKind::SessionExpired)?;
+        client.is_upgraded |=
+            self.local_sessions == LocalSessions::Upgrading && op.creates_ephemeral();
         // As with servers: a quorum commit proves that the session is alive, a read does not.
         if let Some(sender) = &client.sender
             && (op.is_write() || matches!(op, Op::Sync))
@@ -177,6 +191,32 @@ impl QuorumState {
             Op::Lease { from, czxid } => self.lease(session, path, *from, *czxid)?,
             Op::Session => Reply::Session(client_of(&self.clients, session)?.session.clone()),
         })
+    }
+
+    /// Whether only one server knows the session of a `MemoryConn`.
+    pub(crate) fn is_local(&self, session: i64) -> bool {
+        self.local_sessions != LocalSessions::Disabled
+            && self.clients.get(&session).is_some_and(|client| !client.is_upgraded)
+    }
+
+    /// Returns what the client of `session` knows about it when it sends `request`.
+    pub(crate) fn origin(&self, session: i64, request: &Request) -> Origin {
+        let is_own =
+            |path| self.tree.get(path).is_some_and(|node| node.lifetime.owner() == session);
+        Origin {
+            session,
+            may_be_upgraded: !self.is_local(session),
+            needs_own_node: request.paths().into_iter().any(is_own),
+        }
+    }
+
+    /// Whether the leader accepts a write from a server that `session` has left.
+    ///
+    /// With local sessions, it takes any session that it does not know for a local session of that server.
+    pub(crate) fn accepts_late(&self, session: i64, op: &Op) -> bool {
+        self.local_sessions != LocalSessions::Disabled
+            && !self.clients.contains_key(&session)
+            && !op.creates_ephemeral()
     }
 
     fn acl(&self, session: i64, path: &ZkPath) -> Result<Reply, Error> {
@@ -286,6 +326,7 @@ impl QuorumState {
         let mut transaction = Transaction::new(&mut self.tree, who, session, stamp);
         // An initial tree is loaded without a session, and may exceed its quotas.
         transaction.enforces_quotas = self.enforces_quotas && session != 0;
+        transaction.refuses_ephemerals = self.local_sessions == LocalSessions::NotUpgrading;
         #[cfg(any(test, feature = "serve"))]
         (transaction.has_sasl = self.served.has_sasl());
         let done = work(&mut transaction)?;

@@ -37,6 +37,7 @@ pub(crate) struct Transaction<'a> {
     /// Whether ACLs may name SASL users.
     pub(super) has_sasl: bool,
     pub(super) enforces_quotas: bool,
+    pub(super) refuses_ephemerals: bool,
     stamp: TxnStamp,
     undo_log: Vec<Undo>,
     changes: Vec<NodeChange>,
@@ -56,6 +57,7 @@ impl<'a> Transaction<'a> {
             session,
             has_sasl: false,
             enforces_quotas: false,
+            refuses_ephemerals: false,
             stamp,
             undo_log,
             changes,
@@ -108,6 +110,9 @@ impl<'a> Transaction<'a> {
         lifetime: Lifetime,
         is_sequential: bool,
     ) -> Result<(ZkPath, Stat), Error> {
+        if self.refuses_ephemerals && matches!(lifetime, Lifetime::Ephemeral(_)) {
+            return Err(Error::ephemeral_on_local_session());
+        }
         // Servers look up the parent before they check the path, which may be a prefix such as `/a/`.
         let (parent, _) = path.rsplit_once('/').ok_or(ErrorKind::BadArguments)?;
         let acl = access::fix_up(acl, self.who, self.has_sasl)?;

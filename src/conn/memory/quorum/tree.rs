@@ -20,7 +20,7 @@ pub(crate) struct TxnStamp {
 }
 
 /// A stored node: its data, ACL, children and stat fields.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct DataNode {
     /// `None` is null, which is not the same as empty data.
     pub(crate) data: Option<Bytes>,
@@ -63,6 +63,11 @@ impl DataNode {
             ctime: stamp.time,
             children: BTreeSet::new(),
         }
+    }
+
+    pub(super) fn set_sequence(&mut self, next: i32) {
+        self.creates = next;
+        self.next = next;
     }
 
     pub(super) fn has_children(&self) -> bool {
@@ -112,7 +117,7 @@ pub(super) enum Undo {
 }
 
 /// All nodes by path. Every node except `/` has its parent here.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct DataTree {
     pub(crate) nodes: HashMap<ZkPath, DataNode>,
     pub(crate) expiry: ExpiryIndex,

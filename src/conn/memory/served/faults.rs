@@ -1,12 +1,12 @@
 //! The faults that tests inject into a served ensemble: stopped members, partitions, and lost replies.
 
 use crate::conn::memory::quorum::MemoryQuorum;
-use crate::conn::memory::quorum::network_clients::{LostReply, NetworkClients};
+use crate::conn::memory::quorum::network_clients::{NetworkClients, PlannedFault, RequestFault};
 use crate::wire::server::outbox::ConnectionEnd;
 use crate::wire::{OpCode, Request};
 
-/// How many replies may wait to be lost.
-const MAX_LOST_REPLIES: usize = 1000;
+/// How many faults may wait for their requests.
+const MAX_PLANNED_FAULTS: usize = 1000;
 
 impl MemoryQuorum {
     /// Starts or stops `members` in one step.
@@ -24,16 +24,29 @@ impl MemoryQuorum {
         state.elect();
     }
 
-    /// Loses the reply to the next matching request. Returns `false` if too many are waiting.
-    pub(crate) fn lose_served_reply(&self, op: Option<OpCode>, prefix: String) -> bool {
-        let waiting = &mut self.state().served.lost_replies;
-        let has_room = waiting.len() < MAX_LOST_REPLIES;
-        waiting.extend(has_room.then(|| LostReply { op: op.map(family), prefix }));
+    /// Applies `fault` to the next matching request. Returns `false` if too many faults are waiting.
+    pub(crate) fn plan_fault(
+        &self,
+        fault: RequestFault,
+        op: Option<OpCode>,
+        prefix: String,
+    ) -> bool {
+        let waiting = &mut self.state().served.request_faults;
+        let has_room = waiting.len() < MAX_PLANNED_FAULTS;
+        if has_room {
+            waiting.push(PlannedFault { fault, op: op.map(family), prefix });
+        }
         has_room
     }
 
-    pub(crate) fn keep_served_replies(&self) {
-        self.state().served.lost_replies.clear();
+    pub(crate) fn set_throttled_percent(&self, percent: u8) {
+        self.state().served.throttled_percent = percent;
+    }
+
+    pub(crate) fn clear_request_faults(&self) {
+        let served = &mut self.state().served;
+        served.request_faults.clear();
+        served.throttled_percent = 0;
     }
 
     /// Ends the session of a network client. Returns whether it existed.
@@ -59,7 +72,7 @@ fn family(op: OpCode) -> OpCode {
     }
 }
 
-impl LostReply {
+impl PlannedFault {
     fn matches(&self, request: &Request) -> bool {
         let parts = match request {
             Request::Multi { ops } | Request::MultiRead { ops } => &ops.0[..],
@@ -76,9 +89,16 @@ impl LostReply {
 }
 
 impl NetworkClients {
-    /// Whether the reply to `request` is to be lost. Each fault applies once.
-    pub(super) fn loses_reply(&mut self, request: &Request) -> bool {
-        let found = self.lost_replies.iter().position(|lost| lost.matches(request));
-        found.map(|index| self.lost_replies.remove(index)).is_some()
+    /// Returns the fault that `request` meets. Each planned fault applies once.
+    pub(super) fn take_fault(&mut self, request: &Request) -> Option<RequestFault> {
+        if let Some(index) = self.request_faults.iter().position(|fault| fault.matches(request)) {
+            return Some(self.request_faults.remove(index).fault);
+        }
+        let is_exempt = matches!(
+            request.op(),
+            OpCode::Ping | OpCode::CloseSession | OpCode::Auth | OpCode::Sasl
+        );
+        let is_throttled = !is_exempt && self.throttle_rng.u8(..100) < self.throttled_percent;
+        is_throttled.then_some(RequestFault::Throttle)
     }
 }

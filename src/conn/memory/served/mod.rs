@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::LocalSessions;
 use super::quorum::access::ClientIdentity;
 use super::quorum::members::ServedMember;
-pub(crate) use super::quorum::network_clients::{Attached, ServedSettings};
+pub(crate) use super::quorum::network_clients::{Attached, RequestFault, ServedSettings};
 use super::quorum::network_clients::{NetworkClient, NetworkLink};
 use super::quorum::transaction::is_system_node;
 use super::quorum::{MemoryQuorum, json};
@@ -38,6 +39,11 @@ pub(crate) enum InitialTree {
 }
 
 impl MemoryQuorum {
+    /// Returns the server id of the member with the index `member`.
+    pub(crate) fn server_id(&self, member: usize) -> usize {
+        self.state().first_server_id as usize + member
+    }
+
     /// Sets how network clients are served, and starts that many `members`.
     pub(crate) fn start_serving(&self, settings: ServedSettings, members: usize) {
         let mut state = self.state();
@@ -58,7 +64,11 @@ impl MemoryQuorum {
     ) -> Option<Attached> {
         let mut state = self.state();
         state.expire_due();
+        let is_read_only = state.served.mode(member) == MemberMode::ReadOnly;
+        let has_local_sessions = state.local_sessions != LocalSessions::Disabled;
+        let server_id = state.first_server_id + member as i64;
         let local_to = match state.served.mode(member) {
+            MemberMode::Leader | MemberMode::Follower if has_local_sessions => Some(member),
             MemberMode::Standalone | MemberMode::Leader | MemberMode::Follower => None,
             MemberMode::ReadOnly if request.read_only == Some(true) => Some(member),
             MemberMode::ReadOnly | MemberMode::Looking | MemberMode::Stopped => return None,
@@ -73,7 +83,7 @@ impl MemoryQuorum {
                 }
                 let served = &mut state.served;
                 served.last_session += 1;
-                let session = served.last_session | ((member as i64 + 1) << 56);
+                let session = served.last_session | (server_id << 56);
                 let password = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
                 let client =
                     NetworkClient { password, timeout, last_request: now, link: None, local_to };
@@ -85,12 +95,13 @@ impl MemoryQuorum {
         let (zxid, served) = (state.zxid, &mut state.served);
         let known = served.clients.get(&session);
         // Only a quorum can resume its sessions.
-        if local_to.is_some() && known.is_some_and(|client| client.local_to.is_none()) {
+        if is_read_only && known.is_some_and(|client| client.local_to.is_none()) {
             return None;
         }
         let is_valid = |client: &&NetworkClient| {
             let has_password = request.passwd.0.as_ref() == Some(&client.password);
-            client.local_to == local_to && (request.session_id == 0 || has_password)
+            client.local_to.is_none_or(|owner| owner == member)
+                && (request.session_id == 0 || has_password)
         };
         let Some(password) = known.filter(is_valid).map(|client| client.password.clone()) else {
             out.payload(&ConnectResponse::expired(request).encode());
@@ -101,7 +112,7 @@ impl MemoryQuorum {
             timeout: i32::try_from(timeout).unwrap_or(i32::MAX),
             session_id: session,
             passwd: Hidden(Some(password)),
-            read_only: request.read_only.map(|_| local_to.is_some()),
+            read_only: request.read_only.map(|_| is_read_only),
         };
         out.payload(&response.encode());
         served.disconnect(session, ConnectionEnd::Now);
@@ -155,6 +166,8 @@ impl MemoryQuorum {
         state.tree.restart();
         state.rewind_clock();
         state.restore(saved)?;
-        state.fill(nodes)
+        state.fill(nodes)?;
+        state.age_tree();
+        Ok(())
     }
 }

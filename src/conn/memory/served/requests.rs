@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Attached, sasl};
+use super::{Attached, RequestFault, sasl};
+use crate::conn::memory::LocalSessions;
 use crate::conn::memory::quorum::MemoryQuorum;
 use crate::conn::memory::quorum::access::{self, ClientIdentity};
 use crate::conn::memory::quorum::expiry::Lifetime;
@@ -18,6 +19,7 @@ use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
 use crate::wire::rules::create_flags::{self, CONTAINER, TTL, TTL_SEQUENTIAL, has_ttl};
 use crate::wire::rules::{MAX_TTL_MILLIS, or_root};
 use crate::wire::server::outbox::{ConnectionEnd, Outbox};
+use crate::wire::server::status::MemberMode;
 use crate::wire::server::watch_table::{Kinds, WatchLists};
 use crate::wire::{
     Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
@@ -28,6 +30,8 @@ use crate::wire::{
 struct Caller {
     session: i64,
     identities: Arc<[ClientIdentity]>,
+    /// The mode of the member that the client is connected to.
+    mode: MemberMode,
 }
 
 impl MemoryQuorum {
@@ -47,14 +51,22 @@ impl MemoryQuorum {
             client.last_request = now;
         }
         let Some(link) = &client.link else { return out.end(ConnectionEnd::Now) };
-        let is_read_only = client.local_to.is_some();
-        let caller = Caller { session: from.session, identities: link.identities.clone() };
-        let is_lost = matches!(&request, Some(Ok(request)) if state.served.loses_reply(request));
-        if is_lost {
+        let member = link.member;
+        let identities = link.identities.clone();
+        let caller = Caller { session: from.session, identities, mode: state.served.mode(member) };
+        let is_read_only = caller.mode == MemberMode::ReadOnly;
+        let fault = match &request {
+            Some(Ok(request)) => state.served.take_fault(request),
+            _ => None,
+        };
+        if fault == Some(RequestFault::LoseReply) {
             // Earlier replies still arrive, and no later frame does.
             out.end(ConnectionEnd::WhenSent);
         }
         match request {
+            _ if fault == Some(RequestFault::Throttle) => {
+                out.reply(xid, state.zxid, &Err(ErrorCode::THROTTLED_OP));
+            }
             Some(Ok(request)) if is_read_only && needs_quorum(&request) => {
                 out.reply(xid, state.zxid, &Err(ErrorCode::NOT_READ_ONLY));
             }
@@ -85,6 +97,7 @@ impl MemoryQuorum {
                 out.end(ConnectionEnd::WhenSent);
             }
             Some(Ok(request)) => {
+                state.upgrade_session(from, &request);
                 let result = state.reply(&caller, request);
                 out.reply(xid, state.zxid, &result);
             }
@@ -99,6 +112,17 @@ fn needs_quorum(request: &Request) -> bool {
 }
 
 impl QuorumState {
+    /// Makes a local session global if `request` needs that, and the ensemble allows it.
+    fn upgrade_session(&mut self, from: Attached, request: &Request) {
+        if self.local_sessions == LocalSessions::Upgrading
+            && creates_ephemeral(request)
+            && let Some(client) = self.served.client(from)
+            && client.local_to.take().is_some()
+        {
+            self.stamp();
+        }
+    }
+
     fn close(&mut self, caller: &Caller) -> Response {
         self.delete_ephemerals(caller.session);
         self.served.watches.end(caller.session);
@@ -343,7 +367,13 @@ impl QuorumState {
         let results = match done {
             Ok(made) => made.into_iter().map(Ok).collect(),
             Err((_, ErrorCode::MARSHALLING)) => return Err(ErrorCode::MARSHALLING),
-            Err((failed, error)) => {
+            Err((failed, mut error)) => {
+                // A follower forwards the multi, and the leader does not know the session.
+                if error == ErrorCode::EPHEMERAL_ON_LOCAL_SESSION
+                    && caller.mode == MemberMode::Follower
+                {
+                    error = ErrorCode::SESSION_EXPIRED;
+                }
                 let each = (0..count).map(|index| match index.cmp(&failed) {
                     std::cmp::Ordering::Less => Err(ErrorCode::OK),
                     std::cmp::Ordering::Equal => Err(error),
@@ -486,6 +516,7 @@ fn error_code(err: Error) -> ErrorCode {
         ErrorKind::NoChildrenForEphemerals => ErrorCode::NO_CHILDREN_FOR_EPHEMERALS,
         ErrorKind::InvalidAcl => ErrorCode::INVALID_ACL,
         ErrorKind::QuotaExceeded => ErrorCode::QUOTA_EXCEEDED,
+        ErrorKind::Unsupported => ErrorCode::EPHEMERAL_ON_LOCAL_SESSION,
         _ => ErrorCode::BAD_ARGUMENTS,
     }
 }
@@ -499,6 +530,16 @@ fn stores_data(request: &Request) -> bool {
         | Request::CreateContainer { .. }
         | Request::CreateTtl { .. }
         | Request::SetData { .. } => true,
+        _ => false,
+    }
+}
+
+fn creates_ephemeral(request: &Request) -> bool {
+    match request {
+        Request::Multi { ops } => ops.0.iter().any(creates_ephemeral),
+        Request::Create { flags, .. } | Request::Create2 { flags, .. } => {
+            matches!(*flags, create_flags::EPHEMERAL | create_flags::EPHEMERAL_SEQUENTIAL)
+        }
         _ => false,
     }
 }

@@ -7,13 +7,14 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use zookeeper_client as zk;
 
-use super::convert::{self, ConnectError, connect_error, error};
+use super::convert::{self, ConnectError, connect_error, error, is_throttled};
 use super::null_data;
 use super::watchers::{OneShotWatcher, ServerWatch, TreeWatcher};
 use crate::model::{
     Children, Error, ErrorKind, Identity, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
-    Request, ZkPath,
+    Request, Version, ZkPath,
 };
+use crate::runtime::backoff::Backoff;
 
 /// A reply, and the watcher that the client crate returned with it.
 pub(crate) struct ServerReply {
@@ -72,9 +73,21 @@ impl ClientHandle {
         self.client.session().is_readonly()
     }
 
-    /// Waits for a quorum commit. Later reads of this session show all writes that were acknowledged before.
-    pub(crate) async fn commit(&self) -> Result<(), Error> {
-        commit(&self.client, "/").await.map_err(error)
+    /// Sends `request` at the first poll, and again while it is throttled, until its deadline.
+    ///
+    /// Later requests can overtake it, so it is only for the connection's own requests.
+    pub(crate) async fn send_until_admitted(self, request: Request) -> Result<ServerReply, Error> {
+        let watched = request.op.watch_kind().is_some();
+        let request = Arc::new(request);
+        let mut pauses = Backoff::THROTTLED;
+        loop {
+            match self.send(request.clone(), watched, |result| result).await {
+                Err(err) if is_throttled(&err) && !request.deadline().is_past() => {
+                    tokio::time::sleep(pauses.next_delay()).await
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Reads the data of `path` as part of a dial. Returns `None` if the node is missing or unreadable.
@@ -129,12 +142,12 @@ fn run<T: 'static>(
             let reply = |stat: Option<_>| Reply::Exists(stat.as_ref().map(convert::stat), None);
             result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
-        Op::Set { data, version } => {
+        Op::Set { data, version } if *version != Version::MINUS_ONE => {
             let result = client.set_data(path, data, expected_version(version.number()));
             let reply = |stat| Reply::Stat(convert::stat(&stat));
             result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
-        Op::Delete { version } => {
+        Op::Delete { version } if *version != Version::MINUS_ONE => {
             let result = client.delete(path, expected_version(version.number()));
             result.map(move |result| finish(reply_to(result, |()| Reply::Done))).boxed()
         }
@@ -219,7 +232,18 @@ async fn run_other(
             Ok(Reply::Identities(all).into())
         }
         Op::ReadMany(reads) => read_many(client, reads).await,
-        Op::Multi(ops) => multi(client, ops).await,
+        Op::Multi(ops) => Ok(Reply::Multi(multi(client, ops).await?).into()),
+        Op::Set { data, version } => {
+            as_multi(
+                client,
+                MultiOp::Set { path: request.path.clone(), data: data.clone(), version: *version },
+            )
+            .await
+        }
+        Op::Delete { version } => {
+            as_multi(client, MultiOp::Delete { path: request.path.clone(), version: *version })
+                .await
+        }
         Op::Lease { czxid, .. } => {
             check(client, path).await.map_err(|err| error(err.into()))?;
             // The driver creates the lease, for the node that exists now.
@@ -293,12 +317,41 @@ async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<ServerReply, E
     Ok(Reply::Many(replies).into())
 }
 
-async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<ServerReply, Error> {
+/// Sends a single set or delete as a transaction.
+async fn as_multi(client: &zk::Client, op: MultiOp) -> Result<ServerReply, Error> {
+    match multi(client, &[op]).await.map_err(|err| err.at_index(None))?.pop() {
+        Some(MultiReply::Set(stat)) => Ok(Reply::Stat(stat).into()),
+        _ => Ok(Reply::Done.into()),
+    }
+}
+
+/// Sends a transaction.
+///
+/// A request cannot ask for version -1. But a node had that version if it has version 0 after an unconditional
+/// set, so such an operation becomes two.
+async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Vec<MultiReply>, Error> {
+    // The positions of the added operations among those that are sent, in ascending order.
+    let mut added = Vec::new();
+    // For each operation that is sent, its index in `ops`.
+    let mut origins = Vec::with_capacity(ops.len());
     let mut writer = client.new_multi_writer();
     for (index, op) in ops.iter().enumerate() {
         let at = |err| error(err).with_index(index);
         let path = op.path().as_str();
+        origins.push(index);
         match op {
+            MultiOp::Set { data, version: Version::MINUS_ONE, .. } => {
+                writer.add_set_data(path, data, None).map_err(at)?;
+                writer.add_check_version(path, 0).map_err(at)?;
+                added.push(origins.len());
+                origins.push(index);
+            }
+            MultiOp::Delete { version: Version::MINUS_ONE, .. } => {
+                writer.add_set_data(path, &[], None).map_err(at)?;
+                writer.add_delete(path, Some(0)).map_err(at)?;
+                added.push(origins.len() - 1);
+                origins.push(index);
+            }
             MultiOp::Create { data, options, .. } => {
                 let acl = convert::acl_to_crate(&options.acl);
                 let mode = convert::create_options(options.mode, &acl);
@@ -315,12 +368,29 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<ServerReply, Erro
             }
         }
     }
-    let results = writer.commit().await.map_err(|err| match err {
-        zk::MultiWriteError::RequestFailed { source } => error(source),
-        zk::MultiWriteError::OperationFailed { index, source } => error(source).with_index(index),
-    })?;
+    let results = match writer.commit().await {
+        Ok(results) => results,
+        Err(zk::MultiWriteError::RequestFailed { source }) => return Err(error(source)),
+        Err(zk::MultiWriteError::OperationFailed { index, source }) => {
+            let index = origins.get(index).copied().unwrap_or(index);
+            // That is how a follower refuses the ephemeral node of a local session. A session that has really
+            // expired cannot commit a check either.
+            let is_local_session = source == zk::Error::SessionExpired
+                && ops.get(index).is_some_and(MultiOp::creates_ephemeral)
+                && matches!(
+                    check(client, "/").await.map_err(zk::Error::from),
+                    Ok(()) | Err(zk::Error::NoAuth)
+                );
+            let err =
+                if is_local_session { Error::ephemeral_on_local_session() } else { error(source) };
+            return Err(err.with_index(index));
+        }
+    };
     let mut replies = Vec::with_capacity(results.len());
-    for result in results {
+    for (position, result) in results.into_iter().enumerate() {
+        if added.binary_search(&position).is_ok() {
+            continue;
+        }
         replies.push(match result {
             zk::MultiWriteResult::Create { path, stat } => MultiReply::Created {
                 path: parse_server_path(&path)?,
@@ -332,7 +402,7 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<ServerReply, Erro
             _ => return Err(unexpected("an unknown result in a multi")),
         });
     }
-    Ok(Reply::Multi(replies).into())
+    Ok(replies)
 }
 
 fn with_watch(reply: Reply, watcher: zk::OneshotWatcher) -> ServerReply {

@@ -58,6 +58,7 @@ pub(super) fn error(err: zk::Error) -> Error {
             return Error::from(ErrorKind::NotSent)
                 .with_detail("the server is throttling requests");
         }
+        E::UnexpectedErrorCode(-120) => return Error::ephemeral_on_local_session(),
         E::BadArguments(why) => {
             return Error::from(ErrorKind::BadArguments).with_detail((*why).to_string());
         }
@@ -73,6 +74,11 @@ pub(super) fn error(err: zk::Error) -> Error {
         other => return Error::from(ErrorKind::Unexpected).with_detail(other.to_string()),
     };
     kind.into()
+}
+
+/// Whether `err`, a result of [`error`], stands for `ThrottledOp`. No other reply becomes `NotSent`.
+pub(crate) fn is_throttled(err: &Error) -> bool {
+    err.kind() == ErrorKind::NotSent
 }
 
 pub(super) fn stat(stat: &zk::Stat) -> Stat {

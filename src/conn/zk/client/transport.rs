@@ -25,6 +25,7 @@ use super::traffic::Traffic;
 use super::tunnel::Tunnel;
 use crate::conn::options::SessionOptions;
 use crate::runtime::background::mute;
+use crate::runtime::backoff::Backoff;
 use crate::sys::net::NextSocket;
 
 /// A connection of a session. Dropping it breaks the connection but does not end the session.
@@ -160,7 +161,7 @@ impl Transport {
     pub(crate) async fn commit(&mut self) -> Result<(), ConnectError> {
         tokio::select! {
             biased;
-            committed = commit(&self.client.client, "/") => committed.map_err(connect_error),
+            committed = until_admitted(|| commit(&self.client.client, "/")) => committed.map_err(connect_error),
             // The client crate does not fail a request that it has not sent yet.
             _ = self.states.changed() => Err(connect_error(zk::Error::ConnectionLoss)),
         }
@@ -172,7 +173,7 @@ impl Transport {
     pub(crate) async fn has_sasl_identity(&mut self) -> Result<Option<bool>, ConnectError> {
         tokio::select! {
             biased;
-            users = self.client.client.list_auth_users() => match users {
+            users = until_admitted(|| self.client.client.list_auth_users()) => match users {
                 Ok(users) => Ok(Some(users.iter().any(|user| user.scheme() == "sasl"))),
                 Err(zk::Error::Unimplemented) => Ok(None),
                 Err(err) => Err(connect_error(err)),
@@ -227,6 +228,20 @@ impl Transport {
                     give_up_at.get_or_insert_with(|| Instant::now() + wait);
                 }
             }
+        }
+    }
+}
+
+/// Repeats a request of a dial while the server throttles it. The dial has a deadline.
+async fn until_admitted<T, F>(send: impl Fn() -> F) -> Result<T, zk::Error>
+where
+    F: Future<Output = Result<T, zk::Error>>,
+{
+    let mut pauses = Backoff::THROTTLED;
+    loop {
+        match send().await {
+            Err(zk::Error::Throttled) => tokio::time::sleep(pauses.next_delay()).await,
+            result => return result,
         }
     }
 }

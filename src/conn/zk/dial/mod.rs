@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -49,10 +50,10 @@ const RESUME_TIMEOUTS: [Duration; 4] = [
 ];
 /// The number of rounds in which an avoided server is skipped while a better one is silent.
 const AVOIDING_ROUNDS: usize = 2;
-/// Opening a new session may take this many times longer than resuming a session.
+/// How many attempts to open a session overlap at one address, which may be a load balancer with a silent server.
 ///
-/// Repeating the request for a new session would leave an unused session on the servers.
-const NEW_SESSION_FACTOR: u32 = 3;
+/// At a server that is only slow, each further attempt leaves an unused session, which expires.
+const NEW_SESSION_ATTEMPTS: u32 = 3;
 /// How long to probe the servers of a silent connection.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time between two searches for a writable server, and the limit for each.
@@ -172,7 +173,7 @@ async fn dial_untimed(
             };
             let (host, address) = only?;
             let sasl = Sasl::prepare(&options.auth, &host).await.ok()?;
-            let server = Candidate { host, address, took: Duration::ZERO, is_read_only: false };
+            let server = Candidate::new(host, address);
             open(&server, encryption, sasl.as_ref(), options, &wanted).await.ok()
         }
         .fuse()
@@ -180,15 +181,18 @@ async fn dial_untimed(
     if let Ok(Some(dialled)) = timeout(PROBE_INTERVAL, &mut unprobed).await {
         return Ok(dialled);
     }
-    let ProbeSummary { mut candidates, mut failures, .. } = tokio::select! {
+    let ProbeSummary { mut candidates, mut failures, mut is_serving, .. } = tokio::select! {
         Some(dialled) = unprobed => return Ok(dialled),
         survey = survey(resolver, encryption, avoided) => survey,
     };
     for (round, wait) in RESUME_TIMEOUTS.into_iter().enumerate() {
-        if round > 0 {
+        // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
+        let is_second_attempt = round % 2 == 1 && candidates.len() == 1;
+        if round > 0 && !is_second_attempt {
             // The silent server may be a replaced leader, and the others may serve by now.
             let tried = candidates;
-            ProbeSummary { candidates, failures, .. } = survey(resolver, encryption, avoided).await;
+            ProbeSummary { candidates, failures, is_serving, .. } =
+                survey(resolver, encryption, avoided).await;
             candidates.sort_by_key(|found| {
                 (avoided.rank(found), tried.iter().any(|it| it.address == found.address))
             });
@@ -209,15 +213,31 @@ async fn dial_untimed(
                     return Err(DialError { advice: "check that the KDC and DNS respond", ..err });
                 }
             };
-            let wait = match wanted {
-                WantedSession::Resume(..) => wait,
-                WantedSession::First | WantedSession::Next => wait * NEW_SESSION_FACTOR,
+            let interval = wait + *took * 4;
+            // Two attempts to resume a session would take it from each other.
+            let attempts = match wanted {
+                WantedSession::Resume(..) => 1,
+                WantedSession::First | WantedSession::Next => NEW_SESSION_ATTEMPTS,
             };
             // The client crate would give up later than this, without a reason.
-            let wait = (wait + *took * 4).min(wanted.timeout(options) / 3);
-            let opening = open(server, encryption, sasl.as_ref(), options, &wanted);
+            let wait = (wait * attempts + *took * 4).min(wanted.timeout(options) / 3);
+            let opening = first_of(attempts, interval, || {
+                open(server, encryption, sasl.as_ref(), options, &wanted)
+            });
             let result = match timeout(wait, opening).await {
-                Ok(Ok(dialled)) => return Ok(dialled),
+                Ok(Ok(mut dialled)) => {
+                    // The server may have started just after its probe. Its kind decides which writes are sent again.
+                    if !is_serving
+                        && !dialled.is_shortened
+                        && !matches!(wanted, WantedSession::First)
+                        && let Ok(ProbeResult::Serves(_, kind)) =
+                            timeout(DIAGNOSIS_TIMEOUT, probe_once(server.address, host, encryption))
+                                .await
+                    {
+                        dialled.server.kind = kind;
+                    }
+                    return Ok(dialled);
+                }
                 Ok(Err(ConnectError::AuthFailed)) => {
                     let why = explain_rejection(host, sasl.as_ref(), options);
                     return Err(DialError::of_session(ErrorKind::AuthFailed, why));
@@ -256,6 +276,23 @@ async fn dial_untimed(
         };
     }
     Err(err)
+}
+
+/// Starts up to `count` attempts, one in each `interval`. Returns the first success, or the error of the first attempt.
+///
+/// Later attempts may fail only because of the first one, for example at `maxClientCnxns`.
+async fn first_of<F>(count: u32, interval: Duration, attempt: impl Fn() -> F) -> F::Output
+where
+    F: Future<Output = Result<Dialled, ConnectError>>,
+{
+    let later: FuturesUnordered<_> =
+        (1..count).map(|number| sleep(interval * number).then(|()| attempt())).collect();
+    let mut successes = later.filter(|result| std::future::ready(result.is_ok()));
+    tokio::select! {
+        biased;
+        result = attempt() => result,
+        Some(success) = successes.next() => success,
+    }
 }
 
 /// Returns the message for a server that has closed the connection for lack of valid credentials.

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
+use crate::conn::engine::late_copy::ServerKind;
 use crate::model::Deadline;
 
 /// How long to wait for further addresses after the first has responded.
@@ -37,7 +38,7 @@ const AVOID_FOR: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ProbeResult {
     /// Serves clients. With its version, if known.
-    Serves(Option<String>),
+    Serves(Option<String>, ServerKind),
     /// Accepts connections but does not answer the probe. It may be a proxy.
     Listens,
     /// Closes connections without sending anything.
@@ -65,7 +66,7 @@ pub(super) enum ProbeResult {
 impl fmt::Display for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ProbeResult::Serves(_) => f.write_str("serves"),
+            ProbeResult::Serves(..) => f.write_str("serves"),
             ProbeResult::Listens => f.write_str("listens"),
             ProbeResult::HungUp => f.write_str("hung up at once"),
             ProbeResult::Silent => f.write_str("no response"),
@@ -161,6 +162,20 @@ pub(crate) struct Candidate {
     pub(super) took: Duration,
     /// Whether it reported read-only mode. Then no other server reported a quorum.
     pub(super) is_read_only: bool,
+    pub(crate) kind: ServerKind,
+}
+
+impl Candidate {
+    /// Returns an address about which nothing is known.
+    pub(super) fn new(host: String, address: SocketAddr) -> Self {
+        Candidate {
+            host,
+            address,
+            took: Duration::ZERO,
+            is_read_only: false,
+            kind: ServerKind::Other,
+        }
+    }
 }
 
 /// Servers that may still hold a write of the session, most recent last. They are tried only if others fail.
@@ -229,19 +244,19 @@ pub(super) async fn survey(
                 }) {
                     let host = host.clone();
                     probes.push(async move {
-                        let result = probe_address(address, &host, encryption).await;
-                        (Candidate { host, address, took: start.elapsed(), is_read_only: false }, result)
+                        let (result, took) = probe_address(address, &host, encryption).await;
+                        (Candidate { took, ..Candidate::new(host, address) }, result)
                     });
                 },
                 Err(why) => failures.add(&host, ProbeResult::Unresolved(why)),
             },
             Some((found, result)) = probes.next() => {
                 match result {
-                    ProbeResult::Serves(_) if avoided.contains(&found) => {
+                    ProbeResult::Serves(..) if avoided.contains(&found) => {
                         is_serving = true;
                         stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
                     }
-                    ProbeResult::Serves(_) => {
+                    ProbeResult::Serves(..) => {
                         is_serving = true;
                         stop_at = Some(Instant::now() + SERVING_GRACE);
                     }
@@ -256,7 +271,7 @@ pub(super) async fn survey(
                 results.push((found, result));
             }
             Some((found, result)) = recovering.next() => {
-                is_serving |= matches!(result, ProbeResult::Serves(_));
+                is_serving |= matches!(result, ProbeResult::Serves(..));
                 stop_at = Some(Instant::now() + SERVING_GRACE);
                 results.retain(|(earlier, _)| earlier.address != found.address);
                 results.push((found, result));
@@ -270,8 +285,8 @@ pub(super) async fn survey(
     let (mut candidates, mut versions) = (Vec::new(), Vec::new());
     for (found, result) in results {
         match result {
-            ProbeResult::Serves(version) => {
-                candidates.push(found);
+            ProbeResult::Serves(version, kind) => {
+                candidates.push(Candidate { kind, ..found });
                 versions.extend(version);
             }
             ProbeResult::Listens if !is_serving => candidates.push(found),
@@ -303,20 +318,21 @@ async fn probe_until_up(
 ) -> (Candidate, ProbeResult) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        let result = probe_address(found.address, &found.host, encryption).await;
-        if matches!(result, ProbeResult::Serves(_) | ProbeResult::Listens | ProbeResult::ReadOnly) {
+        let (result, _) = probe_address(found.address, &found.host, encryption).await;
+        if matches!(result, ProbeResult::Serves(..) | ProbeResult::Listens | ProbeResult::ReadOnly)
+        {
             return (found, result);
         }
     }
 }
 
 /// Probes one address, repeatedly while it is silent. Never returns if it stays silent; the caller
-/// has a deadline.
+/// has a deadline. Also returns how long the probe took that was answered.
 async fn probe_address(
     address: SocketAddr,
     host: &str,
     encryption: Option<&Encryption>,
-) -> ProbeResult {
+) -> (ProbeResult, Duration) {
     let mut probes = FuturesUnordered::new();
     let mut foreign = pin!(async {
         sleep(PROBE_INTERVAL).await;
@@ -326,14 +342,15 @@ async fn probe_address(
         }
     });
     loop {
-        probes.push(probe_once(address, host, encryption));
+        let start = Instant::now();
+        probes.push(async move { (probe_once(address, host, encryption).await, start.elapsed()) });
         tokio::select! {
             answered = timeout(PROBE_INTERVAL, probes.next()) => {
                 if let Ok(Some(result)) = answered {
                     return result;
                 }
             }
-            result = &mut foreign => return result,
+            result = &mut foreign => return (result, start.elapsed()),
         }
     }
 }
@@ -359,7 +376,7 @@ pub(super) async fn probe_once(
     if reply.contains("Mode: read-only") {
         ProbeResult::ReadOnly
     } else if reply.contains("Mode:") {
-        ProbeResult::Serves(version(&reply))
+        ProbeResult::Serves(version(&reply), server_kind(&reply))
     } else if reply.contains("not currently serving") {
         ProbeResult::NoQuorum
     } else if let Some(what) = protocol(reply.as_bytes()) {
@@ -447,18 +464,26 @@ fn version(reply: &str) -> Option<String> {
     (!version.is_empty()).then(|| version.to_string())
 }
 
+/// The kind of server that has sent this reply to `srvr`.
+fn server_kind(reply: &str) -> ServerKind {
+    let has_line = |wanted| reply.lines().any(|line| line == wanted);
+    // A gateway calls itself standalone, but has no nodes of its own.
+    if has_line("Node count: 0") {
+        ServerKind::Other
+    } else if has_line("Mode: standalone") {
+        ServerKind::Standalone
+    } else {
+        ServerKind::Member
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn avoided_servers_come_last_and_other_addresses_of_their_hosts_before_them() {
-        let server = |host: &str, port| Candidate {
-            host: host.into(),
-            address: ([127, 0, 0, 1], port).into(),
-            is_read_only: false,
-            took: Duration::ZERO,
-        };
+        let server = |host: &str, port| Candidate::new(host.into(), ([127, 0, 0, 1], port).into());
         let mut servers = [server("a", 1), server("b", 2), server("a", 3), server("c", 4)];
         let mut avoided = Avoided::default();
         [0, 1, 0].into_iter().for_each(|n| avoided.add(&servers[n]));

@@ -97,8 +97,7 @@ impl Servers {
         let mut all = Vec::new();
         for (host, addresses) in found {
             let server = |address| {
-                let (host, took) = (host.clone(), Duration::ZERO);
-                let candidate = Candidate { host, address, took, is_read_only: false };
+                let candidate = Candidate::new(host.clone(), address);
                 ProbedServer { candidate, encryption: encryption.clone(), pace: DialPace::new() }
             };
             match addresses {

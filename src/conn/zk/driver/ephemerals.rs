@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 
 use super::Driver;
+use crate::conn::engine::late_copy::Origin;
 use crate::conn::zk::queue::Job;
 use crate::model::{ErrorKind, MultiOp, MultiReply, Op, Reply, Request, ZkPath, largest_request};
 
@@ -26,6 +27,8 @@ pub(super) struct Ephemerals {
     pub(super) is_listing: bool,
     /// The last call that was queued when the server was asked. Earlier calls need not ask again.
     listed_for: u64,
+    /// Whether the session has ever asked for an ephemeral node.
+    has_asked: bool,
 }
 
 impl Ephemerals {
@@ -39,6 +42,12 @@ impl Ephemerals {
         if self.paths.remove(path) {
             self.bytes -= size(path);
         }
+    }
+
+    /// Describes `session`, which owns these nodes, for a `write` whose reply was lost.
+    pub(super) fn origin(&self, session: i64, write: &Request) -> Origin {
+        let needs_own_node = write.paths().into_iter().any(|path| self.paths.contains(path));
+        Origin { session, may_be_upgraded: self.has_asked, needs_own_node }
     }
 
     /// Frees what was reserved for `request`, which is no longer in flight.
@@ -86,6 +95,7 @@ impl Driver {
         let ephemerals = &mut self.ephemerals;
         if needed == 0 || ephemerals.bytes + ephemerals.reserved + needed <= limit {
             ephemerals.reserved += needed;
+            ephemerals.has_asked |= needed > 0;
             return Some(job);
         }
         if seq <= ephemerals.listed_for {

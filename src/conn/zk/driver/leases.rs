@@ -96,6 +96,15 @@ impl Leases {
         self.by_path.retain(|path, _| !path.is_in(region));
     }
 
+    /// Ends the leases on the nodes that `request` of this session has deleted. That is no reason for a warning.
+    pub(super) fn deleted_by(&mut self, request: &Request) {
+        for path in request.deleted_paths() {
+            for entry in self.by_path.remove(path).unwrap_or_default() {
+                entry.sender.lose(Loss::Deleted);
+            }
+        }
+    }
+
     /// Resets the state after the connection broke. The next connection renews at once.
     pub(super) fn disconnected(&mut self) {
         self.is_renewing = false;
@@ -311,8 +320,17 @@ impl Driver {
     /// Ends the leases on the node at `path`.
     pub(super) fn end_leases(&mut self, path: &ZkPath, why: Loss) {
         let session = self.live_session.as_ref().map(|live| &live.session);
-        for entry in self.leases.by_path.remove(path).into_iter().flatten() {
-            lose(&self.report, session, path, &entry, why);
+        let Some(entries) = self.leases.by_path.remove(path) else { return };
+        // The event of a deletion comes before its reply.
+        let mut pending = self.sent.values().chain(self.unresolved.values());
+        let is_intended =
+            pending.any(|job| job.request.deleted_paths().any(|deleted| deleted == path));
+        for entry in entries {
+            if is_intended {
+                entry.sender.lose(why);
+            } else {
+                lose(&self.report, session, path, &entry, why);
+            }
         }
     }
 

@@ -281,6 +281,7 @@ impl Driver {
         self.is_probing = false;
         self.internal_in_flight = 0;
         self.to_restore = None;
+        self.zxids = Arc::default();
         self.watches.disconnected();
         self.leases.disconnected();
         self.ephemerals.disconnected();

@@ -3,7 +3,7 @@
 //! Start at `Driver::run`, the event loop. It sends requests in order through the client crate, enforces
 //! deadlines, and delivers replies and events. Submodules handle `replies`, reconnects and expiry (`lifecycle`),
 //! silent servers (`silence`), lost replies (`unresolved`), watches (`watching`), renewals (`leases`), the limit
-//! for ephemeral nodes (`ephemerals`), servers without a quorum (`read_only`) and `shutdown`.
+//! for ephemeral nodes (`ephemerals`), servers without a quorum (`read_only`), busy servers (`throttle`) and `shutdown`.
 //!
 //! Replies and watch events of the client crate are polled in one set, which yields them in the
 //! order of their wake-ups. That is the order on the wire, so an event is delivered before any
@@ -16,6 +16,7 @@ mod read_only;
 mod replies;
 mod shutdown;
 mod silence;
+mod throttle;
 mod unresolved;
 mod watching;
 
@@ -28,6 +29,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use futures::task::noop_waker_ref;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
@@ -36,6 +38,7 @@ use self::leases::Leases;
 use self::lifecycle::{DriverLink, LiveSession};
 use self::shutdown::Closing;
 use self::silence::Silence;
+use self::throttle::Throttle;
 use super::client::{ClientHandle, ServerReply, Transport};
 use super::dial::DialError;
 use super::dial::resolve::{HostResolver, Lookup};
@@ -44,6 +47,7 @@ use super::queue::{Command, Job, UnsentCalls};
 use super::report::SessionReporter;
 use super::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId, SessionWatches};
 use crate::conn::engine::meters::Meters;
+use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::options::SessionOptions;
 use crate::model::{
     Deadline, Error, ErrorKind, Hosts, LeaveWatch, Op, Reply, Request, Session, ZkPath,
@@ -88,8 +92,9 @@ pub(super) struct Driver {
     /// Meanwhile nothing is sent, because writes that were not applied are sent again, in their
     /// order.
     unresolved: BTreeMap<u64, Job>,
-    /// The highest zxid that any reply has shown.
-    last_zxid: i64,
+    /// Shared with the tasks that resolve outcomes.
+    zxids: Arc<Mutex<SeenZxids>>,
+    throttle: Throttle,
     next_seq: u64,
     /// Pending replies and active watches.
     running: FuturesUnordered<BoxFuture<'static, Signal>>,
@@ -101,7 +106,7 @@ pub(super) struct Driver {
     /// The current session; `None` before the first one, and after a session has ended.
     live_session: Option<LiveSession>,
     watches: SessionWatches,
-    /// One-shot watches that the new connection has not requested yet. No call is sent meanwhile.
+    /// One-shot watches that the new connection has not requested yet. No call is sent until all are set.
     to_restore: Option<Vec<OneShotId>>,
     leases: Leases,
     ephemerals: Ephemerals,
@@ -145,7 +150,8 @@ impl Driver {
             silence: None,
             is_probing: false,
             unresolved: BTreeMap::new(),
-            last_zxid: 0,
+            zxids: Arc::default(),
+            throttle: Throttle::new(),
             next_seq: 0,
             running: FuturesUnordered::new(),
             link: DriverLink::Idle,
@@ -263,7 +269,7 @@ impl Driver {
             return self.dial();
         }
         self.restore_one_shots();
-        while self.sent.len() < MAX_IN_FLIGHT
+        while self.has_room_to_send()
             && self.to_restore.is_none()
             && !self.ephemerals.is_listing
             && !self.queue.is_empty()
@@ -287,7 +293,7 @@ impl Driver {
         if job.is_withdrawn() {
             return;
         }
-        if job.request.deadline.is_past() {
+        if job.request.deadline().is_past() {
             return self.fail_unsent(job);
         }
         let request = job.request.clone();
@@ -299,12 +305,14 @@ impl Driver {
             Ok(watched) => watched,
             Err(err) => return job.answer(Err(err)),
         };
-        job.zxid_before = self.last_zxid;
+        if request.op.is_write() {
+            job.zxid_before = self.zxids.lock().bound(&request.path);
+        }
         let sent = Deadline::now();
         self.last_sent = sent;
         let on_reply = move |result| Signal::Replied { seq, sent, result };
         let result = client.send(request, job.state.watched, on_reply);
-        self.schedule_timer(job.request.deadline);
+        self.schedule_timer(job.request.deadline());
         if let Some(live) = &self.live_session {
             let pause = keep_alive_interval(&live.session);
             self.schedule_timer(sent.plus(pause));
@@ -382,7 +390,7 @@ impl Driver {
         // `DriverLink::client` is not used here: a client that has just lost its connection must give `handler`
         // an error.
         let DriverLink::Up(Transport { client, .. }) = &self.link else { return };
-        let (watched, request) = (op.watch_kind().is_some(), Arc::new(Request::new(op, path)));
+
         let on_reply = move |result| {
             callback(move |driver| {
                 driver.internal_in_flight -= 1;
@@ -390,7 +398,7 @@ impl Driver {
                 handler(driver, result);
             })
         };
-        let task = client.send(request, watched, on_reply);
+        let task = client.clone().send_until_admitted(Request::new(op, path)).map(on_reply).boxed();
         self.internal_in_flight += 1;
         self.expect_reply();
         self.start_task(task);
@@ -436,11 +444,11 @@ impl Driver {
         let mut next = None;
         let jobs = self.sent.values_mut().chain(self.unresolved.values_mut());
         for job in jobs.filter(|job| !job.is_withdrawn()) {
-            if job.request.deadline.is_past() {
+            if job.request.deadline().is_past() {
                 // The job is kept, so that a late reply or a broken connection still finds it.
                 job.unanswered(format!("{} did not reply by the deadline", self.hosts));
             } else {
-                next = Some(next.unwrap_or(job.request.deadline).min(job.request.deadline));
+                next = Some(next.unwrap_or(job.request.deadline()).min(job.request.deadline()));
             }
         }
         let closing = self.closing.as_ref().map(|closing| closing.deadline);
@@ -462,6 +470,13 @@ impl Driver {
             Some(DialError { why, advice, .. }) => {
                 (ErrorKind::NotSent, format!("no server reached ({why}); {advice}"))
             }
+            None if self.is_throttled() => (
+                ErrorKind::NotSent,
+                format!(
+                    "{} throttled requests until the deadline; reduce its load, or try again later",
+                    self.hosts
+                ),
+            ),
             None => {
                 let hosts = &self.hosts;
                 let why = "did not accept the request by the deadline; check that the servers are \

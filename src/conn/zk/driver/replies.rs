@@ -1,8 +1,8 @@
 //! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
 
 use super::{Driver, Signal};
-use crate::conn::engine::outcome;
-use crate::conn::zk::client::ServerReply;
+
+use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
 use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
 
@@ -36,13 +36,22 @@ impl Driver {
         {
             self.watches.release(&path, watch_kind);
         }
+        let is_behind_throttled = self.throttle.is_repeating_before(seq);
         match result {
+            Ok(result) if is_behind_throttled && !job.request.op.is_write() => {
+                // Its watch is removed like any other that a caller drops.
+                drop(self.with_watch(&job, result, fed, raced));
+                self.repeat_in_order(seq, job);
+            }
             Ok(_) if raced && job.state.rereads < MAX_REREADS => {
                 job.state.rereads += 1;
                 self.requeue(seq, job);
             }
             Ok(result) => {
-                self.last_zxid = self.last_zxid.max(outcome::max_zxid(&result.reply));
+                self.throttle.admitted();
+                self.fail_overtaken(seq, &job.request);
+                self.zxids.lock().observe(&job.request, &result.reply);
+                self.leases.deleted_by(&job.request);
                 self.ephemerals.applied(&job.request, &result.reply);
                 if is_committed(&job.request.op)
                     && let Some(live) = &self.live_session
@@ -70,6 +79,12 @@ impl Driver {
                 if matches!(job.request.op, Op::WatchTree) {
                     self.watches.tree_failed(&path);
                 }
+                if is_throttled(&err)
+                    || is_behind_throttled && err.kind() != ErrorKind::ConnectionLoss
+                {
+                    return self.repeat_in_order(seq, job);
+                }
+                self.throttle.admitted();
                 self.on_failure(seq, job, err);
             }
         }

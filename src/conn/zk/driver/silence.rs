@@ -115,7 +115,7 @@ impl Driver {
             self.leases.is_renewing && silent_for >= session_timeout / RENEWAL_DIVISOR;
         let mut calls = self.sent.values().chain(self.unresolved.values());
         let is_call_at_risk = silent_for >= MIN_PATIENCE
-            && calls.any(|job| job.request.deadline.remaining() <= silent_for);
+            && calls.any(|job| job.request.deadline().remaining() <= silent_for);
         // Requests are sent in order, so later ones do not delay the reply to the first.
         let first = self.sent.iter().min_by_key(|(seq, _)| **seq);
         let bytes = first.map_or(0, |(_, job)| job.request.wire_size());

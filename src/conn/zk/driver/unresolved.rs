@@ -4,27 +4,32 @@
 
 use std::sync::Arc;
 
-use futures::{FutureExt as _, TryFutureExt as _};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
 
 use super::lifecycle::DriverLink;
 use super::{Driver, callback};
-use crate::conn::Pending;
+use crate::conn::engine::late_copy::LateCopy;
 use crate::conn::engine::outcome::{self, WriteOutcome};
 use crate::conn::engine::owned_node::CallbackConn;
+use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::client::{ClientHandle, Transport};
 use crate::conn::zk::queue::Job;
+use crate::conn::{ConnExt as _, Pending};
 use crate::model::{Error, ErrorKind, Request};
 
 const UNKNOWN: &str = "unknown";
 
 impl Driver {
     /// Keeps a write whose reply was lost.
-    pub(super) fn keep_unresolved(&mut self, seq: u64, job: Job) {
+    pub(super) fn keep_unresolved(&mut self, seq: u64, mut job: Job) {
+        self.fail_overtaken(seq, &job.request);
         if let Some(live) = &mut self.live_session {
             live.avoid_server();
+            job.origin = self.ephemerals.origin(live.session.id(), &job.request);
         }
         if job.is_needed() {
-            self.schedule_timer(job.request.deadline);
+            self.schedule_timer(job.request.deadline());
             self.unresolved.insert(seq, job);
         }
     }
@@ -33,20 +38,19 @@ impl Driver {
     pub(super) fn resolve_outcomes(&mut self) {
         self.unresolved.retain(|_, job| job.is_needed());
         let DriverLink::Up(Transport { client, .. }) = &self.link else { return };
-        let client = client.clone();
-        let unresolved: Vec<_> = self
-            .unresolved
-            .iter()
-            .map(|(seq, job)| (*seq, job.request.clone(), job.zxid_before))
-            .collect();
-        for (seq, request, zxid_before) in unresolved {
-            let client = client.clone();
-            let resolving = async move {
-                let outcome = resolve(client, &request, zxid_before).await;
-                callback(move |driver| driver.resolved(seq, outcome))
-            };
+        let Some(live) = &self.live_session else { return };
+        let mut tasks = Vec::new();
+        for (&seq, job) in &self.unresolved {
+            let reader = reader(client.clone(), self.zxids.clone());
+            let late_copy = job.origin.late_copy(&job.request, live.session.id(), live.server.kind);
+            let resolving = resolve(reader, job.request.clone(), job.zxid_before, late_copy);
+            tasks.push(
+                resolving.map(move |outcome| callback(move |driver| driver.resolved(seq, outcome))),
+            );
+        }
+        for task in tasks {
             self.expect_reply();
-            self.start_task(resolving.boxed());
+            self.start_task(task.boxed());
         }
     }
 
@@ -68,7 +72,7 @@ impl Driver {
         if let Ok(WriteOutcome::Applied(reply)) = &outcome {
             self.ephemerals.applied(&job.request, reply);
         }
-        self.last_zxid = self.last_zxid.max(outcome.as_ref().map_or(0, WriteOutcome::max_zxid));
+
         if let Some(job) = job.resolved(outcome) {
             self.requeue(seq, job);
         }
@@ -83,16 +87,26 @@ impl Driver {
     }
 }
 
-/// Waits for a commit, so that the write can no longer be applied, and then reads its nodes.
+/// Returns a connection that bypasses the driver's queue.
+fn reader(client: ClientHandle, zxids: Arc<Mutex<SeenZxids>>) -> CallbackConn {
+    CallbackConn(Arc::new(move |read: Request| {
+        let sending = client.clone().send_until_admitted(read.clone());
+        let zxids = zxids.clone();
+        Pending::new(async move {
+            let reply = sending.await?.reply;
+            zxids.lock().observe(&read, &reply);
+            Ok(reply)
+        })
+    }))
+}
+
+/// Waits for a commit, which follows the write if the leader has received it, and then reads its nodes.
 async fn resolve(
-    client: ClientHandle,
-    write: &Request,
+    reader: CallbackConn,
+    write: Arc<Request>,
     zxid_before: i64,
+    late_copy: LateCopy,
 ) -> Result<WriteOutcome, Error> {
-    client.commit().await?;
-    let reader = CallbackConn(Arc::new(move |read: Request| {
-        let result = client.send(Arc::new(read), false, |result| result);
-        Pending::new(result.map_ok(|result| result.reply))
-    }));
-    outcome::resolve(&reader, write, zxid_before).await
+    reader.sync("/").await?;
+    outcome::resolve(&reader, &write, zxid_before, late_copy).await
 }

@@ -110,6 +110,10 @@ impl Driver {
         while self.internal_in_flight < MAX_IN_FLIGHT && self.link.client().is_some() {
             let Some(to_restore) = &mut self.to_restore else { return };
             let Some(id) = to_restore.pop() else {
+                // A watch may still be throttled, and no call may overtake it.
+                if self.internal_in_flight > usize::from(self.leases.is_renewing) {
+                    return;
+                }
                 self.to_restore = None;
                 return self.resolve_outcomes();
             };

@@ -563,9 +563,20 @@ impl MainPortClient {
                 }
                 return Err(ClientStop::Finish);
             }
-            (SessionPurpose::Gateway, _) => session.own_reply = Some((sent.paths, reply)),
+            (SessionPurpose::Gateway | SessionPurpose::Repeatable, _) => {
+                session.own_reply = Some((sent.paths, reply))
+            }
             (SessionPurpose::Close, _) => route.session = None,
             (SessionPurpose::CatchUp(zxid), ErrorCode::OK) if reply.zxid >= zxid => {}
+            // Only a request of the gateway is behind it, which `call` repeats.
+            (SessionPurpose::CatchUp(zxid), ErrorCode::THROTTLED_OP)
+                if session
+                    .relay
+                    .purposes()
+                    .all(|purpose| matches!(purpose, SessionPurpose::Repeatable)) =>
+            {
+                session.catch_up = Some(zxid)
+            }
             (SessionPurpose::Setup, ErrorCode::OK) | (SessionPurpose::Ignore, _) => {}
             (SessionPurpose::Watches, ErrorCode::OK) => session.awaited -= 1,
             (SessionPurpose::CatchUp(_) | SessionPurpose::Setup | SessionPurpose::Watches, _) => {

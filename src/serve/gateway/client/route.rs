@@ -67,6 +67,8 @@ pub(super) enum SessionPurpose {
     Watches,
     /// Nobody. A server behind this zxid disconnects the client.
     CatchUp(i64),
+    /// Like `Gateway`, for a request that is sent again if it, or the `CatchUp` before it, is throttled.
+    Repeatable,
     Ignore,
     Close,
 }

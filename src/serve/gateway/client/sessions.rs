@@ -15,6 +15,7 @@ use super::dispatch::Need;
 use super::route::{DedicatedSession, SessionPurpose};
 use super::{ClientStop, MainPortClient};
 use crate::model::{Acl, Deadline, Perms};
+use crate::runtime::backoff::Backoff;
 use crate::serve::gateway::auditor::Auditor;
 use crate::serve::gateway::cell::{LinkPermit, Unavailable, Upstream};
 use crate::serve::gateway::link::{ServerLink, handshake};
@@ -228,8 +229,23 @@ impl MainPortClient {
         index: usize,
         request: Request,
     ) -> Result<RawReply, ClientStop> {
-        self.send_own(index, request, SessionPurpose::Gateway);
-        Ok(self.own_reply(index).await?.1)
+        let give_up = Deadline::after(self.timeout / 3);
+        let mut pauses = Backoff::THROTTLED;
+        while !give_up.is_past() {
+            self.send_own(index, request.clone(), SessionPurpose::Repeatable);
+            let (_, reply) = self.own_reply(index).await?;
+            let session = self.route_mut(index).session.as_mut().ok_or(ClientStop::Disconnect)?;
+            // A transaction passes the leader, as the throttled `sync` before it would have.
+            let is_committed = request.is_transaction() && reply.code != ErrorCode::THROTTLED_OP;
+            if is_committed && session.catch_up.take().is_some_and(|zxid| reply.zxid < zxid) {
+                return Err(ClientStop::Disconnect);
+            }
+            if reply.code != ErrorCode::THROTTLED_OP && session.catch_up.is_none() {
+                return Ok(reply);
+            }
+            self.wait(sleep(pauses.next_delay())).await?;
+        }
+        Err(ClientStop::Unavailable)
     }
 
     /// Records the session of a route before its first write.
@@ -264,9 +280,9 @@ impl MainPortClient {
             {
                 creates.pop();
             }
-            creates
-                .into_iter()
-                .for_each(|create| self.send_own(index, create, SessionPurpose::Ignore));
+            for create in creates {
+                self.call(index, create).await?;
+            }
         }
         Ok(())
     }
@@ -290,9 +306,15 @@ impl MainPortClient {
                 // Another gateway serves the client.
                 ErrorCode::NODE_EXISTS => return Err(ClientStop::Disconnect),
                 code if home.count == 0 => {
+                    let advice = match code {
+                        ErrorCode::EPHEMERAL_ON_LOCAL_SESSION => {
+                            "set localSessionsUpgradingEnabled=true on the servers"
+                        }
+                        _ => "run \"zk serve --check\"",
+                    };
                     upstream.warn(format_args!(
                         "cannot store session records ({code}), so clients that write lose their sessions \
-                         with this gateway; run \"zk serve --check\""
+                         with this gateway; {advice}"
                     ));
                     home.is_stored = false;
                 }

@@ -24,7 +24,8 @@ const NODES_PER_DELETE: usize = 500;
 /// The query parameters that say which `Stat` the node must have.
 #[derive(Deserialize)]
 pub(super) struct Expected {
-    version: Option<i32>,
+    #[serde(default, deserialize_with = "parse_version")]
+    version: Option<Version>,
     czxid: Option<i64>,
     /// For a delete: the maximum number of nodes in the subtree. Without it, the node must have no children.
     nodes: Option<usize>,
@@ -35,10 +36,7 @@ pub(super) struct Expected {
 
 impl Expected {
     fn version(&self) -> Version {
-        match self.version {
-            None | Some(-1) => Version::Any,
-            Some(version) => Version::Exact(version),
-        }
+        self.version.unwrap_or(Version::Any)
     }
 
     /// Fails if the node at `path` was created again: its version then restarts at 0.
@@ -222,4 +220,14 @@ pub(super) async fn delete(
         _ => error_reply(&err.with_detail(format!("{below} nodes below it were deleted"))),
     })?;
     Ok(Json(json!({ "path": path.as_str(), "deleted": below + 1 })))
+}
+
+/// Parses a number or `any`. A node can have version -1, so that number is a condition like the others.
+fn parse_version<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Option<Version>, D::Error> {
+    let text = String::deserialize(input)?;
+    if text == "any" {
+        return Ok(Some(Version::Any));
+    }
+    let number = text.parse().map_err(|_| serde::de::Error::custom("expected a number, or any"))?;
+    Ok(Some(Version::Exact(number)))
 }

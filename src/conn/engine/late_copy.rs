@@ -1,0 +1,62 @@
+//! Decides whether a write without a reply can still be applied, after the connection has found it unapplied.
+//!
+//! A follower that was frozen or cut off forwards its pending writes later. By default, the leader rejects them,
+//! because their session has moved or expired. With `localSessionsEnabled`, it accepts the writes of any session
+//! that it does not know, and so of any session that has ended. A client cannot see that setting, so it must assume
+//! it:
+//!
+//! | case | late copy |
+//! |---|---|
+//! | the server is standalone | impossible: there is no follower |
+//! | the write needs an ephemeral node of its session, or only creates one | harmless: that node ends with the session |
+//! | the session was resumed, and the write creates an ephemeral node | impossible: that needs a live session |
+//! | the session was resumed, and has never asked for an ephemeral node | impossible: a local session can be resumed only on its own server, which keeps the order |
+//! | otherwise | possible |
+//!
+//! A gateway creates an ephemeral node in each session that writes, so the fourth row does not apply there.
+
+use crate::model::{Op, Request};
+
+/// Whether the first copy of a write may still take effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LateCopy {
+    Impossible,
+    Possible,
+}
+
+/// What a server is, as far as its reply to `srvr` shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ServerKind {
+    Standalone,
+    /// A leader, follower or observer.
+    Member,
+    /// A gateway, or a server that has not said.
+    Other,
+}
+
+/// The session of a write, at the moment when its reply was lost.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Origin {
+    pub(crate) session: i64,
+    /// Whether the session has ever asked for an ephemeral node, which upgrades a local session.
+    pub(crate) may_be_upgraded: bool,
+    /// Whether the write names an ephemeral node of the session.
+    pub(crate) needs_own_node: bool,
+}
+
+impl Origin {
+    /// Applies the table to `write`, now that the connection has `session` on `server`.
+    pub(crate) fn late_copy(self, write: &Request, session: i64, server: ServerKind) -> LateCopy {
+        let creates_ephemeral = write.op.creates_ephemeral();
+        let ends_with_session =
+            self.needs_own_node || creates_ephemeral && matches!(write.op, Op::Create { .. });
+        let is_never_upgraded = server == ServerKind::Member && !self.may_be_upgraded;
+        let is_fenced_by_resume =
+            session == self.session && (creates_ephemeral || is_never_upgraded);
+        if server == ServerKind::Standalone || ends_with_session || is_fenced_by_resume {
+            LateCopy::Impossible
+        } else {
+            LateCopy::Possible
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Neither one silent server nor a wrapper may decide the deadline of a call.
+
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
+use zkcells::conn::plumbing::BoundConn;
+use zkcells::recipes::Queue;
+use zkcells::serve::Server;
+use zkcells::{
+    ConnExt as _, Deadline, ErrorKind, MemoryConn, Mode, SessionOptions, WithTimeout, ZkConn,
+};
+
+use super::{gateway, serve};
+
+/// Returns the address of a load balancer that gives connections in turn to `server` and to a silent server.
+///
+/// Probes always reach `server`, and the next connection does not. That is the worst case of a round robin.
+async fn half_silent(server: &Server) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let server = server.address();
+    tokio::spawn(async move {
+        let mut ignored = Vec::new();
+        let mut was_silent = false;
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut start = [0];
+            let is_probe = client.peek(&mut start).await.is_ok() && start != [0];
+            was_silent = !was_silent && !is_probe;
+            if was_silent {
+                ignored.push(client);
+                continue;
+            }
+            let mut upstream = TcpStream::connect(server).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut upstream).await },
+            );
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
+    let (server, _) = serve(Server::memory()).await;
+    let conn = ZkConn::new(&half_silent(&server).await, SessionOptions::default()).unwrap();
+    conn.children("/").await.unwrap();
+    server.cut();
+    conn.children("/").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_gateway_gets_past_a_silent_server_behind_a_load_balancer() {
+    let (server, _) = serve(Server::memory()).await;
+    let (_gateway, conn) = gateway(&[("nyc", half_silent(&server).await)]).await;
+    conn.until_ready("/zk/nyc", crate::support::LIMIT).await.unwrap();
+    conn.create("/zk/nyc/a", "", Mode::Persistent).await.unwrap();
+}
+
+async fn seconds<T>(call: impl Future<Output = T>) -> u64 {
+    let start = Instant::now();
+    call.await;
+    start.elapsed().as_secs_f64().round() as u64
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_timeout_replaces_only_the_default_deadline() {
+    let down = Arc::new(MemoryConn::new());
+    let session = down.session("/").await.unwrap();
+    down.lose_connection();
+    let conn = WithTimeout::new(down, Duration::from_secs(60));
+    assert_eq!(seconds(conn.get("/")).await, 60);
+    assert_eq!(seconds(conn.until_ready("/", Duration::from_secs(1))).await, 1);
+    for (wait, bound) in [(2, 2), (30, 30), (90, 60)] {
+        let timeout = Duration::from_secs(wait);
+        assert_eq!(seconds(WithTimeout::new(conn.clone(), timeout).get("/")).await, wait);
+        let limited =
+            BoundConn::new(conn.clone(), &session).with_deadline(Some(Deadline::after(timeout)));
+        assert_eq!(seconds(limited.get("/")).await, bound);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_ends_at_any_of_its_stop_signals() {
+    let queue = Queue::new(MemoryConn::new(), "/q");
+    let wait = queue.take().within(Duration::from_secs(1)).until(ready(())).until(pending());
+    assert_eq!(wait.await.unwrap_err().kind(), ErrorKind::Cancelled);
+}

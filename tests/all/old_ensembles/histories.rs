@@ -1,0 +1,67 @@
+//! A zxid is evidence only within the history that it came from.
+
+use zkcells::fault::OpKind;
+use zkcells::serve::Server;
+use zkcells::testing::proxy::FaultProxy;
+use zkcells::testing::servers::Ensemble;
+use zkcells::wire::OpCode;
+use zkcells::{Conn, ConnExt as _, ErrorKind, MemoryConn, Mode, Version};
+
+use super::{gateway, serve};
+use crate::support::clients::{PATIENT, connect};
+use crate::support::{LIMIT, broken};
+
+/// Sets `path`, which has version 0. The reply must be about to be lost.
+async fn assert_set_once(conn: &dyn Conn, path: &str) {
+    let set = conn.set(path, "new", Version::Any).await;
+    assert_eq!(conn.get(path).await.unwrap().stat.version, 1);
+    let err = set.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::OutcomeUnknown);
+    assert!(err.to_string().contains("has the same data"), "{err}");
+}
+
+async fn raise_zxid(conn: &dyn Conn) {
+    for _ in 0..50 {
+        conn.set("/a", "lost", Version::Any).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn zxids_of_another_cell_behind_a_gateway_do_not_repeat_a_write() {
+    let (nyc, _) =
+        serve(Server::memory().with_age(2).with_tree(r#"{"/zk/nyc/a": ""}"#).unwrap()).await;
+    let (sjc, _) = serve(Server::memory().with_tree(r#"{"/zk/sjc/a": ""}"#).unwrap()).await;
+    let (_gateway, conn) =
+        gateway(&[("nyc", nyc.connect_string()), ("sjc", sjc.connect_string())]).await;
+    conn.get("/zk/nyc/a").await.unwrap();
+    sjc.lose_reply(Some(OpCode::SetData), "/zk/sjc/a").unwrap();
+    assert_set_once(&conn, "/zk/sjc/a").await;
+}
+
+#[tokio::test]
+async fn zxids_from_before_a_restore_do_not_repeat_a_write_in_memory() {
+    let conn = MemoryConn::new();
+    conn.create("/a", "", Mode::Persistent).await.unwrap();
+    let snapshot = conn.quorum().snapshot();
+    raise_zxid(&conn).await;
+    conn.quorum().restore(&snapshot);
+    conn.swallow_reply(OpKind::Set);
+    assert_set_once(&conn, "/a").await;
+}
+
+/// The copy has the session, so the client sees only a reconnect.
+#[tokio::test]
+async fn zxids_from_before_a_restore_do_not_repeat_a_write() {
+    let ensemble = Ensemble::start(1).await.unwrap();
+    let proxy = FaultProxy::to(ensemble.addr(1)).await.unwrap();
+    let conn = connect(&proxy.addr(), PATIENT).await;
+    let session = conn.session("/").await.unwrap();
+    conn.create("/a", "", Mode::Persistent).await.unwrap();
+    ensemble.back_up(1);
+    raise_zxid(&conn).await;
+    ensemble.restore(1);
+    broken(&session).await;
+    conn.until_ready("/", LIMIT).await.unwrap();
+    proxy.swallow_reply(OpKind::Set);
+    assert_set_once(&conn, "/a").await;
+}
