@@ -132,6 +132,8 @@ fn who_searches_subtrees_and_does_not_guess() {
         (ONE, "/live_nodes/solr-1:8983_solr", ""),
         (None, "/vault/core/_lock", "2f0c7a52"),
         (ONE, "/vault/core/_lock/_c_2f0c-lock-0000000001", ""),
+        (ONE, "/hive/db/LOCK-SHARED-0000000003", "q2:1798000000000:IMPLICIT:select 1:::1"),
+        (None, "/hive/db/t/LOCK-EXCLUSIVE-0000000000", "q1:1:EXPLICIT:lock table t:10.0.0.7"),
         (None, "/salt", "1"),
         (None, "/salt/2f0c7a52", "minion-1"),
     ];

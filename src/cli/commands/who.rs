@@ -11,6 +11,7 @@ use crate::cli::term::describe::{
 };
 use crate::cli::term::names::display_name;
 use crate::cli::term::output::{Output, print_message, table_with_header};
+use crate::cli::term::progress::Progress;
 use crate::inspect::item::{Item, session};
 use crate::inspect::who::{
     BarrierState, ContenderList, Finding, Foreign, Holder, SemaphoreState, WhoReport, WorkQueue,
@@ -26,16 +27,16 @@ const MAX_CONCURRENT_READS: usize = 128;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 PATH may be a lock, semaphore, election or barrier, including those of other libraries:
-  locks        Vitess, Curator, Kazoo, zksync
-  elections    the same libraries, Spark, Flink, Zuul and Tooz
+  locks        Vitess, Curator, Kazoo, zksync, Hive
+  elections    the first four, Spark, Flink, Zuul and Tooz
   groups       this library's and Kazoo's Party; Curator's show as ephemeral nodes
   semaphores   Curator, Kazoo
-  leaders      the root node of Kafka, HBase, Solr or Mesos; a Patroni, HDFS, YARN
-               or Helix cluster; a Solr collection; a ClickHouse table; TaskFlow jobs
+  leaders      Kafka, HBase, Solr and its shards, Mesos, Patroni, HDFS, YARN, Helix,
+               ClickHouse tables, TaskFlow jobs
 
-The whole subtree is searched, and each lock, election and barrier in use is listed.
+The whole subtree is searched, and each lock, election, barrier and leader is listed.
 If PATH itself is none of the above, other ephemeral nodes are listed too, such as
-Kafka brokers. Locks made of persistent nodes, as in Salt, are not recognized.
+Kafka brokers. The leases of Salt, which are persistent nodes, are not recognized.
 Unreadable subtrees are reported on stderr, and the exit code is 3.
 
 Holders come first, then waiters in queue order. Columns: state, host, process,
@@ -63,13 +64,16 @@ pub(super) async fn run(context: &mut Context, args: WhoArgs) -> Result<(), Stop
     let targets = target::resolve(context, &args.nodes).await;
     let several = targets.len() > 1;
     let (conn, is_shallow) = (context.conn.clone(), args.directory);
+    let progress = Progress::new("nodes searched");
     let searches = targets.into_iter().map(|target| {
+        let progress = progress.clone();
         let conn = conn.clone();
         async move {
             let report = if is_shallow {
                 WhoReport::at(&*conn, &target.path).await
             } else {
-                WhoReport::below(&*conn, &target.path, usize::MAX).await
+                WhoReport::below(&*conn, &target.path, usize::MAX, |count| progress.add(count))
+                    .await
             };
             (target, report)
         }
@@ -314,6 +318,10 @@ impl Foreign {
             let (since, session) = (since(&node.stat), session(&node.stat));
             let owner = owner_text(Owner::parse(&node.data).as_ref(), &[]);
             out.line(match owner.as_ref().or(who.as_ref()) {
+                who if !node.stat.is_ephemeral() => {
+                    let who = who.map_or("an unknown client", String::as_str);
+                    format!("{name}: {relation} {who} since {since}, no session")
+                }
                 Some(who) => {
                     format!("{name}: {relation} {who} since {since}, in session {session}")
                 }

@@ -17,7 +17,7 @@ pub(crate) const LAST_RUN: &str = "once-per";
 #[derive(Debug)]
 #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command prints the texts"))]
 pub(crate) enum Foreign {
-    /// The ephemeral nodes of the leaders of a known system, or the path itself if it is ephemeral.
+    /// The nodes of the leaders or lock holders of a known system, or the path itself if it is ephemeral.
     Held(Vec<Holder>),
     /// Ephemeral children whose purpose is unknown, such as Kafka's brokers.
     Members(Vec<Holder>),
@@ -52,7 +52,7 @@ impl Foreign {
             let node = conn.get(path).await?;
             // A free lock with a delay stores its last holder.
             let is_blank = node.data.is_empty() || GrantRecord::from_json(&node.data).is_some();
-            return Ok(if node.stat.is_ephemeral() {
+            return Ok(if node.stat.is_ephemeral() || systems::is_hive_lock(path) {
                 Foreign::Held(vec![Holder::new(path.clone(), node)])
             } else if is_blank {
                 Foreign::Free("no holders and no queue".into())

@@ -1,21 +1,22 @@
 //! Searches a subtree for locks, elections, barriers and other ephemeral nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 
-use super::{Finding, Foreign, WorkQueue, find, find_exactly};
+use super::{Finding, Foreign, WorkQueue, find, find_exactly, systems};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Children, Error, ErrorKind, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 use crate::recipes::{ContenderName, curator_lease_number, is_shard_group, parse_barrier_owner};
-use crate::tree;
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
-/// How many nodes the search lists at the same time.
-const NODES_PER_ROUND: usize = 256;
+/// How many nodes the search reads at the same time.
+const NODES_PER_ROUND: usize = 1024;
+/// A longer list of children gets its own request, which bounds the size of replies.
+const MAX_BATCHED_CHILDREN: i32 = 256;
 /// The data of a closed barrier is no longer than this.
 const MAX_BARRIER_BYTES: i32 = 1024;
 
@@ -40,7 +41,8 @@ impl WhoReport {
 
     /// Returns the report for the first `max_nodes` nodes of the subtree `top`.
     ///
-    /// If `top` itself is a recipe or has a known leader, only recipes are added from below.
+    /// If `top` itself is a recipe or has a known leader, only recipes and leaders are added from below.
+    /// `on_nodes` gets the number of nodes in each round of the search.
     ///
     /// # Errors
     ///
@@ -49,10 +51,11 @@ impl WhoReport {
         conn: &dyn Conn,
         top: &ZkPath,
         max_nodes: usize,
+        on_nodes: impl FnMut(usize) + Send,
     ) -> Result<WhoReport, Error> {
-        let mut failed = Vec::new();
-        let (first, mut paths) =
-            tokio::join!(find(conn, top), paths_in_use(conn, top, max_nodes, &mut failed));
+        let (first, search) =
+            tokio::join!(find(conn, top), Search::run(conn, top, max_nodes, on_nodes));
+        let Search { mut paths, system_roots, mut failed, .. } = search;
         let first = match first {
             // The search reports that node.
             Err(err) if err.kind() == ErrorKind::NoAuth && err.path() != top.as_str() => {
@@ -75,7 +78,9 @@ impl WhoReport {
         let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
         while let Some((path, found)) = reads.next().await {
             match found {
-                Ok(group @ Finding::Other(Foreign::Group(_))) => places.push((path, group)),
+                Ok(known @ Finding::Other(Foreign::Group(_) | Foreign::Held(_))) => {
+                    places.push((path, known))
+                }
                 Ok(Finding::Other(other)) if !wants_all || other.nodes().is_empty() => {}
                 Ok(found) => places.push((path, found)),
                 // Released since the scan.
@@ -90,77 +95,185 @@ impl WhoReport {
         });
         let mutexes: BTreeSet<ZkPath> = mutexes.collect();
         places.retain(|(path, _)| !mutexes.contains(path));
+        let mut report = WhoReport { places, failed };
+        report.add_leaders(conn, system_roots).await;
+        let places = &mut report.places;
+        places.sort_by(|one, other| one.0.cmp(&other.0));
         if places.len() > 1 {
             places.retain(|(_, found)| !matches!(found, Finding::Other(Foreign::Unknown(_))));
         }
-        Ok(WhoReport { places, failed })
+        Ok(report)
+    }
+
+    /// Adds the leaders of the systems at `roots` that the report does not have yet.
+    async fn add_leaders(&mut self, conn: &dyn Conn, roots: BTreeSet<ZkPath>) {
+        let mut known = BTreeSet::new();
+        for (_, found) in &self.places {
+            if let Finding::Other(Foreign::Held(holders)) = found {
+                known.extend(holders.iter().map(|holder| holder.path.clone()));
+            }
+        }
+        let reads = roots.into_iter().map(|root| async move {
+            let names = conn.children(&root).await?.names;
+            let leaders = systems::leaders(conn, &root, &names).await?;
+            Ok::<_, Error>((root, leaders))
+        });
+        let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
+        while let Some(found) = reads.next().await {
+            match found {
+                Ok((root, mut leaders)) => {
+                    leaders.retain(|leader| known.insert(leader.path.clone()));
+                    if !leaders.is_empty() {
+                        self.places.push((root, Finding::Other(Foreign::Held(leaders))));
+                    }
+                }
+                Err(err) if err.kind() == ErrorKind::NoNode => {}
+                Err(err) => self.failed.push(err),
+            }
+        }
     }
 }
 
-/// Returns the closed barriers, the work queues, and the nodes whose children are ephemeral or named like contenders.
-async fn paths_in_use(
-    conn: &dyn Conn,
-    top: &ZkPath,
-    max_nodes: usize,
-    failed: &mut Vec<Error>,
-) -> BTreeSet<ZkPath> {
-    let is_contender = |path: &ZkPath| ContenderName::parse(path.name()).is_some();
-    let (mut paths, mut unread, mut budget) = (BTreeSet::new(), vec![top.clone()], max_nodes);
-    while !unread.is_empty() {
-        if budget == 0 {
-            let why = format!("only {max_nodes} nodes were searched; choose a smaller subtree");
-            failed.push(Error::new("who", top, ErrorKind::TooLarge).with_detail(why));
-            break;
-        }
-        let round = unread.split_off(unread.len().saturating_sub(NODES_PER_ROUND.min(budget)));
-        budget -= round.len();
-        // A listing has the stat and no data, which can be large.
-        let listings = join_all(round.iter().map(|path| conn.children(path))).await;
-        let mut small = Vec::new();
-        for (path, listing) in round.into_iter().zip(listings) {
-            let Children { names, stat } = match listing {
-                Ok(children) => children,
-                Err(err) => {
-                    match err.kind() {
-                        ErrorKind::NoNode => {}
-                        // The name of a contender is enough.
-                        ErrorKind::NoAuth if is_contender(&path) => paths.extend(recipe_of(&path)),
-                        _ => {
-                            if err.is_unavailable() {
-                                let cell = Cells::cell_of(&path).ok();
-                                unread.retain(|other| Cells::cell_of(other).ok() != cell);
-                            }
-                            failed.push(err);
-                        }
-                    }
-                    continue;
-                }
-            };
-            // Its items are not searched. After an error they are, which reports the error.
-            if let Ok(Some(_)) = WorkQueue::find(conn, &path, &names).await {
-                paths.insert(path);
-                continue;
+/// A walk that finds the paths in use. Each round reads the stats of many nodes, and then their children.
+#[derive(Default)]
+struct Search {
+    unread: Vec<ZkPath>,
+    /// The closed barriers, the work queues, and the nodes whose children are ephemeral or named like contenders.
+    paths: BTreeSet<ZkPath>,
+    /// The roots of the known systems whose leaders are below their children.
+    system_roots: BTreeSet<ZkPath>,
+    failed: Vec<Error>,
+    /// The cells that are unreachable. Paths outside of cells have `None`.
+    down: BTreeSet<Option<CellName>>,
+}
+
+impl Search {
+    async fn run(
+        conn: &dyn Conn,
+        top: &ZkPath,
+        max_nodes: usize,
+        mut on_nodes: impl FnMut(usize) + Send,
+    ) -> Search {
+        let mut search = Search { unread: vec![top.clone()], ..Search::default() };
+        let mut budget = max_nodes;
+        while !search.unread.is_empty() {
+            if budget == 0 {
+                let why = format!("only {max_nodes} nodes were searched; choose a smaller subtree");
+                search.failed.push(Error::new("who", top, ErrorKind::TooLarge).with_detail(why));
+                break;
             }
-            unread.extend(names.iter().rev().map(|name| path.child(name)));
-            if !is_contender(&path) && (1..=MAX_BARRIER_BYTES).contains(&stat.data_length) {
-                small.push(path);
-            } else if is_contender(&path) || stat.is_ephemeral() {
-                paths.extend(recipe_of(&path));
+            let count = search.unread.len().min(NODES_PER_ROUND).min(budget);
+            let round = search.unread.split_off(search.unread.len() - count);
+            search.read_round(conn, round).await;
+            budget -= count;
+            on_nodes(count);
+        }
+        search.paths.retain(|path| path.is_in(top));
+        let roots = search.system_roots.into_iter();
+        search.system_roots =
+            roots.map(|root| if root.is_in(top) { root } else { top.clone() }).collect();
+        search
+    }
+
+    async fn read_round(&mut self, conn: &dyn Conn, round: Vec<ZkPath>) {
+        let mut batch = Vec::new();
+        let mut requests = Vec::new();
+        let stats = round.into_iter().map(Read::Exists).collect();
+        for (path, reply) in self.read(conn, vec![stats]).await {
+            let ReadReply::Exists(Some(stat)) = reply else { continue };
+            let may_be_barrier =
+                !is_contender(&path) && (1..=MAX_BARRIER_BYTES).contains(&stat.data_length);
+            if may_be_barrier {
+                batch.push(Read::Get(path.clone()));
+            } else {
+                self.note(&path, &stat);
+            }
+            // Even a leaf gets one read, because older servers show the stat of an unreadable node.
+            if stat.num_children > MAX_BATCHED_CHILDREN {
+                requests.push(vec![Read::Children(path)]);
+            } else if stat.num_children > 0 || !may_be_barrier {
+                batch.push(Read::Children(path));
             }
         }
-        for entry in tree::get_all(conn, &small).await {
-            match entry {
-                Ok(entry) if parse_barrier_owner(&entry.data).is_some() => {
-                    paths.extend([entry.path])
+        requests.push(batch);
+        let mut parents = Vec::new();
+        for (path, reply) in self.read(conn, requests).await {
+            match reply {
+                ReadReply::Node(node) if parse_barrier_owner(&node.data).is_some() => {
+                    self.paths.insert(path);
                 }
-                Ok(entry) if entry.stat.is_ephemeral() => paths.extend(recipe_of(&entry.path)),
-                Err(err) if err.kind() != ErrorKind::NoNode => failed.push(err),
+                ReadReply::Node(node) => self.note(&path, &node.stat),
+                ReadReply::Children(names) if !names.is_empty() => parents.push((path, names)),
                 _ => {}
             }
         }
+        for parents in parents.chunks(MAX_CONCURRENT_READS) {
+            let queues = parents.iter().map(|(path, names)| WorkQueue::find(conn, path, names));
+            let queues = join_all(queues.collect::<Vec<_>>()).await;
+            for ((path, names), queue) in parents.iter().zip(queues) {
+                // Its items are not searched. After an error they are, which reports the error.
+                if let Ok(Some(_)) = queue {
+                    self.paths.insert(path.clone());
+                } else if !self.down.contains(&Cells::cell_of(path).ok()) {
+                    self.unread.extend(names.iter().rev().map(|name| path.child(name)));
+                }
+            }
+        }
     }
-    paths.retain(|path| path.is_in(top));
-    paths
+
+    /// Notes the recipe or the system in which the node `path` takes part, if any.
+    fn note(&mut self, path: &ZkPath, stat: &Stat) {
+        if is_contender(path) {
+            self.paths.extend(recipe_of(path));
+        } else if stat.is_ephemeral() || systems::is_hive_lock(path) {
+            // A direct child may also be a member of a group or a barrier, so its parent is inspected as usual.
+            match systems::root_of_leader(path).filter(|root| Some(root) != path.parent().as_ref())
+            {
+                Some(root) => self.system_roots.extend([root]),
+                None => self.paths.extend(recipe_of(path)),
+            }
+        }
+    }
+
+    /// Sends `batches` concurrently, notes one error for each path that fails, and returns the other replies.
+    async fn read(&mut self, conn: &dyn Conn, batches: Vec<Vec<Read>>) -> Vec<(ZkPath, ReadReply)> {
+        let pending: Vec<_> = batches.iter().map(|reads| conn.read_many(reads.clone())).collect();
+        let mut found = Vec::new();
+        let mut errors = BTreeMap::new();
+        for (reads, replies) in batches.into_iter().zip(join_all(pending).await) {
+            let replies = replies.unwrap_or_else(|err| vec![Err(err); reads.len()]);
+            for (read, reply) in reads.iter().zip(replies) {
+                match reply {
+                    Ok(reply) => found.push((read.path().clone(), reply)),
+                    Err(err) => drop(errors.insert(read.path().clone(), err)),
+                }
+            }
+        }
+        for (path, err) in errors {
+            self.fail(&path, err.at(&path));
+        }
+        found
+    }
+
+    fn fail(&mut self, path: &ZkPath, err: Error) {
+        match err.kind() {
+            ErrorKind::NoNode => {}
+            // The name of a contender is enough.
+            ErrorKind::NoAuth if is_contender(path) => self.paths.extend(recipe_of(path)),
+            _ if err.is_unavailable() => {
+                let cell = Cells::cell_of(path).ok();
+                if self.down.insert(cell.clone()) {
+                    self.unread.retain(|other| Cells::cell_of(other).ok() != cell);
+                    self.failed.push(err);
+                }
+            }
+            _ => self.failed.push(err),
+        }
+    }
+}
+
+fn is_contender(path: &ZkPath) -> bool {
+    ContenderName::parse(path.name()).is_some()
 }
 
 /// Returns the path of the recipe that the node of a participant belongs to.
@@ -177,8 +290,9 @@ mod tests {
 
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::model::{Acl, Mode, Op, Perms, Read, Version};
+    use crate::model::{Acl, Mode, Op, Perms, Version};
     use crate::testing::Intercept;
+    use crate::tree;
 
     #[tokio::test]
     async fn a_lock_is_found_beside_large_and_unreadable_nodes_whose_data_is_not_read() {
@@ -194,9 +308,86 @@ mod tests {
             assert!(!matches!(&request.op, Op::ReadMany(reads) if reads.iter().any(is_large)));
             None
         });
-        let report = WhoReport::below(&*conn, &ZkPath::new("/a").unwrap(), 100).await.unwrap();
+        let report =
+            WhoReport::below(&*conn, &ZkPath::new("/a").unwrap(), 100, |_| {}).await.unwrap();
         let places: Vec<_> = report.places.iter().map(|(path, _)| path.as_str()).collect();
         assert_eq!(places, ["/a/locks/x"]);
         assert_eq!(report.failed.iter().map(Error::path).collect::<Vec<_>>(), ["/a/leader"]);
+    }
+
+    async fn search(conn: &dyn Conn, top: &str) -> WhoReport {
+        WhoReport::below(conn, &ZkPath::new(top).unwrap(), usize::MAX, |_| {}).await.unwrap()
+    }
+
+    /// Returns the nodes that a search of `top` shows as held.
+    async fn held(conn: &dyn Conn, top: &str) -> Vec<String> {
+        let mut held = Vec::new();
+        for (_, found) in search(conn, top).await.places {
+            if let Finding::Other(Foreign::Held(holders)) = found {
+                held.extend(holders.iter().map(|holder| holder.path.to_string()));
+            }
+        }
+        held.sort();
+        held
+    }
+
+    #[tokio::test]
+    async fn nodes_are_read_in_batches() {
+        let conn = MemoryConn::new();
+        let nodes = (0..1000).map(|n| (format!("/a/{}/{n}/state", n % 20), "x"));
+        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        conn.create("/a/7/987/lock-", "", Mode::EphemeralSequential).await.unwrap();
+        let spy = crate::spy::Spy::new(conn);
+        assert!(matches!(search(&spy, "/a").await.places[..], [(_, Finding::Queue(_))]));
+        let requests = spy.take().len();
+        assert!(requests < 50, "{requests}");
+    }
+
+    /// The nodes of Helix 2.0.1, Kafka 3.9.1, Solr 10 and ClickHouse 18.16, which share one root.
+    #[tokio::test]
+    async fn each_leader_is_found_once_from_each_of_its_ancestors() {
+        let leaders = [
+            "/a/CONTROLLER/LEADER",
+            "/a/collections/books/leaders/shard1/leader",
+            "/a/controller",
+            "/a/overseer_elect/leader",
+            "/a/table/leader_election/leader_election-0000000001",
+        ];
+        let others = [
+            "/a/brokers/ids/1",
+            "/a/table/leader_election/leader_election-0000000002",
+            "/a/table/replicas/r1/is_active",
+        ];
+        let conn = MemoryConn::new();
+        for path in leaders.iter().chain(&others) {
+            tree::create_all(&conn, *path, "", Mode::Ephemeral).await.unwrap();
+        }
+        for leader in leaders {
+            for top in std::iter::successors(ZkPath::new(leader).ok(), ZkPath::parent) {
+                let below = leaders.into_iter().filter(|it| ZkPath::new(it).unwrap().is_in(&top));
+                assert_eq!(held(&conn, top.as_str()).await, Vec::from_iter(below), "{top}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_persistent_locks_of_hive_are_found() {
+        let locks = ["/hive/db/LOCK-SHARED-0000000001", "/hive/db/t/LOCK-EXCLUSIVE-0000000000"];
+        let conn = MemoryConn::new();
+        tree::create_many(&conn, locks.map(|path| (path, "x")), Mode::Persistent).await.unwrap();
+        assert_eq!(held(&conn, "/").await, locks);
+        assert_eq!(held(&conn, "/hive/db").await, locks);
+        assert_eq!(held(&conn, locks[1]).await, [locks[1]]);
+    }
+
+    #[tokio::test]
+    async fn the_replication_queue_of_clickhouse_18_16_is_not_a_curator_queue() {
+        let conn = MemoryConn::new();
+        let item = "/t/replicas/r1/queue/queue-0000000000";
+        tree::create_all(&conn, item, "format version: 4\n", Mode::Persistent).await.unwrap();
+        for top in ["/t", "/t/replicas/r1/queue"] {
+            let report = search(&conn, top).await;
+            assert!(matches!(report.places[..], [(_, Finding::Other(_))]), "{report:?}");
+        }
     }
 }

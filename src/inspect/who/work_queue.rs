@@ -79,8 +79,13 @@ impl WorkQueue {
         // Other children may be locks, which a queue would hide.
         let is_queue = names.iter().all(|name| is_item(&name));
         let Some(last) = names.iter().max().filter(|_| is_queue) else { return Ok(None) };
-        // The claims in a lock path have the names of their items.
-        if conn.exists(path.child(last)).await?.is_none_or(|stat| stat.is_ephemeral()) {
+        // The claims in a lock path have the same names, and so have the entries of ClickHouse's replication queue.
+        let is_curator_item = match conn.get(path.child(last)).await {
+            Ok(node) => !node.stat.is_ephemeral() && node.data.starts_with(&CURATOR_HEADER),
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => false,
+            Err(err) => return Err(err),
+        };
+        if !is_curator_item {
             return Ok(None);
         }
         Ok(Some(WorkQueue { layout: "curator", items: names.len(), ..WorkQueue::default() }))
@@ -103,6 +108,8 @@ impl WorkQueue {
     }
 }
 
+/// The format version with which the data of Curator's items starts.
+const CURATOR_HEADER: [u8; 4] = [0, 1, 0, 1];
 /// The children of a queue with the native layout.
 const NATIVE: [&str; 4] = ["items", "claims", "failed", "receipts"];
 /// The children of Kazoo's `LockingQueue`, and those that this crate adds.
@@ -156,7 +163,8 @@ mod tests {
             None
         });
         for top in ["/a", "/a/q"] {
-            let report = WhoReport::below(&*conn, &ZkPath::new(top).unwrap(), 5).await.unwrap();
+            let report =
+                WhoReport::below(&*conn, &ZkPath::new(top).unwrap(), 5, |_| {}).await.unwrap();
             let [(_, Finding::Work(found))] = &report.places[..] else { panic!("{report:?}") };
             assert_eq!((found.items, found.claimed, found.set_aside), (299, Some(1), Some(1)));
             assert!(found.claims.len() == 1 && report.failed.is_empty(), "{report:?}");
@@ -169,7 +177,8 @@ mod tests {
         tree::ensure_path(&conn, "/shop/claims").await.unwrap();
         let lock = "/shop/items/chair/lock-";
         tree::create_all(&conn, lock, "", Mode::EphemeralSequential).await.unwrap();
-        let report = WhoReport::below(&conn, &ZkPath::new("/shop").unwrap(), 100).await.unwrap();
+        let report =
+            WhoReport::below(&conn, &ZkPath::new("/shop").unwrap(), 100, |_| {}).await.unwrap();
         assert!(matches!(report.places[..], [(_, Finding::Queue(_))]), "{report:?}");
     }
 }

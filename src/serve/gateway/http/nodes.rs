@@ -160,7 +160,7 @@ pub(super) async fn who(
 ) -> Reply<Response> {
     let report = match query.below {
         Some(false) => WhoReport::at(&source.conn, &path).await,
-        _ => WhoReport::below(&source.conn, &path, MAX_PATHS).await,
+        _ => WhoReport::below(&source.conn, &path, MAX_PATHS, |_| {}).await,
     };
     let report = report.map_err(|err| error_reply(&err))?;
     let failed = report.failed.iter().map(|err| {

@@ -205,7 +205,7 @@ pub(super) async fn locks(
 
 async fn send_locks(search: &mut CellSearch) {
     for root in search.first_roots().await {
-        let report = match WhoReport::below(&*search.conn, &root, MAX_LOCK_NODES).await {
+        let report = match WhoReport::below(&*search.conn, &root, MAX_LOCK_NODES, |_| {}).await {
             Ok(report) => report,
             Err(err) if err.kind() == ErrorKind::NoNode => continue,
             Err(err) => WhoReport { places: Vec::new(), failed: vec![err] },
