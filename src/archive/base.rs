@@ -1,4 +1,4 @@
-//! Scans a tree, and takes its ACLs from an earlier backup where they have not changed.
+//! Scans a tree, and takes its ACLs from an earlier backup where they have never changed.
 
 use std::iter::Peekable;
 
@@ -37,7 +37,8 @@ fn saved_acl(saved: &mut Peekable<impl Iterator<Item = Entry>>, node: &Entry) ->
     let old = saved.next_if(|old| old.path == node.path).filter(|old| {
         // Zxids repeat in unrelated ensembles, but not at the same time. Format 1 has neither.
         let is_same_node = old.stat.ctime == node.stat.ctime && old.stat.czxid != 0;
-        is_same_node && is_same_acl_version(&old.stat, &node.stat)
+        // An ensemble that was restored may reach a later `aversion` again, with another ACL.
+        is_same_node && old.stat.aversion == 0 && is_same_acl_version(&old.stat, &node.stat)
     });
     old.map(|old| old.acl).filter(|acl| !acl.iter().any(Acl::is_hidden)).unwrap_or_default()
 }

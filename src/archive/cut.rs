@@ -4,12 +4,13 @@
 //! `tree::cut` finds for them, and replace the scanned nodes whenever the cut is read.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::{fmt, io};
 
 use futures::FutureExt as _;
-use futures::future::{join_all, try_join_all};
-use futures::stream::{self, StreamExt as _};
+use futures::future::{join_all, try_join, try_join_all};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::base::scan_with_base;
 use super::format::Saved;
@@ -18,15 +19,24 @@ use super::{Archive, select};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Read, ReadReply, TreeWatch, ZkPath};
 use crate::tree::cut::{Tracker, Value, some_of};
+use crate::tree::origin::{CellList, Reserved};
 use crate::tree::{
-    self, Consistency, Entries, Entry, ScanOptions, Scope, Source, check_root_identity,
-    depth_first, root_identity, scope_without_keeper,
+    self, Consistency, Entries, NODES_PER_REQUEST, Origin, Place, ScanOptions, Scope, Source,
+    check_root_identity, depth_first, root_identity,
 };
 
 /// How many cuts are tried while nodes change without events.
 const MAX_CHECKS: usize = 4;
 /// How many nodes are checked for such changes at the same time.
 const CHECKED_NODES: usize = 8192;
+/// How many cells look for their cuts at the same time.
+const MAX_CONCURRENT_CELLS: usize = 64;
+/// How many requests the search for a cut may send for each request of the scan.
+const REQUEST_FACTOR: usize = 8;
+/// How many it may send in any case, because even a small tree may need many rounds.
+const MIN_REQUESTS: usize = 1000;
+/// How many of the scanned ACLs stay in memory, so that they are not requested again if their nodes change.
+const MAX_REMEMBERED_ACLS: usize = 1 << 16;
 
 const OPERATION: &str = "cut";
 
@@ -36,9 +46,7 @@ const OPERATION: &str = "cut";
 pub struct CutOptions<'a> {
     /// Whether ACLs are left out. Default: no.
     pub no_acl: bool,
-    /// An earlier backup of the same tree. Only ACLs that have changed since are read from the servers.
-    ///
-    /// It must not be from before a restore of a snapshot, after which `aversion` may repeat with another ACL.
+    /// An earlier backup of the same tree. It provides the ACLs that have not changed since their nodes were created.
     pub base: Option<&'a Archive>,
 }
 
@@ -69,6 +77,7 @@ pub struct Cut<'a> {
     /// The values that replace scanned nodes.
     changes: BTreeMap<TreeOrder, Value>,
     consistency: Consistency,
+    origin: Origin,
     has_acls: bool,
 }
 
@@ -90,12 +99,64 @@ impl PartialOrd for TreeOrder {
 
 /// The subtrees of a cut that are in one cell.
 struct CellCut {
-    /// The id and the cell of the session.
-    session: (i64, String),
     roots: Vec<ZkPath>,
     watches: Vec<TreeWatch>,
     /// The tracker, or why there is none.
     tracker: Result<Tracker, String>,
+    /// Where the spool has the nodes of this cell.
+    parts: Vec<Range<u64>>,
+    /// The values that replace scanned nodes.
+    changes: BTreeMap<TreeOrder, Value>,
+    /// How many nodes the scan has read in batches.
+    nodes: usize,
+    /// How many other requests the scan has needed at least.
+    single_requests: usize,
+}
+
+impl CellCut {
+    /// Sets a recursive watch on each root of `scope`. Unreadable roots become errors among the changes.
+    async fn watch(conn: &dyn Conn, scope: Scope, options: CutOptions<'_>) -> Self {
+        let replies = join_all(scope.roots.iter().map(|root| conn.watch_tree(root))).await;
+        let tracker = Tracker::new(scope.clone(), !options.no_acl);
+        let mut roots = Vec::new();
+        let mut watches = Vec::new();
+        let mut changes = BTreeMap::new();
+        let mut problem = None;
+        for (root, watch) in scope.roots.into_iter().zip(replies) {
+            match watch {
+                Ok(mut watch) => {
+                    watch.deliver_to(tracker.recorder());
+                    watches.push(watch);
+                }
+                Err(err) if makes_partial(&err) => {
+                    changes.insert(TreeOrder(root), Err(err));
+                    continue;
+                }
+                Err(err) if err.kind() == ErrorKind::Unsupported => {
+                    problem = Some(format!(
+                        "the servers of {root} have no recursive watches, which ZooKeeper has since 3.6"
+                    ));
+                }
+                Err(err) => problem = Some(format!("{root} cannot be watched ({})", err.kind())),
+            }
+            roots.push(root);
+        }
+        let tracker = problem.map_or(Ok(tracker), Err);
+        CellCut {
+            roots,
+            watches,
+            tracker,
+            parts: Vec::new(),
+            changes,
+            nodes: 0,
+            single_requests: 0,
+        }
+    }
+}
+
+/// Whether the other roots are still read after this error of one root.
+pub(super) fn makes_partial(err: &Error) -> bool {
+    err.is_unavailable() || err.kind() == ErrorKind::NoAuth
 }
 
 impl<'a> Cut<'a> {
@@ -105,6 +166,8 @@ impl<'a> Cut<'a> {
     /// the result has the nodes of an ordinary scan, and its [`consistency`](Source::consistency) says why.
     /// Subtrees that the session may not read, and cells that are unreachable from the start, become errors
     /// among the entries.
+    ///
+    /// A busy cell gets about 8 times the requests of its scan, or 1,000 if that is more, to reach a cut.
     ///
     /// # Errors
     ///
@@ -119,10 +182,17 @@ impl<'a> Cut<'a> {
         options: CutOptions<'_>,
         mut on_node: impl FnMut() + Send,
     ) -> Result<Self, Error> {
-        let scope = scope_without_keeper(source).await;
-        let consistency = source.consistency();
-        let (changes, has_acls) = (BTreeMap::new(), source.has_acls() && !options.no_acl);
-        let mut cut = Cut { source, scope, scanned: None, changes, consistency, has_acls };
+        let mut cut = Cut {
+            source,
+            scope: source.scope().clone(),
+            scanned: None,
+            changes: BTreeMap::new(),
+            consistency: source.consistency(),
+            origin: source.origin(),
+            has_acls: source.has_acls() && !options.no_acl,
+        };
+        #[allow(clippy::disallowed_methods, reason = "the time is only shown")]
+        cut.origin.time.get_or_insert_with(std::time::SystemTime::now);
         let (Some(conn), Consistency::Unknown) = (source.conn(), &cut.consistency) else {
             return Ok(cut);
         };
@@ -131,20 +201,32 @@ impl<'a> Cut<'a> {
         let identities = try_join_all(roots.iter().map(|it| root_identity(source, it))).await?;
         cut.scan(conn, options, &mut cells, &mut on_node).await?;
 
-        let (mut zxids, mut problem) = (Vec::new(), None);
-        for cell in &mut cells {
-            match cut.settle(conn, cell).await? {
+        let searches: Vec<_> = cells.iter_mut().map(|cell| cut.settle(conn, cell)).collect();
+        let results: Vec<_> =
+            stream::iter(searches).buffered(MAX_CONCURRENT_CELLS).try_collect().await?;
+        let mut zxids = Vec::new();
+        let mut problem = None;
+        for (cell, result) in cells.into_iter().zip(results) {
+            cut.changes.extend(cell.changes);
+            match result {
                 Ok(zxid) => zxids.extend(cell.roots.first().map(|root| (root.clone(), zxid))),
                 Err(why) => problem = problem.or(Some(why)),
             }
         }
+        let mut checks = Vec::new();
         for (root, before) in roots.iter().zip(identities) {
             // Without a cut, unread nodes would look deleted.
             if problem.is_some()
                 || matches!(cut.changes.get(&TreeOrder(root.clone())), Some(Ok(None)))
             {
-                check_root_identity(source, root, before).await?;
+                checks.push(check_root_identity(source, root, before));
             }
+        }
+        try_join_all(checks).await?;
+        if cut.origin.places.is_empty() {
+            let place =
+                Place { path: cut.scope.top(), servers: conn.to_string(), server_path: None };
+            cut.origin.places.push(place);
         }
         cut.consistency = problem.map_or(Consistency::At(zxids), Consistency::Inconsistent);
         Ok(cut)
@@ -161,62 +243,60 @@ impl<'a> Cut<'a> {
         conn: &dyn Conn,
         options: CutOptions<'_>,
     ) -> Result<Vec<CellCut>, Error> {
-        let (mut cells, mut roots) = (Vec::<CellCut>::new(), self.scope.roots.clone());
-        while !roots.is_empty() {
-            roots.retain(|root| self.scope.contains(root));
-            let sessions = join_all(roots.iter().map(|root| conn.session(root))).await;
-            for (root, session) in std::mem::take(&mut roots).into_iter().zip(sessions) {
-                let session = match session {
-                    Ok(session) => (session.id(), session.cell().to_owned()),
-                    Err(err) if err.is_unavailable() => {
-                        self.changes.insert(TreeOrder(root.clone()), Err(err.at(root)));
-                        continue;
-                    }
-                    // The list of cells has no session.
-                    Err(_) => {
-                        let names = conn.children(&root).await?.names;
-                        roots.extend(names.iter().map(|name| root.child(name)));
-                        continue;
-                    }
-                };
-                match cells.iter_mut().find(|cell| cell.session == session) {
-                    Some(cell) => cell.roots.push(root),
-                    None => cells.push(CellCut {
-                        session,
-                        roots: vec![root],
-                        watches: Vec::new(),
-                        tracker: Err(String::new()),
-                    }),
-                }
-            }
+        let mut watches = Vec::new();
+        for roots in self.roots_by_cell(conn).await? {
+            let mut scope = Scope::new(roots);
+            let is_inside = |path: &&ZkPath| scope.roots.iter().any(|root| path.is_in(root));
+            scope.excluded = self.scope.excluded.iter().filter(is_inside).cloned().collect();
+            watches.push(CellCut::watch(conn, scope, options));
         }
+        let mut cells = join_all(watches).await;
         for cell in &mut cells {
-            let scope = Scope { roots: cell.roots.clone(), excluded: self.scope.excluded.clone() };
-            let (tracker, mut problem) = (Tracker::new(scope, !options.no_acl), None);
-            let watches = join_all(cell.roots.iter().map(|root| conn.watch_tree(root))).await;
-            for (root, watch) in cell.roots.iter().zip(watches) {
-                match watch {
-                    Ok(mut watch) => {
-                        watch.deliver_to(tracker.recorder());
-                        cell.watches.push(watch);
-                    }
-                    Err(err) if err.is_unavailable() => return Err(err),
-                    Err(err) if err.kind() == ErrorKind::NoAuth => {
-                        self.changes.insert(TreeOrder(root.clone()), Err(err));
-                    }
-                    Err(err) if err.kind() == ErrorKind::Unsupported => {
-                        problem = Some(format!(
-                            "the servers of {root} have no recursive watches, which ZooKeeper has since 3.6"
-                        ));
-                    }
-                    Err(err) => {
-                        problem = Some(format!("{root} cannot be watched ({})", err.kind()))
-                    }
-                }
-            }
-            cell.tracker = problem.map_or(Ok(tracker), Err);
+            self.changes.extend(std::mem::take(&mut cell.changes));
         }
+        cells.retain(|cell| !cell.roots.is_empty());
         Ok(cells)
+    }
+
+    /// Groups the roots whose zxids are comparable, and excludes their reserved nodes.
+    async fn roots_by_cell(&mut self, conn: &dyn Conn) -> Result<Vec<Vec<ZkPath>>, Error> {
+        let list = match CellList::find(conn).await {
+            Err(err) if makes_partial(&err) => {
+                for root in &self.scope.roots {
+                    self.changes.insert(TreeOrder(root.clone()), Err(err.clone().at(root)));
+                }
+                return Ok(Vec::new());
+            }
+            list => list?,
+        };
+        let roots = list.split(conn, &self.scope).await?;
+        if self.scope.roots.contains(&ZkPath::root()) && !roots.contains(&ZkPath::root()) {
+            self.exclude(Reserved::at(conn, &ZkPath::root()).await?);
+        }
+        let probes =
+            roots.iter().map(|root| try_join(conn.session(root), Reserved::at(conn, root)));
+        let probes = join_all(probes).await;
+        let mut cells = BTreeMap::<_, Vec<ZkPath>>::new();
+        for (root, probe) in roots.into_iter().zip(probes) {
+            match probe {
+                Ok((session, reserved)) => {
+                    self.exclude(reserved);
+                    cells.entry(list.history_of(&root, &session)).or_default().push(root);
+                }
+                Err(err) if makes_partial(&err) => {
+                    self.changes.insert(TreeOrder(root.clone()), Err(err.at(root)));
+                }
+                Err(err) => return Err(err),
+            }
+        }
+        let mut cells: Vec<_> = cells.into_values().collect();
+        cells.sort();
+        Ok(cells)
+    }
+
+    fn exclude(&mut self, reserved: Reserved) {
+        self.scope.excluded.extend(reserved.subtrees);
+        self.origin.ensembles.extend(reserved.ensembles);
     }
 
     async fn scan(
@@ -234,22 +314,42 @@ impl<'a> Cut<'a> {
             None => self.source.entries(self.scope.roots.clone(), scan),
         };
         let mut spool = Spool::new().map_err(spool_error)?;
+        let mut cell_of_root = HashMap::new();
+        for (index, cell) in cells.iter().enumerate() {
+            cell_of_root.extend(cell.roots.iter().map(|root| (root.to_string(), index)));
+        }
+        let requests_acls = !options.no_acl && options.base.is_none();
+        // The nodes above the cells come first. Each later node is in the root that came last.
+        let mut current = None;
         while let Some(entry) = entries.next().await {
-            match &entry {
-                Ok(Entry { path, stat, .. }) => {
-                    let has_node = |cell: &&mut CellCut| cell.roots.iter().any(|it| path.is_in(it));
-                    if let Some(Ok(tracker)) =
-                        cells.iter_mut().find(has_node).map(|it| &mut it.tracker)
-                    {
-                        tracker.note(stat);
-                    }
-                    on_node();
-                }
-                Err(err) if err.kind() == ErrorKind::NoAuth => {}
+            let path = match &entry {
+                Ok(entry) => entry.path.as_str(),
+                Err(err) if err.kind() == ErrorKind::NoAuth => err.path(),
                 // More than this subtree may be missing.
                 Err(err) => return Err(err.clone()),
+            };
+            current = cell_of_root.get(path).copied().or(current);
+            let mut cell = current.and_then(|index| cells.get_mut(index));
+            if let Ok(entry) = &entry {
+                on_node();
+                if let Some(CellCut { tracker: Ok(tracker), nodes, single_requests, .. }) =
+                    &mut cell
+                {
+                    *nodes += 1;
+                    *single_requests +=
+                        usize::from(requests_acls) + usize::from(entry.stat.num_children > 0);
+                    tracker.note_scanned(entry);
+                    if spool.len() < MAX_REMEMBERED_ACLS {
+                        tracker.remember_acl(entry);
+                    }
+                }
             }
+            let start = spool.end();
             spool.push(entry).map_err(spool_error)?;
+            if let Some(CellCut { parts, .. }) = cell {
+                let start = parts.pop_if(|last| last.end == start).map_or(start, |last| last.start);
+                parts.push(start..spool.end());
+            }
         }
         spool.flush().map_err(spool_error)?;
         self.scanned = Some(spool);
@@ -258,7 +358,7 @@ impl<'a> Cut<'a> {
 
     /// Finds the cut of `cell`. Returns its zxid, or why there is none.
     async fn settle(
-        &mut self,
+        &self,
         conn: &dyn Conn,
         cell: &mut CellCut,
     ) -> Result<Result<i64, String>, Error> {
@@ -266,6 +366,8 @@ impl<'a> Cut<'a> {
             Ok(tracker) => tracker,
             Err(why) => return Ok(Err(why.clone())),
         };
+        let scan_requests = cell.single_requests + cell.nodes / NODES_PER_REQUEST;
+        tracker.limit_requests((REQUEST_FACTOR * scan_requests).max(MIN_REQUESTS));
         let mut stale = Vec::new();
         for _ in 0..MAX_CHECKS {
             let changes = match tracker.cut(conn).await {
@@ -290,9 +392,10 @@ impl<'a> Cut<'a> {
             if has_ended || tracker.check_events().is_err() {
                 return Ok(Err("the connection was interrupted while the tree was read".into()));
             }
-            self.changes.extend(changes.nodes.into_iter().map(|(path, it)| (TreeOrder(path), it)));
+            cell.changes.extend(changes.nodes.into_iter().map(|(path, it)| (TreeOrder(path), it)));
+            let nodes = self.merged(cell.parts.clone(), &cell.changes, &cell.roots);
             let miscounted;
-            (stale, miscounted) = self.check(conn, &cell.roots, tracker).await?;
+            (stale, miscounted) = self.check(conn, nodes, tracker).await?;
             if stale.is_empty() {
                 return Ok(miscounted.map_or(Ok(changes.zxid), |path| {
                     Err(format!("children of {path} that this session may not read have changed"))
@@ -308,21 +411,17 @@ impl<'a> Cut<'a> {
     async fn check(
         &self,
         conn: &dyn Conn,
-        roots: &[ZkPath],
-        tracker: &Tracker,
+        nodes: SavedNodes<'_>,
+        tracker: &mut Tracker,
     ) -> Result<(Vec<ZkPath>, Option<ZkPath>), Error> {
         let (mut stale, mut counter) = (Vec::new(), ChildCounter::default());
-        let is_in_cell = |path: &ZkPath| roots.iter().any(|root| path.is_in(root));
-        let mut nodes = self.merged().peekable();
+        let mut nodes = nodes.peekable();
         while nodes.peek().is_some() {
             let (mut reads, mut stats) = (Vec::new(), Vec::new());
             for node in nodes.by_ref().take(CHECKED_NODES) {
                 let (path, entry) = node.map_err(spool_error)?;
-                if !is_in_cell(&path) {
-                    continue;
-                }
                 let stat = entry.ok().map(|entry| entry.stat);
-                let is_whole = !self.scope.excluded.iter().any(|it| it.is_in(&path));
+                let is_whole = !tracker.scope().excluded.iter().any(|it| it.is_in(&path));
                 counter.enter(&path, stat.filter(|_| is_whole).map(|it| it.num_children));
                 if let Some(stat) = stat {
                     reads.push(Read::Exists(path));
@@ -347,12 +446,18 @@ impl<'a> Cut<'a> {
         Ok((stale, counter.miscounted))
     }
 
-    /// Returns the scanned nodes with the changes applied.
-    fn merged(&self) -> impl Iterator<Item = io::Result<Saved>> + Send {
-        let mut scanned = self.scanned.iter().flat_map(Spool::read).peekable();
-        let mut changes = self.changes.iter().peekable();
+    /// Returns the subtrees `roots`, which are in these `parts` of the spool, with `changes` applied.
+    fn merged<'b>(
+        &'b self,
+        parts: Vec<Range<u64>>,
+        changes: &'b BTreeMap<TreeOrder, Value>,
+        roots: &'b [ZkPath],
+    ) -> SavedNodes<'b> {
+        let parts = parts.into_iter().filter_map(|part| Some(self.scanned.as_ref()?.read(part)));
+        let mut scanned = parts.flatten().peekable();
+        let mut changes = changes.iter().peekable();
         let mut ancestors: Vec<ZkPath> = Vec::new();
-        std::iter::from_fn(move || {
+        Box::new(std::iter::from_fn(move || {
             loop {
                 let order = match (scanned.peek(), changes.peek()) {
                     (Some(Ok((path, _))), Some((changed, _))) => depth_first(path, &changed.0),
@@ -374,16 +479,18 @@ impl<'a> Cut<'a> {
                 while ancestors.pop_if(|ancestor| !path.is_in(ancestor)).is_some() {}
                 let has_parent = match ancestors.last() {
                     Some(parent) => path.parent().as_ref() == Some(parent),
-                    None => self.scope.roots.contains(&path),
+                    None => roots.contains(&path),
                 };
                 if has_parent {
                     ancestors.extend(entry.is_ok().then(|| path.clone()));
                     return Some(Ok((path, entry)));
                 }
             }
-        })
+        }))
     }
 }
+
+type SavedNodes<'a> = Box<dyn Iterator<Item = io::Result<Saved>> + Send + 'a>;
 
 /// Compares the number of children in stats with the nodes that follow them.
 #[derive(Default)]
@@ -424,10 +531,10 @@ impl Source for Cut<'_> {
     }
 
     fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
-        if self.scanned.is_none() {
-            return self.source.entries(roots, options);
-        }
-        let nodes = self.merged().map(|node| node.map_err(spool_error));
+        let Some(spool) = &self.scanned else { return self.source.entries(roots, options) };
+        let all = 0..spool.end();
+        let nodes = self.merged(vec![all], &self.changes, &self.scope.roots);
+        let nodes = nodes.map(|node| node.map_err(spool_error));
         stream::iter(select(nodes, roots, options)).boxed()
     }
 
@@ -437,6 +544,10 @@ impl Source for Cut<'_> {
 
     fn consistency(&self) -> Consistency {
         self.consistency.clone()
+    }
+
+    fn origin(&self) -> Origin {
+        self.origin.clone()
     }
 
     fn has_stats(&self) -> bool {

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::BackupOptions;
 use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
 use crate::sys::files;
-use crate::tree::{Consistency, Entry, Scope, Source, depth_first};
+use crate::tree::{Consistency, Entry, Origin, Place, Scope, Source, depth_first};
 use crate::wire::rules::MAX_TTL_MILLIS;
 
 const VERSION: u64 = 2;
@@ -28,12 +28,19 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// The first line: the format version and the saved subtrees.
+/// The first line: the format version, the saved subtrees, their origin, and what the backup lacks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct HeaderLine {
     zkcells_backup: u64,
     roots: Vec<ZkPath>,
+    /// In milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "is_default")]
+    time: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    places: Vec<Place>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    ensembles: Vec<ZkPath>,
     #[serde(default, skip_serializing_if = "is_default")]
     excluded: Vec<ZkPath>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -61,7 +68,29 @@ impl HeaderLine {
         };
         let zkcells_backup = if source.has_stats() { VERSION } else { FIRST_VERSION };
         let no_acl = options.no_acl || !source.has_acls();
-        HeaderLine { zkcells_backup, roots, excluded, no_acl, zxids, inconsistent }
+        let Origin { time, places, ensembles } = source.origin();
+        let time = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let time = time.and_then(|time| time.as_millis().try_into().ok());
+        HeaderLine {
+            zkcells_backup,
+            roots,
+            time,
+            places,
+            ensembles,
+            excluded,
+            no_acl,
+            zxids,
+            inconsistent,
+        }
+    }
+
+    pub(super) fn origin(&self) -> Origin {
+        let time = self.time.map(Duration::from_millis);
+        Origin {
+            time: time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time)),
+            places: self.places.clone(),
+            ensembles: self.ensembles.clone(),
+        }
     }
 
     pub(super) fn has_stats(&self) -> bool {

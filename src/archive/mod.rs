@@ -37,7 +37,9 @@ use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_lin
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
 use crate::model::{Error, ErrorKind, IntoPath, ZkPath};
 use crate::sys::files;
-use crate::tree::{Consistency, Entries, Entry, ScanOptions, Scope, Source, hidden_acl};
+use crate::tree::{
+    Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source, depth_first, hidden_acl,
+};
 
 /// The encoding of a backup. Readers detect it automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,7 +120,7 @@ async fn write_lines(
                 Some(NodeLine::of(entry, &header))
             }
             // A cut has such errors only for whole subtrees.
-            Err(err) if err.kind() == ErrorKind::NoAuth || err.is_unavailable() => {
+            Err(err) if cut::makes_partial(err) => {
                 Some(NodeLine::unreadable(ZkPath::new(err.path())?, err.kind()))
             }
             Err(err) => return Err(err.clone().with_op("backup")),
@@ -226,12 +228,14 @@ fn select(
     roots: Vec<ZkPath>,
     options: ScanOptions,
 ) -> impl Iterator<Item = Result<Entry, Error>> + Send {
+    let roots = Scope::new(roots).roots;
     nodes.filter_map(move |node| {
         let (path, entry) = match node {
             Ok(node) => node,
             Err(err) => return Some(Err(err)),
         };
-        let root = roots.iter().find(|root| path.is_in(root))?;
+        let earlier = roots.partition_point(|root| depth_first(root, &path).is_le());
+        let root = roots.get(earlier.checked_sub(1)?).filter(|root| path.is_in(root))?;
         let depth = || path.components().count() - root.components().count();
         if options.excludes(&path) || options.max_depth.is_some_and(|max_depth| depth() > max_depth)
         {
@@ -256,6 +260,10 @@ impl Source for Archive {
 
     fn consistency(&self) -> Consistency {
         self.header.consistency()
+    }
+
+    fn origin(&self) -> Origin {
+        self.header.origin()
     }
 
     fn has_stats(&self) -> bool {

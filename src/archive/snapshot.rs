@@ -28,7 +28,7 @@ use futures::stream::StreamExt as _;
 use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Rebase, Stat, ZkPath, null};
 use crate::sys::files;
 use crate::tree::{
-    Consistency, Entry, ScanOptions, Source, hidden_acl, matches_any, scope_without_keeper,
+    Consistency, Entry, ScanOptions, Source, hidden_acl, matches_any, scope_without_reserved,
 };
 use crate::wire::rules::MAX_TTL_MILLIS;
 
@@ -117,7 +117,7 @@ pub async fn write_snapshot(
     options: &SnapshotOptions,
     mut report: impl FnMut(Result<&Entry, &Error>) + Send,
 ) -> Result<WrittenSnapshot, Error> {
-    let scope = scope_without_keeper(source).await;
+    let scope = scope_without_reserved(source).await?;
     let rebase = Rebase::new(scope.top(), options.target.clone().unwrap_or_else(|| scope.top()));
     let roots = scope.roots.iter().filter_map(|root| rebase.apply(root)).collect();
     let mut writer = TreeWriter::new(source, data_dir.as_ref(), options, roots)?;
@@ -211,7 +211,9 @@ impl<'a> TreeWriter<'a> {
     /// Writes `entry` at `path`, after the ancestors that the source lacks.
     fn add(&mut self, path: ZkPath, entry: &Entry) -> Result<(), Error> {
         let is_config = path.is_in(&self.config);
-        if path != entry.path && (is_config || path.as_str() == "/zookeeper") {
+        // Below a chroot, a client may have created a node of that name.
+        let is_of_servers = path == entry.path && entry.stat.czxid == 0;
+        if !is_of_servers && (is_config || path.as_str() == "/zookeeper") {
             let why = format!(
                 "it would replace the servers' own {path}; exclude it, or use another path"
             );
@@ -277,6 +279,8 @@ impl<'a> TreeWriter<'a> {
     }
 
     fn write(&mut self, path: ZkPath, data: &[u8], acl: &[Acl], stat: Stat) -> Result<(), Error> {
+        // That tells the servers' own node from an ordinary node below a chroot.
+        let stat = if path == "/zookeeper" { Stat { czxid: 0, ..stat } } else { stat };
         self.parts.add_node(&path, data, acl, &stat).map_err(|err| file_error(self.dir, &err))?;
         self.reserved.retain(|reserved| *reserved != path);
         self.branch.push(path);

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
@@ -19,6 +20,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(super) struct Spool {
     file: BufWriter<File>,
     records: usize,
+    bytes: u64,
     /// The distinct errors, without regard to their paths.
     errors: Vec<Error>,
     record: BytesMut,
@@ -27,11 +29,16 @@ pub(super) struct Spool {
 impl Spool {
     pub(super) fn new() -> io::Result<Self> {
         let file = BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile()?);
-        Ok(Spool { file, records: 0, errors: Vec::new(), record: BytesMut::new() })
+        Ok(Spool { file, records: 0, bytes: 0, errors: Vec::new(), record: BytesMut::new() })
     }
 
     pub(super) fn len(&self) -> usize {
         self.records
+    }
+
+    /// Returns the offset of the next record.
+    pub(super) fn end(&self) -> u64 {
+        self.bytes
     }
 
     pub(super) fn push(&mut self, entry: Result<Entry, Error>) -> io::Result<()> {
@@ -55,6 +62,7 @@ impl Spool {
             }
         }
         self.records += 1;
+        self.bytes += (size_of::<usize>() + to.len()) as u64;
         self.file.write_all(&to.len().to_ne_bytes())?;
         self.file.write_all(to)
     }
@@ -63,20 +71,28 @@ impl Spool {
         self.file.flush()
     }
 
-    /// Reads all records. Call [`flush`](Self::flush) first.
-    pub(super) fn read(&self) -> impl Iterator<Item = io::Result<Saved>> + Send {
-        let mut from = BufReader::with_capacity(BUFFER_BYTES, Cursor(self.file.get_ref(), 0));
-        (0..self.records).map(move |_| {
-            let mut length = [0; size_of::<usize>()];
-            from.read_exact(&mut length)?;
-            let mut record = vec![0; usize::from_ne_bytes(length)];
-            from.read_exact(&mut record)?;
-            let mut record = Bytes::from(record);
-            let path = String::read(&mut record).map_err(io::Error::other)?;
-            let path = ZkPath::new(path).map_err(io::Error::other)?;
-            let entry = self.decode(&path, &mut record).map_err(io::Error::other)?;
-            Ok((path, entry))
+    /// Reads the records between two offsets. Call [`flush`](Self::flush) first.
+    pub(super) fn read(&self, part: Range<u64>) -> impl Iterator<Item = io::Result<Saved>> + Send {
+        let bytes = part.end - part.start;
+        let capacity = bytes.min(BUFFER_BYTES as u64) as usize;
+        let file = Cursor(self.file.get_ref(), part.start);
+        let mut from = BufReader::with_capacity(capacity, file).take(bytes);
+        std::iter::from_fn(move || {
+            (from.limit() > 0)
+                .then(|| self.read_record(&mut from).inspect_err(|_| from.set_limit(0)))
         })
+    }
+
+    fn read_record(&self, from: &mut impl io::Read) -> io::Result<Saved> {
+        let mut length = [0; size_of::<usize>()];
+        from.read_exact(&mut length)?;
+        let mut record = vec![0; usize::from_ne_bytes(length)];
+        from.read_exact(&mut record)?;
+        let mut record = Bytes::from(record);
+        let path = String::read(&mut record).map_err(io::Error::other)?;
+        let path = ZkPath::new(path).map_err(io::Error::other)?;
+        let entry = self.decode(&path, &mut record).map_err(io::Error::other)?;
+        Ok((path, entry))
     }
 
     fn decode(&self, path: &ZkPath, from: &mut Bytes) -> Result<Result<Entry, Error>, WireError> {

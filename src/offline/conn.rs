@@ -8,7 +8,7 @@ use super::OfflineConn;
 use super::store::{NodeId, UNREADABLE};
 use crate::conn::{Conn, Pending};
 use crate::model::{Children, Error, ErrorKind, Node, Op, Read, Reply, Request, ZkPath};
-use crate::tree::{Consistency, Entries, Entry, ScanOptions, Scope, Source};
+use crate::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
 
 impl OfflineConn {
     fn find(&self, path: &ZkPath) -> Result<NodeId, Error> {
@@ -147,6 +147,10 @@ impl Source for OfflineConn {
 
     fn consistency(&self) -> Consistency {
         self.0.consistency.clone()
+    }
+
+    fn origin(&self) -> Origin {
+        self.0.origin.clone()
     }
 
     fn has_stats(&self) -> bool {

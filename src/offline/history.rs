@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::path::Path;
 
+use super::commits::{doubtful_after, epoch_of};
 use super::files::NumberedFile;
 use super::input::file_error;
 use super::log::{Change, Logs, Transaction};
@@ -13,6 +14,7 @@ use crate::model::{Error, Mode, ZkPath};
 /// The transactions in the logs of a data directory, oldest first.
 ///
 /// A damaged record or a gap is an `Input` error in its place, and iteration continues with the next log.
+/// Logs can have transactions that were never committed: see [`Transaction::is_doubtful`].
 ///
 /// ```no_run
 /// use zkcells::offline::{Change, History, OfflineOptions};
@@ -28,6 +30,12 @@ use crate::model::{Error, Mode, ZkPath};
 /// ```
 pub struct History {
     logs: Logs,
+    files: Vec<NumberedFile>,
+    snapshots: Vec<NumberedFile>,
+    /// The highest epoch so far.
+    epoch: i64,
+    /// The zxid after which the transactions of `epoch` are doubtful.
+    doubtful_after: Option<i64>,
     end: Option<Point>,
     has_ended: bool,
     /// The ephemeral nodes that were created in the logs and still exist, by path and by session.
@@ -55,13 +63,28 @@ impl History {
             return Err(file_error(directory, why));
         }
         let logs = Logs::new(&files, None).with_snapshots(&snapshots);
-        let (owners, owned) = (HashMap::new(), HashMap::new());
-        Ok(History { logs, end: options.at, has_ended: false, owners, owned })
+        Ok(History {
+            logs,
+            files,
+            snapshots,
+            epoch: 0,
+            doubtful_after: None,
+            end: options.at,
+            has_ended: false,
+            owners: HashMap::new(),
+            owned: HashMap::new(),
+        })
     }
 
     /// Returns the incomplete last records that were ignored so far.
     pub fn warnings(&self) -> &[Error] {
         &self.logs.warnings
+    }
+
+    /// Whether a transaction so far is from a member of an ensemble, which logs before the commit.
+    #[cfg(feature = "cli")]
+    pub(crate) fn is_of_ensemble(&self) -> bool {
+        self.epoch > 0
     }
 
     /// Adds the ephemeral nodes that old servers do not log when a session ends.
@@ -104,6 +127,11 @@ impl Iterator for History {
                 self.has_ended = true;
                 return None;
             }
+            if epoch_of(next.zxid) > self.epoch {
+                self.epoch = epoch_of(next.zxid);
+                self.doubtful_after = doubtful_after(self.epoch, &self.files, &self.snapshots);
+            }
+            next.is_doubtful = self.doubtful_after.is_some_and(|after| after < next.zxid);
             next.changes.iter_mut().for_each(|change| self.track(next.session, change));
         }
         Some(next)

@@ -3,6 +3,7 @@
 //! A log has a header and then records: a checksum, a length, the transaction, and an end mark. Servers fill the
 //! file with zeros in advance, so a record that was being written when a server was killed ends in zeros.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Seek as _};
 use std::path::{Path, PathBuf};
@@ -25,6 +26,9 @@ const DIGEST_BYTES: usize = 12;
 /// Limits the work of searching a damaged record, whose bytes may look like many records.
 const MAX_CANDIDATES: usize = 16;
 
+/// How many records a repetition may go back.
+const MAX_REPEATED: usize = 1 << 16;
+
 const ERROR: i32 = -1;
 const MULTI: i32 = 14;
 
@@ -40,8 +44,14 @@ pub struct Transaction {
     pub session: i64,
     /// What it changed: several things for a `multi`, and nothing if it failed.
     pub changes: Vec<Change>,
+    /// Whether it was perhaps never committed: the server's logs break off in its epoch, and no snapshot confirms it.
+    ///
+    /// The last transactions of the newest epoch may be uncommitted without this mark.
+    pub is_doubtful: bool,
     /// The digest of the whole tree after it.
     pub(super) digest: Option<i64>,
+    /// The checksum of its record without the optional digest.
+    checksum: u32,
 }
 
 /// One change of a [`Transaction`].
@@ -100,8 +110,8 @@ fn data(from: &mut &[u8]) -> io::Result<Bytes> {
 }
 
 impl Transaction {
-    pub(super) fn parse(mut body: &[u8]) -> io::Result<Self> {
-        let from = &mut body;
+    pub(super) fn parse(body: &[u8]) -> io::Result<Self> {
+        let from = &mut &*body;
         let (session, _cxid, zxid, time) = (from.long()?, from.int()?, from.long()?, from.long()?);
         let changes = match from.int()? {
             MULTI => parse_multi(from)?,
@@ -109,10 +119,11 @@ impl Transaction {
         };
         let digest = from.last_chunk().filter(|_| from.len() == DIGEST_BYTES);
         let digest = digest.copied().map(i64::from_be_bytes);
-        Ok(Transaction { zxid, time, session, changes, digest })
+        let checksum = adler2::adler32_slice(body.split_at(body.len() - from.len()).0);
+        Ok(Transaction { zxid, time, session, changes, is_doubtful: false, digest, checksum })
     }
 
-    fn keeps_tree(&self) -> bool {
+    pub(super) fn keeps_tree(&self) -> bool {
         self.changes.iter().all(|change| match change {
             Change::CloseSession(paths) => paths.is_empty(),
             change => matches!(change, Change::OpenSession(_)),
@@ -257,6 +268,8 @@ pub(super) struct Logs {
     known: Vec<i64>,
     /// The transaction after a gap that was just reported.
     after_gap: Option<Transaction>,
+    /// The zxids and checksums of the last records, in ascending order.
+    recent: VecDeque<(i64, u32)>,
     /// The torn records so far.
     pub(super) warnings: Vec<Error>,
 }
@@ -276,6 +289,7 @@ impl Logs {
             digest_before: None,
             known: Vec::new(),
             after_gap: None,
+            recent: VecDeque::new(),
             warnings: Vec::new(),
         }
     }
@@ -306,6 +320,24 @@ impl Logs {
         })
     }
 
+    /// Remembers `next`, and returns whether it differs from all recent records.
+    ///
+    /// A follower of ZooKeeper 3.8.0 may log transactions twice if they arrive while it receives a snapshot.
+    fn remember(&mut self, next: &Transaction) -> bool {
+        let record = (next.zxid, next.checksum);
+        if self.recent.back().is_some_and(|(last, _)| next.zxid <= *last) {
+            if self.recent.binary_search(&record).is_ok() {
+                return false;
+            }
+            self.recent.clear();
+        }
+        if self.recent.len() == MAX_REPEATED {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(record);
+        true
+    }
+
     fn read(&mut self) -> Result<Option<Transaction>, Error> {
         loop {
             let (file, mut input) = match self.current.take() {
@@ -333,6 +365,10 @@ impl Logs {
                 Err(_) if has_grown(&file, offset) => continue,
                 Err(err) => return Err(error(err.to_string())),
             };
+            if !self.remember(&next) {
+                self.current = Some((file, input));
+                continue;
+            }
             let is_skipped = self.last == self.start && Some(next.zxid) <= self.start;
             let gap = if is_skipped { None } else { self.gap_before(&next).map(error) };
             self.current = Some((file, input));

@@ -1,5 +1,6 @@
 #![doc = include_str!("../../etc/docs/data-directories.md")]
 
+mod commits;
 mod conn;
 mod files;
 mod history;
@@ -29,7 +30,7 @@ use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};
 use crate::archive::Archive;
 use crate::model::{Error, ErrorKind, Stat, ZkPath};
-use crate::tree::{Consistency, Entry, ScanOptions, Scope, Source};
+use crate::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
 
 /// A point in the history of an ensemble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +100,7 @@ struct Saved {
     name: PathBuf,
     tree: Tree,
     scope: Scope,
+    origin: Origin,
     consistency: Consistency,
     has_stats: bool,
     has_acls: bool,
@@ -109,7 +111,8 @@ struct Saved {
 impl OfflineConn {
     /// Reads a `dataDir` or its `version-2`, one snapshot file, or a backup. It blocks, and never writes there.
     ///
-    /// A snapshot file is read without logs, so check its [`consistency`](Source::consistency).
+    /// A snapshot file is read without logs, and `options.at` may name a transaction that was never committed.
+    /// So check the [`consistency`](Source::consistency).
     ///
     /// # Errors
     ///
@@ -119,7 +122,10 @@ impl OfflineConn {
         let name = name.as_ref();
         let saved = if name.is_dir() {
             let replayed = replay::read(name, options)?;
-            let consistency = Consistency::At(vec![(ZkPath::root(), replayed.zxid)]);
+            let consistency = match replayed.doubt {
+                Some(why) => Consistency::Inconsistent(why),
+                None => Consistency::At(vec![(ZkPath::root(), replayed.zxid)]),
+            };
             Saved { warnings: replayed.warnings, ..Saved::new(name, replayed.store, consistency) }
         } else if *options != OfflineOptions::default() {
             return Err(file_error(name, "--at and --log-dir need a data directory"));
@@ -139,10 +145,15 @@ impl OfflineConn {
 
 impl Saved {
     fn new(name: &Path, store: Store, consistency: Consistency) -> Self {
+        let root = ZkPath::root();
+        let servers = std::path::absolute(name).unwrap_or_else(|_| name.into());
+        let servers = format!("file:{}:", servers.display());
+        let place = Place { path: root.clone(), servers, server_path: Some(root.clone()) };
         Saved {
             name: name.into(),
             tree: store.finish(),
-            scope: Scope::new([ZkPath::root()]),
+            scope: Scope { roots: vec![root.clone()], excluded: Scope::reserved(&root).into() },
+            origin: Origin { time: None, places: vec![place], ensembles: vec![root] },
             consistency,
             has_stats: true,
             has_acls: true,
@@ -186,7 +197,13 @@ impl Saved {
         }
         count_children(&mut store);
         let saved = Saved::new(name, store, archive.consistency());
-        Ok(Saved { scope, has_stats: archive.has_stats(), has_acls: archive.has_acls(), ..saved })
+        Ok(Saved {
+            scope,
+            origin: archive.origin(),
+            has_stats: archive.has_stats(),
+            has_acls: archive.has_acls(),
+            ..saved
+        })
     }
 }
 

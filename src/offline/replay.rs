@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::path::Path;
 
+use super::commits::{describe_doubt, doubtful_after, epoch_of};
 use super::files::{NumberedFile, files_directory};
 use super::input::file_error;
 use super::log::{Change, Logs, Transaction, is_epoch_start};
@@ -25,6 +26,8 @@ const INITIAL_NODES: usize = 4;
 pub(super) struct Replayed {
     pub(super) store: Store,
     pub(super) zxid: i64,
+    /// Why the ensemble perhaps never had this tree.
+    pub(super) doubt: Option<String>,
     pub(super) warnings: Vec<Error>,
 }
 
@@ -74,7 +77,7 @@ fn last_zxid_until(
     let mut last = None;
     for next in Logs::new(logs.split_at(first).1, None).with_snapshots(snapshots) {
         let next = next.map_err(|err| match last {
-            Some(zxid) => advise(err, &format!("--at {zxid:#x} reads the tree before that")),
+            Some(zxid) => advise(err, &advice_after(zxid, logs, snapshots)),
             None => err,
         })?;
         if point.is_before(&next) {
@@ -176,7 +179,9 @@ impl Directory<'_> {
             }
         }
         snapshot.check_acls().map_err(Failure::Damaged)?;
-        Ok(Replayed { store: snapshot.store, zxid, warnings })
+        let is_newest = self.target.is_none() && file == self.snapshots.last();
+        let doubt = if is_newest { None } else { doubt_at(zxid, &self.logs, &self.snapshots) };
+        Ok(Replayed { store: snapshot.store, zxid, doubt, warnings })
     }
 
     /// Fails if a server has run on this directory, but its logs are elsewhere: the tree would be outdated.
@@ -203,7 +208,7 @@ impl Directory<'_> {
             store.ids().filter_map(|id| Some((store.meta(id).session()?, id))).collect();
         let mut replay = Replay { store, ephemerals };
         while self.target != Some(zxid) {
-            let advice = |err| advise(err, &format!("--at {zxid:#x} reads the tree before that"));
+            let advice = |err| advise(err, &advice_after(zxid, &self.logs, &self.snapshots));
             let next = logs.next().transpose().map_err(advice)?;
             let Some(next) = next.filter(|next| self.target.is_none_or(|end| next.zxid <= end))
             else {
@@ -229,8 +234,9 @@ impl Directory<'_> {
             {
                 let why = format!(
                     "the digest of {:#x} does not match the tree, so transactions after {end:#x} are \
-                     missing; --at {end:#x} reads the tree before that",
-                    next.zxid
+                     missing; {}",
+                    next.zxid,
+                    advice_after(end, &self.logs, &self.snapshots)
                 );
                 return Err(file_error(self.path, why));
             }
@@ -238,6 +244,19 @@ impl Directory<'_> {
         }
         Ok(zxid)
     }
+}
+
+/// Returns why the transaction `zxid` was perhaps never committed, if so.
+fn doubt_at(zxid: i64, logs: &[NumberedFile], snapshots: &[NumberedFile]) -> Option<String> {
+    doubtful_after(epoch_of(zxid), logs, snapshots)
+        .filter(|after| *after < zxid)
+        .map(describe_doubt)
+}
+
+/// Returns what to do if the logs cannot be followed beyond `zxid`.
+fn advice_after(zxid: i64, logs: &[NumberedFile], snapshots: &[NumberedFile]) -> String {
+    doubt_at(zxid, logs, snapshots)
+        .unwrap_or_else(|| format!("--at {zxid:#x} reads the tree before that"))
 }
 
 fn advise(err: Error, advice: &str) -> Error {

@@ -195,6 +195,65 @@ fn a_gap_is_an_error_but_a_new_epoch_is_not() {
     assert_fails(epochs.at(2), "", "no transaction 0x2");
 }
 
+/// A follower of ZooKeeper 3.8.0 logged 366, 367, 366, 367 after it had received a snapshot under load.
+#[test]
+fn a_repeated_record_is_skipped_if_it_is_equal() {
+    let with_log = |start, records: [(i64, i32); 5]| {
+        let log = log_of(records.map(|(zxid, version)| body(zxid, &set("/a", version))));
+        Dir::new().snapshot(start, &[("/a", -1, 1)]).file("log.2", &log)
+    };
+    for start in 1..=3 {
+        let dir = with_log(start, [(2, 1), (3, 2), (2, 1), (3, 2), (4, 3)]);
+        assert_eq!(listing(dir.open()), "/a=v3");
+        let history = History::open(dir.0.path(), &OfflineOptions::default()).unwrap();
+        assert_eq!(Vec::from_iter(history.map(|it| it.unwrap().zxid)), [2, 3, 4]);
+    }
+    let other = with_log(1, [(2, 1), (3, 2), (2, 1), (3, 7), (4, 3)]);
+    assert_fails(other.open(), "log.2", "do not belong together");
+}
+
+/// The files of a leader that logged a delete of `/a`, and later received the snapshot `received`, which has `/a`.
+fn former_leader(received: i64) -> Dir {
+    let dir = Dir::new().snapshot(0, &[]);
+    let dir = dir.log(EPOCH + 1, &[create("/a", 1), set("/a", 1), delete("/a")]);
+    dir.snapshot(received, &[("/a", -1, EPOCH + 2)])
+}
+
+#[test]
+fn a_tree_with_writes_that_were_perhaps_never_committed_is_inconsistent() {
+    for received in [2 * EPOCH + 5, 2 * EPOCH] {
+        let continued = former_leader(received).log(received + 1, &[set("/a", 2)]);
+        for dir in [continued, former_leader(received)] {
+            let found = dir.at(EPOCH + 3).unwrap().consistency();
+            let Consistency::Inconsistent(why) = found else { panic!("{found:?}") };
+            assert!(why.contains("--at 0x100000002"), "{why}");
+            assert!(matches!(dir.at(EPOCH + 2).unwrap().consistency(), Consistency::At(_)));
+            assert!(matches!(dir.open().unwrap().consistency(), Consistency::At(_)));
+        }
+    }
+}
+
+#[test]
+fn the_advice_at_a_gap_names_a_committed_transaction() {
+    let dir = former_leader(2 * EPOCH + 5).log(2 * EPOCH + 6, &[set("/a", 2)]);
+    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(EPOCH as u64 + 9);
+    for point in [Point::Time(time), Point::Zxid(2 * EPOCH + 1)] {
+        let read = OfflineConn::open(dir.0.path(), &OfflineOptions::default().with_at(point));
+        assert_fails(read, "log.200000006", "--at 0x100000002 ");
+    }
+}
+
+#[test]
+fn a_later_log_or_snapshot_confirms_the_end_of_an_epoch() {
+    let close = (-11, Out::default());
+    let first = || Dir::new().snapshot(0, &[]).log(EPOCH + 1, &[create("/a", 1), close.clone()]);
+    let continued = first().log(2 * EPOCH + 1, &[delete("/a")]).snapshot(2 * EPOCH + 1, &[]);
+    let received = first().snapshot(2 * EPOCH + 5, &[("/a", -1, EPOCH + 1)]);
+    for dir in [continued, received] {
+        assert!(matches!(dir.at(EPOCH + 2).unwrap().consistency(), Consistency::At(_)));
+    }
+}
+
 fn digest(conn: Result<OfflineConn, Error>) -> i64 {
     conn.unwrap().0.tree.store.digest()
 }

@@ -307,7 +307,7 @@ impl ServerOptions {
     ///
     /// The first error of `source`, for example of a subtree that a partial backup lacks.
     pub async fn with_nodes(mut self, source: &dyn Source) -> Result<Self, Error> {
-        let Scope { roots, excluded } = source.scope().clone();
+        let Scope { roots, excluded } = crate::tree::origin::scope_without_reserved(source).await?;
         let options = ScanOptions { excluded, ..ScanOptions::default().with_acl() };
         let nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
         self.tree = InitialTree::Saved(nodes.into());

@@ -11,6 +11,9 @@
 //! 3. If they do not, the path joins the multi-read of all later rounds.
 //!
 //! A dirty set that is too large for one request is first shrunk by ordinary reads.
+//!
+//! A directory is *full* after 2^31 creates. A create then leaves no zxid in its stat, so only a list of its
+//! children in the multi-read tells which creates came before the cut.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use parking_lot::Mutex;
 
 use super::diff::Scope;
 use super::openness::is_same_acl_version;
-use super::scan::{Entry, get_all};
+use super::scan::{Entry, NODES_PER_REQUEST, get_all};
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Stat, TreeEvent, ZkPath,
@@ -110,6 +113,17 @@ pub(crate) struct Tracker {
     scope: Arc<Scope>,
     with_acl: bool,
     max_rounds: usize,
+    /// How many more requests all cuts together may send.
+    budget: usize,
+    /// The paths that kept the last round from finding a cut.
+    busy: Vec<ZkPath>,
+    /// The full and nearly full directories, which every multi-read includes.
+    full: BTreeSet<ZkPath>,
+    /// The ACLs that were read since the last cut. ZooKeeper cannot batch requests for them, so those would make
+    /// a round longer, and more paths late.
+    acls: HashMap<ZkPath, (Arc<[Acl]>, Stat)>,
+    /// The ACL that was remembered last, which the next node probably shares.
+    last_acl: Arc<[Acl]>,
     events: Arc<Mutex<Events>>,
     /// The highest zxid that any reply has shown.
     zxid: i64,
@@ -122,14 +136,19 @@ pub(crate) struct Tracker {
 }
 
 /// What the rounds of one cut have learned.
-#[derive(Default)]
 struct HotPaths {
     /// The paths that were late, and whose value at the cut was unknown.
     nodes: BTreeSet<ZkPath>,
-    /// The parents of such paths that were deleted. Only a list of children tells when that happened.
+    /// The parents of such paths that were deleted, and full directories. Only a list tells when they changed.
     listed: BTreeSet<ZkPath>,
-    /// The ACLs from the last round. Requests for them would delay the multi-read, and so make more paths late.
-    acls: HashMap<ZkPath, (Vec<Acl>, Stat)>,
+    /// The paths that get a new node or ACL so often that an ACL from before the multi-read may not fit.
+    replaced: BTreeSet<ZkPath>,
+}
+
+impl HotPaths {
+    fn new(full: &BTreeSet<ZkPath>) -> Self {
+        HotPaths { nodes: full.clone(), listed: full.clone(), replaced: BTreeSet::new() }
+    }
 }
 
 impl Tracker {
@@ -139,6 +158,11 @@ impl Tracker {
             scope: Arc::new(scope),
             with_acl,
             max_rounds: MAX_ROUNDS,
+            budget: usize::MAX,
+            busy: Vec::new(),
+            full: BTreeSet::new(),
+            acls: HashMap::new(),
+            last_acl: Arc::default(),
             events: Arc::default(),
             zxid: 0,
             marked: BTreeSet::new(),
@@ -152,6 +176,17 @@ impl Tracker {
         self.max_rounds = rounds;
     }
 
+    /// Makes cuts give up before they have sent more than `requests` requests in total.
+    #[cfg(feature = "archive")]
+    pub(crate) fn limit_requests(&mut self, requests: usize) {
+        self.budget = requests;
+    }
+
+    #[cfg(feature = "archive")]
+    pub(crate) fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
     /// Returns a receiver for `TreeWatch::deliver_to`. The watches must be set before any old value is read.
     pub(crate) fn recorder(&self) -> impl FnMut(TreeEvent) + Send + 'static {
         let (scope, events) = (self.scope.clone(), self.events.clone());
@@ -160,18 +195,44 @@ impl Tracker {
 
     /// Makes the next cut read `path`, because it has changed without an event.
     pub(crate) fn mark(&mut self, path: ZkPath) {
+        self.acls.remove(&path);
         self.marked.insert(path);
     }
 
+    /// Notes an old value that the caller has read.
+    #[cfg(feature = "archive")]
+    pub(crate) fn note_scanned(&mut self, entry: &Entry) {
+        self.note(&entry.stat);
+        // A directory that became full later would cost another cut.
+        const MARGIN: u32 = 1 << 20;
+        if entry.stat.next_sequence() >= i32::MAX.unsigned_abs() - MARGIN {
+            self.full.insert(entry.path.clone());
+        }
+    }
+
+    /// Keeps the ACL of `entry` until the next cut. It is used only for the same node with the same `aversion`.
+    pub(crate) fn remember_acl(&mut self, entry: &Entry) {
+        if self.with_acl {
+            if *self.last_acl != *entry.acl {
+                self.last_acl = entry.acl.as_slice().into();
+            }
+            self.acls.insert(entry.path.clone(), (self.last_acl.clone(), entry.stat));
+        }
+    }
+
     /// Notes the stat of an old value. The next cut is not older than it.
-    pub(crate) fn note(&mut self, stat: &Stat) {
+    fn note(&mut self, stat: &Stat) {
         self.zxid = self.zxid.max(stat.mzxid).max(stat.pzxid);
     }
 
     /// Whether a child of `path` was created or deleted without an event, between its stat `old` in the last
     /// cut and `new`. Newer servers send no events for nodes that the session may not read.
     #[cfg(feature = "archive")]
-    pub(crate) fn has_missed_children(&self, path: &ZkPath, old: &Stat, new: &Stat) -> bool {
+    pub(crate) fn has_missed_children(&mut self, path: &ZkPath, old: &Stat, new: &Stat) -> bool {
+        if is_full(new) {
+            // Its stat does not count changes, so it is exact only if it is from the multi-read.
+            return self.full.insert(path.clone());
+        }
         let events = || self.events.lock().paths.get(path).map_or(0, |counts| counts.children);
         new.pzxid != old.pzxid && new.cversion.wrapping_sub(old.cversion).cast_unsigned() > events()
     }
@@ -183,21 +244,21 @@ impl Tracker {
     /// `Contended` if the tree is too busy or events are missing, and the errors of reads. A later call
     /// continues the work, unless events are missing.
     pub(crate) async fn cut(&mut self, conn: &dyn Conn) -> Result<Changes, Error> {
-        let (mut hot, mut last_shrunk) = (HotPaths::default(), usize::MAX);
-        let (mut busy, mut slow_shrinks) = (Vec::new(), 0);
+        let mut hot = HotPaths::new(&self.full);
+        let mut last_shrunk = usize::MAX;
+        let mut slow_shrinks = 0;
         for _ in 0..self.max_rounds {
             let events = std::mem::take(&mut self.events.lock().paths);
-            for (path, _) in events.iter().filter(|(_, counts)| counts.created > 0) {
-                hot.acls.remove(path);
-            }
+            self.forget_acls(&events);
             // They stay marked until they are read, so that an error loses none.
             self.marked.extend(events.into_keys());
             self.check_events()?;
             let dirty: Vec<_> = self.marked.union(&hot.nodes).cloned().collect();
             let is_shrinking = self.marked.len() > CHUNK_PATHS && dirty.len() < last_shrunk / 2;
             if is_shrinking || !self.fits_one_request(conn, &dirty).await? {
-                (last_shrunk, hot) = (dirty.len(), HotPaths::default());
-                busy = dirty;
+                last_shrunk = dirty.len();
+                hot = HotPaths::new(&self.full);
+                self.busy = dirty;
                 slow_shrinks += usize::from(!is_shrinking);
                 if slow_shrinks > MAX_SLOW_SHRINKS {
                     break;
@@ -205,13 +266,32 @@ impl Tracker {
                 self.shrink(conn).await?;
                 continue;
             }
-            busy = self.round(conn, dirty, &mut hot).await?;
-            if busy.is_empty() {
+            self.busy = self.round(conn, dirty, &mut hot).await?;
+            if self.busy.is_empty() {
+                self.acls = HashMap::new();
                 self.bytes = 0;
                 return Ok(Changes { zxid: self.zxid, nodes: std::mem::take(&mut self.nodes) });
             }
         }
-        Err(self.contended(format!("the tree changes too fast, at {}", some_of(&busy))))
+        Err(self.too_fast(&self.busy))
+    }
+
+    /// Forgets the ACLs of the nodes that `events` may have replaced.
+    fn forget_acls(&mut self, events: &BTreeMap<ZkPath, Counts>) {
+        for (path, _) in events.iter().filter(|(_, counts)| counts.created > 0) {
+            self.acls.remove(path);
+        }
+    }
+
+    /// Takes `requests` requests for `paths` from the budget, or fails.
+    fn spend(&mut self, requests: usize, paths: &[ZkPath]) -> Result<(), Error> {
+        let busy = if self.busy.is_empty() { paths } else { &self.busy };
+        self.budget = self.budget.checked_sub(requests).ok_or_else(|| self.too_fast(busy))?;
+        Ok(())
+    }
+
+    fn too_fast(&self, busy: &[ZkPath]) -> Error {
+        self.contended(format!("the tree changes too fast, at {}", some_of(busy)))
     }
 
     fn contended(&self, why: impl Into<String>) -> Error {
@@ -223,30 +303,45 @@ impl Tracker {
         self.events.lock().gap.map_or(Ok(()), |why| Err(self.contended(why)))
     }
 
-    async fn fits_one_request(&self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<bool, Error> {
+    async fn fits_one_request(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<bool, Error> {
         let request: usize = paths.iter().map(|path| path.as_str().len() + 16).sum();
         Ok(paths.len() <= MAX_ATOMIC_PATHS
             && request <= MAX_ATOMIC_REQUEST
             && self.sizes(conn, paths).await?.iter().sum::<usize>() <= MAX_REPLY_BYTES)
     }
 
-    /// Returns the last known data size of each of `paths`, or 0 for a few unknown ones.
-    async fn sizes(&self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<usize>, Error> {
-        let known = |path: &ZkPath| self.nodes.get(path).map(size);
-        let asks = paths.iter().filter(|path| known(path).is_none()).count() > MAX_UNKNOWN_SIZES;
-        let request = |path: &ZkPath| (asks && known(path).is_none()).then(|| conn.exists(path));
-        let (replies, mut sizes): (Vec<_>, _) = (paths.iter().map(request).collect(), Vec::new());
-        for (path, reply) in paths.iter().zip(replies) {
-            sizes.push(match reply {
-                None => known(path).unwrap_or(0),
-                Some(reply) => match reply.await {
-                    Ok(stat) => stat.map_or(0, |stat| stat.data_length.unsigned_abs() as usize),
-                    Err(err) if is_about_node(&err) => 0,
-                    Err(err) => return Err(err),
-                },
-            });
+    /// Returns the last known data sizes of `paths` in any order, without a few unknown ones.
+    async fn sizes(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<usize>, Error> {
+        let mut sizes: Vec<_> =
+            paths.iter().filter_map(|path| self.nodes.get(path).map(size)).collect();
+        let unknown = paths.iter().filter(|path| !self.nodes.contains_key(*path));
+        let reads: Vec<_> = unknown.cloned().map(Read::Exists).collect();
+        if reads.len() <= MAX_UNKNOWN_SIZES {
+            return Ok(sizes);
+        }
+        self.spend(reads.len().div_ceil(NODES_PER_REQUEST), paths)?;
+        for reply in conn.read_many(reads).await? {
+            match reply {
+                Ok(ReadReply::Exists(Some(stat))) => {
+                    sizes.push(stat.data_length.unsigned_abs() as usize)
+                }
+                Err(err) if !is_about_node(&err) => return Err(err),
+                _ => {}
+            }
         }
         Ok(sizes)
+    }
+
+    /// Reads `paths` with ordinary requests, in one round trip. The result is that of `with_acls`.
+    async fn read(
+        &mut self,
+        conn: &dyn Conn,
+        paths: &[ZkPath],
+    ) -> Result<Vec<Option<Value>>, Error> {
+        self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
+        let acls = self.request_acls(conn, paths)?;
+        let values = get_all(conn, paths).await.into_iter().map(value).collect();
+        self.with_acls(values, acls).await
     }
 
     /// Reads the marked paths one chunk after another. Each is clean then, until its next event.
@@ -255,9 +350,7 @@ impl Tracker {
         for paths in paths.chunks(CHUNK_PATHS) {
             let largest = self.sizes(conn, paths).await?.into_iter().max().unwrap_or(0);
             for chunk in paths.chunks((MAX_REPLY_BYTES / 2 / largest.max(1)).max(1)) {
-                let acls = self.request_acls(conn, chunk);
-                let values = get_all(conn, chunk).await.into_iter().map(value).collect();
-                for (path, value) in chunk.iter().zip(self.with_acls(values, acls).await?) {
+                for (path, value) in chunk.iter().zip(self.read(conn, chunk).await?) {
                     self.store(path, value)?;
                 }
             }
@@ -268,11 +361,12 @@ impl Tracker {
     /// Makes `value` the old value of `path`. Without a value, the path stays dirty.
     fn store(&mut self, path: &ZkPath, value: Option<Value>) -> Result<(), Error> {
         let Some(value) = value else {
-            self.marked.insert(path.clone());
+            self.mark(path.clone());
             return Ok(());
         };
         if let Ok(Some(entry)) = &value {
             self.note(&entry.stat);
+            self.remember_acl(entry);
         }
         self.marked.remove(path);
         self.bytes += size(&value);
@@ -290,15 +384,14 @@ impl Tracker {
         dirty: Vec<ZkPath>,
         hot: &mut HotPaths,
     ) -> Result<Vec<ZkPath>, Error> {
-        let mut known = std::mem::take(&mut hot.acls);
-        let request =
-            |path| known.remove(path).map_or_else(|| conn.acl(path), |it| Pending::ready(Ok(it)));
-        let acls = dirty.iter().filter(|_| self.with_acl).map(request).collect();
-        // A hot node may be replaced between the request for its ACL and the multi-read.
+        // A large multi-read counts as several requests, because it costs the server as much.
+        let repeated_acls = if self.with_acl { hot.replaced.len() } else { 0 };
+        self.spend(dirty.len().div_ceil(CHUNK_PATHS) + repeated_acls, &dirty)?;
+        let acls = self.request_acls(conn, &dirty)?;
         let request_again = async {
             let not_requested = || Pending::ready(Err(ErrorKind::NoNode.into()));
             let request =
-                |path| if hot.nodes.contains(path) { conn.acl(path) } else { not_requested() };
+                |path| if hot.replaced.contains(path) { conn.acl(path) } else { not_requested() };
             dirty.iter().filter(|_| self.with_acl).map(request).collect()
         };
         let (read, later_acls) =
@@ -312,11 +405,19 @@ impl Tracker {
         {
             unknown.extend(path.parent().filter(|it| self.scope.contains(it) && !is_dirty(it)));
         }
+        // A create in a full directory leaves its zxid only in the child. Without a list, the cut might precede it.
+        let read = values.iter().flatten().flatten();
+        let full: BTreeSet<_> =
+            read.filter(|it| is_full(&it.stat)).map(|it| it.path.clone()).collect();
+        for (path, _) in early.iter().filter(|(_, counts)| counts.created > 0) {
+            let unlisted = path.parent().filter(|it| full.contains(it) && !lists.contains_key(it));
+            hot.listed.extend(unlisted.clone());
+            unknown.extend(unlisted);
+        }
         early.retain(|path, _| !is_dirty(path));
         let late: Vec<_> = early.keys().cloned().collect();
-        let late_acls = self.request_acls(conn, &late);
-        let late_values = get_all(conn, &late).await.into_iter().map(value).collect();
-        let late_values = self.with_acls(late_values, late_acls).await?;
+        self.forget_acls(&early);
+        let late_values = self.read(conn, &late).await?;
         let counts: Vec<_> = {
             let events = self.events.lock();
             late.iter().map(|path| events.paths.get(path).copied().unwrap_or_default()).collect()
@@ -330,14 +431,12 @@ impl Tracker {
                 Some(Ok(None)) => {
                     hot.nodes.remove(path);
                     hot.listed.remove(path);
+                    hot.replaced.remove(path);
                     Verdict::Absent
-                }
-                Some(Ok(Some(entry))) => {
-                    hot.acls.insert(path.clone(), (entry.acl.clone(), entry.stat));
-                    Verdict::Read
                 }
                 Some(_) => Verdict::Read,
                 None => {
+                    hot.replaced.insert(path.clone());
                     unknown.push(path.clone());
                     Verdict::Unknown
                 }
@@ -346,6 +445,15 @@ impl Tracker {
             self.store(path, value)?;
         }
         self.check_events()?;
+        for (value, counts) in late_values.iter().zip(&counts) {
+            // This very node existed at the multi-read, even if no stat in it shows its creation.
+            if let Some(Ok(Some(entry))) = value
+                && counts.deleted == 0
+                && is_listed(&lists, &entry.path) == Some(true)
+            {
+                self.zxid = self.zxid.max(entry.stat.czxid);
+            }
+        }
         // Parents sort before their children.
         for (((path, early), counts), value) in early.into_iter().zip(counts).zip(late_values) {
             let parent = path.parent().unwrap_or_else(ZkPath::root);
@@ -354,7 +462,7 @@ impl Tracker {
                 counts,
                 was_deleted_before_read: early.deleted > 0 && early == counts,
                 parent: verdicts.get(&parent).copied(),
-                is_listed: lists.get(&parent).map(|names| names.contains(path.name())),
+                is_listed: is_listed(&lists, &path),
             };
             let verdict = late.verdict(self.zxid);
             match verdict {
@@ -362,6 +470,16 @@ impl Tracker {
                 Verdict::Absent => self.store(&path, Some(Ok(None)))?,
                 Verdict::Old | Verdict::Read => {}
                 Verdict::Unknown => {
+                    match &value {
+                        Some(Ok(Some(entry))) if is_full(&entry.stat) => {
+                            hot.listed.extend([path.clone()])
+                        }
+                        None => drop(self.acls.remove(&path)),
+                        _ => {}
+                    }
+                    if counts.created > 0 && counts.deleted > 0 {
+                        hot.replaced.insert(path.clone());
+                    }
                     if counts.deleted > 0 && self.scope.contains(&parent) {
                         hot.listed.insert(parent.clone());
                         hot.nodes.insert(parent);
@@ -375,8 +493,17 @@ impl Tracker {
         Ok(unknown)
     }
 
-    fn request_acls(&self, conn: &dyn Conn, paths: &[ZkPath]) -> Vec<AclReply> {
-        paths.iter().filter(|_| self.with_acl).map(|path| conn.acl(path)).collect()
+    /// Returns the ACLs of `paths`, and requests those that are not remembered.
+    fn request_acls(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<AclReply>, Error> {
+        if !self.with_acl {
+            return Ok(Vec::new());
+        }
+        self.spend(paths.iter().filter(|path| !self.acls.contains_key(*path)).count(), paths)?;
+        let request = |path: &ZkPath| match self.acls.get(path) {
+            Some((acl, stat)) => Pending::ready(Ok((acl.to_vec(), *stat))),
+            None => conn.acl(path),
+        };
+        Ok(paths.iter().map(request).collect())
     }
 
     /// Adds the ACLs to `values`. A node becomes `None` if its ACL belongs to another time than its data.
@@ -404,6 +531,16 @@ impl Tracker {
 }
 
 type AclReply = Pending<(Vec<Acl>, Stat)>;
+
+/// Whether the creation of a child no longer changes the `pzxid` and the sequence counter of the node.
+fn is_full(stat: &Stat) -> bool {
+    stat.next_sequence() == i32::MAX.unsigned_abs()
+}
+
+/// Whether `lists` have `path` among the children of its parent, if they have that parent.
+fn is_listed(lists: &HashMap<ZkPath, BTreeSet<String>>, path: &ZkPath) -> Option<bool> {
+    Some(lists.get(&path.parent()?)?.contains(path.name()))
+}
 
 fn is_about_node(err: &Error) -> bool {
     matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth)
@@ -495,7 +632,9 @@ impl LatePath<'_> {
             Some(Ok(Some(Entry { stat, .. }))) => {
                 // A single change after the cut leaves no room for one before it.
                 let is_after_cut = |events, zxid| events == 0 || (events == 1 && zxid > cut);
-                if stat.mzxid.max(stat.pzxid) <= cut {
+                if children > 0 && is_full(stat) {
+                    Verdict::Unknown
+                } else if stat.mzxid.max(stat.pzxid) <= cut {
                     Verdict::New
                 } else if deleted > 0 {
                     Verdict::Unknown

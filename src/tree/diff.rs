@@ -8,7 +8,8 @@ use std::cmp::Ordering;
 use futures::future::{self, join};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 
-use super::keeper::{Counters, check_counters, scope_without_keeper};
+use super::keeper::{Counters, check_counters};
+use super::origin::{Origin, Reserved};
 use super::scan::{Entries, Entry, ScanOptions, scan_all};
 use super::versions::Versions;
 use super::walk::depth_first;
@@ -25,16 +26,16 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// The scope of the subtrees `roots`, without `/zookeeper` and `/zkcells`, which belong to an ensemble.
+    /// The scope of the subtrees `roots`.
     ///
-    /// On ClickHouse Keeper, comparisons and backups also leave out `/keeper`.
+    /// If a root is the top of a live ensemble, comparisons, copies and backups also leave out `/zookeeper` and
+    /// `/zkcells`, and `/keeper` on ClickHouse Keeper. Below a chroot, they leave out only a `/zkcells` with the
+    /// records of a gateway or of a replicated cell.
     pub fn new(roots: impl IntoIterator<Item = ZkPath>) -> Self {
         let mut roots: Vec<_> = roots.into_iter().collect();
         roots.sort_unstable_by(depth_first);
         roots.dedup_by(|later, earlier| later.is_in(earlier));
-        let excluded =
-            roots.iter().filter(|root| root.is_root()).flat_map(Self::reserved).collect();
-        Scope { roots, excluded }
+        Scope { roots, excluded: Vec::new() }
     }
 
     /// The subtrees that belong to the ensemble whose root is at `root`.
@@ -70,6 +71,11 @@ pub trait Source: Send + Sync {
     /// Returns whether the tree is a state that its ensemble really had.
     fn consistency(&self) -> Consistency {
         Consistency::Unknown
+    }
+
+    /// Returns where and when the tree was read, as far as that is known.
+    fn origin(&self) -> Origin {
+        Origin::default()
     }
 
     /// Whether entries have the whole [`Stat`](crate::Stat). Backups of format 1 only have sequence counters.
@@ -245,7 +251,7 @@ impl Pair {
 ///
 /// `NoAuth` names a subtree that was not compared, and the stream continues. Any other error ends it,
 /// such as `NoNode` for a missing root of `source`, or `Unsupported` for a sequence counter that
-/// ClickHouse Keeper does not show.
+/// ClickHouse Keeper does not show. `InvalidAcl` if ACLs are compared, but a backup has none.
 ///
 /// # Cancel safety
 ///
@@ -262,7 +268,7 @@ pub fn diff<'a>(
 }
 
 /// Returns the mapping of paths from `source` to `target`, and the common scope in paths of `target`.
-pub(super) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
+pub(crate) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
     let to_target = Rebase::new(source.top(), target.top());
     let excluded = [rebase_all(&source.excluded, &to_target), target.excluded.clone()].concat();
     let roots = if target.roots.len() > 1 {
@@ -283,34 +289,61 @@ pub(crate) fn pairs<'a>(
     target: &'a dyn Source,
     aspects: Aspects,
 ) -> BoxStream<'a, Result<Pair, Error>> {
-    let pairs = async move {
-        let (from, to) = join(scope_without_keeper(source), scope_without_keeper(target)).await;
-        pairs_in(source, target, common_scope(&from, &to), aspects)
-    };
-    stream::once(pairs).flatten().boxed()
+    stream::once(open_pairs(source, target, aspects)).try_flatten().boxed()
 }
 
-/// Like [`pairs`], for the result of [`common_scope`].
-fn pairs_in<'a>(
+/// Returns the error for a copy or a comparison that needs the ACL of `path`, which a backup lacks.
+pub(crate) fn no_acls(path: &ZkPath) -> Error {
+    Error::new("diff", path, ErrorKind::InvalidAcl).with_detail(
+        "the backup has no ACLs, so they cannot be compared, and a copy may be open to all \
+         clients; add --no-acl to accept that",
+    )
+}
+
+/// Replaces the nodes at the paths that the other tree has `reserved` with errors, so that none is dropped silently.
+fn refuse_reserved(entries: Entries<'_>, reserved: Vec<ZkPath>) -> Entries<'_> {
+    let why = "the other ensemble reserves this name; choose another path, or use --exclude";
+    let check = move |entry: Result<Entry, Error>| match entry {
+        Ok(entry) if reserved.contains(&entry.path) => {
+            Err(Error::new("diff", entry.path, ErrorKind::NoAuth).with_detail(why))
+        }
+        entry => entry,
+    };
+    entries.map(check).boxed()
+}
+
+async fn open_pairs<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
-    (to_target, Scope { roots, excluded }): (Rebase, Scope),
     aspects: Aspects,
-) -> BoxStream<'a, Result<Pair, Error>> {
+) -> Result<BoxStream<'a, Result<Pair, Error>>, Error> {
     let only_data = [source.has_only_data(), target.has_only_data()];
     let mut aspects = aspects;
     if only_data.contains(&true) {
         (aspects.acl, aspects.counters) = (false, false);
     }
+    if aspects.acl
+        && let Some(bare) = [source, target].into_iter().find(|tree| !tree.has_acls())
+    {
+        return Err(no_acls(&bare.scope().top()));
+    }
+    let (to_target, common) = common_scope(source.scope(), target.scope());
+    let to_source = to_target.inverse();
+    let (in_source, in_target) = tokio::try_join!(
+        Reserved::find(source.conn(), source.scope()),
+        Reserved::find(target.conn(), &common)
+    )?;
     let counters = aspects.counters.then(|| (Counters::of(source), Counters::of(target)));
     let options = |excluded| ScanOptions { acl: aspects.acl, excluded, ..ScanOptions::default() };
-    let source = source.entries(
-        source.scope().roots.clone(),
-        options(rebase_all(&excluded, &to_target.inverse())),
-    );
-    let target = target.entries(roots, options(excluded)).filter(|entry| {
-        future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))
-    });
+    let excluded = [rebase_all(&common.excluded, &to_source), in_source.subtrees.clone()].concat();
+    let source = source.entries(source.scope().roots.clone(), options(excluded));
+    let source = refuse_reserved(source, rebase_all(&in_target.subtrees, &to_source));
+    let target =
+        target.entries(common.roots, options([common.excluded, in_target.subtrees].concat()));
+    let target =
+        refuse_reserved(target, rebase_all(&in_source.subtrees, &to_target)).filter(|entry| {
+            future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))
+        });
     let merge = Merge {
         source: MergeSide { entries: source.fuse(), to_target: Some(to_target), head: None },
         target: MergeSide { entries: target.boxed().fuse(), to_target: None, head: None },
@@ -321,7 +354,7 @@ fn pairs_in<'a>(
     let pairs = stream::try_unfold(merge, |mut merge| async {
         Ok::<_, Error>(merge.next().await?.map(|pair| (pair, merge)))
     });
-    pairs.map(|pair| pair?).boxed()
+    Ok(pairs.map(|pair| pair?).boxed())
 }
 
 /// Joins two sorted streams of nodes.

@@ -1,13 +1,10 @@
 //! What comparisons, copies and backups must know about ClickHouse Keeper.
 //!
-//! Keeper reserves `/keeper`. And setting a child raises the `cversion` of its parent, from which sequence
-//! counters are derived.
+//! Setting a child raises the `cversion` of its parent, from which sequence counters are derived.
 
 use std::collections::HashMap;
 
-use futures::future::join_all;
-
-use super::diff::{Pair, Scope, Source};
+use super::diff::{Pair, Source};
 use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
@@ -17,22 +14,6 @@ use crate::model::{CellName, Error, ErrorKind, ZkPath};
 async fn is_on_keeper(tree: &dyn Source, path: &ZkPath) -> bool {
     let Some(conn) = tree.conn() else { return false };
     conn.session(path).await.is_ok_and(|session| session.is_keeper())
-}
-
-/// Returns the scope of `tree`, without `/keeper` of each whole Keeper ensemble in it.
-///
-/// On ZooKeeper, `/keeper` is an ordinary node.
-pub(crate) async fn scope_without_keeper(tree: &dyn Source) -> Scope {
-    let mut scope = tree.scope().clone();
-    // The scope of a whole ensemble excludes the nodes that all servers reserve.
-    let top_of =
-        |path: &ZkPath| path.parent().filter(|top| Scope::reserved(top).first() == Some(path));
-    let tops: Vec<ZkPath> = scope.excluded.iter().filter_map(top_of).collect();
-    let reserved = tops
-        .into_iter()
-        .map(|top| async move { is_on_keeper(tree, &top).await.then(|| top.child("keeper")) });
-    scope.excluded.extend(join_all(reserved).await.into_iter().flatten());
-    scope
 }
 
 /// Finds the sequence counters of a tree that cannot be trusted.

@@ -27,6 +27,7 @@ mod diff;
 mod follow;
 mod keeper;
 pub(crate) mod openness;
+pub(crate) mod origin;
 mod read;
 mod remove;
 mod rename;
@@ -38,15 +39,18 @@ mod walk;
 pub use copy::{Copied, copy};
 pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
-#[cfg(feature = "cli")]
-pub(crate) use diff::pairs;
 pub use diff::{Aspects, Consistency, Pair, Scope, Source, Subtree, diff};
+#[cfg(feature = "cli")]
+pub(crate) use diff::{common_scope, no_acls, pairs};
 pub(crate) use follow::{Rewatch, WatchConsumer, follow};
 #[cfg(feature = "archive")]
-pub(crate) use keeper::scope_without_keeper;
+pub(crate) use origin::scope_without_reserved;
+pub use origin::{Origin, Place};
 pub(crate) use read::read;
 pub use remove::remove_all;
 pub use rename::{RenameOptions, RenamePhase, Renamed, rename};
+#[cfg(feature = "archive")]
+pub(crate) use scan::NODES_PER_REQUEST;
 pub(crate) use scan::get_all;
 #[cfg(any(feature = "archive", feature = "serve"))]
 pub(crate) use scan::scan_all;

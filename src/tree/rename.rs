@@ -10,7 +10,7 @@ use futures::stream::TryStreamExt as _;
 
 use super::batch::{Batch, attribute_error, counter_step};
 use super::diff::{Aspects, Pair, Subtree, pairs};
-use super::keeper::scope_without_keeper;
+use super::origin::{is_one_cell, scope_without_reserved};
 use super::scan::Entry;
 use super::sync::{Step, SyncOptions, hidden_acl, overlap, sync};
 use super::versions::Versions;
@@ -117,7 +117,7 @@ pub async fn rename(
     mut report: impl FnMut(RenamePhase) + Send,
 ) -> Result<Renamed, Error> {
     let run = async {
-        let source = Subtree { conn: source.conn, scope: scope_without_keeper(source).await };
+        let source = Subtree { conn: source.conn, scope: scope_without_reserved(source).await? };
         Move { source, target, options }.run(&mut report).await
     };
     run.await.map_err(|err| err.with_op(OPERATION))
@@ -199,7 +199,7 @@ impl Move<'_> {
             return Ok(false);
         }
         let (from, to) = (self.source.scope.top(), self.target.scope.top());
-        Ok(conn.session(&from).await?.cell() == conn.session(&to).await?.cell())
+        is_one_cell(conn, &from, &to).await
     }
 
     fn sync_options(&self) -> SyncOptions {

@@ -18,7 +18,7 @@ use crate::model::{
 };
 
 /// The number of nodes in one request, and in the first round.
-const NODES_PER_REQUEST: usize = 32;
+pub(crate) const NODES_PER_REQUEST: usize = 32;
 /// The maximum number of nodes in one round.
 const MAX_ROUND_NODES: usize = 2048;
 /// The limit of data in one round, in bytes.

@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use zkcells::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells::conn::plumbing::Op;
+use zkcells::serve::Server;
 use zkcells::testing::Intercept;
 use zkcells::testing::cells::fresh_root;
 use zkcells::tree::{
     self, Aspects, Consistency, Entry, ScanOptions, Source, Subtree, SyncOptions, Versions,
 };
 use zkcells::{
-    Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryQuorum, Mode, Multi,
-    Pending, Perms, Read, SessionOptions, Version, ZkConn,
+    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryQuorum,
+    MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
 };
 
 use crate::support::command::{Workdir, outcome};
@@ -121,11 +123,26 @@ fn now<T>(work: impl Future<Output = T>) -> T {
 
 #[tokio::test]
 async fn a_cut_is_the_state_at_its_zxid_and_a_scan_is_not() {
+    compare_cuts_with_all_states(None).await;
+}
+
+/// After 2^31 creates, a create no longer changes the `pzxid` of the parent.
+#[tokio::test]
+async fn a_cut_is_the_state_at_its_zxid_when_sequence_counters_run_out() {
+    compare_cuts_with_all_states(Some(i32::MAX - 1)).await;
+}
+
+async fn compare_cuts_with_all_states(counter: Option<i32>) {
     let (mut random, mut torn_scans, mut without_cut) = (random("cuts"), 0, 0);
     let count = rounds(60, 1500);
     for _ in 0..count {
         let conn = MemoryConn::new();
         let mut bank = Bank::open(&conn, "/bank", "a", 14, random.u64(..)).await;
+        if let Some(counter) = counter {
+            for branch in 0..BRANCHES {
+                conn.quorum().set_sequence(format!("/bank/b{branch}"), counter).unwrap();
+            }
+        }
         let states = Arc::new(Mutex::new(BTreeMap::new()));
         let record = |conn: &MemoryConn, states: &Mutex<BTreeMap<_, _>>| {
             let state = now(nodes(&at(conn, "/bank")));
@@ -145,6 +162,8 @@ async fn a_cut_is_the_state_at_its_zxid_and_a_scan_is_not() {
         let live = at(&*reader, "/bank");
         let saved = backup(&live).await;
         let Consistency::At(zxids) = saved.consistency() else {
+            let why = format!("{:?}", saved.consistency());
+            assert!(why.contains("changes too fast"), "{why}");
             without_cut += 1;
             continue;
         };
@@ -364,6 +383,119 @@ async fn a_base_saves_the_requests_for_unchanged_acls_only() {
     let cut = Cut::take(&live, options, || {}).await.unwrap();
     assert_eq!(nodes(&cut).await, nodes(&at(&conn, "/app")).await);
     assert_eq!(requests.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn a_base_gives_no_acl_from_a_history_that_a_restore_has_ended() {
+    let old = MemoryConn::new();
+    old.create("/app", "", Mode::Persistent).await.unwrap();
+    let restored = Server::memory().with_nodes(&at(&old, "/app")).await.unwrap();
+    let restored = restored.bind("127.0.0.1:0").await.unwrap();
+    old.set_acl("/app", Acl::open(), Version::Any).await.unwrap();
+    let base = backup(&at(&old, "/app")).await;
+
+    let conn = restored.quorum().connect();
+    conn.set_acl("/app", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    let live = at(&conn, "/app");
+    let mut options = CutOptions::default();
+    options.base = Some(&base);
+    let cut = Cut::take(&live, options, || {}).await.unwrap();
+    assert_eq!(nodes(&cut).await, nodes(&live).await);
+}
+
+#[tokio::test]
+async fn a_directory_with_a_full_counter_has_a_cut_while_it_grows() {
+    let conn = MemoryQuorum::from_json(r#"{"/log": ""}"#).unwrap().connect();
+    conn.quorum().set_sequence("/log", i32::MAX).unwrap();
+    let mut count = 0;
+    let reader = busy(&conn, move |op, writer| {
+        if matches!(op, Op::ReadMany(_)) {
+            count += 1;
+            now(writer.create(format!("/log/{count}"), "", Mode::Persistent)).unwrap();
+        }
+    });
+    let saved = backup(&at(&*reader, "/log")).await;
+    let Consistency::At(zxids) = saved.consistency() else { panic!("{:?}", saved.consistency()) };
+    let mut expected = nodes(&at(&conn, "/log")).await;
+    expected.retain(|entry| entry.stat.czxid <= zxids[0].1);
+    assert_eq!(nodes(&saved).await[1..], expected[1..]);
+}
+
+/// The tree has the size of a small Kafka cluster. Its partitions change all the time.
+#[tokio::test]
+async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
+    #[derive(Clone, Copy, PartialEq)]
+    enum Load {
+        Idle,
+        Busy,
+        NeverSettles,
+    }
+    let conn = MemoryQuorum::from_json(r#"{"/app/dir-0/a": ""}"#).unwrap().connect();
+    let partition = |n: usize| format!("/app/topic-{}/{n}", n % 100);
+    tree::create_many(&conn, (0..1500).map(|n| (partition(n), "")), Mode::Persistent)
+        .await
+        .unwrap();
+    let base = backup(&at(&conn, "/app")).await;
+    let last_dir = Arc::new(AtomicUsize::new(0));
+    let requests = async |options: CutOptions<'_>, load: Load| {
+        let calls = Arc::new(AtomicUsize::new(0));
+        let counted = calls.clone();
+        let last_dir = last_dir.clone();
+        let mut random = fastrand::Rng::with_seed(1);
+        let reader = busy(&conn, move |op, writer| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            if load == Load::Idle || !matches!(op, Op::ReadMany(_)) {
+                return;
+            }
+            for _ in 0..5 {
+                let path = partition(random.usize(..1500));
+                now(writer.set(&path, "", Version::Any)).unwrap();
+                if load == Load::NeverSettles {
+                    now(writer.set(&path, "", Version::Any)).unwrap();
+                }
+            }
+            if load == Load::NeverSettles {
+                let last = last_dir.fetch_add(1, Ordering::Relaxed);
+                now(tree::ensure_path(writer, format!("/app/dir-{}/a", last + 1))).unwrap();
+                now(tree::remove_all(writer, format!("/app/dir-{last}"))).unwrap();
+            }
+        });
+        let live = at(&*reader, "/app");
+        let found = Cut::take(&live, options, || {}).await.unwrap().consistency();
+        assert_eq!(matches!(found, Consistency::At(_)), load != Load::NeverSettles, "{found:?}");
+        calls.load(Ordering::Relaxed) / 2
+    };
+    for (no_acl, base) in [(false, None), (true, None), (false, Some(&base))] {
+        let mut options = CutOptions::default();
+        options.no_acl = no_acl;
+        options.base = base;
+        let idle = requests(options, Load::Idle).await;
+        let given_up = requests(options, Load::NeverSettles).await;
+        assert!(given_up <= 10 * idle, "{given_up} against {idle}");
+        let settled = requests(options, Load::Busy).await;
+        assert!(settled <= 2 * idle, "{settled} against {idle}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cells_are_cut_concurrently() {
+    const CELLS: u32 = 60;
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    let config = BTreeMap::from_iter((0..CELLS).map(|n| (format!("c{n}"), "memory:")));
+    let cells = Cells::builder().config_json(serde_json::to_string(&config).unwrap());
+    let conn = Arc::new(MetaConn::new(cells.local_cell("c0").build().unwrap()));
+    for cell in config.keys() {
+        tree::ensure_path(&conn, format!("/zk/{cell}/vt/a")).await.unwrap();
+    }
+    let far = Intercept::new(conn.clone()).on(move |request| {
+        let reply = conn.call(request.clone());
+        Some(Pending::new(tokio::time::sleep(ROUND_TRIP).then(|()| reply)))
+    });
+    let started = tokio::time::Instant::now();
+    let saved = backup(&at(&*far, "/zk")).await;
+    assert!(started.elapsed() < CELLS * ROUND_TRIP, "{:?}", started.elapsed());
+    assert!(matches!(saved.consistency(), Consistency::At(zxids) if zxids.len() == config.len()));
+    assert_eq!(saved.nodes(), 1 + 3 * config.len());
 }
 
 /// Kafka 3.4.1 gives a new broker the id 1000 plus the version that a set of `/brokers/seqid` returns.

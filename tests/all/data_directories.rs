@@ -235,8 +235,12 @@ async fn the_files_of_a_killed_server_equal_what_it_serves() {
 }
 
 mod real_time {
+    use zkcells::Version;
+
     use super::*;
+    use crate::support::command::Workdir;
     use crate::support::random::rounds;
+    use crate::support::until;
 
     /// Makes a server write the files of ZooKeeper 3.5.
     const OLD_FORMAT: &str =
@@ -301,6 +305,45 @@ mod real_time {
     #[tokio::test]
     async fn three_servers_serve_what_their_files_had() {
         kill_repeatedly(3, "").await;
+    }
+
+    #[tokio::test]
+    async fn a_write_that_only_a_former_leader_has_logged_is_marked() {
+        let force_snapshot = "-Dzookeeper.forceSnapshotSync=true";
+        let servers = Ensemble::start_with(3, force_snapshot, SETTINGS).await.unwrap();
+        let old = servers.until_one_leads().await;
+        let connect = async |n| {
+            let conn = ZkConn::new(servers.addr(n), SessionOptions::default()).unwrap();
+            conn.until_ready("/", Duration::from_secs(60)).await.unwrap();
+            conn
+        };
+        let dir = Workdir::new("{}");
+        let files = servers.data_dir(old).display().to_string();
+        // ZooKeeper 3.4 lacks that setting, and truncates the log instead.
+        let is_truncated = is_3_4(&servers).await;
+        let conn = connect(old).await;
+        let committed = conn.set("/", "committed", Version::Any).await.unwrap().mzxid;
+        servers.cut_from_peers(old);
+        let _lost = conn.set("/", "lost", Version::Any);
+        until("the log record", || async { dir.run(&["log", &files]).1.contains("4 bytes") }).await;
+        servers.kill(old);
+        conn.close().await.unwrap_or_default();
+        let other = connect(servers.until_another_leads(old).await).await;
+        assert_eq!(other.get("/").await.unwrap().data, "committed");
+        servers.mend().await;
+        connect(old).await.set("/zookeeper", "later", Version::Any).await.unwrap();
+
+        let (code, log, _) = dir.run(&["log", &files, "/"]);
+        if is_truncated && !log.contains("4 bytes") {
+            return assert!(!log.contains("never committed"), "{log}");
+        }
+        let marked = Vec::from_iter(log.lines().filter(|line| line.contains("never committed")));
+        assert!(code == Some(3) && marked.len() == 1 && marked[0].contains("4 bytes"), "{log}");
+        for (zxid, read, restored) in [(committed, 0, 0), (committed + 1, 3, 1)] {
+            let at = format!("--at={zxid}");
+            assert_eq!(dir.run(&["--offline", &files, &at, "cat", "/"]).0, Some(read));
+            assert_eq!(dir.run(&["restore", &files, &at, "zk://memory:/", "-y"]).0, Some(restored));
+        }
     }
 
     /// The logs alone give the true tree at each zxid, because no fuzzy snapshot is involved.

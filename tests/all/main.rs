@@ -50,6 +50,7 @@ mod moves;
 mod naming;
 mod observability;
 mod old_ensembles;
+mod origins;
 mod outcomes;
 mod paused_clock;
 mod read_only;

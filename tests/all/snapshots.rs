@@ -179,6 +179,12 @@ fn special_nodes() -> Vec<Entry> {
     ];
     let quota = ["", "/quota", "/quota/x", "/quota/x/zookeeper_stats"];
     nodes.extend(quota.map(|rest| node(&format!("/zookeeper{rest}"))));
+    // No transaction creates the servers' own nodes.
+    for entry in
+        nodes.iter_mut().filter(|it| it.path == "/zookeeper" || it.path == "/zookeeper/config")
+    {
+        entry.stat.czxid = 0;
+    }
     nodes
 }
 

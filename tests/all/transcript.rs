@@ -107,10 +107,14 @@ pub(crate) fn run(command: &str, dir: &Path, prepare: &impl Fn(&mut Command)) ->
 /// The random part of the name of a queue's item, after its priority or due time.
 static ITEM_ID: LazyLock<Regex> = LazyLock::new(|| Regex::new("([0-9]{3})_[0-9a-f]{8}-").unwrap());
 
+/// The servers and the chroot of a backup, which differ between the backends of one transcript.
+static PLACE: LazyLock<Regex> = LazyLock::new(|| Regex::new("zk: backup of [^ ]*[^ ,]").unwrap());
+
 /// Replaces what differs from run to run: the directory, times, durations, zxids and ids.
 fn masked(text: &str, dir: &Path) -> String {
     let text = text.replace(&*dir.to_string_lossy(), "$DIR");
     let text = ITEM_ID.replace_all(&text, "${1}_<id>-");
+    let text = PLACE.replace_all(&text, "zk: backup of <servers/path>");
     let mut masked = String::new();
     let mut rest = &*text;
     while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {

@@ -28,8 +28,8 @@ Examples:
   zk backup zk://old:2181/ --format jsonl -o - | less
 
 A backup is the state of each cell at one zxid, read without stopping its writers.
-It contains data, ACLs and stats. Servers report container and TTL nodes as
-persistent nodes; see zk restore --container.
+It contains data, ACLs and stats, and says where and when it was made. Servers report
+container and TTL nodes as persistent nodes; see zk restore --container.
 
 An existing file is replaced only by a complete and consistent backup. If a subtree
 cannot be read, the tree is too busy, or the servers are older than 3.6, the file is
@@ -50,7 +50,7 @@ pub(crate) struct BackupArgs {
     /// Do not save ACLs
     #[arg(long)]
     no_acl: bool,
-    /// An earlier backup of the same paths; only ACLs that have changed since are read
+    /// An earlier backup of the same paths; it provides the ACLs that have never changed
     #[arg(long, value_name = "FILE", conflicts_with = "no_acl")]
     base: Option<PathBuf>,
     /// Skip this subtree; a path relative to each PATH, without wildcards

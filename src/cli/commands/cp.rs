@@ -158,7 +158,8 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     let max_bytes = context.max_node_size();
     let mut ahead = ReadAhead::new(source.conn.clone(), paths);
     let acls_from = (!args.no_acl).then_some(&*source.conn);
-    let writer = CopyWriter { conn: &*destination.conn, acls_from };
+    let writer =
+        CopyWriter { conn: &*destination.conn, acls_from, is_offline: context.offline.is_some() };
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for (from, missing, to) in copies {
         let data = match from {
@@ -229,6 +230,9 @@ async fn write_directory(
     options: &SyncOptions,
 ) -> Result<(), Stop> {
     let scope = source.scope().clone();
+    if options.aspects.acl && !source.has_acls() {
+        return Err(tree::no_acls(&scope.top()).into());
+    }
     let mut writer = DirectoryWriter::new(scope.top(), top);
     let scan =
         ScanOptions { acl: options.aspects.acl, excluded: scope.excluded, ..Default::default() };
@@ -320,6 +324,8 @@ struct CopyWriter<'a> {
     conn: &'a dyn Conn,
     /// The connection to the sources, unless their ACLs are ignored.
     acls_from: Option<&'a dyn Conn>,
+    /// Whether the sources may be in a backup, where an empty ACL is unknown.
+    is_offline: bool,
 }
 
 impl CopyWriter<'_> {
@@ -375,6 +381,9 @@ impl CopyWriter<'_> {
             let entry = tree::scan(conn, path, options).next().await;
             let entry = entry.ok_or_else(|| Error::unexpected_reply("get", path))??;
             (copy.data, acl) = (entry.data, entry.acl);
+        }
+        if acl.is_empty() && self.is_offline {
+            return Err(tree::no_acls(path));
         }
         Ok(is_more_open(&Acl::open(), &acl).then_some(acl))
     }
@@ -464,7 +473,7 @@ mod tests {
             data: "secret".into(),
             stat: Some(stat),
         };
-        let writer = CopyWriter { conn: &conn, acls_from: Some(&conn) };
+        let writer = CopyWriter { conn: &conn, acls_from: Some(&conn), is_offline: false };
         assert_eq!(writer.protection(&mut copy).await.unwrap(), None);
         assert_eq!(copy.data, "public");
     }

@@ -12,11 +12,11 @@ use crate::cli::input::side::Side;
 use crate::cli::options::SideOptions;
 use crate::cli::term::describe::{difference_item, difference_kinds};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output};
+use crate::cli::term::output::{Colour, Output, print_message};
 use crate::cli::term::progress::Progress;
 use crate::decode;
 use crate::model::{Acl, ErrorKind, null};
-use crate::tree::{self, Aspects, Entry, Pair, Source as _, Versions};
+use crate::tree::{self, Aspects, Consistency, Entry, Pair, Source as _, Versions};
 
 /// The arguments of `zk diff`.
 #[derive(Debug, clap::Args)]
@@ -59,6 +59,11 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
         return Err(no_versions());
     }
     let aspects = aspects.common(&source, &target);
+    for (name, tree) in [("A", &source), ("B", &target)] {
+        if let Consistency::Inconsistent(why) = tree.consistency() {
+            print_message(format!("{name} is inconsistent: {why}"));
+        }
+    }
     let progress = Progress::new("nodes compared");
     progress.add_total(source.node_count().max(target.node_count()));
     let mut pairs = tree::pairs(&source, &target, aspects);

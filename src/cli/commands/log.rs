@@ -8,7 +8,7 @@ use crate::cli::input::search::report_partial;
 use crate::cli::input::target;
 use crate::cli::term::describe::{counted, time};
 use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output, print_error_as_typed};
+use crate::cli::term::output::{Colour, Output, print_error_as_typed, print_message};
 use crate::inspect::item::Item;
 use crate::model::{Acl, Mode, ZkPath};
 use crate::offline::{Change, History, Transaction};
@@ -22,6 +22,11 @@ share a zxid. Failed writes are left out. With --json, data is included.
 
 History goes back as far as the server's logs. A damaged record or a gap is reported
 on stderr, the following logs are read, and the exit code is 3.
+
+Servers log a write before it is committed. If the logs break off at a change of
+leader, the writes that no snapshot confirms are marked `perhaps never committed`,
+and the exit code is 3. To use the snapshots, name the dataDir, and add --log-dir if
+the logs are elsewhere.
 
 Examples:
   zk log /var/lib/zookeeper /app/config       who changed or deleted it, and when
@@ -55,10 +60,12 @@ pub(super) async fn run(context: &mut Context, args: LogArgs) -> Result<(), Stop
     let pattern = args.pattern.as_deref().map(|text| target::pattern(target::trimmed(text)));
     let pattern = pattern.transpose().map_err(Stop::Usage)?;
     let mut history = History::open(&args.directory, &context.offline_options)?;
+    let mut doubtful = 0;
     for transaction in &mut history {
         match transaction {
             Ok(transaction) => {
                 context.count_success();
+                doubtful += usize::from(transaction.is_doubtful);
                 if args.session.is_none_or(|session| session == transaction.session) {
                     let mut lines = transaction.changes.iter().flat_map(lines);
                     lines.try_for_each(|line| match &pattern {
@@ -75,6 +82,18 @@ pub(super) async fn run(context: &mut Context, args: LogArgs) -> Result<(), Stop
     }
     context.out.flush()?;
     history.warnings().iter().for_each(print_error_as_typed);
+    if doubtful > 0 {
+        context.count_difference();
+        print_message(format!(
+            "perhaps never committed: {} before a change of leader; compare another server's logs",
+            counted(doubtful, "transaction")
+        ));
+    }
+    if history.is_of_ensemble() {
+        print_message(
+            "the logs of one server do not show whether their last writes were committed",
+        );
+    }
     Ok(())
 }
 
@@ -131,6 +150,7 @@ fn show(out: &mut Output, transaction: &Transaction, line: Line<'_>) -> Result<(
     out.item(|| {
         let item = path.map_or_else(Item::default, Item::new).with("operation", operation);
         let item = item.with("zxid", zxid).with("time", transaction.time).with("session", &session);
+        let item = item.with("doubtful", transaction.is_doubtful.then_some(true));
         data.into_iter().fold(item.with("details", &details), Item::with_data)
     })?;
     out.header_once(format_args!(
@@ -141,5 +161,8 @@ fn show(out: &mut Output, transaction: &Transaction, line: Line<'_>) -> Result<(
         (time(transaction.time, "%F %T%.3f"), out.paint(Colour::Yellow, format!("{session:18}")));
     let path = path.map_or("-".into(), display_name);
     let gap = if details.is_empty() { "" } else { "  " };
-    out.line(format_args!("{when}  {zxid:<#12x} {session} {operation:7}  {path}{gap}{details}"))
+    let doubt = if transaction.is_doubtful { "  (perhaps never committed)" } else { "" };
+    out.line(format_args!(
+        "{when}  {zxid:<#12x} {session} {operation:7}  {path}{gap}{details}{doubt}"
+    ))
 }

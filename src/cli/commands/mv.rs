@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 
-use crate::cells::Cells;
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
 use crate::cli::input::args::{AlwaysRecursive, PathArgs};
@@ -17,6 +16,7 @@ use crate::cli::term::progress::Progress;
 use crate::cli::term::sync_report::DEFAULT_MAX_STEPS;
 use crate::inspect::item::Item;
 use crate::model::{Error, ErrorKind, ZkPath};
+use crate::tree::origin::Reserved;
 use crate::tree::{self, Aspects, RenameOptions, RenamePhase, Renamed, Subtree, Versions};
 
 /// The arguments of `zk mv`.
@@ -103,7 +103,7 @@ pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop>
     for found in target::resolve_on(context, &*source.conn, &PathArgs { force: false, paths }).await
     {
         let from = found.path;
-        check_source(context, &source, &from).map_err(Stop::Usage)?;
+        check_source(&source, &from).await?;
         let to = if is_directory { child_for(&to, &from)? } else { to.clone() };
         if !taken.insert(to.clone()) {
             let why = format!("another source is moved to {}, too", display_name(to));
@@ -114,8 +114,7 @@ pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop>
         moves.push((from, to));
     }
     for (from, to) in moves {
-        let (from, to) = (source.subtree(context, from), destination.subtree(context, to));
-        move_one(context, &from, &to, &options).await?;
+        move_one(context, &source.subtree(from), &destination.subtree(to), &options).await?;
     }
     Ok(())
 }
@@ -126,13 +125,10 @@ fn child_for(directory: &ZkPath, from: &ZkPath) -> Result<ZkPath, Error> {
 }
 
 /// Refuses the list of cells, and the nodes that belong to an ensemble, which a wildcard easily matches.
-fn check_source(context: &Context, side: &Side, from: &ZkPath) -> Result<(), Error> {
-    let cell = Cells::cell_of(from).map(|cell| Cells::path_of(&cell));
-    let tops = cell.into_iter().chain([ZkPath::root()]);
-    let mut reserved = tops.flat_map(|top| side.subtree(context, top).scope.excluded);
-    if is_cell_list(from) || reserved.any(|reserved| from.is_in(&reserved)) {
+async fn check_source(side: &Side, from: &ZkPath) -> Result<(), Stop> {
+    if is_cell_list(from) || Reserved::includes(&*side.conn, from).await? {
         let why = "it cannot be moved; to move all other nodes of an ensemble, name its top";
-        return Err(Error::new("", from, ErrorKind::BadArguments).with_detail(why));
+        return Err(Stop::Usage(Error::new("", from, ErrorKind::BadArguments).with_detail(why)));
     }
     Ok(())
 }

@@ -1,20 +1,24 @@
 //! `zk sync` and `zk restore`: make a subtree match another tree.
 
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use crate::archive::SnapshotOptions;
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
-use crate::cli::input::location::{Check, FilterArgs, Location, not_a_node};
+use crate::cli::input::location::{Check, FilterArgs, Location, not_a_node, place_of};
 use crate::cli::input::side::Side;
 use crate::cli::input::{address, target};
 use crate::cli::options::SideOptions;
+use crate::cli::term::describe::{printable, time};
 use crate::cli::term::names::{display_name, is_node};
 use crate::cli::term::output::print_message;
 use crate::cli::term::snapshot_report;
 use crate::cli::term::sync_report::{self, GuardArgs};
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::{Source as _, SyncOptions};
+use crate::model::{Error, ErrorKind, Rebase, ZkPath};
+use crate::tree::cut::some_of;
+use crate::tree::origin::Reserved;
+use crate::tree::{Origin, Place, Scope, Source as _, SyncOptions, common_scope};
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]
@@ -62,7 +66,10 @@ Examples:
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
 not in the backup are deleted, unless the backup is partial. With --no-acl, new nodes
-get their cell's default ACL.
+get their cell's default ACL. A backup without ACLs needs that option.
+
+The plan says where and when the backup was made. If the saved paths now have another
+chroot or root, PATH is required.
 
 A restored node never grants more permissions than the original. To write below
 protected nodes, zk may need to authenticate as any user (--auth), or else
@@ -103,7 +110,7 @@ struct SyncFlags {
     /// Create nodes as containers if their new path matches, such as '**/locks/*'
     #[arg(long, value_name = "GLOB")]
     container: Vec<glob::Pattern>,
-    /// Allow a subtree to replace a whole cell or ensemble
+    /// Allow a subtree or a chroot to replace a whole cell or ensemble
     #[arg(long)]
     force_top: bool,
     /// Without credentials: leave protected nodes open to all clients while they are written
@@ -129,6 +136,11 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
 pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
     let check = if args.data_dir.is_some() { Check::WhileRead } else { Check::First };
     let mut source = Location::file(context, &args.file, args.only.as_deref(), check)?;
+    if (!args.flags.yes || args.data_dir.is_some())
+        && let Some(text) = describe_backup(&source)
+    {
+        print_message(printable(&text));
+    }
     if let Some(data_dir) = args.data_dir {
         args.flags.guards.check_consistency(&source, &SyncOptions::default())?;
         let options = SnapshotOptions {
@@ -143,9 +155,101 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
             check_target(&path)?;
             Location::open(context, &path)?
         }
-        None => Location::nodes(context, vec![source.scope().top()]),
+        None => {
+            check_saved_paths(context, &source)?;
+            Location::nodes(context, vec![source.scope().top()])
+        }
     };
     check_and_apply(context, source, target, args.flags).await
+}
+
+/// Returns the places of the nodes that are selected in `source`.
+fn selected_places(source: &Location) -> Vec<Place> {
+    let mut selected = Vec::new();
+    for place in source.origin().places {
+        for root in &source.scope().roots {
+            if place.path.is_in(root) {
+                selected.push(place.clone());
+            } else if root.is_in(&place.path) {
+                let rebase =
+                    place.server_path.clone().map(|to| Rebase::new(place.path.clone(), to));
+                let server_path = rebase.and_then(|rebase| rebase.apply(root));
+                selected.push(Place { path: root.clone(), server_path, ..place.clone() });
+            }
+        }
+    }
+    selected
+}
+
+/// Says where and when a backup was made, and what was left out on request.
+fn describe_backup(source: &Location) -> Option<String> {
+    let Origin { time: made, ensembles, .. } = source.origin();
+    let millis = made?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis();
+    let places = selected_places(source);
+    let (first, others) = places.split_first()?;
+    let mut text = format!("backup of {}", first.servers);
+    text += first.server_path.as_ref().map_or("", ZkPath::as_str);
+    if !others.is_empty() {
+        text += &format!(" and {} more", others.len());
+    }
+    text += &format!(", made {}", time(millis.try_into().ok()?, "%F %T"));
+    let mut excluded = source.scope().excluded.clone();
+    let reserved: Vec<_> = ensembles.iter().flat_map(Scope::reserved).collect();
+    excluded.retain(|path| !reserved.contains(path));
+    let mut lacks = Vec::from_iter((!source.has_acls()).then(|| "ACLs".to_owned()));
+    lacks.extend((!excluded.is_empty()).then(|| some_of(&excluded)));
+    if !lacks.is_empty() {
+        text += &format!(", without {}", lacks.join(" and "));
+    }
+    Some(text)
+}
+
+/// Fails if a saved path now stands for another path on the servers. Other servers are normal after a disaster.
+fn check_saved_paths(context: &Context, source: &Location) -> Result<(), Stop> {
+    for Place { path, server_path, .. } in selected_places(source) {
+        let current = place_of(context, &path).and_then(|place| place.server_path);
+        if let (Some(saved), Some(current)) = (server_path, current)
+            && saved != current
+        {
+            let why = format!(
+                "it was saved from {saved} on its servers, but is {current} here; use the same \
+                 chroot or root, or name the target after the file, such as {}",
+                source.scope().top()
+            );
+            return Err(Stop::Usage(
+                Error::new("", path, ErrorKind::BadArguments).with_detail(why),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a subtree or a chroot would replace a whole cell or ensemble, whose other nodes it never had.
+async fn check_top(source: &Location, target: &Location) -> Result<(), Stop> {
+    let refuse = |to: &ZkPath, what: String| {
+        let why = format!(
+            "{what} would replace all of it; name a node below it, or use --keep or --force-top"
+        );
+        Err(Stop::Usage(Error::new("", to, ErrorKind::BadArguments).with_detail(why)))
+    };
+    let from = source.scope().top();
+    let to = target.scope().top();
+    let is_same_level = is_top(&from) && from.components().count() == to.components().count();
+    if is_top(&to) && !is_same_level {
+        return refuse(&to, display_name(from));
+    }
+    let (to_target, common) = common_scope(source.scope(), target.scope());
+    let mut ensembles = source.origin().ensembles;
+    ensembles.extend(Reserved::find(source.conn(), source.scope()).await?.ensembles);
+    for top in Reserved::find(target.conn(), &common).await?.ensembles {
+        if !to_target.inverse().apply(&top).is_some_and(|from| ensembles.contains(&from)) {
+            return refuse(
+                &top,
+                "it is a whole ensemble, and a source that is not known to be one".into(),
+            );
+        }
+    }
+    Ok(())
 }
 
 fn check_target(text: &str) -> Result<(), Stop> {
@@ -162,14 +266,8 @@ async fn check_and_apply(
     target: Location,
     flags: SyncFlags,
 ) -> Result<(), Stop> {
-    let (from, to) = (source.scope().top(), target.scope().top());
-    let is_same_level = is_top(&from) && from.components().count() == to.components().count();
-    if is_top(&to) && !is_same_level && !flags.keep && !flags.force_top {
-        let why = format!(
-            "{} would replace all of it; name a node below it, or use --keep or --force-top",
-            display_name(from)
-        );
-        return Err(Stop::Usage(Error::new("", to, ErrorKind::BadArguments).with_detail(why)));
+    if !flags.keep && !flags.force_top {
+        check_top(&source, &target).await?;
     }
     let options = SyncOptions {
         aspects: flags.filter.apply(&mut source)?,

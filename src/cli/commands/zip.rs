@@ -24,7 +24,7 @@ use crate::model::{Error, ErrorKind, Mode, ZkPath};
 use crate::tree::openness::is_open;
 use crate::tree::{
     self, Entry, ScanOptions, Scope, Source as _, check_root_identity, root_identity,
-    scope_without_keeper,
+    scope_without_reserved,
 };
 
 /// The batch size of `unzip`, in bytes of paths and data.
@@ -93,7 +93,7 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
         return Ok(());
     }
     let source = Location::nodes(context, found.into_iter().map(|target| target.path).collect());
-    let Scope { roots, excluded } = scope_without_keeper(&source).await;
+    let Scope { roots, excluded } = scope_without_reserved(&source).await?;
     let identities = join_all(roots.iter().map(|root| root_identity(&source, root))).await;
     let options = ScanOptions { acl: true, excluded, ..ScanOptions::default() };
     let mut entries = source.entries(roots.clone(), options);

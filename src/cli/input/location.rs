@@ -11,16 +11,17 @@ use super::args::AlwaysRecursive;
 use super::directory::Directory;
 use super::{address, saved, target};
 use crate::archive::Archive;
-use crate::cells::Cells;
+use crate::cells::{Address, Cells};
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
 use crate::cli::term::names;
 use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, Rebase, ZkPath};
 use crate::offline::{self, OfflineConn, OfflineOptions};
 use crate::sys::files;
 use crate::tree::{
-    Aspects, Consistency, Entries, ScanOptions, Scope, Source, Subtree, Versions, scan_all,
+    Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
+    scan_all,
 };
 
 /// The options that exclude subtrees or properties from a comparison.
@@ -59,6 +60,8 @@ impl FilterArgs {
 pub(crate) struct Location {
     scope: Scope,
     store: Store,
+    /// The servers of live nodes, if the configuration names them.
+    places: Vec<Place>,
 }
 
 /// The storage of a `Location`: live servers, a backup file, or files that were read into memory.
@@ -98,25 +101,21 @@ impl Location {
         root: ZkPath,
     ) -> Result<Location, Error> {
         let store = Store::Nodes(context.connect_ensemble(servers)?);
-        Ok(Location { scope: Scope::new([root]), store })
+        Ok(Location { scope: Scope::new([root]), store, places: Vec::new() })
     }
 
     /// Selects the live subtrees at `roots`, on the connection of `context`.
     pub(crate) fn nodes(context: &Context, roots: Vec<ZkPath>) -> Location {
-        let mut scope = Scope::new(roots);
+        let scope = Scope::new(roots);
         if let Some(offline) = &context.offline {
             return Location::offline(offline.clone(), scope);
         }
-        // A cell with the root `/` exposes the ensemble's reserved nodes, which must be left out.
-        for name in context.cells.known().into_iter().chain([crate::model::CellName::local()]) {
-            let top = Cells::path_of(&name);
-            let is_whole = context.cells.cell(&name).is_ok_and(|cell| cell.mount().to().is_root());
-            if is_whole && names::cell_depth() > 0 && scope.roots.iter().any(|root| top.is_in(root))
-            {
-                scope.excluded.extend(Scope::reserved(&top));
-            }
+        let mut paths = scope.roots.clone();
+        if paths.iter().any(names::is_cell_list) {
+            paths = context.cells.known().iter().map(Cells::path_of).collect();
         }
-        Location { scope, store: Store::Nodes(context.conn.clone()) }
+        let places = paths.iter().filter_map(|path| place_of(context, path)).collect();
+        Location { scope, store: Store::Nodes(context.conn.clone()), places }
     }
 
     /// Like [`nodes`](Self::nodes), but an ancestor of the subtrees in an offline backup stands for those subtrees.
@@ -137,7 +136,7 @@ impl Location {
         };
         let excluded: Vec<_> = conn.scope().excluded.iter().filter(is_new).cloned().collect();
         scope.excluded.extend(excluded);
-        Location { scope, store: Store::Offline(conn) }
+        Location { scope, store: Store::Offline(conn), places: Vec::new() }
     }
 
     /// Opens a backup, a data directory or a snapshot, or only its `subtree`.
@@ -171,18 +170,26 @@ impl Location {
         if let Some(path) = subtree {
             archive = archive.subtree(target::literal(path)?)?;
         }
-        Ok(Location { scope: archive.scope().clone(), store: Store::File(archive) })
+        Ok(Location {
+            scope: archive.scope().clone(),
+            store: Store::File(archive),
+            places: Vec::new(),
+        })
     }
 
     /// Selects live subtrees on `conn`.
     pub(crate) fn on_conn(conn: Arc<dyn Conn>, scope: Scope) -> Location {
-        Location { scope, store: Store::Nodes(conn) }
+        Location { scope, store: Store::Nodes(conn), places: Vec::new() }
     }
 
     /// Opens a directory in which each file is a node.
     pub(crate) fn directory(context: &Context, top: &Path) -> Result<Location, Error> {
         let directory = Directory::open(top, context.max_node_size())?;
-        Ok(Location { scope: directory.scope().clone(), store: Store::Directory(directory) })
+        Ok(Location {
+            scope: directory.scope().clone(),
+            store: Store::Directory(directory),
+            places: Vec::new(),
+        })
     }
 
     /// Excludes `target` if it is inside this whole ensemble or cell, as a new chroot is.
@@ -266,6 +273,11 @@ impl Source for Location {
         self.stored().map_or(Consistency::Unknown, Source::consistency)
     }
 
+    fn origin(&self) -> Origin {
+        let live = || Origin { places: self.places.clone(), ..Origin::default() };
+        self.stored().map_or_else(live, Source::origin)
+    }
+
     fn has_stats(&self) -> bool {
         self.stored().is_none_or(Source::has_stats)
     }
@@ -273,6 +285,20 @@ impl Source for Location {
     fn has_acls(&self) -> bool {
         self.stored().is_none_or(Source::has_acls)
     }
+}
+
+/// Returns the servers that the connection of `context` uses for `path`.
+pub(crate) fn place_of(context: &Context, path: &ZkPath) -> Option<Place> {
+    let is_single = context.is_single_ensemble;
+    let name = if is_single { CellName::local() } else { Cells::cell_of(path).ok()? };
+    let cell = context.cells.cell(&name).ok()?;
+    let top = if is_single { ZkPath::root() } else { Cells::path_of(&name) };
+    let mounted = Rebase::new(top, cell.mount().to().clone()).apply(path)?;
+    let (servers, server_path) = match &cell.address {
+        Address::Zk(hosts) => (hosts.without_chroot().to_string(), hosts.on_servers(&mounted)),
+        other => (other.to_string(), mounted),
+    };
+    Some(Place { path: path.clone(), servers, server_path: Some(server_path) })
 }
 
 /// Returns the saved subtrees of `conn` that are descendants of `path`.

@@ -137,6 +137,9 @@ async fn load_tree(name: &Path, files: &OfflineOptions) -> Result<ServerOptions,
         if let Consistency::Inconsistent(why) = tree.consistency() {
             print_message(format!("the source is inconsistent: {why}"));
         }
+        if !tree.has_acls() {
+            print_message("the backup has no ACLs, so all nodes are open to all clients");
+        }
         return Server::memory().with_nodes(&tree).await;
     }
     Server::memory().with_tree(std::fs::read_to_string(name).map_err(|err| {

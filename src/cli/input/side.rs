@@ -11,7 +11,7 @@ use crate::cli::options::SideSecurity;
 use crate::cli::term::names::is_node;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::{Scope, Source as _, Subtree};
+use crate::tree::{Scope, Subtree};
 
 /// The connection to the nodes of one side.
 pub(crate) struct Side {
@@ -71,14 +71,9 @@ impl Side {
         Ok(Side::connect(context, servers, security)?.location(context, root))
     }
 
-    /// Selects the subtree at `root`, without the nodes that belong to its ensemble.
-    pub(crate) fn subtree(&self, context: &Context, root: ZkPath) -> Subtree<'_> {
-        let scope = if self.is_address {
-            Scope::new([root])
-        } else {
-            Location::nodes(context, vec![root]).scope().clone()
-        };
-        Subtree { conn: &*self.conn, scope }
+    /// Selects the subtree at `root`.
+    pub(crate) fn subtree(&self, root: ZkPath) -> Subtree<'_> {
+        Subtree { conn: &*self.conn, scope: Scope::new([root]) }
     }
 
     /// Like [`subtree`](Self::subtree), as a `Location`.
@@ -86,7 +81,7 @@ impl Side {
         if context.offline.is_some() && !self.is_address {
             return Location::nodes(context, vec![root]);
         }
-        Location::on_conn(self.conn.clone(), self.subtree(context, root).scope)
+        Location::on_conn(self.conn.clone(), Scope::new([root]))
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) const DEFAULT_MAX_STEPS: u64 = 1_000_000;
 /// What one step of a sequence counter cost a ZooKeeper server, as measured over 200,000 steps.
 const STEP_CPU: Duration = Duration::from_micros(28);
 const STEP_LOG_BYTES: u64 = 95;
+/// The most cells whose zxids a message lists.
+const MAX_NAMED_ZXIDS: usize = 5;
 
 /// The options that allow a copy that would otherwise be refused.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -130,6 +132,9 @@ fn advice_for(steps: u64) -> String {
 
 /// Returns the zxids of a cut for a message, with their roots if there are several.
 pub(crate) fn zxids_text(zxids: &[(ZkPath, i64)]) -> String {
+    if zxids.len() > MAX_NAMED_ZXIDS {
+        return format!("one zxid in each of {} cells", zxids.len());
+    }
     let texts = zxids.iter().map(|(root, zxid)| match zxids.len() {
         1 => format!("{zxid:#x}"),
         _ => format!("{zxid:#x} in {}", display_name(root)),

@@ -205,12 +205,17 @@ impl GlobalOptions {
 
     /// Returns the replicated nodes at and below `root`.
     pub(super) fn scope(&self, root: &ZkPath) -> Scope {
-        let excluded = Scope::reserved(&ZkPath::root()).into_iter().chain([self.home.clone()]);
+        let reserved = Scope::reserved(&ZkPath::root()).into_iter();
+        let excluded = reserved.filter(|path| self.is_reserved(path)).chain([self.home.clone()]);
         Scope { roots: vec![root.clone()], excluded: excluded.collect() }
     }
 
     pub(super) fn is_replicated(&self, path: &ZkPath) -> bool {
-        let is_reserved = matches!(path.components().next(), Some("zookeeper" | "zkcells"));
-        path.is_in(&self.top) && !path.is_in(&self.home) && !is_reserved
+        path.is_in(&self.top) && !path.is_in(&self.home) && !self.is_reserved(path)
+    }
+
+    fn is_reserved(&self, path: &ZkPath) -> bool {
+        let name = path.components().next();
+        name == Some("zkcells") || (name == Some("zookeeper") && !self.has_chroots)
     }
 }

@@ -30,6 +30,8 @@ pub struct GlobalOptions {
     pub acl: Vec<Acl>,
     /// Whether new ensembles are set up at the first call, because they are in memory.
     pub(crate) auto_init: bool,
+    /// Whether all ensembles have a chroot, below which `/zookeeper` is an ordinary node.
+    pub(crate) has_chroots: bool,
     /// Whether replication rounds end at cuts. Only the controls of tests turn that off.
     pub(crate) takes_cuts: bool,
 }
@@ -58,6 +60,7 @@ impl Default for GlobalOptions {
             wait: Deadline::DEFAULT,
             acl: Vec::new(),
             auto_init: false,
+            has_chroots: false,
             takes_cuts: true,
         }
     }

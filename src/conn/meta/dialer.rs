@@ -232,6 +232,10 @@ pub(crate) fn replicated(
         max_request: cell.max_request,
         acl: cell.acl.clone().unwrap_or_default(),
         auto_init: set.is_memory(),
+        has_chroots: set
+            .quorums
+            .iter()
+            .all(|it| matches!(it, Address::Zk(hosts) if !hosts.chroot().is_root())),
         ..GlobalOptions::default()
     };
     adjust(&mut options);

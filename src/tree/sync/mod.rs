@@ -13,6 +13,7 @@ pub(crate) use self::writer::create_large;
 use self::writer::{Needs, SyncWriter, VersionRaise};
 use super::diff::{Aspects, Pair, Source, Subtree, common_scope, pairs};
 use super::openness::{is_more_open, is_open, may_replace, reveals};
+use super::origin::Reserved;
 use super::scan::Entry;
 use crate::conn::ConnExt as _;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Version, ZkPath};
@@ -110,6 +111,7 @@ pub enum Step {
 /// # Errors
 ///
 /// - `NoNode` if a root of `source` does not exist.
+/// - `InvalidAcl` if `source` is a backup without ACLs, unless [`Aspects::acl`] is off. Nothing is changed then.
 /// - `BadArguments` if one tree contains the other, or if the source is an ephemeral node and extra nodes
 ///   would be deleted. Nothing is changed then. A dry run misses equal trees and overlaps that a chroot or
 ///   a mount hides, because only a write can detect them. The target may be inside a whole ensemble or cell
@@ -125,7 +127,9 @@ pub async fn sync(
     options: &SyncOptions,
     mut report: impl FnMut(Step) + Send,
 ) -> Result<(), Error> {
-    let (_, scope) = common_scope(source.scope(), &target.scope);
+    let (_, mut scope) = common_scope(source.scope(), &target.scope);
+    let reserved = Reserved::find(Some(target.conn), &scope).await;
+    scope.excluded.extend(reserved.map_err(|err| err.with_op(OPERATION))?.subtrees);
     overlap::check(source, target, options).await?;
     loop {
         let mut pass = Pass {

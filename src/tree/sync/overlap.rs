@@ -9,6 +9,7 @@ use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Children, Error, ErrorKind, Rebase, Stat, Version, ZkPath, if_exists};
 use crate::tree::diff::common_scope;
+use crate::tree::origin::{is_mount, is_one_cell};
 use crate::tree::{Scope, Source, Subtree};
 
 /// How many nodes a search reads at the same time.
@@ -52,7 +53,7 @@ pub(crate) async fn check(
         && one != another
     {
         // Two cells can be mounted on the same nodes, and `local` is another name of a cell.
-        may_be_alias = conn.session(&from).await?.cell() != conn.session(&to).await?.cell();
+        may_be_alias = !is_one_cell(conn, &from, &to).await?;
         is_same_cell = !may_be_alias && (one.is_local() || another.is_local());
     }
     let skipped_names = if is_same_cell { 2 } else { 0 };
@@ -227,11 +228,6 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool, E
         _ => err.with_op(OPERATION),
     })?;
     Ok(source.stat().await?.is_some_and(|stat| stat.aversion >= written.aversion))
-}
-
-/// Whether `path` may be the top of a chroot or of a cell.
-fn is_mount(path: &ZkPath) -> bool {
-    path.parent().is_none_or(|parent| parent == Cells::PREFIX)
 }
 
 impl<'a> Top<'a> {

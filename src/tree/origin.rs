@@ -1,0 +1,223 @@
+//! Finds out where a tree is: which of its paths are cells or whole ensembles, and which nodes these reserve.
+//!
+//! A path does not show that, because a chroot, a cell's `root` or a gateway can put any node at `/` or at
+//! `/zk/<cell>`. Stats do: the nodes that no transaction has created have the `czxid` 0.
+
+use std::time::SystemTime;
+
+use futures::future::{join_all, try_join_all};
+use serde::{Deserialize, Serialize};
+
+use super::diff::{Scope, Source};
+use crate::cells::Cells;
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Session, Stat, ZkPath};
+
+/// Where and when a saved tree was read.
+///
+/// ```
+/// # #[cfg(not(feature = "archive"))] fn main() {}
+/// # #[cfg(feature = "archive")]
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// use zkcells::archive::{Cut, CutOptions};
+/// use zkcells::tree::{Source, Subtree};
+/// let conn = zkcells::MemoryConn::new();
+/// let live = Subtree::at(&conn, "/")?;
+/// let origin = Cut::take(&live, CutOptions::default(), || {}).await?.origin();
+/// assert!(origin.time.is_some() && origin.ensembles == ["/"]);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Origin {
+    /// When the reading started, by the clock of the reader.
+    pub time: Option<SystemTime>,
+    /// The servers of its subtrees.
+    pub places: Vec<Place>,
+    /// The paths that are the top of a whole ensemble, and not of a chroot.
+    pub ensembles: Vec<ZkPath>,
+}
+
+/// The servers of one subtree of an [`Origin`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Place {
+    /// The path in the tree.
+    pub path: ZkPath,
+    /// The address of the servers, or else the name of the connection or data directory. It has no credentials.
+    pub servers: String,
+    /// The path at that address, including any chroot; `None` if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_path: Option<ZkPath>,
+}
+
+/// Ignores the errors that concern only one node. The reads of the tree report them.
+fn if_visible<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+    use ErrorKind::{BadPath, NoAuth, NoNode, UnknownCell};
+    match read {
+        Err(err) if matches!(err.kind(), NoNode | NoAuth | UnknownCell | BadPath) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// The virtual node whose children are the cells, on a `MetaConn` or on the main port of a gateway.
+pub(crate) struct CellList(Option<ZkPath>);
+
+impl CellList {
+    /// Looks for the list at `/zk`, and at `/`, where the chroot `/zk` puts it.
+    pub(crate) async fn find(conn: &dyn Conn) -> Result<Self, Error> {
+        let paths = [ZkPath::new(Cells::PREFIX)?, ZkPath::root()];
+        let stats = join_all(paths.iter().map(|path| conn.exists(path))).await;
+        for (path, stat) in paths.into_iter().zip(stats) {
+            let Some(stat) = if_visible(stat)?.flatten() else { continue };
+            // Apart from those of a new server, real children leave a trace in the stat of their parent.
+            if stat.num_children > 0
+                && stat == (Stat { num_children: stat.num_children, ..Stat::default() })
+                && (!path.is_root() || Reserved::at(conn, &path).await?.ensembles.is_empty())
+            {
+                return Ok(CellList(Some(path)));
+            }
+        }
+        Ok(CellList(None))
+    }
+
+    /// Returns a key that is equal for paths in one cell. Only they share zxids and transactions.
+    ///
+    /// The `session` of `path` is not enough, because a gateway has one session for all cells.
+    pub(crate) fn history_of(&self, path: &ZkPath, session: &Session) -> (i64, String, String) {
+        let list = self.0.as_ref().filter(|list| path.is_in(list));
+        let name = list.and_then(|list| path.components().nth(list.components().count()));
+        let name =
+            name.filter(|name| *name != CellName::local().as_str()).unwrap_or(session.cell());
+        (session.id(), session.cell().into(), name.into())
+    }
+
+    /// Returns the roots of `scope` that are not excluded, with the cells in place of a root above them.
+    pub(crate) async fn split(&self, conn: &dyn Conn, scope: &Scope) -> Result<Vec<ZkPath>, Error> {
+        let mut roots = Vec::new();
+        for root in &scope.roots {
+            match &self.0 {
+                Some(list) if list.is_in(root) => {
+                    roots.extend(conn.children(list).await?.names.iter().map(|it| list.child(it)));
+                }
+                _ => roots.push(root.clone()),
+            }
+        }
+        roots.retain(|root| !scope.excluded.iter().any(|excluded| root.is_in(excluded)));
+        Ok(roots)
+    }
+}
+
+/// Whether two paths are known to be in the same cell.
+pub(super) async fn is_one_cell(
+    conn: &dyn Conn,
+    from: &ZkPath,
+    to: &ZkPath,
+) -> Result<bool, Error> {
+    let (source, target, cells) =
+        tokio::try_join!(conn.session(from), conn.session(to), CellList::find(conn))?;
+    Ok(cells.history_of(from, &source) == cells.history_of(to, &target))
+}
+
+/// The parts of a live tree that belong to its servers, and that are neither copied, compared nor deleted.
+#[derive(Default)]
+pub(crate) struct Reserved {
+    /// The tops of whole ensembles.
+    pub(crate) ensembles: Vec<ZkPath>,
+    pub(crate) subtrees: Vec<ZkPath>,
+}
+
+impl Reserved {
+    /// Finds the reserved subtrees that `scope` does not exclude yet. A tree without a connection has none.
+    pub(crate) async fn find(conn: Option<&dyn Conn>, scope: &Scope) -> Result<Self, Error> {
+        let mut all = Reserved::default();
+        let Some(conn) = conn else { return Ok(all) };
+        let mut tops = scope.roots.clone();
+        if tops.iter().any(|top| top.is_root() || *top == Cells::PREFIX) {
+            let cells = CellList::find(conn).await.map_err(|err| err.at(scope.top()))?;
+            tops.extend(cells.split(conn, scope).await?);
+            tops.dedup();
+        }
+        for found in try_join_all(tops.iter().map(|top| Reserved::at(conn, top))).await? {
+            all.ensembles.extend(found.ensembles);
+            all.subtrees.extend(found.subtrees.into_iter().filter(|path| scope.contains(path)));
+        }
+        Ok(all)
+    }
+
+    /// Whether `path` is in a reserved subtree.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn includes(conn: &dyn Conn, path: &ZkPath) -> Result<bool, Error> {
+        let mut node = path.clone();
+        while let Some(top) = node.parent() {
+            let has_name = node.name() == "keeper" || Scope::reserved(&top).contains(&node);
+            if has_name && Reserved::at(conn, &top).await?.subtrees.contains(&node) {
+                return Ok(true);
+            }
+            node = top;
+        }
+        Ok(false)
+    }
+
+    /// Finds the reserved children of `top`. Only `/` and the top of a cell have any.
+    pub(crate) async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<Self, Error> {
+        let mut found = Reserved::default();
+        if !is_mount(top) {
+            return Ok(found);
+        }
+        let [zookeeper, zkcells] = Scope::reserved(top);
+        let (own, system, session, has_records) = tokio::join!(
+            conn.exists(top),
+            conn.exists(&zookeeper),
+            conn.session(top),
+            has_records(conn, &zkcells)
+        );
+        let is_keeper = session.is_ok_and(|session| session.is_keeper());
+        let own = if_visible(own)?.flatten();
+        // The top is weaker evidence: in a restored snapshot, it has the stat of the saved node.
+        let evidence = match system {
+            Err(err) if err.kind() == ErrorKind::NoAuth => own,
+            _ if is_keeper => own,
+            system => if_visible(system)?.flatten(),
+        };
+        if evidence.is_some_and(|stat| stat.czxid == 0) {
+            found.ensembles.push(top.clone());
+            found.subtrees.extend([zookeeper, zkcells]);
+            found.subtrees.extend(is_keeper.then(|| top.child("keeper")));
+        } else if has_records? {
+            found.subtrees.push(zkcells);
+        }
+        Ok(found)
+    }
+}
+
+/// Whether `path` may be the top of a chroot or of a cell.
+pub(super) fn is_mount(path: &ZkPath) -> bool {
+    path.parent().is_none_or(|parent| parent == Cells::PREFIX)
+}
+
+/// Whether `dir` has the records of a gateway or of a replicated cell, which keep them below their chroot.
+async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool, Error> {
+    let Some(children) = if_visible(conn.children(dir).await)? else { return Ok(false) };
+    if children.names.iter().any(|name| name == "sessions") {
+        return Ok(true);
+    }
+    let mut reads = Vec::new();
+    for name in &children.names {
+        reads.extend(["writes", "applied"].map(|it| Read::Exists(dir.child(name).child(it))));
+    }
+    for reply in conn.read_many(reads).await? {
+        if let Some(ReadReply::Exists(Some(_))) = if_visible(reply)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the scope of `tree` without its [`Reserved`] subtrees.
+pub(crate) async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope, Error> {
+    let mut scope = tree.scope().clone();
+    scope.excluded.extend(Reserved::find(tree.conn(), tree.scope()).await?.subtrees);
+    Ok(scope)
+}
