@@ -62,7 +62,7 @@ fn serve(directory: &Path, names: usize) -> Result<[(Program, String); 2], Failu
     std::fs::write(&file, serde_json::to_string(&tree)?)?;
     let file = file.to_string_lossy();
     let tree = zk(&["serve", "--memory", "--port", "0", "--tree", &file], "listening on ")?;
-    let arguments = ["--server", &tree.1, "serve", "--port", "0", "--no-acl-check"];
+    let arguments = ["--server", &tree.1, "serve", "--port", "0"];
     let dns = ["--dns", "127.0.0.1:0", "--dns-zone", "zk.example=/zkns"];
     let dns = zk(&[&arguments[..], &dns].concat(), "dns on ")?;
     Ok([tree, dns])

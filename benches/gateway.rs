@@ -76,7 +76,6 @@ impl Gateway {
     fn start(build: &Build, server: &str, options: &[&str]) -> Result<Gateway, Failure> {
         let mut child = Command::new(&build.binary)
             .args(["--server", server, "serve", "--port", "0", "--port", "server=0"])
-            .arg("--no-acl-check")
             .args(options)
             .env("RUST_LOG", "error")
             .stdout(Stdio::piped())

@@ -68,7 +68,9 @@ public final class Server {
         writeText(out, "world");
         writeText(out, "anyone");
         for (String[] node : AGED_NODES) {
-            writeNode(out, node[0], node[1], zxid, 0, 100);
+            // No transaction has created the servers' own nodes.
+            boolean isBuiltIn = node[0].isEmpty() || node[0].startsWith("/zookeeper");
+            writeNode(out, node[0], node[1], isBuiltIn ? 0 : zxid, 0, 100);
         }
         int writes = seed % 2 == 0 ? 0 : NEAR_LIMIT;
         writeNode(out, "/apps/main", "", zxid, writes, writes);

@@ -156,7 +156,7 @@ impl CellCut {
 
 /// Whether the other roots are still read after this error of one root.
 pub(super) fn makes_partial(err: &Error) -> bool {
-    err.is_unavailable() || err.kind() == ErrorKind::NoAuth
+    err.is_unavailable() || err.kind() == ErrorKind::NoAuth || err.is_misconfigured_cell()
 }
 
 impl<'a> Cut<'a> {

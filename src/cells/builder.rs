@@ -183,7 +183,7 @@ impl CellsBuilder {
     }
 
     pub(super) fn build_with(self, embedded: Embedded) -> Result<Cells, Error> {
-        let (mut entries, file) = self.read()?;
+        let (mut entries, files) = self.read()?;
         let context = FileContext { directory: Path::new(""), environment: &self.environment };
         for (name, addrs) in &self.cells {
             entries.insert(name, addrs.clone(), &context).map_err(|why| config_error("", why))?;
@@ -201,15 +201,15 @@ impl CellsBuilder {
         if let Some(bytes) = self.max_request {
             check_max_request(bytes).map_err(|why| config_error("", why))?;
         }
-        let local = Local::find(self.local_cell.as_deref(), &self.environment);
+        let local = Local::find(self.local_cell.as_deref(), &self.environment, &entries);
         if let (Some(_), Err(err)) = (&self.local_cell, &local.cell) {
             return Err(config_error("", err.detail().unwrap_or_default()));
         }
         let settings = self;
-        Ok(Cells(Arc::new(CellTable { entries, file, global_addrs, local, settings, embedded })))
+        Ok(Cells(Arc::new(CellTable { entries, files, global_addrs, local, settings, embedded })))
     }
 
-    fn read(&self) -> Result<(FileEntries, Option<PathBuf>), Error> {
+    fn read(&self) -> Result<(FileEntries, Vec<PathBuf>), Error> {
         let file = match &self.source {
             ConfigSource::File(file) => file.clone(),
             ConfigSource::Text(text) => {
@@ -217,10 +217,10 @@ impl CellsBuilder {
                     FileContext { directory: Path::new(""), environment: &self.environment };
                 let entries = FileEntries::parse(text.as_bytes(), &context)
                     .map_err(|why| config_error("(text)", why))?;
-                return Ok((entries, None));
+                return Ok((entries, Vec::new()));
             }
             ConfigSource::Default if !self.cells.is_empty() => {
-                return Ok((FileEntries::default(), None));
+                return Ok((FileEntries::default(), Vec::new()));
             }
             ConfigSource::Default => {
                 match self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty()) {
@@ -240,26 +240,63 @@ impl CellsBuilder {
                 return Err(config_error(&file.to_string_lossy(), why));
             }
         };
-        Ok((self.parse(&text, &file)?, Some(file)))
+        Ok((self.parse(&text, &file)?, vec![file]))
     }
 
-    fn read_default(&self) -> Result<(FileEntries, Option<PathBuf>), Error> {
-        let file = &self.environment.default_file;
-        let name = file.to_string_lossy();
-        match read_bounded(file) {
-            Ok(text) => Ok((self.parse(&text, file)?, Some(file.clone()))),
-            Err(err) if err.kind() == IoKind::NotFound && self.global_addrs.is_some() => {
-                Ok((FileEntries::default(), None))
+    /// Reads the system's file and the user's own. A file that replaced the other would hide cells from backups.
+    fn read_default(&self) -> Result<(FileEntries, Vec<PathBuf>), Error> {
+        let system_file = &self.environment.default_file;
+        // A service may have no access to its home directory.
+        let user_file = self.environment.user_file().filter(|file| file.exists());
+        let mut entries = FileEntries::default();
+        let mut files = Vec::new();
+        for file in [system_file.clone()].into_iter().chain(user_file) {
+            match read_bounded(&file) {
+                Ok(text) => entries.extend(self.parse(&text, &file)?),
+                Err(err) if err.kind() == IoKind::NotFound => continue,
+                Err(err) => {
+                    return Err(config_error(
+                        &file.to_string_lossy(),
+                        format!("cannot be read: {err}"),
+                    ));
+                }
             }
-            Err(err) if err.kind() == IoKind::NotFound => Err(config_error(
-                "",
-                format!(
-                    "{FILE_VARIABLE} is not set, and {name} does not exist; write your cells to a \
-                     file, such as {{\"nyc\": \"host:2181\"}}, and set {FILE_VARIABLE} to its name"
-                ),
-            )),
-            Err(err) => Err(config_error(&name, format!("cannot be read: {err}"))),
+            files.push(file);
         }
+        if files.is_empty() && self.global_addrs.is_none() {
+            let why = format!(
+                "{FILE_VARIABLE} is not set, and {} does not exist; add a cell with \
+                 `zk cells add NAME HOST:PORT`",
+                system_file.display()
+            );
+            return Err(config_error("", why));
+        }
+        Ok((entries, files))
+    }
+
+    /// Returns the file to which the new `cell` belongs: the file that is named, or else the user's own.
+    ///
+    /// # Errors
+    ///
+    /// `Config` if a file is invalid or has the cell already, or if the user has no home directory.
+    #[cfg(feature = "cli")]
+    pub(crate) fn file_for_new(&self, cell: &crate::model::CellName) -> Result<PathBuf, Error> {
+        let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
+        let named = self.explicit_file().or(variable.map(PathBuf::from));
+        let system_file = named.is_none().then_some(&self.environment.default_file);
+        let no_home =
+            || config_error("", "this user has no home directory; name a file with --config");
+        let target = named.or_else(|| self.environment.user_file()).ok_or_else(no_home)?;
+        for file in system_file.into_iter().chain([&target]).filter(|file| file.exists()) {
+            let (entries, _) = self.clone().config_file(file).read()?;
+            if entries.cells.contains_key(cell.as_str()) {
+                let why = format!(
+                    "it has the cell {cell} already; edit the file, or choose another name"
+                );
+                return Err(config_error(&file.to_string_lossy(), why));
+            }
+        }
+        Ok(target)
     }
 
     fn parse(&self, text: &[u8], file: &Path) -> Result<FileEntries, Error> {

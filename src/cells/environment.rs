@@ -31,6 +31,14 @@ impl Environment {
         (self.variables)(name)
     }
 
+    /// Returns the name of the user's own configuration file, which need not exist.
+    pub(super) fn user_file(&self) -> Option<PathBuf> {
+        crate::sys::USER_CONFIG_DIRS.iter().find_map(|(variable, below)| {
+            let base = PathBuf::from(self.variable(variable)?);
+            base.is_absolute().then(|| base.join(below).join("zookeeper").join("zk_client.json"))
+        })
+    }
+
     pub(super) fn host_name(&self) -> io::Result<OsString> {
         (self.host_name)()
     }

@@ -69,6 +69,13 @@ impl FileEntries {
         Ok(entries)
     }
 
+    /// Adds the keys of `later`. A cell that is replaced loses its read server, which reads the old ensemble.
+    pub(super) fn extend(&mut self, later: FileEntries) {
+        self.read_servers.retain(|cell, _| !later.cells.contains_key(cell));
+        self.cells.extend(later.cells);
+        self.read_servers.extend(later.read_servers);
+    }
+
     /// Adds or replaces a key.
     pub(super) fn insert(
         &mut self,
@@ -386,5 +393,5 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         }
         (None, None) => return Err(format!("file or env is missing; {EXPECTED_AUTH}")),
     };
-    Auth::with_secret(&scheme, secret)
+    Auth::configured(&scheme, secret)
 }

@@ -2,16 +2,18 @@
 
 use crate::model::{CellName, Error};
 
+use super::local::HOW_TO_SET;
 use super::{Cells, unknown};
 
 impl Cells {
     /// Returns the error for the unknown cell `asked`. `name` is the same, with `local` resolved.
     pub(super) fn unknown_cell_error(&self, asked: &CellName, name: &CellName) -> Error {
         let mut why = String::new();
-        if asked.is_local() {
-            why = format!("the local cell is {name}, {}; ", self.0.local.origin);
+        let needs_local = asked.is_local() || (asked.is_global() && self.has_site_globals());
+        if needs_local && let Ok(local) = self.local() {
+            why = format!("the local cell is {local}, {}; ", self.0.local.origin);
         }
-        let file = match &self.0.file {
+        let file = match self.file() {
             Some(file) => file.display().to_string(),
             None => "the configuration".to_string(),
         };
@@ -27,6 +29,9 @@ impl Cells {
             why.push_str(&format!("{file} has no \"{name}\""));
         }
         why.push_str(&format!("; known: {}", format_names(&self.names_for_error(name))));
+        if needs_local && self.0.local.is_guessed {
+            why.push_str(&format!("; {HOW_TO_SET}"));
+        }
         unknown(asked.as_str(), why)
     }
 

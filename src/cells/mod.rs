@@ -35,7 +35,7 @@
 //!   `server_name`; see [`Tls`]. A password is `{"file": "path"}` or `{"env": "VARIABLE"}`. `properties` names a
 //!   file for [`Tls::from_properties`], which the other keys override.
 //! * `auth` lists credentials. `{"scheme": "kerberos"}` has no secret, but may have a `server_principal`: see
-//!   [`Auth::kerberos_for`].
+//!   [`Auth::kerberos_for`]. The scheme `jaas` reads a JAAS file: see [`Auth::from_jaas`].
 //! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::allow_read_only).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
@@ -65,9 +65,11 @@ mod builder;
 mod embedded;
 mod environment;
 mod file;
+mod jaas;
 mod json;
 mod local;
 mod missing;
+mod missing_root;
 mod properties;
 mod replicas;
 mod secret;
@@ -78,6 +80,8 @@ mod tests;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use address::Address;
 pub use builder::CellsBuilder;
@@ -90,6 +94,7 @@ use embedded::Embedded;
 use file::FileEntries;
 pub(crate) use file::{MAX_SESSION_TIMEOUT, check_timeout};
 use local::Local;
+pub(crate) use missing_root::TopLevel;
 
 /// A snapshot of the configuration: the known cells, their addresses and settings.
 ///
@@ -110,7 +115,8 @@ pub struct Cells(Arc<CellTable>);
 #[derive(Debug)]
 struct CellTable {
     entries: FileEntries,
-    file: Option<PathBuf>,
+    /// The files that were read. Later ones override earlier ones.
+    files: Vec<PathBuf>,
     global_addrs: Option<Address>,
     local: Local,
     settings: CellsBuilder,
@@ -182,9 +188,11 @@ impl Cells {
 
     /// Reads the configuration of this process. It uses these environment variables:
     ///
-    /// * `ZK_CLIENT_CONFIG`: the configuration file. The default is `/etc/zookeeper/zk_client.json`.
-    /// * `ZK_CLIENT_LOCAL_CELL`: the local cell. The default comes from the host name: the part before
-    ///   the first `-`, or without a `-` in its first component, the first two characters.
+    /// * `ZK_CLIENT_CONFIG`: the configuration file. By default, `/etc/zookeeper/zk_client.json` is read, and
+    ///   then the user's own `~/.config/zookeeper/zk_client.json`, whose keys override it.
+    /// * `XDG_CONFIG_HOME` and `HOME`, or `APPDATA` on Windows: where the user's own file is.
+    /// * `ZK_CLIENT_LOCAL_CELL`: the local cell. The default comes from the start of the host name: `nyc-db-1` is
+    ///   in `nyc`, and `lwc01` is in `lwc`.
     ///
     /// # Errors
     ///
@@ -242,9 +250,14 @@ impl Cells {
         ZkPath::root().child("zk").child(cell.as_str())
     }
 
-    /// The configuration file; `None` if no file was read.
+    /// The configuration file; the user's own if both default files were read. `None` if no file was read.
     pub fn file(&self) -> Option<&Path> {
-        self.0.file.as_deref()
+        self.0.files.last().map(PathBuf::as_path)
+    }
+
+    /// All files that were read.
+    pub(crate) fn files(&self) -> &[PathBuf] {
+        &self.0.files
     }
 
     /// The cell that `local` stands for.
@@ -257,7 +270,7 @@ impl Cells {
         self.0.local.cell.clone()
     }
 
-    /// Returns the cells that can be used in paths, in ascending order. They are the children of `/zk`.
+    /// Returns the cells that can be used in paths, in ascending order.
     ///
     /// `global` is included if it has an address for the local cell. Cells that have only a read server
     /// are not included.
@@ -272,6 +285,30 @@ impl Cells {
         }
         known.sort();
         known
+    }
+
+    /// Returns the children of `/zk`: the [known](Self::known) cells, and `global` if only an unknown local cell
+    /// hides it. Searches then report that cell as failed, and do not leave it out silently.
+    pub(crate) fn listed(&self) -> Vec<CellName> {
+        let mut listed = self.known();
+        if self.has_site_globals()
+            && self.cell(&CellName::local()).is_err()
+            && let Err(place) = listed.binary_search(&CellName::global())
+        {
+            listed.insert(place, CellName::global());
+        }
+        listed
+    }
+
+    /// Whether there are keys such as `nyc-global`.
+    fn has_site_globals(&self) -> bool {
+        self.0.entries.cells.keys().any(|key| key.ends_with("-global"))
+    }
+
+    /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
+    #[cfg(feature = "serve")]
+    pub(crate) fn wrong_local_cell(&self) -> Option<Error> {
+        self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
     }
 
     /// Returns the cells that have a read server, in ascending order.
@@ -404,6 +441,20 @@ impl Cells {
         }
         let key = format!("{}-global", self.local()?);
         Ok(has(&key).then_some(key))
+    }
+}
+
+/// The log target of warnings about the configuration.
+pub(crate) const LOG_TARGET: &str = "zkcells::cells";
+
+/// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
+fn warn_once(warning: &'static str) {
+    static LOGGED: Mutex<Vec<&str>> = Mutex::new(Vec::new());
+    let mut logged = LOGGED.lock();
+    if !logged.contains(&warning) {
+        logged.push(warning);
+        drop(logged);
+        tracing::warn!(target: LOG_TARGET, warning, "configuration");
     }
 }
 

@@ -16,7 +16,8 @@ const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
 impl Tls {
     /// Reads the settings `zookeeper.ssl.*` from the properties file of a Java client or of Kafka.
     ///
-    /// Other settings are ignored. As in Java, relative file names start at the working directory.
+    /// Other settings are ignored. As in Java, relative file names start at the working directory. Host names
+    /// are verified even if the file turns that off; a warning is logged then.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -30,7 +31,7 @@ impl Tls {
     /// # Errors
     ///
     /// `Config` if the file cannot be read, has no TLS settings, or has one that cannot be honoured:
-    /// revocation checks, no host name verification, or an unknown setting.
+    /// revocation checks, or an unknown setting.
     pub fn from_properties(file: impl AsRef<Path>) -> Result<Tls, Error> {
         let file = file.as_ref();
         let err = || Error::new("config", file.display().to_string(), ErrorKind::Config);
@@ -93,11 +94,14 @@ fn apply(tls: &mut Tls, name: &str, value: &str) -> Result<(), &'static str> {
             expect(&["", "JKS", "PKCS12", "PEM"], "expected JKS, PKCS12 or PEM")?;
         }
         "protocol" => expect(&["TLS", "TLSv1.2", "TLSv1.3"], "expected TLSv1.2 or TLSv1.3")?,
-        "hostnameverification" | "endpoint.identification.algorithm" => expect(
-            &["true", "HTTPS"],
-            "host names are always verified; remove this setting, and set tls.server_name or \
-             --tls-server-name if the certificates have another name",
-        )?,
+        "hostnameverification" | "endpoint.identification.algorithm" => {
+            if !["true", "HTTPS"].iter().any(|on| on.eq_ignore_ascii_case(value)) {
+                super::warn_once(
+                    "a properties file turns off host name verification, but names are verified anyway; \
+                     set tls.server_name or --tls-server-name if the certificates have another name",
+                );
+            }
+        }
         "crl" | "ocsp" | "crl.enable" | "ocsp.enable" => {
             expect(&["false"], "revocation checks are not supported; remove this setting")?;
         }
@@ -182,6 +186,13 @@ mod tests {
     }
 
     #[test]
+    fn turning_off_name_checks_changes_no_setting() {
+        for line in ["hostnameVerification=false", "endpoint.identification.algorithm="] {
+            assert_eq!(settings(&format!("zookeeper.ssl.{line}")), Ok(Tls::default()));
+        }
+    }
+
+    #[test]
     fn a_password_file_replaces_the_password() {
         let text = "zookeeper.ssl.keyStore.passwordPath=a\nzookeeper.ssl.keyStore.password=b";
         assert_eq!(settings(text).unwrap().password, Some(StorePassword::File("a".into())));
@@ -190,8 +201,6 @@ mod tests {
     #[test]
     fn settings_that_cannot_be_honoured_are_errors_without_their_values() {
         for (line, why) in [
-            ("zookeeper.ssl.hostnameVerification=false", "always verified"),
-            ("zookeeper.ssl.endpoint.identification.algorithm=", "always verified"),
             ("zookeeper.ssl.crl=true", "revocation"),
             ("zookeeper.ssl.ocsp.enable=true", "revocation"),
             ("zookeeper.client.secure=false", "turns TLS off"),

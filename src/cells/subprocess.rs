@@ -38,6 +38,7 @@ impl Cells {
             ("--local-cell", settings.local_cell.clone()),
             ("--global-addrs", settings.global_addrs.clone()),
             ("--session-timeout", timeout),
+            ("--max-request", settings.max_request.map(|bytes| bytes.to_string())),
         ];
         let mut child = Subprocess::default();
         for (option, value) in options {

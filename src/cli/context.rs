@@ -221,12 +221,19 @@ impl Context {
             }
             _ => err,
         };
-        if err.is_unavailable() {
+        if err.is_unavailable() || self.is_unusable_cell(&err) {
             self.tally.unavailable += 1
         } else {
             self.tally.failed += 1
         }
         self.print(err);
+    }
+
+    /// Whether `err` is about a cell that `/zk` lists, but whose nodes the configuration does not lead to.
+    fn is_unusable_cell(&self, err: &Error) -> bool {
+        let cell = ZkPath::new(err.path()).and_then(|path| Cells::cell_of(&path));
+        err.is_misconfigured_cell()
+            && cell.is_ok_and(|cell| cell.is_local() || self.cells.listed().contains(&cell))
     }
 
     /// Like [`report`](Self::report), for an error with text from the command line in place of a path.

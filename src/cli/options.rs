@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, Resettable};
+use serde_json::{Map, Value, json};
 
 use super::connect::with_single_ensemble;
 use super::input::saved::OfflineArgs;
@@ -23,7 +24,7 @@ pub(super) struct CommonOptions {
 
     /// The configuration file that lists the cells [env: ZK_CLIENT_CONFIG]
     #[arg(long, global = true, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
 
     /// The cell that `local` refers to [env: ZK_CLIENT_LOCAL_CELL]
     #[arg(long, global = true, value_name = "CELL")]
@@ -43,6 +44,11 @@ pub(super) struct CommonOptions {
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     #[arg(env = "ZK_TIMEOUT", hide_env_values = true)]
     pub(super) timeout: Option<Duration>,
+
+    /// The jute.maxbuffer of the servers, for nodes above 1 MiB
+    #[arg(long, global = true, value_name = "BYTES")]
+    #[arg(env = "ZK_MAX_REQUEST", hide_env_values = true)]
+    max_request: Option<usize>,
 
     /// Accept stale reads from a server in read-only mode while its ensemble has no quorum
     #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
@@ -110,6 +116,19 @@ impl CommonOptions {
         }
     }
 
+    /// Returns the options that a cell can have in the configuration file, by their keys there.
+    pub(super) fn cell_settings(&self) -> Map<String, Value> {
+        let auth = self.security.auth_setting();
+        let timeout = self.session_timeout.map(|it| humantime::format_duration(it).to_string());
+        without_nulls(json!({
+            "tls": self.security.tls_setting(),
+            "auth": (!auth.is_empty()).then_some(auth),
+            "session_timeout": timeout,
+            "max_request": self.max_request,
+            "allow_read_only": self.allow_read_only.then_some(true),
+        }))
+    }
+
     /// Builds the configuration of the cells.
     pub(super) fn cells(&self, needs: CellNeeds) -> Result<Cells, Error> {
         let mut builder = Cells::builder();
@@ -128,6 +147,9 @@ impl CommonOptions {
         }
         if let Some(timeout) = self.session_timeout {
             builder = builder.session_timeout(timeout);
+        }
+        if let Some(bytes) = self.max_request {
+            builder = builder.max_request(bytes);
         }
         if self.allow_read_only {
             builder = builder.allow_read_only();
@@ -187,13 +209,51 @@ struct SecurityOptions {
     tls_server_name: Option<String>,
 
     /// Credentials for all cells: digest:FILE or sasl:FILE, where FILE contains user:password;
-    /// or kerberos, or kerberos:SERVICE/HOST to name the principal of the servers
+    /// jaas:FILE; kerberos, or kerberos:SERVICE/HOST to name the principal of the servers
     #[arg(long, global = true, value_name = "SCHEME:FILE", value_delimiter = ',')]
     #[arg(env = "ZK_AUTH", hide_env_values = true)]
     auth: Vec<String>,
 }
 
+fn without_nulls(object: Value) -> Map<String, Value> {
+    let Value::Object(mut fields) = object else { return Map::new() };
+    fields.retain(|_, value| !value.is_null());
+    fields
+}
+
+/// Returns a name for `file` that is valid in any directory.
+fn absolute(file: &Path) -> String {
+    std::path::absolute(file).as_deref().unwrap_or(file).to_string_lossy().into_owned()
+}
+
 impl SecurityOptions {
+    /// Returns the value of `"tls"` in the configuration file.
+    fn tls_setting(&self) -> Option<Value> {
+        let password = |file: &Path| json!({ "file": absolute(file) });
+        let fields = without_nulls(json!({
+            "ca": self.tls_ca.as_deref().map(absolute),
+            "cert": self.tls_cert.as_deref().map(absolute),
+            "key": self.tls_key.as_deref().map(absolute),
+            "password": self.tls_password_file.as_deref().map(password),
+            "ca_password": self.tls_ca_password_file.as_deref().map(password),
+            "properties": self.client_properties.as_deref().map(absolute),
+            "server_name": self.tls_server_name,
+        }));
+        if fields.is_empty() { self.tls.then_some(json!(true)) } else { Some(fields.into()) }
+    }
+
+    /// Returns the value of `"auth"` in the configuration file. It names the files, and copies no secret.
+    fn auth_setting(&self) -> Vec<Value> {
+        let entry = |text: &String| match text.split_once(':') {
+            None => json!({ "scheme": text }),
+            Some((KERBEROS, principal)) => {
+                json!({ "scheme": KERBEROS, "server_principal": principal })
+            }
+            Some((scheme, file)) => json!({ "scheme": scheme, "file": absolute(Path::new(file)) }),
+        };
+        self.auth.iter().map(entry).collect()
+    }
+
     fn tls(&self) -> Result<Option<Tls>, Error> {
         let tls = Tls {
             ca: self.tls_ca.clone(),
@@ -216,7 +276,7 @@ impl SecurityOptions {
             None if text == KERBEROS => Ok(Auth::kerberos()),
             Some((KERBEROS, principal)) => Auth::with_secret(KERBEROS, Secret::new(principal)),
             Some((scheme, file)) if Path::new(file).is_file() => {
-                Auth::with_secret(scheme, Secret::from_file(Path::new(file))?)
+                Auth::configured(scheme, Secret::from_file(Path::new(file))?)
             }
             _ => Err("expected SCHEME:FILE, such as digest:alice.txt, and an existing file".into()),
         };

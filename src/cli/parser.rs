@@ -31,8 +31,10 @@ Printed names can be passed back to zk: special characters are escaped, such as
 [*] for a star. With --literal or --json, names are plain text.
 
 A cell is a named ZooKeeper ensemble. Cells are listed in $ZK_CLIENT_CONFIG, or
-in /etc/zookeeper/zk_client.json. With --server, no file is needed:
+in zk_client.json in /etc/zookeeper and ~/.config/zookeeper. With --server, no
+file is needed:
 
+  zk cells add prod zk1:2181,zk2:2181
   zk --server localhost:2181 ls /
 
 Exit codes:
@@ -166,6 +168,9 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     })?;
     let mut args = Args::from_arg_matches(&matches)?;
     args.options.path_servers = path_servers;
+    if let Subcommand::Cells(cells) = &mut args.subcommand {
+        cells.take_options(&args.options);
+    }
     let conflict =
         |why: &str| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, format!("{why}\n"));
     if let Some((system, name)) = crate::sys::LIMITED_SYSTEM.zip(args.subcommand.needs_unix()) {

@@ -49,6 +49,10 @@ pub enum ErrorKind {
     /// The path names no cell, or a cell that is not in the configuration.
     #[error("unknown cell")]
     UnknownCell,
+    /// The ensemble has other nodes, but not the root or chroot of the cell. Correct the configuration, or
+    /// create `/zk/<cell>`. The request was not applied.
+    #[error("the cell's root is missing")]
+    NoCellRoot,
     /// An argument is not valid for this operation.
     #[error("bad argument")]
     BadArguments,
@@ -235,6 +239,12 @@ impl Error {
                 | ErrorKind::SessionExpired
                 | ErrorKind::AuthFailed
         )
+    }
+
+    /// Whether the configuration does not lead to the nodes of this cell. Other cells may work.
+    #[cfg(any(feature = "archive", feature = "serve"))]
+    pub(crate) fn is_misconfigured_cell(&self) -> bool {
+        matches!(self.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell)
     }
 
     /// The kind, to branch on.

@@ -16,6 +16,9 @@ pub(crate) const UNNAMED_CELL: &str = "server";
 /// Hosts are separated by commas. The default port is 2181. IPv6 addresses are written in brackets.
 /// The chroot comes once, after the last host; `/` means none. The text may begin with `zk://`.
 ///
+/// The notations of HBase (`h1,h2:2181:/hbase`, `hbase+zk://h1/hbase`), Pulsar (`zk:h1:2181/pulsar`) and
+/// BookKeeper (`zk+hierarchical://h1;h2/ledgers`) are accepted, too. Their path is the chroot.
+///
 /// `dns-srv://NAME/chroot` takes the servers from the SRV records of `NAME`, as in ZooKeeper 3.10. It needs the
 /// feature `dns-srv`. `dns-srv://NAME,dns=IP:PORT/chroot` also names the DNS server to query.
 ///
@@ -37,6 +40,7 @@ impl Hosts {
     pub const PORT: u16 = 2181;
 
     /// The optional start of a connect string.
+    #[cfg(feature = "cli")]
     pub(crate) const SCHEME: &str = "zk://";
 
     /// The start of a connect string whose servers are listed by SRV records.
@@ -47,13 +51,25 @@ impl Hosts {
         Hosts::parse_parts(text).map_err(|why| safe_reason(text, why))
     }
 
+    /// Returns `text` without `zk://`, `hbase+zk://` or BookKeeper's `zk+LAYOUT://`; `None` if it has none of them.
+    pub(crate) fn after_scheme(text: &str) -> Option<&str> {
+        let (scheme, rest) = text.split_once("://")?;
+        let layout = scheme.strip_prefix("zk+");
+        let is_bookkeeper = layout.is_some_and(|it| it.bytes().all(|c| c.is_ascii_alphabetic()));
+        (is_bookkeeper || matches!(scheme, "zk" | "hbase+zk")).then_some(rest)
+    }
+
     fn parse_parts(text: &str) -> Result<Hosts, String> {
         let srv = text.strip_prefix(Self::SRV_SCHEME);
-        let text = srv.or(text.strip_prefix(Self::SCHEME)).unwrap_or(text);
+        let text = srv.or(Self::after_scheme(text)).or(after_pulsar_prefix(text)).unwrap_or(text);
         let (list, chroot) = text.split_at(text.find('/').unwrap_or(text.len()));
         let hosts = match srv {
             Some(_) => vec![SrvName::parse(list)?.to_string()],
-            None => hosts_and_ports(list, Some(Self::PORT))?,
+            None => {
+                let cluster_key = split_hbase_port(list).filter(|_| !chroot.is_empty());
+                let (list, port) = cluster_key.unwrap_or((list, Self::PORT));
+                hosts_and_ports(&list.replace(';', ","), Some(port))?
+            }
         };
         let chroot = if chroot.is_empty() { ZkPath::root() } else { chroot_path(chroot)? };
         Ok(Hosts { hosts, chroot })
@@ -163,6 +179,20 @@ pub(crate) fn safe_reason(text: &str, why: String) -> String {
     } else {
         why
     }
+}
+
+/// Returns `text` without Pulsar's `zk:`. In `zk:2181`, that is the name of a host.
+fn after_pulsar_prefix(text: &str) -> Option<&str> {
+    let rest = text.strip_prefix("metadata-store:").unwrap_or(text).strip_prefix("zk:")?;
+    let word = rest.split([':', ',', ';', '/']).next()?;
+    let is_host = word.contains('.') || word.starts_with(|c: char| !c.is_ascii_digit());
+    is_host.then_some(rest)
+}
+
+/// Splits `h1,h2:2222:`, the start of a cluster key of HBase. Its port applies to all hosts without their own.
+fn split_hbase_port(list: &str) -> Option<(&str, u16)> {
+    let (hosts, port) = list.strip_suffix(':')?.rsplit_once(':')?;
+    Some((hosts, parse_port(port).ok()?))
 }
 
 fn chroot_path(chroot: &str) -> Result<ZkPath, String> {

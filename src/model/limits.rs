@@ -90,7 +90,7 @@ impl Request {
         if size > largest && !matches!(self.op, Op::ReadMany(_)) {
             return Err(self.error(ErrorKind::TooLarge).with_detail(format!(
                 "the request has {size} bytes and servers accept {largest}; store less in one node, or \
-                 raise their jute.maxbuffer and \"max_request\" of the cell"
+                 raise their jute.maxbuffer and \"max_request\" of the cell (--max-request)"
             )));
         }
         Ok(())

@@ -56,6 +56,13 @@ pub(crate) const DEFAULT_CONFIG: &str = if cfg!(windows) {
     "/etc/zookeeper/zk_client.json"
 };
 
+/// Where a user's configuration files are: a variable, and a directory below its value. The first that is set counts.
+pub(crate) const USER_CONFIG_DIRS: &[(&str, &str)] = if cfg!(windows) {
+    &[("APPDATA", "")]
+} else {
+    &[("XDG_CONFIG_HOME", ""), ("HOME", ".config")]
+};
+
 /// Returns the time since boot, suspended time included.
 #[cfg(unix)]
 pub(crate) fn since_boot() -> Duration {

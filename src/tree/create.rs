@@ -132,8 +132,11 @@ pub fn ensure_path(
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         for exists in ancestors::exist(conn, std::slice::from_ref(&path), OPERATION).await? {
-            if exists? {
-                return Ok(());
+            match exists {
+                Ok(true) => return Ok(()),
+                // The create fails in the same way, unless `path` is that root.
+                Err(err) if err.kind() != ErrorKind::NoCellRoot => return Err(err),
+                _ => {}
             }
         }
         let options = CreateOptions::from(Mode::Persistent);

@@ -534,7 +534,7 @@ type AclReply = Pending<(Vec<Acl>, Stat)>;
 
 /// Whether the creation of a child no longer changes the `pzxid` and the sequence counter of the node.
 fn is_full(stat: &Stat) -> bool {
-    stat.next_sequence() == i32::MAX.unsigned_abs()
+    stat.sequences_left() == 0
 }
 
 /// Whether `lists` have `path` among the children of its parent, if they have that parent.

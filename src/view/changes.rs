@@ -77,7 +77,11 @@ impl State {
     /// Returns the error that an operator must see: the view has ended, or cannot authenticate.
     pub(crate) fn failure(&self) -> Option<&Error> {
         match self {
-            State::Away(Some(err)) if err.kind() == ErrorKind::AuthFailed => Some(err),
+            State::Away(Some(err))
+                if matches!(err.kind(), ErrorKind::AuthFailed | ErrorKind::NoCellRoot) =>
+            {
+                Some(err)
+            }
             State::Ended(err) => Some(err),
             _ => None,
         }

@@ -55,7 +55,7 @@ macro_rules! transcripts {
 }
 
 transcripts! {
-    access acl barrier cat cells completion configuration cp dead_cell global json lock logs ls names offline rm search serve set shards
+    access acl barrier cat cells completion configuration cp dead_cell existing global json lock logs ls names offline rm search serve set shards
     stat touch usage wait watch who
 }
 

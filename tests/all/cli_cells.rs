@@ -150,15 +150,17 @@ fn rejected_credentials_count_as_an_unavailable_cell() {
 fn a_missing_chroot_is_reported_and_created_with_the_cells_own_node_only() {
     let root = fresh_root();
     let zk = Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}/{root}/a/b"}}"#));
-    let why =
-        format!("no such node: the chroot /{root}/a/b is not on its servers; check the address");
+    let why = format!(
+        "the cell's root is missing: the chroot /{root}/a/b is not on its servers; check the \
+         address, or start a new tree with `zk touch /zk/nyc`"
+    );
     for subcommand in ["cat", "ls"] {
         let line = format!("{subcommand} /zk/nyc/x: {why}");
         assert_eq!(zk.run(&[subcommand, "/zk/nyc/x"]), failed(&line));
     }
-    let (code, _, errors) = zk.run(&["touch", "/zk/nyc/x"]);
+    let (code, _, errors) = zk.run(&["touch", "-p", "/zk/nyc/x"]);
     assert!(code == Some(1) && errors.contains(": the chroot "), "{errors}");
-    assert_eq!(zk.run(&["touch", "-p", "/zk/nyc/x"]), done(""));
+    assert_eq!(zk.run(&["touch", "/zk/nyc"]), done(""));
     assert_eq!(zk.run(&["touch", "-p", "/zk/nyc/x/y/z"]), done(""));
     assert_eq!(zk.run(&["touch", "/zk/nyc/x/1"]), done(""));
     assert_eq!(zk.run(&["ls", "/zk/nyc/x"]), (Some(0), "1\ny\n".into(), String::new()));

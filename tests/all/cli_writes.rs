@@ -16,9 +16,11 @@ fn real() -> String {
 }
 
 fn cells(address: &str, root: &str) -> Workdir {
-    Workdir::new(&format!(
+    let zk = Workdir::new(&format!(
         r#"{{"nyc": {{"addrs": "{address}", "root": "/{root}"}}, "sjc": "memory:"}}"#
-    ))
+    ));
+    assert_eq!(zk.run(&["touch", "/zk/nyc"]), done(""));
+    zk
 }
 
 fn check(name: &str) {

@@ -124,7 +124,7 @@ async fn a_server_that_hangs_up_is_tried_again_and_reported() {
     let patient = conn.exists("/");
     let err = error_with(&conn, "hung up at once").await;
     assert_eq!(err.kind(), ErrorKind::NotSent);
-    assert!(err.to_string().contains("maxClientCnxns"), "{err}");
+    assert!(err.to_string().contains("maxClientCnxns or maxCnxns"), "{err}");
     relay.join();
     soon("service", patient).await.unwrap();
 }

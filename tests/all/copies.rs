@@ -56,7 +56,7 @@ async fn a_source_that_is_mounted_inside_of_the_target_stays() {
              "part": {{"addrs": "{servers}", "root": "{top}/app/new"}}}}"#
     );
     let conn = MetaConn::new(Cells::builder().config_json(config).build().unwrap());
-    tree::ensure_path(&conn, "/zk/all/app").await.unwrap();
+    conn.create("/zk/all", "", Mode::Persistent).await.unwrap();
     tree::create_all(&conn, "/zk/all/app/new/a", "1", Mode::Persistent).await.unwrap();
     let synced = sync((&conn, "/zk/part"), (&conn, "/zk/all/app")).await;
     assert_eq!(conn.get("/zk/part/a").await.unwrap().data, "1");

@@ -423,6 +423,80 @@ async fn cells_are_read_through_their_read_server() {
     assert_eq!(conn.get(&path).await.unwrap().data, "3");
 }
 
+/// Returns a configuration that reads `nyc` through `gateway`.
+fn read_through(gateway: &Gateway) -> zkcells::CellsBuilder {
+    let config = json!({
+        "nyc": { "addrs": nyc(), "root": "/" },
+        "nyc:_zkocc": gateway.address().to_string(),
+    });
+    Cells::builder().config_json(config.to_string()).local_cell("nyc")
+}
+
+#[tokio::test]
+async fn a_read_server_keeps_null_data() {
+    let (gateway, _proxy, _direct, root) = rig().await;
+    let cells = read_through(&gateway).null_data().build().unwrap();
+    let path = format!("/zk/nyc{root}");
+    MetaConn::new(cells.clone()).set(&path, zkcells::null::data(), Version::Any).await.unwrap();
+    assert!(zkcells::null::is_null(&MetaConn::new(cells).get(&path).await.unwrap().data));
+}
+
+#[tokio::test]
+async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload() {
+    let (_gateway, _proxy, _direct, root) = rig().await;
+    // This read server has a tree of its own, so it never learns of the write.
+    let other_tree = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let stale = Gateway::to(other_tree).bind("127.0.0.1:0").await.unwrap();
+    let path = format!("/zk/nyc{root}");
+    client(&stale).await.create(&path, "1", Mode::Persistent).await.unwrap();
+
+    let conn = MetaConn::new(read_through(&stale).build().unwrap());
+    assert_eq!(conn.get(&path).await.unwrap().data, "1");
+    conn.set(format!("/zk/local{root}"), "2", Version::Any).await.unwrap();
+    assert_eq!(conn.get(&path).await.unwrap().data, "2");
+    conn.reload().unwrap();
+    assert_eq!(conn.get(&path).await.unwrap().data, "2");
+    // Another timeout needs another session.
+    conn.replace(read_through(&stale).session_timeout(Duration::from_secs(25)).build().unwrap());
+    assert_eq!(conn.get(&path).await.unwrap().data, "2");
+}
+
+#[tokio::test]
+async fn packets_sent_include_events() {
+    use crate::support::raw::{RawClient, create, set};
+    let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
+    let address = gateway.address().to_string();
+    let mut client = RawClient::connect(&address).await;
+    let watch = zkcells::wire::Request::GetData { path: "/zk/nyc/a".into(), watch: true };
+    client.call_all([create("/zk/nyc/a"), watch, set("/zk/nyc/a", "1")]).await;
+    let status = crate::support::servers::ask(&address, "stat").await;
+    assert!(status.contains("Received: 3\nSent: 4\n"), "{status}");
+    assert!(status.contains("recved=3,sent=4"), "{status}");
+}
+
+#[tokio::test]
+async fn a_start_reads_no_acls_below_the_roots() {
+    let server = zkcells::serve::Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let direct = server.quorum().connect();
+    let own = CreateOptions::default().with_acl(vec![Acl::new(Perms::READ, "ip", "127.0.0.1")]);
+    direct.create("/own", "", own).await.unwrap();
+    // The last problem that the check finds.
+    direct.set_acl("/", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+    command.args(["--server", &server.connect_string(), "serve", "--port", "0"]);
+    command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().unwrap();
+    let mut log = BufReader::new(child.stderr.take().unwrap()).lines();
+    loop {
+        let line = soon("the check", log.next_line()).await.unwrap().unwrap();
+        assert!(!line.contains("/own"), "{line}");
+        if line.contains("session records") {
+            break;
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_cell_with_tls_is_not_read_through_a_read_server_without_it() {
     let (gateway, _proxy, _direct, root) = rig().await;
@@ -498,7 +572,6 @@ async fn the_binary_has_the_metrics_of_its_connections() {
     let mut program = Command::new(env!("CARGO_BIN_EXE_zk"))
         .args(["--server", &nyc(), "serve", "--port", "0", "--http", "127.0.0.1:0"])
         // Another test may have such a list at this moment.
-        .arg("--no-acl-check")
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()

@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::task::block_in_place;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
@@ -41,8 +42,8 @@ fn open_to_all(pki: &Pki) -> Tls {
     Tls::default().with_identity(pki.file("server.pem"), pki.file("server.key"))
 }
 
-/// Sends `request` without SNI and without a client certificate, and returns the reply.
-async fn ask(pki: &Pki, address: SocketAddr, request: &str) -> std::io::Result<String> {
+/// Connects without SNI and without a client certificate.
+async fn connect(pki: &Pki, address: SocketAddr) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(pki.file("site.pem")).unwrap()).unwrap();
     #[expect(deprecated, reason = "the client uses this provider, too")]
@@ -50,9 +51,14 @@ async fn ask(pki: &Pki, address: SocketAddr, request: &str) -> std::io::Result<S
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.unwrap().with_root_certificates(roots).with_no_client_auth();
-    let (connector, mut reply) = (TlsConnector::from(Arc::new(config)), String::new());
     let stream = TcpStream::connect(address).await?;
-    let mut stream = connector.connect(address.ip().into(), stream).await?;
+    TlsConnector::from(Arc::new(config)).connect(address.ip().into(), stream).await
+}
+
+/// Sends `request`, and returns the reply.
+async fn ask(pki: &Pki, address: SocketAddr, request: &str) -> std::io::Result<String> {
+    let mut stream = connect(pki, address).await?;
+    let mut reply = String::new();
     stream.write_all(request.as_bytes()).await?;
     stream.read_to_string(&mut reply).await?;
     Ok(reply)
@@ -75,6 +81,36 @@ async fn all_ports_speak_tls_while_another_handshake_is_stalled() {
     let err = ZkConn::connect(&main.to_string(), SessionOptions::default()).await.unwrap_err();
     assert!(err.to_string().contains("this port is for TLS"), "{err}");
     assert!(crate::support::servers::ask(&http.to_string(), get).await.ends_with("Use https://\n"));
+}
+
+/// Kazoo 2.11.0 waits for its socket after each frame, so it misses the rest of a record that is decrypted already.
+#[tokio::test]
+async fn each_frame_ends_a_tls_record_as_kazoo_2_11_needs() {
+    const REQUESTS: u8 = 50;
+    let pki = Pki::new();
+    let (_gateway, [main, cell]) = start(in_memory(), open_to_all(&pki)).await;
+    let server = zkcells::serve::Server::memory().with_tls(open_to_all(&pki), [0]);
+    let server = server.bind("127.0.0.1:0").await.unwrap();
+    let test_server = server.members()[0].secure_address.unwrap();
+
+    // A handshake for a new session of 30 s, and requests `exists /`.
+    let mut frames =
+        [&[0, 0, 0, 44][..], &[0; 14], &[0x75, 0x30], &[0; 11], &[16], &[0; 16]].concat();
+    for xid in 1..=REQUESTS {
+        frames.extend([0, 0, 0, 14, 0, 0, 0, xid, 0, 0, 0, 3, 0, 0, 0, 1, b'/', 0]);
+    }
+    for port in [main.parse().unwrap(), cell.parse().unwrap(), test_server] {
+        let mut stream = connect(&pki, port).await.unwrap();
+        stream.write_all(&frames).await.unwrap();
+        stream.flush().await.unwrap();
+        for _ in 0..=REQUESTS {
+            // rustls keeps the text of each record in a buffer of its own.
+            let record = soon("a record", stream.fill_buf()).await.unwrap();
+            let length = 4 + u32::from_be_bytes(*record.first_chunk().unwrap()) as usize;
+            assert_eq!(record.len(), length);
+            stream.consume(length);
+        }
+    }
 }
 
 #[tokio::test]

@@ -49,8 +49,18 @@ impl Fleet {
         fleet
     }
 
-    /// Uses HTTP/1.0, so that streams come without chunks.
     async fn send(&self, line: &str, credentials: Option<&str>, body: &str) -> Reply {
+        self.send_from(1, line, credentials, body).await
+    }
+
+    /// Sends a request from `127.0.0.<host>`. Uses HTTP/1.0, so that streams come without chunks.
+    async fn send_from(
+        &self,
+        host: u8,
+        line: &str,
+        credentials: Option<&str>,
+        body: &str,
+    ) -> Reply {
         let digest = credentials.map(|it| format!("ZooKeeper-Digest: {}\r\n", STANDARD.encode(it)));
         let request = format!(
             "{line} HTTP/1.0\r\nHost: localhost\r\n{}Content-Type: application/json\r\n\
@@ -58,7 +68,9 @@ impl Fleet {
             digest.unwrap_or_default(),
             body.len()
         );
-        let mut stream = TcpStream::connect(self.http).await.unwrap();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, host], 0).into()).unwrap();
+        let mut stream = socket.connect(self.http).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let (mut body, mut head) = (BufReader::new(stream), String::new());
         while soon(line, body.read_line(&mut head)).await.unwrap() > 2 {}
@@ -253,12 +265,31 @@ async fn only_the_right_credentials_show_and_change_a_private_node() {
 }
 
 #[tokio::test]
+async fn one_client_cannot_take_all_credentials_or_streams() {
+    let fleet = Fleet::new().await;
+    let line = "GET /v1/changes?path=/zk/sjc";
+    let mut streams = Vec::new();
+    for user in 0..16 {
+        streams.push(fleet.send_from(2, line, Some(&format!("{user}:")), "").await);
+    }
+    assert_eq!(fleet.send(line, Some(ALICE), "").await.status, 200);
+    for _ in 0..100 {
+        streams.push(fleet.send_from(2, line, None, "").await);
+    }
+    assert_eq!(fleet.get("/v1/changes?path=/zk/sjc").await.status, 200);
+    assert_eq!(streams.pop().unwrap().status, 503);
+    streams.clear();
+    until("room", || async { fleet.send_from(2, line, Some("new:"), "").await.status == 200 })
+        .await;
+}
+
+#[tokio::test]
 async fn credentials_in_use_are_bounded_and_idle_ones_make_room() {
     let fleet = Fleet::new().await;
     let mut streams = Vec::new();
     for user in 0..16 {
-        streams
-            .push(fleet.send("GET /v1/changes?path=/zk/sjc", Some(&format!("{user}:")), "").await);
+        let line = "GET /v1/changes?path=/zk/sjc";
+        streams.push(fleet.send_from(2 + user, line, Some(&format!("{user}:")), "").await);
     }
     let status = async |credentials| fleet.send("GET /v1/zk/sjc", credentials, "").await.status;
     assert_eq!(

@@ -25,6 +25,7 @@ mod data_directories;
 mod deadlines;
 mod dns_srv;
 mod example;
+mod existing_ensembles;
 mod failover;
 mod faults;
 mod fresh;

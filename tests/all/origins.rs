@@ -184,3 +184,14 @@ fn a_replicated_cell_below_chroots_copies_a_node_called_zookeeper() {
     assert_eq!(sites[1].zk("cat zk://HOST/empty/zookeeper", 0), "copied");
     assert!(sites[0].backup("/zk/nyc").contains("backup: 2 saved"));
 }
+
+#[test]
+fn a_replicated_cell_with_one_chroot_refuses_a_node_called_zookeeper() {
+    let sites = [Site::new(), Site::new()];
+    let replicas =
+        [format!("{}/empty", sites[0].server.address()), sites[1].server.address().to_string()];
+    let config = json!({"nyc": {"replicas": replicas, "root": "/"}});
+    std::fs::write(sites[0].dir.dir.join("cells.json"), config.to_string()).unwrap();
+    sites[0].zk("global init nyc --take-over", 0);
+    assert!(sites[0].zk("create /zk/nyc/zookeeper lost", 1).contains("use another name"));
+}

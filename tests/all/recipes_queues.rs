@@ -311,6 +311,7 @@ mod real_time {
         let (servers, root) = (LocalCells::up().unwrap().addrs("nyc").unwrap(), fresh_root());
         let cell = format!(r#""addrs": "{servers}", "root": "/{root}", "session_timeout": "4s""#);
         let zk = Workdir::new(&format!(r#"{{"nyc": {{{cell}}}}}"#));
+        assert_eq!(zk.run(&["touch", "/zk/nyc"]).0, Some(0));
         assert_eq!(zk.run(&["queue", "put", "/zk/nyc/q", "poison"]).0, Some(0));
         // The command's parent is the supervisor, whose parent is the worker.
         let script =

@@ -29,6 +29,7 @@ async fn seventy_cells_by_chroot_use_one_connection() {
     let conn = MetaConn::new(cells(addrs));
     for name in &names {
         let path = format!("/zk/{name}/brokers/1");
+        conn.create(format!("/zk/{name}"), "", Mode::Persistent).await.unwrap();
         tree::create_all(&conn, &path, name, Mode::Ephemeral).await.unwrap();
         assert_eq!(conn.session(&path).await.unwrap().cell(), name);
     }
@@ -52,6 +53,7 @@ struct Owned {
 impl Owned {
     async fn new(conn: &MetaConn, cell: &str) -> Owned {
         let path = format!("/zk/{cell}/lock");
+        tree::ensure_path(conn, format!("/zk/{cell}")).await.unwrap();
         tree::create_all(conn, &path, "", Mode::Ephemeral).await.unwrap();
         let owned = Owned {
             session: conn.session(&path).await.unwrap(),

@@ -275,8 +275,7 @@ fn without_a_file_the_error_names_the_variable_and_the_default() {
     assert_eq!(
         build(&[("ZK_CLIENT_CONFIG", "")]).build().unwrap_err().to_string(),
         "config: bad configuration: ZK_CLIENT_CONFIG is not set, and /nonexistent/zk_client.json \
-         does not exist; write your cells to a file, such as {\"nyc\": \"host:2181\"}, and set \
-         ZK_CLIENT_CONFIG to its name"
+         does not exist; add a cell with `zk cells add NAME HOST:PORT`"
     );
     assert_eq!(
         build(&[("ZK_CLIENT_CONFIG", "/nonexistent/x.json")]).build().unwrap_err().to_string(),
@@ -356,6 +355,7 @@ fn the_error_for_an_unknown_cell_lists_the_known_ones() {
     assert_eq!(
         line(&many, "local"),
         "cell local: unknown cell: the local cell is ams, from the host name ams-1; the configuration has no \
-         \"ams\"; known: c10, c11, c12, c13, c14, c15, c16, c17, c18, c19 and 5 more"
+         \"ams\"; known: c10, c11, c12, c13, c14, c15, c16, c17, c18, c19 and 5 more; \
+         set the local cell (--local-cell, or ZK_CLIENT_LOCAL_CELL)"
     );
 }

@@ -223,8 +223,8 @@ fn global_comes_from_the_setting_or_its_key_or_the_key_of_the_site() {
     assert_eq!(cells.known(), []);
     assert_eq!(
         cells.cell(&global).unwrap_err().to_string(),
-        "cell global: unknown cell: the configuration has no \"global\" or \"ams-global\"; \
-         known: none"
+        "cell global: unknown cell: the local cell is ams, as set; the configuration has no \
+         \"global\" or \"ams-global\"; known: none"
     );
 }
 
@@ -265,4 +265,26 @@ fn a_failed_reload_keeps_the_old_snapshot() {
     dir.file("cells.json", "{");
     assert_eq!(next.reload().unwrap_err().kind(), ErrorKind::Config);
     assert_eq!(names(&next.known()), ["nyc", "sjc"]);
+}
+
+#[cfg(feature = "cli")]
+#[test]
+fn the_users_file_adds_to_the_systems_file() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().to_str().unwrap();
+    let mut environment = Environment::fake("lwc01", &[("HOME", dir), ("APPDATA", dir)]);
+    environment.default_file = home.path().join("system.json");
+    let own = environment.user_file().unwrap();
+    std::fs::create_dir_all(own.parent().unwrap()).unwrap();
+    std::fs::write(&environment.default_file, r#"{"nyc": "a", "lwc": "b", "lwc:_zkocc": "r:1"}"#)
+        .unwrap();
+    std::fs::write(&own, r#"{"lwc": "c"}"#).unwrap();
+
+    let builder = Cells::builder().environment(environment);
+    assert!(builder.file_for_new(&CellName::new("nyc").unwrap()).is_err());
+    assert_eq!(builder.file_for_new(&CellName::global()).unwrap(), own);
+    let cells = builder.build().unwrap();
+    assert_eq!(cells.known().len(), 2);
+    assert_eq!(cells.cell(&CellName::local()).unwrap().address.to_string(), "c:2181");
+    assert_eq!(cells.read_server_of(&CellName::local()).unwrap(), None);
 }

@@ -133,7 +133,7 @@ async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Nod
     let mut tops = Vec::new();
     for target in targets {
         if is_cell_list(&target.path) {
-            let cells = context.cells.known();
+            let cells = context.cells.listed();
             tops.extend(cells.iter().map(|cell| (NodeTarget::found(Cells::path_of(cell)), true)));
         } else {
             tops.push((target, false));

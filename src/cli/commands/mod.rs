@@ -63,7 +63,7 @@ use super::term::output::OutputFormat;
 /// The subcommands. Their doc comments are the summaries in `zk --help`.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Subcommand {
-    /// Show all cells: state, latency, server version and address
+    /// Show all cells with their state and address, or add a cell
     Cells(cells::CellsArgs),
     /// List the children of nodes
     Ls(ls::LsArgs),
@@ -241,6 +241,7 @@ impl Subcommand {
     pub(super) fn needs_no_cells(&self) -> bool {
         let trees = match self {
             Self::Log(_) => return true,
+            Self::Cells(args) => return args.is_add(),
             #[cfg(feature = "serve")]
             Self::Top(_) => return true,
             Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),

@@ -34,7 +34,6 @@ use crate::serve::{Gateway, GatewayOptions, Limits, ServerOptions};
 use crate::sys::command::{exec, resolve};
 use crate::sys::process::{self, Parent, ServiceState};
 use crate::sys::signals::{Listener, Signal};
-use crate::wire::frame;
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -135,10 +134,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "BYTES", default_value_t = 64 << 20,
           conflicts_with = "memory")]
     cache_bytes: u64,
-    /// Do not run --check in the background at startup. Its findings are logged as warnings
-    #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
-    no_acl_check: bool,
-    /// The maximum size of a request, like jute.maxbuffer [default: 1048575; 1024 more for a gateway]
+    /// The maximum size of a request, like jute.maxbuffer [default: 1048575; for a gateway, 1024 more
+    /// than the highest limit of its cells]
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES")]
     max_frame: Option<usize>,
     /// The maximum number of client connections
@@ -160,7 +157,8 @@ pub(crate) struct ServeArgs {
           requires = "memory")]
     max_bytes: usize,
     /// Check the configuration, the servers and the session record directory; list the nodes that
-    /// grant permissions to this machine's address or certificate, and so to all clients; and exit
+    /// grant permissions to this machine's address or certificate, and so to all clients; and exit.
+    /// This reads every ACL. A normal start reads only the ACL of each root
     #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
     check: bool,
     #[command(flatten)]
@@ -227,9 +225,8 @@ impl ServeArgs {
         })
     }
 
-    fn limits(&self) -> Limits {
-        let default = if self.memory { Limits::default().frame } else { frame::FROM_CLIENT };
-        let frame = self.max_frame.unwrap_or(default);
+    fn limits(&self, default_frame: usize) -> Limits {
+        let frame = self.max_frame.unwrap_or(default_frame);
         Limits { frame, connections: self.max_connections, unsent: self.max_unsent }
     }
 }
@@ -366,7 +363,7 @@ async fn run_gateway(
         .with_cache(cache)
         .with_version(args.version_as)
         .with_tick(args.tick)
-        .with_limits(args.limits())
+        .with_limits(args.limits(GatewayOptions::default_frame(&cells)))
         .with_max_watches(args.max_watches);
     let per_address = args.max_per_address.map(|limit| if limit == 0 { usize::MAX } else { limit });
     let options = per_address.into_iter().fold(options, GatewayOptions::with_max_per_address);
@@ -435,9 +432,8 @@ async fn run_gateway(
     notify_systemd(ServiceState::Ready);
     // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
     let mut check = std::pin::pin!(async {
-        if !args.no_acl_check {
-            let problems = options.check().await;
-            problems.iter().for_each(|err| log_problem("the check found a problem", err));
+        for problem in options.quick_check().await {
+            log_problem("the check found a problem", &problem);
         }
         std::future::pending().await
     });
@@ -492,7 +488,7 @@ async fn run_memory(
     let mut server = (args.allow_host.iter().fold(options, ServerOptions::with_allowed_host))
         .with_version(args.version_as)
         .with_tick(args.tick)
-        .with_limits(args.limits())
+        .with_limits(args.limits(Limits::default().frame))
         .with_max_per_address(args.max_per_address.unwrap_or(0))
         .with_max_watches(args.max_watches)
         .with_max_bytes(args.max_bytes)

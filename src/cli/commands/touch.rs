@@ -61,7 +61,10 @@ async fn touch(conn: &dyn Conn, path: &ZkPath, args: &TouchArgs) -> Result<Stat,
         Err(err) => Err(err),
     };
     let written = match written {
-        Err(err) if err.kind() == ErrorKind::NoNode && !args.only_existing => {
+        Err(err)
+            if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot)
+                && !args.only_existing =>
+        {
             create(conn, path, args.parents).await
         }
         written => written,

@@ -86,7 +86,7 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
     }
 }
 
-/// Ends `changes` if the cell rejects the credentials before its first read. Later failures may be transient.
+/// Ends `changes` if the cell rejects the credentials or lacks its root at first. Later failures may be transient.
 fn until_rejected(changes: impl Stream<Item = Change> + Unpin) -> impl Stream<Item = Change> {
     futures::stream::unfold(Some((changes, false)), |state| async move {
         let (mut changes, was_live) = state?;

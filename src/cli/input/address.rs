@@ -38,7 +38,7 @@ pub(crate) fn path(text: &str) -> &str {
 
 fn parts(text: &str) -> Option<(&str, &str)> {
     let srv = text.strip_prefix(Hosts::SRV_SCHEME);
-    let rest = srv.or(text.strip_prefix(Hosts::SCHEME))?;
+    let rest = srv.or(Hosts::after_scheme(text))?;
     let path = rest.find('/').map_or("", |slash| &rest[slash..]);
     // `dns-srv://` is part of the connect string.
     let servers = if srv.is_some() { text } else { rest }.strip_suffix(path)?;

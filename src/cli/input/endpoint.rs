@@ -120,7 +120,9 @@ async fn read<R: AsyncRead + Unpin>(
         .map_err(failed)?;
     if data.len() > max_bytes {
         let err = Error::new("", name, ErrorKind::TooLarge);
-        return Err(err.with_detail(format!("a node holds less than {max_bytes} bytes")));
+        return Err(err.with_detail(format!(
+            "a node holds less than {max_bytes} bytes; if the servers allow more, use --max-request"
+        )));
     }
     Ok(data.into())
 }

@@ -18,6 +18,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use super::names::display_name;
 use super::progress;
+use crate::cells;
 use crate::model::wall_clock;
 
 /// The start of the targets of this crate's events.
@@ -48,7 +49,7 @@ enum LogFormat {
 /// Which events a subcommand prints without `-v` and `RUST_LOG`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DefaultEvents {
-    /// None. Without a subscriber, connections would start a thread for events that nothing prints.
+    /// None, except for warnings about the configuration.
     Off,
     /// The warnings with a field `advice` or `warning`, such as "no server reached yet", which points out a wrong
     /// address before the timeout.
@@ -141,7 +142,7 @@ impl<S: Subscriber> Layer<S> for Log {
         let is_warning = *metadata.level() <= Level::WARN;
         let is_wanted = match (&self.levels, self.default) {
             (Some(levels), _) => levels.would_enable(metadata.target(), metadata.level()),
-            (None, DefaultEvents::Off) => false,
+            (None, DefaultEvents::Off) => is_warning && metadata.target() == cells::LOG_TARGET,
             (None, DefaultEvents::Early) => is_warning && is_early(metadata),
             (None, _) => is_warning || has_field(metadata, "away_ms"),
         };
@@ -151,8 +152,7 @@ impl<S: Subscriber> Layer<S> for Log {
     fn max_level_hint(&self) -> Option<LevelFilter> {
         match (&self.levels, self.default) {
             (Some(levels), _) => Layer::<S>::max_level_hint(levels),
-            (None, DefaultEvents::Off) => Some(LevelFilter::OFF),
-            (None, DefaultEvents::Early) => Some(LevelFilter::WARN),
+            (None, DefaultEvents::Off | DefaultEvents::Early) => Some(LevelFilter::WARN),
             (None, _) => Some(LevelFilter::INFO),
         }
     }

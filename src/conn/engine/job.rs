@@ -16,6 +16,9 @@ use crate::conn::{Pending, Responder};
 use crate::model::{Error, ErrorKind, Reply, Request};
 use crate::runtime::reports;
 
+/// The size above which a request may have exceeded a limit of the servers.
+const LARGE_REQUEST_BYTES: usize = 8 << 10;
+
 /// A request in progress. `S` is extra state that is specific to the kind of connection.
 pub(crate) struct Job<S = ()> {
     pub(crate) request: Arc<Request>,
@@ -32,6 +35,8 @@ pub(crate) struct Job<S = ()> {
     abandon: Option<Call>,
     /// Whether an earlier attempt may have been applied, and undone by another client, or may still be.
     may_be_applied: bool,
+    /// Whether a connection broke while this write was in flight.
+    was_cut: bool,
 }
 
 impl<S: Default> Job<S> {
@@ -49,6 +54,7 @@ impl<S: Default> Job<S> {
             responder: Some(responder),
             abandon,
             may_be_applied: false,
+            was_cut: false,
         };
         (job, pending)
     }
@@ -76,6 +82,14 @@ impl<S> Job<S> {
     }
 
     pub(crate) fn fail(&mut self, kind: ErrorKind, detail: impl Into<String>) {
+        let mut detail = detail.into();
+        // A server closes the connection on a request above its limits, and does not say why.
+        if self.was_cut && self.request.wire_size() > LARGE_REQUEST_BYTES {
+            let size = self.request.wire_size();
+            detail += &format!(
+                "; if this repeats, check that jute.maxbuffer and largeRequestMaxBytes of the servers allow {size} bytes"
+            );
+        }
         let err = self.request.error(kind).with_detail(detail);
         self.answer(Err(err));
     }
@@ -95,6 +109,7 @@ impl<S> Job<S> {
 
     /// Answers a write whose reply was lost. Returns the job instead if the write must be sent again.
     pub(crate) fn resolved(mut self, outcome: Result<WriteOutcome, Error>) -> Option<Self> {
+        self.was_cut = true;
         let broke = "the connection broke";
         match outcome {
             Ok(WriteOutcome::Applied(reply)) => self.answer(Ok(reply)),

@@ -148,15 +148,16 @@ impl GlobalConn {
             && self.diff(index + 1, top, |_| lasting = lasting.saturating_add(1)).await.is_ok();
         let count =
             if keeps_up { Ok(lasting) } else { cell.count_differences(primary, index).await };
+        let name = self.0.name();
         let advice = match (&count, &status.replicator) {
             (Err(err), _) if err.kind() == ErrorKind::NoAuth => {
                 "the comparison needs --auth with all permissions"
             }
-            _ if keeps_up => {
-                "its replicator has not noticed; run `zk global repair --apply /zk/CELL`"
-            }
+            _ if keeps_up => &format!(
+                "its replicator has not noticed; run `zk global repair --apply /zk/{name}`"
+            ),
             (_, Some(_)) => "its replicator is behind or has stopped",
-            (_, None) => "it has no replicator; run `zk global follow CELL`",
+            (_, None) => &format!("it has no replicator; run `zk global follow {name}`"),
         };
         let why = match count {
             Ok(0) if keeps_up => return,
@@ -320,8 +321,11 @@ impl ReplicatedCell {
         let Some(node) = nodes.iter().find(|it| it.path != *top || !it.data.is_empty()) else {
             return Ok(());
         };
-        let advice = "check the order of the ensembles, \
-                      or overwrite it with `zk global init CELL --take-over`";
+        let name = self.name();
+        let advice = &format!(
+            "check the order of the ensembles, \
+                      or overwrite it with `zk global init {name} --take-over`"
+        );
         Err(self.wrong_ensemble(index, &format!("has nodes, such as {}; {advice}", node.path)))
     }
 

@@ -198,8 +198,9 @@ impl ReplicatedCell {
         else {
             return Ok(());
         };
+        let name = self.name();
         let why =
-            format!("ensemble {} differs at {path}; see `zk global diff /zk/CELL`", index + 1);
+            format!("ensemble {} differs at {path}; see `zk global diff /zk/{name}`", index + 1);
         Err(self.error(ErrorKind::Diverged, why))
     }
 

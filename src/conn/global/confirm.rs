@@ -91,12 +91,16 @@ impl ReplicatedCell {
         let lacking = (0..)
             .zip(replicas)
             .filter(|(index, _)| *index != primary.index && !seen.get(index).is_some_and(has));
+        let name = self.name();
         let reasons =
             lacking.map(|(index, replica)| match (replica, seen.get(&index).and_then(skipped)) {
                 (Err(err), _) => reason(&err),
                 (_, Some(path)) => self.skipped_message(index, &path),
                 _ => {
-                    format!("ensemble {} has not caught up; see `zk global status CELL`", index + 1)
+                    format!(
+                        "ensemble {} has not caught up; see `zk global status {name}`",
+                        index + 1
+                    )
                 }
             });
         Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
@@ -109,9 +113,10 @@ impl ReplicatedCell {
     }
 
     pub(super) fn skipped_message(&self, index: usize, path: &ZkPath) -> String {
+        let name = self.name();
         format!(
             "the replicator cannot copy {path} to ensemble {}; \
-             run `zk global follow CELL` with all permissions",
+             run `zk global follow {name}` with all permissions",
             index + 1
         )
     }

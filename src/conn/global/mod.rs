@@ -154,10 +154,14 @@ impl ReplicatedCell {
         &self.ensembles[index]
     }
 
-    /// Returns an error about the whole cell. The name of the cell replaces `CELL` in `why`.
-    fn error(&self, kind: ErrorKind, why: impl AsRef<str>) -> Error {
-        let why = why.as_ref().replace("CELL", self.options.home.name());
-        Error::new("cell", self.options.home.name(), kind).with_detail(why)
+    /// The name of the cell.
+    fn name(&self) -> &str {
+        self.options.home.name()
+    }
+
+    /// Returns an error about the whole cell.
+    fn error(&self, kind: ErrorKind, why: impl Into<String>) -> Error {
+        Error::new("cell", self.name(), kind).with_detail(why)
     }
 }
 

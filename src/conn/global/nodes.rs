@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::GlobalOptions;
-use crate::model::{Error, ErrorKind, ZkPath, wall_clock};
+use crate::model::{Error, ErrorKind, MultiOp, ZkPath, wall_clock};
 use crate::tree::Scope;
 
 /// The name prefix of `follower-<session>` nodes.
@@ -212,6 +212,15 @@ impl GlobalOptions {
 
     pub(super) fn is_replicated(&self, path: &ZkPath) -> bool {
         path.is_in(&self.top) && !path.is_in(&self.home) && !self.is_reserved(path)
+    }
+
+    /// Whether `op` stores an application's data in a `/zookeeper` that is not replicated. Quotas belong there.
+    pub(super) fn would_be_lost(&self, op: &MultiOp) -> bool {
+        let mut names = op.path().components();
+        matches!(op, MultiOp::Create { .. } | MultiOp::Set { .. })
+            && !self.has_chroots
+            && names.next() == Some("zookeeper")
+            && names.next() != Some("quota")
     }
 
     fn is_reserved(&self, path: &ZkPath) -> bool {

@@ -162,8 +162,9 @@ impl GlobalConn {
         if cell.update_identity(&sealed, Multi::new(), |it| it.sealed = None).await.is_ok() {
             return Err(err);
         }
+        let name = cell.name();
         let why = format!(
-            "{}; ensemble {} may still be sealed, and `zk global promote CELL {}` unseals it",
+            "{}; ensemble {} may still be sealed, and `zk global promote {name} {}` unseals it",
             reason(&err),
             old.index + 1,
             old.index + 1
@@ -293,7 +294,8 @@ impl ReplicatedCell {
             return Err(self.error(ErrorKind::WrongQuorum, why));
         }
         if !replica.applied.is_complete() {
-            let why = "has no complete copy yet; `zk global init CELL` waits for it";
+            let name = self.name();
+            let why = &format!("has no complete copy yet; `zk global init {name}` waits for it");
             return Err(self.wrong_ensemble(replica.index, why));
         }
         Ok(())
@@ -314,8 +316,9 @@ impl ReplicatedCell {
             }
             Err(err) => return Err(err),
         };
+        let name = self.name();
         let why = format!(
-            "{problem}; run `zk global promote CELL {}` first, or add --accept-loss",
+            "{problem}; run `zk global promote {name} {}` first, or add --accept-loss",
             primary.index + 1
         );
         Err(self.wrong_ensemble(index, &why))
@@ -325,8 +328,9 @@ impl ReplicatedCell {
     async fn seal(&self, member: &MemberState, term: Term) -> Result<MemberState, Error> {
         self.write_seal(member, term).await.map_err(|err| {
             let number = member.index + 1;
+            let name = self.name();
             let why =
-                format!("ensemble {number} was not sealed; run `zk global promote CELL` again");
+                format!("ensemble {number} was not sealed; run `zk global promote {name}` again");
             self.error(err.kind(), why)
         })
     }
@@ -390,12 +394,13 @@ impl ReplicatedCell {
             Some(number) => survey.members().into_iter().find(|it| it.index + 1 == number),
             None => candidates.iter().filter(|it| !it.is_primary()).max_by_key(rank).copied(),
         };
-        let why = "no matching replica is reachable; see `zk global status CELL`";
+        let name = self.name();
+        let why = &format!("no matching replica is reachable; see `zk global status {name}`");
         let chosen = chosen.ok_or_else(|| self.error(ErrorKind::WrongQuorum, why))?;
         let is_complete =
             candidates.iter().any(|it| it.index == chosen.index) && chosen.state().is_complete();
         let promote =
-            |best: &MemberState| format!("run `zk global promote CELL {}`", best.index + 1);
+            |best: &MemberState| format!("run `zk global promote {name} {}`", best.index + 1);
         let problem = match best {
             _ if promotion.accept_loss => return Ok(chosen),
             Some(best) if chosen.state().position < best.state().position => {

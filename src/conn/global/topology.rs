@@ -159,13 +159,17 @@ impl ReplicatedCell {
             }
             _ => return Ok(()),
         };
-        let why = format!("{problem} overwrite it with `zk global init CELL --take-over`");
+        let name = self.name();
+        let why = format!("{problem} overwrite it with `zk global init {name} --take-over`");
         Err(self.wrong_ensemble(member.index, &why))
     }
 
     pub(super) fn sealed_error(&self, index: usize) -> Error {
-        let why = "is sealed for a promotion; if that was interrupted, \
-                   run `zk global promote CELL` again";
+        let name = self.name();
+        let why = &format!(
+            "is sealed for a promotion; if that was interrupted, \
+                   run `zk global promote {name}` again"
+        );
         self.error(ErrorKind::NotSent, format!("ensemble {} {why}", index + 1))
     }
 
@@ -235,14 +239,17 @@ impl<'a> MemberSurvey<'a> {
         let newest =
             self.members().into_iter().max_by_key(|it| (it.identity.term, it.is_primary()));
         newest.map(|it| &it.identity).ok_or_else(|| {
+            let name = self.cell.name();
             let why = match self.first_error() {
                 _ if self.replies.is_empty() => "a replicated cell needs at least one ensemble",
-                _ if self.is_new() => "no ensemble has an identity; run `zk global init CELL`",
-                Some(err) => return err,
-                None => {
-                    "the ensembles belong to different cells; check the addresses, \
-                     or delete /zkcells/CELL on the wrong one"
+                _ if self.is_new() => {
+                    &format!("no ensemble has an identity; run `zk global init {name}`")
                 }
+                Some(err) => return err,
+                None => &format!(
+                    "the ensembles belong to different cells; check the addresses, \
+                     or delete /zkcells/{name} on the wrong one"
+                ),
             };
             self.cell.error(ErrorKind::WrongQuorum, why)
         })
@@ -265,7 +272,8 @@ impl<'a> MemberSurvey<'a> {
     /// Returns the primary, which may be sealed.
     pub(super) fn primary(&self) -> Result<&MemberState, Error> {
         let newest = self.newest()?;
-        let advice = "make a replica the primary with `zk global promote CELL`";
+        let name = self.cell.name();
+        let advice = &format!("make a replica the primary with `zk global promote {name}`");
         match self.members().into_iter().find(|it| it.identity.member == newest.primary) {
             Some(it) if it.identity.term == newest.term && it.identity.blocked.is_none() => Ok(it),
             Some(it) if it.identity.blocked == Some(Blocked::Replaced) => {
@@ -288,7 +296,8 @@ impl<'a> MemberSurvey<'a> {
     /// Returns the ensemble `index` if it is a valid replica.
     pub(super) fn replica(&self, index: usize) -> Result<&MemberState, Error> {
         let Some(member) = self.reply(index)? else {
-            let why = "is new or has lost its data; add it with `zk global init CELL`";
+            let name = self.cell.name();
+            let why = &format!("is new or has lost its data; add it with `zk global init {name}`");
             return Err(self.cell.wrong_ensemble(index, why));
         };
         let newest = self.newest()?;

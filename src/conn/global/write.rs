@@ -64,6 +64,13 @@ impl ReplicatedCell {
             own => own.max(route.identity.require),
         };
         let (primary, ops) = (self.ensemble(route.index), operations(&request));
+        if let Some(op) = ops.iter().find(|op| self.options.would_be_lost(op)) {
+            let why = "/zookeeper is replicated only if each ensemble's address has a chroot; use another name";
+            return Pending::ready(Err(request
+                .error(ErrorKind::BadPath)
+                .at(op.path())
+                .with_detail(why)));
+        }
         let before_delete = (matches!(request.op, Op::Delete { .. }) && required > 0).then(|| {
             primary.call(request.subrequest(Op::Exists(LeaveWatch::No), request.path.clone()))
         });

@@ -31,7 +31,7 @@ impl CellList {
         if self.watches.lock().closed {
             return Err(request.error(ErrorKind::Closed));
         }
-        let names: Vec<String> = cells.known().iter().map(ToString::to_string).collect();
+        let names: Vec<String> = cells.listed().iter().map(ToString::to_string).collect();
         let stat =
             Stat { num_children: names.len().try_into().unwrap_or(i32::MAX), ..Stat::default() };
         let path = &request.path;

@@ -254,7 +254,7 @@ pub(crate) fn share_session(one: &CellConfig, other: &CellConfig) -> bool {
     }
 }
 
-fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions {
+pub(super) fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions {
     let options = SessionOptions::default().with_label(cell.name.as_str());
     let options = cell.auth.iter().cloned().fold(options, SessionOptions::with_auth);
     SessionOptions {

@@ -5,8 +5,9 @@ mod cell_root;
 pub(crate) mod dialer;
 mod many;
 pub(crate) mod pool;
-pub(super) mod read_server;
+mod read_server;
 mod reload;
+mod root_check;
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,6 +26,10 @@ use pool::{CellRoute, ConnCache};
 ///
 /// If a cell has a read server (`"<cell>:_zkocc"` in the configuration, a `zk serve`), reads go there. The
 /// first request of any other kind opens a session with the cell, which then serves all later requests.
+///
+/// On an empty ensemble, the first write creates the root of the cell. If the ensemble has other nodes, a missing
+/// root is probably a mistake, and calls fail with [`NoCellRoot`](ErrorKind::NoCellRoot) until `/zk/<cell>` itself
+/// is created. Replicated cells are not checked.
 ///
 /// Each cell has at most one session, however its name is spelled. Replies, events and errors use the
 /// caller's spelling. Cells are dialled on first use, and a cell that is down does not delay the others.

@@ -10,7 +10,8 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::dialer::{self, CellConnection, Dialer};
-use super::read_server;
+use super::read_server::{ReadServer, ReadTarget};
+use super::root_check::RootCheck;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::{Conn, Pending};
 use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request};
@@ -48,6 +49,7 @@ struct PoolState {
     slots: Option<BTreeMap<CellName, Slot>>,
     /// Keyed by the name that callers use. Cleared when a connection is outdated.
     routes: HashMap<Box<str>, Arc<CellRoute>>,
+    read_targets: HashMap<CellName, Arc<Mutex<ReadTarget>>>,
 }
 
 /// The connection to a cell under one of its names, with the path mapping for that name.
@@ -63,6 +65,8 @@ pub(crate) struct CellRoute {
 struct Slot {
     cell: CellConfig,
     dialled: CellConnection,
+    /// The connection of the cell's routes, with the address of the read server that it uses.
+    routed: Option<(Option<String>, Arc<dyn Conn>)>,
 }
 
 impl ConnCache {
@@ -74,7 +78,12 @@ impl ConnCache {
 
     /// Returns a pool that uses the first of `dialers` that supports the address of a cell.
     pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
-        let state = PoolState { cells, slots: Some(BTreeMap::new()), routes: HashMap::new() };
+        let state = PoolState {
+            cells,
+            slots: Some(BTreeMap::new()),
+            routes: HashMap::new(),
+            read_targets: HashMap::new(),
+        };
         ConnCache(Arc::new(Pool { dialers, state: Mutex::new(state) }))
     }
 
@@ -93,9 +102,7 @@ impl ConnCache {
         let config = state.cells.cell(&cell_name)?;
         let rebase = Rebase::new(Cells::path_of(&cell_name), config.mount().to().clone());
         let cell = config.name.clone();
-        let cells = state.cells.clone();
-        let conn = self.0.conn(state, config.clone())?;
-        let conn = read_server::wrap(conn, &config, cells.read_server_of(&cell_name)?)?;
+        let conn = self.0.routed_conn(state, &config)?;
         let route = Arc::new(CellRoute { cell, conn, rebase });
         state.routes.insert(name.into(), route.clone());
         Ok(route)
@@ -113,6 +120,7 @@ impl ConnCache {
     pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>, Error> {
         let state = &mut *self.0.state.lock();
         let config = state.cells.cell(cell)?;
+        state.read_targets.entry(config.name.clone()).or_default().lock().bypass();
         self.0.conn(state, config)
     }
 
@@ -178,11 +186,42 @@ impl Slot {
         let has_moved =
             is_only_address && may_move(&self.cell, &cell) && self.dialled.change_address(&cell);
         self.cell = cell;
+        self.routed = None;
         has_moved
     }
 }
 
 impl Pool {
+    /// Returns the connection that all routes to a cell share, however they spell its name.
+    fn routed_conn(
+        self: &Arc<Self>,
+        state: &mut PoolState,
+        cell: &CellConfig,
+    ) -> Result<Arc<dyn Conn>, Error> {
+        let read_server = state.cells.read_server_of(&cell.name)?.map(String::from);
+        let ensemble = self.conn(state, cell.clone())?;
+        let Some(slot) = state.slots.as_mut().and_then(|slots| slots.get_mut(&cell.name)) else {
+            return Err(Error::new("cell", cell.name.as_str(), ErrorKind::Closed));
+        };
+        if let Some((address, conn)) = &slot.routed
+            && *address == read_server
+        {
+            return Ok(conn.clone());
+        }
+        let target = state.read_targets.entry(cell.name.clone()).or_default().clone();
+        let conn = match &read_server {
+            Some(address) => Arc::new(ReadServer::new(ensemble.clone(), cell, address, target)?),
+            None => {
+                // A reload may add a read server.
+                target.lock().bypass();
+                ensemble.clone()
+            }
+        };
+        let conn = RootCheck::wrap(conn, ensemble, cell);
+        slot.routed = Some((read_server, conn.clone()));
+        Ok(conn)
+    }
+
     /// Returns the connection to a cell. Creates it if there is none.
     fn conn(
         self: &Arc<Self>,
@@ -197,7 +236,7 @@ impl Pool {
             Entry::Occupied(slot) => slot.into_mut(),
             Entry::Vacant(place) => {
                 let dialled = self.dial(&cell)?;
-                place.insert(Slot { cell, dialled })
+                place.insert(Slot { cell, dialled, routed: None })
             }
         };
         let conn = slot.dialled.conn().clone();

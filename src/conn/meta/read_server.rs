@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::dialer;
 use crate::cells::{CellConfig, Cells};
-use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::{Conn, Pending, rebase};
 use crate::model::{Deadline, Error, LeaveWatch, Op, Rebase, Reply, Request};
@@ -35,15 +35,27 @@ struct ReadRouter {
     server: ZkConn,
     /// Maps paths on `cell` to paths on `server`.
     to_server: Rebase,
-    target: Mutex<ReadTarget>,
+    target: Arc<Mutex<ReadTarget>>,
 }
 
-/// Where reads go.
-#[derive(Clone, Copy)]
-enum ReadTarget {
+/// Where the reads of a cell go. It outlives connections and reloads, because earlier writes do.
+#[derive(Clone, Copy, Default)]
+pub(super) enum ReadTarget {
+    #[default]
     Server,
+    /// To the ensemble from the next request on, because writes may have bypassed the `ReadServer`.
+    Bypassed,
     /// To the ensemble of the cell: until the deadline, or without a limit if `None`.
     Cell(Option<Deadline>),
+}
+
+impl ReadTarget {
+    /// Notes that the cell is used without its `ReadServer`.
+    pub(super) fn bypass(&mut self) {
+        if !matches!(self, ReadTarget::Cell(None)) {
+            *self = ReadTarget::Bypassed;
+        }
+    }
 }
 
 impl ReadServer {
@@ -52,13 +64,13 @@ impl ReadServer {
         cell: Arc<dyn Conn>,
         config: &CellConfig,
         address: &str,
+        target: Arc<Mutex<ReadTarget>>,
     ) -> Result<ReadServer, Error> {
-        let mut options = SessionOptions::default().with_give_up_after(Duration::ZERO);
         // Credentials that the cell gets encrypted must not reach its read server as plain text.
-        (options.auth, options.tls) = (config.auth.clone(), config.tls.clone());
+        let mut options = dialer::options(config, Some(Duration::ZERO));
         options.label = Some(format!("{}:_zkocc", config.name));
         let to_server = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
-        let (server, target) = (ZkConn::new(address, options)?, Mutex::new(ReadTarget::Server));
+        let server = ZkConn::new(address, options)?;
         Ok(ReadServer(Arc::new(ReadRouter { cell, server, to_server, target })))
     }
 }
@@ -71,7 +83,7 @@ impl ReadRouter {
     /// Sends reads to the ensemble for [`FALLBACK_DURATION`], unless they already go there permanently.
     fn fall_back(&self) {
         let mut target = self.target.lock();
-        if !matches!(*target, ReadTarget::Cell(None)) {
+        if matches!(*target, ReadTarget::Server | ReadTarget::Cell(Some(_))) {
             *target = ReadTarget::Cell(Some(Deadline::after(FALLBACK_DURATION)));
         }
     }
@@ -88,7 +100,7 @@ impl ReadRouter {
             ReadTarget::Cell(_) if is_read => (false, false),
             before => {
                 *target = ReadTarget::Cell(None);
-                (false, matches!(before, ReadTarget::Server))
+                (false, matches!(before, ReadTarget::Server | ReadTarget::Bypassed))
             }
         }
     }
@@ -162,21 +174,10 @@ impl fmt::Debug for ReadServer {
     }
 }
 
-/// Wraps `cell` in a `ReadServer` if `server` is set. Otherwise returns `cell`.
-pub(in crate::conn) fn wrap(
-    cell: Arc<dyn Conn>,
-    config: &CellConfig,
-    server: Option<&str>,
-) -> Result<Arc<dyn Conn>, Error> {
-    match server {
-        None => Ok(cell),
-        Some(address) => Ok(Arc::new(ReadServer::new(cell, config, address)?)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::conn::options::SessionOptions;
     use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::ZkPath;
 
@@ -185,7 +186,7 @@ mod tests {
             cell: Arc::new(MemoryConn::new()),
             server: ZkConn::new(server, SessionOptions::default()).unwrap(),
             to_server: Rebase::new(ZkPath::root(), ZkPath::new("/zk/nyc").unwrap()),
-            target: Mutex::new(target),
+            target: Arc::new(Mutex::new(target)),
         }))
     }
 

@@ -1,6 +1,6 @@
 //! Reloads the cell configuration of a running `MetaConn`, on request or when its file changes.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -71,8 +71,8 @@ impl MetaConn {
 
     /// Applies another configuration, as [`reload`](Self::reload) does.
     pub fn replace(&self, cells: Cells) {
-        let before = self.cells().known();
-        let after = cells.known();
+        let before = self.cells().listed();
+        let after = cells.listed();
         let has_list_changed = before != after;
         self.cache.replace(cells);
         self.reload.state.lock().last_error = None;
@@ -98,25 +98,37 @@ impl MetaConn {
     /// `Config` if the configuration did not come from a file, `NotSent` if this process cannot
     /// start a thread.
     pub fn reload_when_changed(self: &Arc<Self>, period: Duration) -> Result<(), Error> {
-        let Some(file) = self.cells().file().map(Path::to_path_buf) else {
+        let files = self.cells().files().to_vec();
+        if files.is_empty() {
             return Err(Error::new("reload", "", ErrorKind::Config)
                 .with_detail("the configuration came from no file; call replace instead"));
-        };
-        let (tree, seen) = (Arc::downgrade(self), Stamp::of(&file));
+        }
+        let tree = Arc::downgrade(self);
+        let seen = stamps(&files);
         SESSION_IO
-            .spawn(async move { poll_file(&tree, &file, seen, period).await })
+            .spawn(async move { poll_files(&tree, &files, seen, period).await })
             .map_err(|why| Error::new("reload", "", ErrorKind::NotSent).with_detail(why))
     }
 }
 
-/// Reloads `tree` whenever the stamp of `file` changes, until the tree is dropped or closed.
-async fn poll_file(tree: &Weak<MetaConn>, file: &Path, mut seen: Option<Stamp>, period: Duration) {
+fn stamps(files: &[PathBuf]) -> Vec<Option<Stamp>> {
+    files.iter().map(|file| Stamp::of(file)).collect()
+}
+
+/// Reloads `tree` whenever one of `files` changes, until the tree is dropped or closed.
+async fn poll_files(
+    tree: &Weak<MetaConn>,
+    files: &[PathBuf],
+    mut seen: Vec<Option<Stamp>>,
+    period: Duration,
+) {
     loop {
         tokio::time::sleep(period).await;
-        let (path, tree) = (file.to_path_buf(), tree.clone());
+        let files = files.to_vec();
+        let tree = tree.clone();
         // Blocking here would stop all sessions of the process, and file systems can hang.
         let polled = tokio::task::spawn_blocking(move || {
-            let now = Stamp::of(&path);
+            let now = stamps(&files);
             let tree = tree.upgrade().filter(|tree| !tree.reload.state.lock().stopped)?;
             if now != seen {
                 // The error is kept for `reload_error`.

@@ -426,7 +426,7 @@ enum Standing {
     New,
     /// It joins the line when `Backlog::chances` is no longer this number.
     Outside(u32),
-    Inside(IdlePlace),
+    Inside(Box<IdlePlace>),
     /// It may not use the line.
     Refused,
 }
@@ -507,7 +507,7 @@ impl Take<'_> {
         self.standing = match self.standing {
             Standing::Outside(before) if before != chances && is_only_clone && has_time => {
                 match IdlePlace::join(self.queue, &self.dirs.idle).await {
-                    Ok(place) => Standing::Inside(place),
+                    Ok(place) => Standing::Inside(Box::new(place)),
                     Err(err) => Standing::after(&err),
                 }
             }

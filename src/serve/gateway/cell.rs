@@ -17,7 +17,7 @@ use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
 use super::shared_link::{Phase, SharedLink};
 use super::tls::ListenerTls;
-use crate::cells::{Address, CellConfig, Cells};
+use crate::cells::{Address, CellConfig, Cells, TopLevel};
 use crate::conn::cached::CacheOptions;
 use crate::conn::global::Primary;
 use crate::conn::meta::dialer;
@@ -92,6 +92,20 @@ impl Drop for LinkPermit {
     }
 }
 
+/// How often a missing root is looked for.
+const ROOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the shared link has found out about the root of its cell.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RootState {
+    Unchecked,
+    /// The ensemble has other nodes, but not the root. The cell counts as down, because ZooKeeper's protocol has no
+    /// other way to tell clients that it is not empty.
+    Missing,
+    /// The root exists, or may be created.
+    Usable,
+}
+
 /// The ensemble that serves a cell.
 pub(super) struct Upstream {
     pub(super) config: CellConfig,
@@ -115,6 +129,7 @@ pub(super) struct Upstream {
     /// The subjects of the gateway's certificate, as the servers spell them.
     subjects: Mutex<Option<Vec<String>>>,
     has_root: OnceCell<()>,
+    root_state: Mutex<RootState>,
     /// The last attempt to create the records' directory, and whether the cell was reachable.
     directory: tokio::sync::Mutex<Option<(Deadline, bool)>>,
     /// A connection with the configured credentials. It reads records if the cell enforces authentication.
@@ -180,6 +195,11 @@ impl Upstream {
             refusing_since: Mutex::default(),
             subjects: Mutex::default(),
             has_root: OnceCell::new(),
+            root_state: Mutex::new(if primary.is_none() && config.may_lack_root() {
+                RootState::Unchecked
+            } else {
+                RootState::Usable
+            }),
             directory: tokio::sync::Mutex::default(),
             authenticated: OnceCell::new(),
             settings: settings.clone(),
@@ -242,6 +262,9 @@ impl Upstream {
         request: &ConnectRequest,
         deadline: Deadline,
     ) -> Result<(ServerLink, LinkPermit), Refusal> {
+        if self.root_state() == RootState::Missing {
+            return Err(Refusal { why: ErrorKind::NoCellRoot.to_string(), is_full: false });
+        }
         let opened = match self.settings.files.clone().try_acquire_owned() {
             Ok(file) if !self.is_reserved.load(Ordering::Relaxed) => {
                 self.dial(request, deadline).await.map(|link| (link, file))
@@ -297,6 +320,8 @@ impl Upstream {
                     self.warn(format_args!("the shared link broke ({err}); reconnecting"));
                 }
                 Ok(None) => {
+                    // An anonymous link cannot check it. The check at the start does, with credentials.
+                    *self.root_state.lock() = RootState::Usable;
                     self.shared.set_enforcing();
                     if !self.stays_up().await {
                         self.shared.set_down();
@@ -338,9 +363,51 @@ impl Upstream {
         self.set_max_timeout(link.timeout());
         match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
             Ok(Ok(reply)) if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => Ok(None),
-            Ok(Ok(reply)) if reply.code == ErrorCode::OK => Ok(Some((link, reply.zxid))),
+            Ok(Ok(reply)) if reply.code == ErrorCode::OK => {
+                let zxid = self.await_root(&mut link, reply.zxid).await;
+                Ok(Some((link, zxid.ok_or_else(|| refusal("the server did not complete a read"))?)))
+            }
             _ => Err(refusal("the server did not complete a sync")),
         }
+    }
+
+    pub(super) fn root_state(&self) -> RootState {
+        *self.root_state.lock()
+    }
+
+    /// Waits until the root is usable. Returns the last zxid of `link`, or `None` if the link fails.
+    async fn await_root(&self, link: &mut ServerLink, mut zxid: i64) -> Option<i64> {
+        let pause = ROOT_POLL_INTERVAL.min(link.timeout() / 3);
+        let on_servers = |path: &str| match path {
+            "/" if !self.chroot.is_empty() => self.chroot.clone(),
+            path => self.below_chroot(path),
+        };
+        let exists =
+            Request::Exists { path: on_servers(self.config.mount().to().as_str()), watch: false };
+        let list = Request::GetChildren { path: on_servers("/"), watch: false };
+        while self.root_state() != RootState::Usable {
+            let found = timeout(Deadline::DEFAULT, link.call(&exists)).await.ok()?.ok()?;
+            zxid = found.zxid;
+            match found.code {
+                ErrorCode::OK | ErrorCode::NO_AUTH => break,
+                ErrorCode::NO_NODE => {}
+                _ => return None,
+            }
+            let listed = timeout(Deadline::DEFAULT, link.call(&list)).await.ok()?.ok()?;
+            let top_level = match listed.decode(OpCode::GetChildren) {
+                Ok(Response::GetChildren { children }) => TopLevel::Names(children),
+                Err(ErrorCode::NO_AUTH) => TopLevel::Denied,
+                Err(ErrorCode::NO_NODE) => TopLevel::NoChroot,
+                _ => return None,
+            };
+            let Some(why) = self.config.explain_missing_root(&top_level) else { break };
+            *self.root_state.lock() = RootState::Missing;
+            self.shared.set_down();
+            self.warn(format_args!("{}, so it is not served: {why}", ErrorKind::NoCellRoot));
+            sleep(pause).await;
+        }
+        *self.root_state.lock() = RootState::Usable;
+        Some(zxid)
     }
 
     /// Probes a cell without a shared link for a while. Returns whether it was up all the time.

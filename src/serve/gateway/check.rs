@@ -29,25 +29,33 @@ const MAX_REPORTED: usize = 100;
 /// How long the servers may take to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Whose ACLs a check reads.
+#[derive(Clone, Copy)]
+pub(super) enum AclScope {
+    Roots,
+    AllNodes,
+}
+
 /// Returns the problems of all cells.
-pub(super) async fn check(cells: &Cells) -> Vec<Error> {
+pub(super) async fn check(cells: &Cells, scope: AclScope) -> Vec<Error> {
     let conn = MetaConn::with_dialers(cells.clone(), dialer::defaults(Some(Duration::ZERO)));
     let check_one = async |cell: &CellName| {
         let mut problems = Vec::new();
-        let checked = check_cell(&conn, cells, cell, &mut problems).await;
+        let checked = check_cell(&conn, cells, cell, scope, &mut problems).await;
         problems.into_iter().chain(checked.err())
     };
-    let known = cells.known();
-    let problems = join_all(known.iter().map(check_one)).await;
+    let listed = cells.listed();
+    let problems = join_all(listed.iter().map(check_one)).await;
     // If the server is unreachable, the session expires.
     let _ = conn.close().await;
-    problems.into_iter().flatten().collect()
+    cells.wrong_local_cell().into_iter().chain(problems.into_iter().flatten()).collect()
 }
 
 async fn check_cell(
     conn: &MetaConn,
     cells: &Cells,
     cell: &CellName,
+    scope: AclScope,
     problems: &mut Vec<Error>,
 ) -> Result<(), Error> {
     let config = cells.cell(cell)?;
@@ -63,7 +71,7 @@ async fn check_cell(
         let why = "its servers have no quorum, and a gateway does not use read-only servers";
         return Err(Error::new("serve", top.as_str(), ErrorKind::NotSent).with_detail(why));
     }
-    check_acls(conn, &config, problems).await?;
+    check_acls(conn, &config, scope, problems).await?;
     for (replica, address) in ensembles.into_iter().enumerate() {
         let ensemble = dialer::ensemble(&CellConfig { address, replica, ..config.clone() })?;
         problems.extend(check_directory(&*ensemble, cell).await.err());
@@ -124,7 +132,7 @@ async fn check_ephemerals(ensemble: &dyn crate::conn::Conn, cell: &CellName) -> 
     let probe = ZkPath::new(DIRECTORY)?.child("missing").child("probe");
     match ensemble.create(probe, "", Mode::Ephemeral).await {
         Err(err) if err.kind() == ErrorKind::Unsupported => {
-            Err(err.with_op("serve").at(&Cells::path_of(cell)))
+            Err(err.with_op("serve").at(Cells::path_of(cell)))
         }
         _ => Ok(()),
     }
@@ -166,14 +174,16 @@ async fn check_directory(ensemble: &dyn crate::conn::Conn, cell: &CellName) -> R
 async fn check_acls(
     conn: &MetaConn,
     config: &CellConfig,
+    scope: AclScope,
     problems: &mut Vec<Error>,
 ) -> Result<(), Error> {
     let addresses = own_addresses(config).await;
     let top = Cells::path_of(&config.name);
-    let mut paths = match tree::walk_partial(conn, &top).await {
-        // Nothing has been written to this cell yet.
-        Err(err) if err.kind() == ErrorKind::NoNode => return Ok(()),
-        found => found?.paths,
+    let mut paths = match scope {
+        AclScope::Roots => Vec::new(),
+        AclScope::AllNodes => {
+            if_exists(tree::walk_partial(conn, &top).await)?.unwrap_or_default().paths
+        }
     };
     paths.push(top);
     let mut lists = stream::iter(paths)

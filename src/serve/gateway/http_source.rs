@@ -3,6 +3,7 @@
 //! They exist only while they are in use. None has the credentials of the configuration.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -66,47 +67,73 @@ impl Drop for HttpSource {
     }
 }
 
+/// Whom a limit applies to. One client gets at most half of each limit, so it cannot lock out all others.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum HttpClient {
+    Login(String),
+    /// A client whose login has no name.
+    Address(IpAddr),
+}
+
 /// A connection with the time of its last use.
-type UsedSource = (Arc<HttpSource>, Deadline);
+struct UsedSource {
+    source: Arc<HttpSource>,
+    used: Deadline,
+    opened_by: HttpClient,
+}
+
+impl UsedSource {
+    fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.source) > 1
+    }
+}
 
 /// The open connections, by the hash of their credentials. So the time of a lookup reveals no password.
 #[derive(Default)]
 pub(super) struct HttpSources(Mutex<HashMap<Option<Vec<u8>>, UsedSource>>);
 
 impl HttpSources {
-    /// Returns the connection with `auth`. Returns `None` if there are too many, and all are in use.
+    /// Returns the connection with `auth`. Returns `None` if too many are in use, in all or by `client`.
     pub(super) fn get_or_open(
         &self,
         auth: Option<Auth>,
+        client: HttpClient,
         cells: Cells,
         settings: &GatewaySettings,
     ) -> Option<Arc<HttpSource>> {
         let hash = |auth: &Auth| digest(&SHA256, auth.secret.expose().as_bytes()).as_ref().to_vec();
-        let (key, mut all) = (auth.as_ref().map(hash), self.0.lock());
-        if key.is_some() && !all.contains_key(&key) && all.keys().flatten().count() >= MAX_USERS {
-            let idle =
-                all.iter().filter(|(key, it)| key.is_some() && Arc::strong_count(&it.0) == 1);
-            let oldest = idle.min_by_key(|(_, (_, used))| *used)?.0.clone();
-            all.remove(&oldest);
+        let key = auth.as_ref().map(hash);
+        let mut all = self.0.lock();
+        if key.is_some() && !all.contains_key(&key) {
+            let users = || all.iter().filter(|(key, _)| key.is_some());
+            let has_share =
+                users().filter(|(_, it)| it.opened_by == client).count() >= MAX_USERS / 2;
+            if has_share || users().count() >= MAX_USERS {
+                let may_close =
+                    |it: &UsedSource| !it.is_in_use() && (!has_share || it.opened_by == client);
+                let idle = users().filter(|(_, it)| may_close(it));
+                let oldest = idle.min_by_key(|(_, it)| it.used)?.0.clone();
+                all.remove(&oldest);
+            }
         }
-        let open = || (Arc::new(HttpSource::new(cells, auth, settings)), Deadline::now());
-        let (source, used) = all.entry(key).or_insert_with(open);
-        *used = Deadline::now();
-        Some(source.clone())
+        let entry = all.entry(key).or_insert_with(|| UsedSource {
+            source: Arc::new(HttpSource::new(cells, auth, settings)),
+            used: Deadline::now(),
+            opened_by: client,
+        });
+        entry.used = Deadline::now();
+        Some(entry.source.clone())
     }
 
     pub(super) fn replace_cells(&self, cells: &Cells) {
-        for (source, _) in self.0.lock().values() {
+        for UsedSource { source, .. } in self.0.lock().values() {
             source.uncached.replace(cells.clone());
         }
     }
 
     /// Closes the connections that have not been used for a while. Their watches cost a frame for each write.
     pub(super) fn close_if_idle(&self) {
-        let is_used = |(source, used): &UsedSource| {
-            Arc::strong_count(source) > 1 || used.elapsed() <= IDLE_TIMEOUT
-        };
-        self.0.lock().retain(|_, source| is_used(source));
+        self.0.lock().retain(|_, it| it.is_in_use() || it.used.elapsed() <= IDLE_TIMEOUT);
     }
 }
 

@@ -86,8 +86,8 @@ pub(super) fn next_xid(last: &mut i32, op: OpCode) -> i32 {
 /// Returns the advice for `hosts` that close connections at once.
 pub(super) fn explain_full(hosts: &[String]) -> String {
     format!(
-        "{} closes new connections at once, as a server does when maxClientCnxns is reached; raise that \
-         setting, because each client that writes needs a connection from the gateway's address",
+        "{} closes new connections at once, as a server does when maxClientCnxns or maxCnxns is reached; \
+         raise that setting, because each client that writes needs a connection from the gateway's address",
         hosts.join(", ")
     )
 }

@@ -225,6 +225,7 @@ impl Meter {
         let (mut guard, mut first_slow) = (self.core.traffic.lock(), None);
         let traffic = &mut *guard;
         let mut top = traffic.top.as_mut().map(|top| top.entry(self.peer.address, now));
+        let mut sent = 0;
         while let Some((length, rest)) = frames.split_first_chunk()
             && let Some((payload, rest)) =
                 rest.split_at_checked(u32::from_be_bytes(*length) as usize)
@@ -233,6 +234,7 @@ impl Meter {
             if !std::mem::replace(&mut self.is_greeted, true) {
                 continue;
             }
+            sent += 1;
             let (xid, code) = (number_at(payload, 0), ErrorCode(number_at(payload, OFFSETS.0)));
             let mut usage = Usage { bytes: 4 + payload.len() as u64, ..Usage::default() };
             if code != ErrorCode::OK {
@@ -265,6 +267,8 @@ impl Meter {
             }
         }
         drop(guard);
+        self.core.sent.fetch_add(sent, Ordering::Relaxed);
+        self.peer.sent.fetch_add(sent, Ordering::Relaxed);
         if let Some((request, latency, code)) = first_slow {
             let path = self.paths.get(&request.path).into();
             self.core.log.slow_request(&self.peer, (request.op, path), latency, code);

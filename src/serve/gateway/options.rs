@@ -10,7 +10,7 @@ use super::login::{Login, LoginOptions};
 use super::tls::ListenerTls;
 use crate::cells::Cells;
 use crate::conn::cached::CacheOptions;
-use crate::model::{CellName, Error, Tls};
+use crate::model::{CellName, Error, MAX_REQUEST, Tls};
 use crate::serve::limits::Limits;
 use crate::wire::frame;
 
@@ -52,12 +52,19 @@ pub struct GatewayOptions {
 }
 
 impl GatewayOptions {
+    /// Returns the largest request of any cell, with room for `/zk/<cell>`. So what fits a server fits here.
+    pub(crate) fn default_frame(cells: &Cells) -> usize {
+        let limits =
+            cells.known().into_iter().filter_map(|name| cells.cell(&name).ok()?.max_request);
+        frame::FROM_CLIENT + limits.max().unwrap_or(0).saturating_sub(MAX_REQUEST)
+    }
+
     pub(super) fn new(cells: Cells) -> Self {
+        let frame = Self::default_frame(&cells);
         GatewayOptions {
             cells,
             cache: CacheOptions::default().with_max_stale(Duration::from_secs(600)),
-            // With room for `/zk/<cell>`, so that what fits a server fits here.
-            limits: Limits { frame: frame::FROM_CLIENT, ..Limits::default() },
+            limits: Limits { frame, ..Limits::default() },
             version: [3, 9, 5],
             max_watches: 1_000_000,
             tick: Duration::from_secs(2),
@@ -263,16 +270,33 @@ impl GatewayOptions {
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
     /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid. |
     /// | `Config` | The cell admits only clients with a certificate, but the gateway demands none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
+    /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
     /// | `Input` | The audit log cannot be opened. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
-    /// The check takes a few seconds for 100,000 nodes.
+    /// The check reads the ACL of every node, which takes a few seconds for 100,000 nodes.
     pub async fn check(&self) -> Vec<Error> {
+        self.check_with(check::AclScope::AllNodes).await
+    }
+
+    /// Like [`check`](Self::check), but reads only the ACL of each cell's root. So it needs a few requests per cell.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
+    /// assert!(zkcells::serve::Gateway::to(cells).quick_check().await.is_empty());
+    /// # Ok(()) }
+    /// ```
+    pub async fn quick_check(&self) -> Vec<Error> {
+        self.check_with(check::AclScope::Roots).await
+    }
+
+    async fn check_with(&self, scope: check::AclScope) -> Vec<Error> {
         let demands_certificates = self.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
         let mut problems = Vec::from_iter(
             self.tls.iter().find_map(|it| ListenerTls::load(it, Default::default()).err()),
         );
-        problems.extend(check::check(&self.cells).await);
+        problems.extend(check::check(&self.cells, scope).await);
         if !demands_certificates {
             problems.extend(check::check_admission(&self.cells).await);
         }

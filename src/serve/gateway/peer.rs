@@ -23,6 +23,7 @@ pub(super) struct Peer {
     pub(super) established: i64,
     pub(super) kind: Mutex<SessionKind>,
     pub(super) received: AtomicU64,
+    pub(super) sent: AtomicU64,
     /// The number of watches that the client's task stores itself.
     pub(super) watches: AtomicUsize,
     /// The number of requests without a reply, and when the oldest of them arrived.
@@ -71,6 +72,7 @@ impl Peer {
             established: crate::model::wall_clock().as_millis().try_into().unwrap_or_default(),
             kind: Mutex::new(SessionKind::Shared),
             received: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
             watches: AtomicUsize::new(0),
             pending: AtomicUsize::new(0),
             oldest_pending: Mutex::default(),

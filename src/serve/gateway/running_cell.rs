@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::cell::{GatewaySettings, Upstream};
+use super::cell::{GatewaySettings, RootState, Upstream};
 use super::monitor::CellMonitor;
 use crate::cells::{Address, CellConfig};
 use crate::conn::global::{GlobalConn, Primary, QuorumStatus};
@@ -32,6 +32,7 @@ pub(super) struct MonitoredCell {
     pub(super) primary: usize,
     /// The same index, while the shared link is connected.
     pub(super) linked: Option<usize>,
+    pub(super) root: RootState,
     /// The ensembles of a replicated cell.
     pub(super) replicas: Vec<QuorumStatus>,
 }
@@ -67,6 +68,7 @@ impl RunningCell {
             config: self.config.clone(),
             monitor: monitor.clone(),
             primary,
+            root: upstream.root_state(),
             linked: upstream.shared.status().down_since().is_none().then_some(primary),
             replicas: self.global.as_deref().map(GlobalConn::reported_status).unwrap_or_default(),
         }

@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::audit::AuditLog;
 use super::cell::{GatewaySettings, Upstream};
-use super::http_source::{HttpSource, HttpSources};
+use super::http_source::{HttpClient, HttpSource, HttpSources};
 use super::log::{ClientLog, Warnings};
 use super::login::Login;
 use super::metrics::{ReplyCounts, Traffic};
@@ -46,6 +46,7 @@ pub(super) struct Core {
     /// The first and the last time that a session could not resume because one of its cells is down.
     refused: Mutex<HashMap<i64, (Deadline, Deadline)>>,
     pub(super) received: AtomicU64,
+    pub(super) sent: AtomicU64,
     /// The number of requests that failed because their cell was down or full.
     pub(super) unsent: AtomicU64,
     /// The number of requests after which a connection had to wait for the rate limit.
@@ -128,6 +129,7 @@ impl Core {
             kept: Mutex::default(),
             refused: Mutex::default(),
             received: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
             unsent: AtomicU64::new(0),
             throttled: AtomicU64::new(0),
             traffic: Mutex::new(Traffic {
@@ -176,8 +178,12 @@ impl Core {
     }
 
     /// Returns the connection of HTTP requests with `auth`, or `None` if too many others are in use.
-    pub(super) fn http_source(&self, auth: Option<Auth>) -> Option<Arc<HttpSource>> {
-        self.http.get_or_open(auth, self.cells(), &self.settings)
+    pub(super) fn http_source(
+        &self,
+        auth: Option<Auth>,
+        client: HttpClient,
+    ) -> Option<Arc<HttpSource>> {
+        self.http.get_or_open(auth, client, self.cells(), &self.settings)
     }
 
     /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
@@ -188,7 +194,16 @@ impl Core {
     /// Returns the upstream of `cell`, which may be `local`.
     pub(super) fn upstream(&self, cell: &str) -> Option<Arc<Upstream>> {
         let local = self.settings.local.as_ref().filter(|_| cell == CellName::local().as_str());
-        self.cells.lock().1.get(local.map_or(cell, CellName::as_str)).map(RunningCell::upstream)
+        let name = local.map_or(cell, CellName::as_str);
+        let upstream = self.cells.lock().1.get(name).map(RunningCell::upstream);
+        // Clients get "no such node", so only the log can name the cause.
+        if upstream.is_none()
+            && matches!(cell, "local" | "global")
+            && let Err(err) = CellName::new(cell).and_then(|cell| self.cells().cell(&cell))
+        {
+            self.settings.warnings.emit(format!("a client uses {err}"));
+        }
+        upstream
     }
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
@@ -243,7 +258,7 @@ impl Core {
             let (session, timeout) = *peer.session.lock();
             let received = peer.received.load(Ordering::Relaxed);
             let status = ConnectionStatus::new(session, peer.address, timeout, peer.established);
-            ConnectionStatus { received, sent: received, ..status }
+            ConnectionStatus { received, sent: peer.sent.load(Ordering::Relaxed), ..status }
         });
         let received = self.received.load(Ordering::Relaxed);
         let granted = |millis| self.grant(millis).as_millis().try_into().unwrap_or(i64::MAX);
@@ -253,7 +268,7 @@ impl Core {
             watches: shared.chain(own).sum(),
             mode: MemberMode::Standalone,
             received,
-            sent: received,
+            sent: self.sent.load(Ordering::Relaxed),
             tick: self.options.tick,
             session_timeouts: (granted(0), granted(i32::MAX)),
             connections: connections.collect(),
@@ -263,8 +278,16 @@ impl Core {
     /// Resets the statistics that the four-letter command `word` resets.
     pub(super) fn reset_status(&self, word: &str) {
         match word {
-            "srst" => self.received.store(0, Ordering::Relaxed),
-            "crst" => self.peers().iter().for_each(|it| it.received.store(0, Ordering::Relaxed)),
+            "srst" => {
+                self.received.store(0, Ordering::Relaxed);
+                self.sent.store(0, Ordering::Relaxed);
+            }
+            "crst" => {
+                for peer in self.peers() {
+                    peer.received.store(0, Ordering::Relaxed);
+                    peer.sent.store(0, Ordering::Relaxed);
+                }
+            }
             _ => {}
         }
     }

@@ -1,12 +1,14 @@
 //! TLS on the gateway's ports: loads and reloads the certificates, and does the handshakes.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -38,12 +40,69 @@ const ALERT: &[u8] = &[21, 3, 3, 0, 2, 2, 10];
 const USE_HTTPS: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\nContent-Length: 36\r\n\r\nThis port expects TLS. Use https://\n";
 
-/// A connection after its handshake.
-pub(super) type Encrypted = TlsStream<TcpStream>;
+/// A connection after its handshake. Its writes leave only with a flush.
+///
+/// Each ZooKeeper frame ends a TLS record, as on a real server. Kazoo waits for its socket after each frame, so it
+/// would see a second frame in the same record only at its next ping.
+pub(super) struct Encrypted {
+    stream: TlsStream<TcpStream>,
+    service: Service,
+    /// How many bytes of the current frame are not written yet.
+    rest_of_frame: usize,
+}
 
-/// Returns the connection below `stream`.
-pub(super) fn tcp_of(stream: &Encrypted) -> &TcpStream {
-    stream.get_ref().0
+/// Returns the connection below `encrypted`.
+pub(super) fn tcp_of(encrypted: &Encrypted) -> &TcpStream {
+    encrypted.stream.get_ref().0
+}
+
+impl AsyncRead for Encrypted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, to)
+    }
+}
+
+impl AsyncWrite for Encrypted {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.service != Service::ZooKeeper {
+            return Pin::new(&mut self.stream).poll_write(cx, bytes);
+        }
+        // An empty buffer takes at least one byte.
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            if self.rest_of_frame == 0 {
+                // The text of a four-letter command looks like the start of one huge frame.
+                let length = rest.first_chunk().map_or(0, |head| u32::from_be_bytes(*head));
+                self.rest_of_frame = (length as usize).saturating_add(4);
+            }
+            let frame = rest.get(..self.rest_of_frame).unwrap_or(rest);
+            // Each write makes its own records. They stay in the buffer, so one system call sends many.
+            let taken = self.stream.get_mut().1.writer().write(frame)?;
+            self.rest_of_frame -= taken;
+            rest = rest.split_at(taken).1;
+            if taken < frame.len() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(bytes.len() - rest.len()))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
 }
 
 /// The certificates of a gateway.
@@ -138,7 +197,7 @@ impl ListenerTls {
         // rustls would wait for a fifth byte after a four-letter command.
         let (why, reply, mut stream) = if first == [HANDSHAKE_RECORD] {
             match acceptor.accept(stream).into_fallible().await {
-                Ok(stream) => return Ok(Some(stream)),
+                Ok(stream) => return Ok(Some(Encrypted { stream, service, rest_of_frame: 0 })),
                 Err((err, stream)) => (self.explain(&err), &[][..], stream),
             }
         } else {

@@ -51,7 +51,14 @@ impl Bench {
     async fn make_all(&self, path: &ZkPath) {
         let mut missing = vec![path.clone()];
         while let Some(parent) = missing.last().and_then(ZkPath::parent) {
-            if parent.is_root() || self.ok(self.conn.exists(&parent).await).is_some() {
+            if parent.is_root() {
+                break;
+            }
+            let found = match self.conn.exists(&parent).await {
+                Err(err) if err.kind() == ErrorKind::NoCellRoot => None,
+                found => self.ok(found),
+            };
+            if found.is_some() {
                 break;
             }
             missing.push(parent);

@@ -76,6 +76,7 @@ async fn all_recipes(conn: Arc<dyn Conn>, top: &str, primary: &MemoryQuorum) {
 #[tokio::test]
 async fn all_recipes_work_on_a_new_connection_while_all_replicas_are_down() {
     let first = Client::new(requiring(2)).await;
+    zkcells::tree::ensure_path(&first.conn, "/zk/nyc").await.unwrap();
     first.conn.close().await.unwrap();
     let client = first.another(requiring(2));
     (1..3).for_each(|index| client.line(index).lose_connection());

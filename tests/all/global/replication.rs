@@ -303,3 +303,10 @@ async fn an_acl_is_confirmed_while_the_identity_of_the_primary_changes() {
     client.conn.set_acl("/a", other_acl(), Version::Any).await.unwrap();
     client.assert_equal(0).await;
 }
+
+#[tokio::test]
+async fn messages_show_paths_unchanged() {
+    let client = Client::of([(); 3].map(|()| MemoryConn::new()), requiring(0));
+    client.direct(1).create("/CANCELLED", "", Mode::Persistent).await.unwrap();
+    assert_fails(client.conn.init().await, ErrorKind::WrongQuorum, "such as /CANCELLED;");
+}

@@ -132,7 +132,7 @@ impl HostFailures {
             "start more servers of this ensemble, or accept stale reads with --allow-read-only or \
              \"allow_read_only\" in the configuration"
         } else if any(ProbeResult::HungUp) {
-            "the connection limit per client address (maxClientCnxns) may be reached, or there is \
+            "a connection limit (maxClientCnxns or maxCnxns) may be reached, or there is \
              no quorum: open fewer connections, or raise the limit"
         } else if any(ProbeResult::NoQuorum) {
             "start more servers of this ensemble"
@@ -362,8 +362,12 @@ pub(super) async fn probe_once(
 ) -> ProbeResult {
     let stream = match TcpStream::connect(address).await {
         Ok(stream) => stream,
-        // The connection was accepted, and closed at once.
-        Err(err) if err.kind() == io::ErrorKind::ConnectionReset => return ProbeResult::HungUp,
+        // The connection was accepted, and closed at once. A reset after a half-close is a broken pipe.
+        Err(err)
+            if matches!(err.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) =>
+        {
+            return ProbeResult::HungUp;
+        }
         Err(err) => return ProbeResult::Refused(error_text(&err)),
     };
     let (reply, ended) = match encryption {
@@ -480,6 +484,19 @@ fn server_kind(reply: &str) -> ServerKind {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// ZooKeeper 3.8.0 closes connections like this at `maxCnxns`.
+    #[tokio::test]
+    async fn a_half_close_and_a_reset_during_the_connect_is_a_hang_up() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut probe = pin!(probe_once(listener.local_addr().unwrap(), "", None));
+        assert!(futures::poll!(&mut probe).is_pending());
+        let (accepted, _) = listener.accept().unwrap();
+        rustix::net::sockopt::set_socket_linger(&accepted, Some(Duration::ZERO)).unwrap();
+        accepted.shutdown(std::net::Shutdown::Write).unwrap();
+        drop(accepted);
+        assert_eq!(probe.await, ProbeResult::HungUp);
+    }
 
     #[test]
     fn avoided_servers_come_last_and_other_addresses_of_their_hosts_before_them() {

@@ -17,7 +17,7 @@ use super::{ClientStop, MainPortClient};
 use crate::model::{Acl, Deadline, Perms};
 use crate::runtime::backoff::Backoff;
 use crate::serve::gateway::auditor::Auditor;
-use crate::serve::gateway::cell::{LinkPermit, Unavailable, Upstream};
+use crate::serve::gateway::cell::{LinkPermit, RootState, Unavailable, Upstream};
 use crate::serve::gateway::link::{ServerLink, handshake};
 use crate::serve::gateway::options::GatewayRule;
 use crate::serve::gateway::peer::SessionKind;
@@ -272,6 +272,9 @@ impl MainPortClient {
         };
         let exists = Request::Exists { path: root.clone(), watch: false };
         if self.call(index, exists).await?.code == ErrorCode::NO_NODE {
+            if self.route(index).upstream().root_state() != RootState::Usable {
+                return Err(ClientStop::Unavailable);
+            }
             // The client may be about to create the root itself.
             if self
                 .first_request()

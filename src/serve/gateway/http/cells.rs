@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 
 use super::AppState;
 use crate::conn::global::Role;
+use crate::model::ErrorKind;
+use crate::serve::gateway::cell::RootState;
 use crate::serve::gateway::monitor::CellState;
 use crate::serve::gateway::running_cell::MonitoredCell;
 use crate::serve::gateway::state::Core;
@@ -17,6 +19,9 @@ const FIRST_POLL: Duration = Duration::from_secs(2);
 
 /// Returns the state of the ensemble that serves the cell, or `Degraded` if only a replica has a problem.
 fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
+    if cell.root == RootState::Missing {
+        return (CellState::Down, Some(ErrorKind::NoCellRoot.to_string()));
+    }
     let ensembles = cell.monitor.ensembles.iter().enumerate();
     let states: Vec<_> =
         ensembles.map(|(index, it)| it.lock().state(cell.linked == Some(index))).collect();

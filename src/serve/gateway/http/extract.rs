@@ -9,16 +9,29 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 
+use super::admission::HttpUser;
 use super::{AppState, Failure, error_reply, failure};
 use crate::cells::Cells;
 use crate::model::{Auth, ZkPath};
-use crate::serve::gateway::http_source::HttpSource;
+use crate::serve::gateway::http_source::{HttpClient, HttpSource};
 
 /// The header with a user's digest credentials: `user:password` in base64. `Authorization` has the gateway's login.
 const DIGEST_HEADER: &str = "zookeeper-digest";
 
 /// The maximum length of that header.
 const MAX_DIGEST_BYTES: usize = 1024;
+
+impl FromRequestParts<AppState> for HttpClient {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, _: &AppState) -> Result<Self, Failure> {
+        match parts.extensions.get::<HttpUser>() {
+            Some(HttpUser { name: Some(name), .. }) => Ok(HttpClient::Login(name.clone())),
+            Some(HttpUser { address, .. }) => Ok(HttpClient::Address(address.ip())),
+            None => Err(failure(StatusCode::INTERNAL_SERVER_ERROR, "the request was not admitted")),
+        }
+    }
+}
 
 /// The connection with the credentials of the request, or the anonymous connection.
 pub(super) struct Source(pub(super) Arc<HttpSource>);
@@ -36,8 +49,9 @@ impl FromRequestParts<AppState> for Source {
         let why = "the header ZooKeeper-Digest is invalid; expected user:password in base64";
         let auth = parts.headers.get(DIGEST_HEADER).map(|value| parse(value.as_bytes()));
         let auth = auth.map(|it| it.ok_or_else(|| failure(StatusCode::BAD_REQUEST, why)));
+        let client = HttpClient::from_request_parts(parts, app).await?;
         let why = "too many different credentials are in use; try again later";
-        let source = app.core.http_source(auth.transpose()?);
+        let source = app.core.http_source(auth.transpose()?, client);
         source.map(Source).ok_or_else(|| failure(StatusCode::SERVICE_UNAVAILABLE, why))
     }
 }

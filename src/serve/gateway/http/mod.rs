@@ -12,6 +12,7 @@ pub(super) mod monitoring;
 mod nodes;
 mod reads;
 mod searches;
+mod slots;
 mod streams;
 mod writes;
 
@@ -30,8 +31,8 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
+use self::slots::Slots;
 use super::state::{Core, PortKind};
 use super::stream::Service;
 use super::{metrics, top};
@@ -82,8 +83,8 @@ pub(in crate::serve) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
 struct AppState {
     core: Arc<Core>,
     metrics: Metrics,
-    streams: Arc<Semaphore>,
-    searches: Arc<Semaphore>,
+    streams: Arc<Slots>,
+    searches: Arc<Slots>,
 }
 
 /// An error status with the body `{"error": "…"}`.
@@ -183,7 +184,10 @@ fn error_reply(err: &Error) -> Failure {
 /// Returns the text of `err` without advice about the gateway's configuration, which its users cannot see.
 fn describe(err: &Error) -> String {
     match err.kind() {
-        ErrorKind::UnknownCell | ErrorKind::NoAuth => {
+        ErrorKind::UnknownCell if err.path().split('/').nth(2) == Some("local") => {
+            err.clone().with_detail("this gateway does not know its local cell").to_string()
+        }
+        ErrorKind::UnknownCell | ErrorKind::NoCellRoot | ErrorKind::NoAuth => {
             Error::new(err.op(), err.path(), err.kind()).to_string()
         }
         _ => err.to_string(),
@@ -192,7 +196,8 @@ fn describe(err: &Error) -> String {
 
 impl AppState {
     fn new(core: Arc<Core>, metrics: Metrics) -> Self {
-        let [streams, searches] = [MAX_STREAMS, MAX_SEARCHES].map(Semaphore::new).map(Arc::new);
+        let streams = Slots::new("streams", MAX_STREAMS);
+        let searches = Slots::new("searches", MAX_SEARCHES);
         AppState { core, metrics, streams, searches }
     }
 }

@@ -18,11 +18,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::extract::{Params, Source};
-use super::streams::{cells_of, reserve_slot, respond};
+use super::streams::{cells_of, respond};
 use super::{AppState, MAX_PATHS, Reply, describe, error_reply, nodes};
 use crate::conn::Conn;
 use crate::inspect::who::WhoReport;
 use crate::model::{Error, ErrorKind, ZkPath};
+use crate::serve::gateway::http_source::HttpClient;
 use crate::tree::{self, Entry, ScanOptions};
 use crate::wildcard::{self, Pattern};
 
@@ -134,11 +135,13 @@ impl CellSearch {
 
 /// Streams the events of `work` on each cell of `pattern`.
 fn in_each_cell(
-    (app, Source(source)): (&AppState, Source),
+    app: &AppState,
+    client: HttpClient,
+    Source(source): Source,
     pattern: &str,
     work: impl Fn(&mut CellSearch) -> BoxFuture<'_, ()> + Send + Sync + 'static,
 ) -> Reply<Response> {
-    let slot = reserve_slot(&app.searches, "searches")?;
+    let slot = app.searches.reserve(client)?;
     let parsed = Pattern::new(pattern).map_err(|err| error_reply(&err))?;
     let cells = cells_of(app, &parsed)?;
     let below: String = pattern.splitn(4, '/').skip(3).flat_map(|rest| ["/", rest]).collect();
@@ -169,10 +172,11 @@ fn in_each_cell(
 /// Sends the matching nodes with a hash of their data. If a cell can have only one, it also has its data as text.
 pub(super) async fn matching(
     State(app): State<AppState>,
+    client: HttpClient,
     source: Source,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
-    in_each_cell((&app, source), &query.pattern, |search| send_matching(search).boxed())
+    in_each_cell(&app, client, source, &query.pattern, |search| send_matching(search).boxed())
 }
 
 async fn send_matching(search: &mut CellSearch) {
@@ -197,10 +201,11 @@ async fn send_matching(search: &mut CellSearch) {
 /// Sends the items of `zk who --json` for the subtrees of the matching nodes.
 pub(super) async fn locks(
     State(app): State<AppState>,
+    client: HttpClient,
     source: Source,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
-    in_each_cell((&app, source), &query.pattern, |search| send_locks(search).boxed())
+    in_each_cell(&app, client, source, &query.pattern, |search| send_locks(search).boxed())
 }
 
 async fn send_locks(search: &mut CellSearch) {
@@ -225,6 +230,7 @@ async fn send_locks(search: &mut CellSearch) {
 /// Sends the nodes in the subtrees of the matching nodes whose name and data contain the given texts, ignoring case.
 pub(super) async fn search(
     State(app): State<AppState>,
+    client: HttpClient,
     source: Source,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
@@ -240,7 +246,9 @@ pub(super) async fn search(
             })
     };
     let texts = (compile(&query.name)?, compile(&query.data)?);
-    in_each_cell((&app, source), &query.pattern, move |it| send_found(it, texts.clone()).boxed())
+    in_each_cell(&app, client, source, &query.pattern, move |it| {
+        send_found(it, texts.clone()).boxed()
+    })
 }
 
 async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
@@ -270,10 +278,11 @@ async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
 /// Sends the size of the subtrees of the matching nodes, with their largest parts.
 pub(super) async fn usage(
     State(app): State<AppState>,
+    client: HttpClient,
     source: Source,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
-    in_each_cell((&app, source), &query.pattern, |search| send_usage(search).boxed())
+    in_each_cell(&app, client, source, &query.pattern, |search| send_usage(search).boxed())
 }
 
 /// A subtree with the size of its data, and its number of nodes.

@@ -16,16 +16,18 @@ use futures::future::{join_all, ready};
 use futures::stream::{self, Stream, StreamExt as _};
 use serde::Deserialize;
 use serde_json::json;
+use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast};
 use tokio::time::{sleep, timeout};
 
 use super::extract::{Params, Source};
 use super::listable::Unlistable;
+use super::slots::Slot;
 use super::{AppState, MAX_PATHS, Reply, cells, data, error_reply, failure};
 use crate::cells::Cells;
 use crate::conn::Conn;
 use crate::model::{CellName, ErrorKind, ZkPath};
+use crate::serve::gateway::http_source::HttpClient;
 use crate::serve::gateway::http_source::HttpSource;
 use crate::view::{self, Change, ViewOptions};
 use crate::wildcard;
@@ -115,13 +117,6 @@ impl PublicChanges {
     }
 }
 
-/// Reserves a slot for a stream. Fails with status 503 if all slots are taken.
-pub(super) fn reserve_slot(slots: &Arc<Semaphore>, what: &str) -> Reply<OwnedSemaphorePermit> {
-    let why =
-        |_| failure(StatusCode::SERVICE_UNAVAILABLE, format!("too many {what}; try again later"));
-    slots.clone().try_acquire_owned().map_err(why)
-}
-
 /// Returns the names of the cells in which `pattern` can match. `/zk` stands for all cells.
 pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec<String>> {
     let is_covered = |cell: &ZkPath| {
@@ -130,7 +125,7 @@ pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec
     let local = app.core.settings.local.as_ref().map(|_| CellName::local());
     let mut names = pattern.as_str().split('/').nth(2).unwrap_or_default().split(['{', ',', '}']);
     let is_local_named = names.any(|name| name == CellName::local().as_str());
-    let known = app.core.cells().known().into_iter().chain(local.filter(|_| is_local_named));
+    let known = app.core.cells().listed().into_iter().chain(local.filter(|_| is_local_named));
     let cells: Vec<String> = known
         .filter(|cell| is_covered(&Cells::path_of(cell)))
         .map(|cell| cell.to_string())
@@ -147,10 +142,11 @@ pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec
 /// The stream ends if a cell fails while a new node is checked. A new stream starts with all nodes.
 pub(super) async fn watch(
     State(app): State<AppState>,
+    client: HttpClient,
     Source(source): Source,
     Params(PatternQuery { pattern }): Params<PatternQuery>,
 ) -> Reply<Response> {
-    let slot = reserve_slot(&app.streams, "streams")?;
+    let slot = app.streams.reserve(client)?;
     let conn = source.uncached.clone();
     let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
     let changes = view::watch(conn.clone(), pattern.clone(), ViewOptions::default());
@@ -190,10 +186,11 @@ pub(super) async fn watch(
 /// lists only the other cells, if there are any. `status` events say which cells are watched.
 pub(super) async fn changes(
     State(app): State<AppState>,
+    client: HttpClient,
     Source(source): Source,
     Params(query): Params<ChangesQuery>,
 ) -> Reply<Response> {
-    let slot = reserve_slot(&app.streams, "streams")?;
+    let slot = app.streams.reserve(client)?;
     let tops = match (query.path, query.pattern) {
         (Some(path), None) => vec![ZkPath::new(path).map_err(|err| error_reply(&err))?],
         (None, Some(pattern)) => {
@@ -248,7 +245,7 @@ struct ChangedPaths {
     /// An unused source would be dropped with its watches.
     source: Arc<HttpSource>,
     tops: Vec<ZkPath>,
-    _slot: OwnedSemaphorePermit,
+    _slot: Slot,
 }
 
 impl ChangedPaths {

@@ -34,7 +34,7 @@ enum Front<'a> {
 
 impl Front<'_> {
     fn gateways(servers: &str) -> Self {
-        let start = |_| Program::with_options(servers, &["--no-acl-check"]);
+        let start = |_| Program::with_options(servers, &[]);
         Front::Gateways((0..3).map(start).collect())
     }
 

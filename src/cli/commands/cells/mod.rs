@@ -1,5 +1,7 @@
 //! `zk cells`: shows the configured cells and their state.
 
+mod add;
+
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -7,6 +9,7 @@ use futures::future::join_all;
 use crate::cells::{Address, CellConfig, Cells};
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
+use crate::cli::options::CommonOptions;
 use crate::cli::term::output::{print_error, table_with_header, with_causes};
 use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
@@ -29,7 +32,7 @@ impl Probe {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Columns: name, state, `sync` latency, session, session timeout, server version,
-address. If a cell is down, the reason follows.
+address. If a cell is down, or its servers lack its root, the reason follows.
 
 All cells are checked concurrently. To wait for servers that are still starting,
 use --timeout 60s.")]
@@ -37,9 +40,34 @@ pub(crate) struct CellsArgs {
     /// Print names and addresses only, without connecting
     #[arg(short = 'n', long)]
     no_connect: bool,
+    #[command(subcommand)]
+    command: Option<CellsCommand>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum CellsCommand {
+    /// Look at an ensemble, and add it to your configuration file
+    Add(add::AddArgs),
+}
+
+impl CellsArgs {
+    pub(crate) fn is_add(&self) -> bool {
+        self.command.is_some()
+    }
+
+    /// Keeps the global options that `zk cells add` writes into the file.
+    pub(crate) fn take_options(&mut self, options: &CommonOptions) {
+        if let Some(CellsCommand::Add(args)) = &mut self.command {
+            args.file = options.config.clone();
+            args.settings = options.cell_settings();
+        }
+    }
 }
 
 pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), Stop> {
+    if let Some(CellsCommand::Add(args)) = args.command {
+        return add::run(context.named("cells add"), args).await;
+    }
     let cells = context.cells.clone();
     let local = match cells.cell(&CellName::local()) {
         Ok(cell) => Some(cell.name),
@@ -82,6 +110,7 @@ async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Resul
     let (path, start) = (Cells::path_of(&cell.name), Instant::now());
     let session = conn.session(&path).await?;
     let (left, sent) = (wait.saturating_sub(start.elapsed()), Instant::now());
+    let root = conn.exists(&path);
     let round_trip = async {
         // A read-only server rejects `sync`.
         if session.is_read_only() {
@@ -96,11 +125,20 @@ async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Resul
     };
     synced?;
     let latency = sent.elapsed();
+    if let Err(err) = root.await
+        && err.kind() != ErrorKind::NoAuth
+    {
+        return Err(err);
+    }
     let version = match &cell.address {
         Address::Memory(_) => Some("memory".to_string()),
         _ => session.server_version().await,
     };
     Ok(Probe { session, latency, version })
+}
+
+fn failed_state(err: &Error) -> &'static str {
+    if err.kind() == ErrorKind::NoCellRoot { "no-root" } else { "down" }
 }
 
 /// Returns the text of an error without operation and path.
@@ -130,7 +168,7 @@ fn item(
             .with("session", format!("{:#x}", probe.session.id()))
             .with("granted_timeout_ms", probe.session.timeout().as_millis())
             .with("server_version", &probe.version),
-        Some(Err(err)) => item.with("state", "down").with("why", error_reason(err)),
+        Some(Err(err)) => item.with("state", failed_state(err)).with("why", error_reason(err)),
     }
 }
 
@@ -154,7 +192,7 @@ fn row(cell: &CellConfig, is_local: bool, state: Option<Result<Probe, Error>>) -
             probe.version.unwrap_or_else(|| "-".to_string()),
         ]),
         Some(Err(err)) => {
-            row.extend(["down", "      -", "-", "-", "-"].map(String::from));
+            row.extend([failed_state(&err), "      -", "-", "-", "-"].map(String::from));
             last.push_str(&format!("  {}", error_reason(&err)));
         }
     }

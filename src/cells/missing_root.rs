@@ -1,0 +1,86 @@
+//! Decides whether a cell without its root node is new, or configured wrongly.
+
+use super::{Address, CellConfig, Cells};
+use crate::model::{Children, Error, ErrorKind};
+
+/// The top-level nodes that ZooKeeper, ClickHouse Keeper and zkcells create for themselves.
+const RESERVED: [&str; 3] = ["zookeeper", "keeper", "zkcells"];
+
+/// How many nodes a message names.
+const MAX_NAMED: usize = 3;
+
+/// The result of listing `/` at the address of a cell.
+pub(crate) enum TopLevel {
+    Names(Vec<String>),
+    Denied,
+    NoChroot,
+}
+
+impl TopLevel {
+    /// Converts the reply to a listing of `/`. Errors that say nothing about the tree are returned.
+    pub(crate) fn of(reply: Result<Children, Error>) -> Result<TopLevel, Error> {
+        match reply {
+            Ok(children) => Ok(TopLevel::Names(children.names)),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(TopLevel::Denied),
+            Err(err) if err.kind() == ErrorKind::NoNode => Ok(TopLevel::NoChroot),
+            Err(err) => Err(err),
+        }
+    }
+
+    /// Describes the nodes of applications, apart from `own`. Returns `None` if there are none.
+    pub(crate) fn other_nodes(&self, own: Option<&str>) -> Option<String> {
+        let names = match self {
+            TopLevel::Names(names) => names,
+            TopLevel::Denied => return Some("nodes that this session may not list".into()),
+            TopLevel::NoChroot => return None,
+        };
+        let mut others: Vec<&str> = names.iter().map(String::as_str).collect();
+        others.retain(|name| !RESERVED.contains(name) && Some(*name) != own);
+        others.sort_unstable();
+        let named: Vec<_> = others.iter().take(MAX_NAMED).map(|name| format!("/{name}")).collect();
+        match others.len() {
+            0 => None,
+            1..=MAX_NAMED => Some(named.join(", ")),
+            count => Some(format!("{} and {} more", named.join(", "), count - MAX_NAMED)),
+        }
+    }
+}
+
+impl CellConfig {
+    /// Whether the root of the cell can be missing, and is checked. `zk global init` sets up replicated cells.
+    pub(crate) fn may_lack_root(&self) -> bool {
+        match &self.address {
+            Address::Zk(hosts) => !hosts.on_servers(self.mount().to()).is_root(),
+            Address::Memory(_) => !self.mount().to().is_root(),
+            Address::Replicated(_) => false,
+        }
+    }
+
+    /// Explains why the root of this cell should not be missing. Returns `None` if the cell is just new.
+    pub(crate) fn explain_missing_root(&self, top: &TopLevel) -> Option<String> {
+        let create = format!("or start a new tree with `zk touch {}`", Cells::path_of(&self.name));
+        if let (TopLevel::NoChroot, Address::Zk(hosts)) = (top, &self.address) {
+            let chroot = hosts.chroot();
+            return Some(format!(
+                "the chroot {chroot} is not on its servers; check the address, {create}"
+            ));
+        }
+        let others = top.other_nodes(None)?;
+        let mount = self.mount();
+        let root = mount.to();
+        if !mount.is_identity() {
+            return Some(format!(
+                "its servers have {others}, but no {root}; check \"root\" in the configuration, {create}"
+            ));
+        }
+        // The ensemble has Vitess's layout already, and this is one more cell.
+        if matches!(top, TopLevel::Names(names) if names.iter().any(|name| name == "zk")) {
+            return None;
+        }
+        Some(format!(
+            "its servers have {others}, but no {root}; to see those nodes, configure the cell as \
+             {{\"addrs\": \"{}\", \"root\": \"/\"}}, {create}",
+            self.address
+        ))
+    }
+}

@@ -1,0 +1,181 @@
+//! `zk cells add`: finds out where the nodes of an ensemble are, and adds it to the configuration file.
+
+use std::fs::{self, File};
+use std::io::{self, Seek as _, SeekFrom, Write as _};
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value, json};
+
+use crate::cells::{Cells, CellsBuilder, TopLevel};
+use crate::cli::context::Context;
+use crate::cli::exit::Stop;
+use crate::cli::input::new_file::file_error;
+use crate::cli::term::output::print_message;
+use crate::conn::{Conn, ConnExt as _};
+use crate::inspect::item::Item;
+use crate::model::{CellName, Error, ErrorKind, Hosts, ZkPath, if_exists};
+
+/// The arguments of `zk cells add`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+An ensemble in use is added as it is: /zk/NAME/x is its node /x. An empty ensemble,
+or one that has /zk/NAME, stores whole paths, as in Vitess. Nothing is written to
+the servers.
+
+The entry goes into the file of --config or $ZK_CLIENT_CONFIG, or else into
+~/.config/zookeeper/zk_client.json. It includes the options for TLS and
+authentication, as names of files.
+
+Examples:
+  zk cells add prod zk1:2181,zk2:2181
+  zk cells add kafka zk1:2281/kafka --tls-ca ca.pem --auth jaas:jaas.conf")]
+pub(super) struct AddArgs {
+    /// The name of the cell, as in /zk/NAME
+    name: String,
+    /// The connect string: HOST:PORT,HOST:PORT[/CHROOT]
+    servers: String,
+    /// The node on the servers that /zk/NAME stands for
+    #[arg(long, value_name = "PATH")]
+    root: Option<String>,
+    /// The file of `--config`.
+    #[arg(skip)]
+    pub(super) file: Option<PathBuf>,
+    /// The keys of the entry that come from global options.
+    #[arg(skip)]
+    pub(super) settings: Map<String, Value>,
+}
+
+pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop> {
+    let hosts: Hosts = args.servers.parse().map_err(Stop::Usage)?;
+    let name = CellName::new(&args.name).map_err(Stop::Usage)?;
+    let given_root = args.root.map(ZkPath::new).transpose().map_err(Stop::Usage)?;
+    let top = Cells::path_of(&name);
+    let configuration = match args.file {
+        Some(file) => Cells::builder().config_file(file),
+        None => Cells::builder(),
+    };
+    let file = configuration.file_for_new(&name)?;
+
+    let conn = context.connect_ensemble(&hosts.to_string())?;
+    let top_level = TopLevel::of(conn.children("/").await).map_err(|err| err.at(name.as_str()))?;
+    let root = match given_root {
+        Some(root) => root,
+        None => find_root(&*conn, &name, &hosts, &top_level).await?,
+    };
+    let mut entry = args.settings;
+    entry.insert("addrs".into(), hosts.to_string().into());
+    if root != top {
+        entry.insert("root".into(), root.as_str().into());
+    }
+    let line = format!("\"{name}\": {}", json!(entry));
+    let alone = Cells::builder().config_json(format!("{{{line}}}")).build();
+    let cell = alone.map_err(|err| err.at(name.as_str()))?.cell(&name)?;
+    let problem = cell.explain_missing_root(&top_level);
+    if problem.is_some() && !exists(&*conn, &root).await? {
+        let missing = hosts.on_servers(&root);
+        let servers = hosts.without_chroot();
+        let why = format!(
+            "its servers have no {missing}; check the path, or create it with `zk --server {servers} touch -p {missing}`"
+        );
+        return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why).into());
+    }
+    add_entry(&configuration, &name, &file, &line)?;
+
+    print_message(format!(
+        "added to {}: {top} is the node {} on its servers",
+        file.display(),
+        hosts.on_servers(&root)
+    ));
+    if root == top
+        && let Some(others) = top_level.other_nodes(Some("zk"))
+    {
+        print_message(format!(
+            "outside this cell, the servers have {others}; add another cell with --root / to see all"
+        ));
+    }
+    if context.is_single_ensemble {
+        print_message("cells are not used while ZK_SERVER or --server is set");
+    }
+    context.out.item(|| {
+        let item = Item::default().with("name", name.as_str());
+        item.with("file", file.to_string_lossy()).with("entry", json!(entry))
+    })
+}
+
+async fn exists(conn: &dyn Conn, path: &ZkPath) -> Result<bool, Error> {
+    match conn.exists(path).await {
+        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
+        found => Ok(found?.is_some()),
+    }
+}
+
+/// Returns the node that `/zk/<name>` should stand for.
+async fn find_root(
+    conn: &dyn Conn,
+    name: &CellName,
+    hosts: &Hosts,
+    top_level: &TopLevel,
+) -> Result<ZkPath, Error> {
+    let top = Cells::path_of(name);
+    if exists(conn, &top).await? {
+        return Ok(top);
+    }
+    if top_level.other_nodes(Some("zk")).is_some() {
+        return Ok(ZkPath::root());
+    }
+    let cells = if_exists(conn.children(Cells::PREFIX).await)?;
+    if let Some(other) = cells.as_ref().and_then(|cells| cells.names.first()) {
+        let why = format!(
+            "its servers have cells with other names, such as {other}; use that name, or --root {top} for a new cell beside them"
+        );
+        return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why));
+    }
+    // A chroot is the root of an application, even while it is empty.
+    Ok(if hosts.chroot().is_root() { top } else { ZkPath::root() })
+}
+
+/// Adds `line` to `file`, while a lock file keeps other runs from doing the same.
+fn add_entry(
+    configuration: &CellsBuilder,
+    name: &CellName,
+    file: &Path,
+    line: &str,
+) -> Result<(), Error> {
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory).map_err(|err| file_error(directory, err))?;
+    }
+    let mut lock = file.to_path_buf();
+    lock.as_mut_os_string().push(".lock");
+    File::create_new(&lock).map_err(|err| match err.kind() {
+        io::ErrorKind::AlreadyExists => file_error(&lock, err).with_detail(
+            "another zk is adding a cell; try again, or delete this file if none runs",
+        ),
+        _ => file_error(file, err),
+    })?;
+    // The file may have changed while the servers were asked.
+    let checked = configuration.file_for_new(name);
+    let added = checked.and_then(|_| append(file, line).map_err(|err| file_error(file, err)));
+    added.and(fs::remove_file(&lock).map_err(|err| file_error(&lock, err)))
+}
+
+/// Writes `line` before the closing brace of `file`. The other entries keep their layout, and the file its owner.
+fn append(file: &Path, line: &str) -> io::Result<()> {
+    if !file.exists() {
+        return fs::write(file, format!("{{\n  {line}\n}}\n"));
+    }
+    let old = fs::read_to_string(file)?;
+    let kept = old.trim_end().strip_suffix('}').ok_or(io::ErrorKind::InvalidData)?.trim_end();
+    let comma = if kept.ends_with('{') { "" } else { "," };
+    let mut open = File::options().write(true).open(file)?;
+    let mut end_with = |end: &str| {
+        open.seek(SeekFrom::Start(kept.len() as u64))?;
+        open.write_all(end.as_bytes())?;
+        open.set_len((kept.len() + end.len()) as u64)
+    };
+    let written = end_with(&format!("{comma}\n  {line}\n}}\n"));
+    if written.is_err() {
+        // The old end needs no new space on a full disk.
+        end_with(old.split_at(kept.len()).1)?;
+    }
+    written
+}
