@@ -242,7 +242,7 @@ impl Error {
     }
 
     /// Whether the configuration does not lead to the nodes of this cell. Other cells may work.
-    #[cfg(any(feature = "archive", feature = "serve"))]
+    #[cfg(feature = "archive")]
     pub(crate) fn is_misconfigured_cell(&self) -> bool {
         matches!(self.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell)
     }

@@ -76,7 +76,7 @@ impl LastRun {
     fn next_period(&self, now: i64, period: Duration) -> i64 {
         let period = millis(period);
         let start = self.period_at(now, period);
-        let is_just_before_opening = now.saturating_sub(start) >= period - period / 5;
+        let is_just_before_opening = now.saturating_sub(start) >= period - period / 7;
         let is_early_after_gap =
             now < start && now.saturating_sub(self.run_ms) > period.saturating_add(period / 2);
         let drift = now.saturating_sub(self.run_ms).rem_euclid(period);
@@ -362,6 +362,8 @@ mod tests {
             let attempts = [0, late, 7200, 10_800];
             assert_eq!(runs(attempts).await, attempts);
         }
+        let twice_late = [0, 6600, 10_200, 10_800];
+        assert_eq!(runs(twice_late).await, twice_late);
     }
 
     /// Runs the job on an ensemble whose clock is `ahead`, and copies the record to one whose clock is `later`.

@@ -123,15 +123,17 @@ Example:
 
 Each item goes to the end of its priority, with a new name and no attempts. zk prints
 the nodes that it has requeued. To discard an item instead, delete its node with zk rm.")]
+#[command(group = clap::ArgGroup::new("selection").args(["items", "all"]).required(true))]
+#[command(override_usage = "zk queue requeue [OPTIONS] <PATH> <ITEM...|--all>")]
 pub(crate) struct RequeueArgs {
     /// The queue, without wildcards
     #[arg(value_name = "PATH")]
     path: String,
     /// The nodes as `zk queue ls` prints them, or the names as `zk queue work` does
-    #[arg(value_name = "ITEM", required_unless_present = "all")]
+    #[arg(value_name = "ITEM")]
     items: Vec<String>,
     /// Requeue all items that are set aside
-    #[arg(long, conflicts_with = "items")]
+    #[arg(long)]
     all: bool,
     #[command(flatten)]
     layout: LayoutArgs,

@@ -8,7 +8,7 @@
 //! | case | late copy |
 //! |---|---|
 //! | the server is standalone | impossible: there is no follower |
-//! | the write needs an ephemeral node of its session, or only creates one | harmless: that node ends with the session |
+//! | the write needs an ephemeral node of its session, or only creates one | no lasting effect: that node ends with the session |
 //! | the session was resumed, and the write creates an ephemeral node | impossible: that needs a live session |
 //! | the session was resumed, and has never asked for an ephemeral node | impossible: a local session can be resumed only on its own server, which keeps the order |
 //! | otherwise | possible |

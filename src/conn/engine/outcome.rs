@@ -300,7 +300,7 @@ impl Resolver<'_> {
     async fn delete(&self, path: &ZkPath) -> Result<OpOutcome, Error> {
         Ok(match self.conn.exists(path).await? {
             Some(stat) if stat.czxid <= self.zxid_before => OpOutcome::NotApplied,
-            Some(_) => OpOutcome::Unknown("there is another node now".into()),
+            Some(_) => OpOutcome::Unknown("there is a node, which may be a new one".into()),
             None if self.is_parent_unchanged(path).await? => OpOutcome::NotApplied,
             None => OpOutcome::Unknown("there is no node now".into()),
         })

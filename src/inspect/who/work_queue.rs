@@ -111,9 +111,9 @@ impl WorkQueue {
 /// The format version with which the data of Curator's items starts.
 const CURATOR_HEADER: [u8; 4] = [0, 1, 0, 1];
 /// The children of a queue with the native layout.
-const NATIVE: [&str; 4] = ["items", "claims", "failed", "receipts"];
+const NATIVE: [&str; 5] = ["items", "claims", "failed", "receipts", "idle"];
 /// The children of Kazoo's `LockingQueue`, and those that this crate adds.
-const KAZOO: [&str; 4] = ["entries", "taken", "failed", "receipts"];
+const KAZOO: [&str; 5] = ["entries", "taken", "failed", "receipts", "idle"];
 
 /// Whether `name` begins with a priority, as the directories of native items do.
 fn is_bucket(name: &str) -> bool {

@@ -27,7 +27,7 @@ use super::node_names::{self, ContenderName, LockNames, LockRole, QueuePosition,
 use super::owner::Owner;
 use super::permits::is_semaphore;
 use super::primary_ack::PrimaryAckConn;
-use super::sequence_reset::{has_ordered_number, used_up, wait_for_numbers};
+use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
 use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
 use crate::conn::bound::BoundConn;
@@ -262,13 +262,24 @@ impl ContenderQueue {
             let created = OwnedNode::create(&conn, &session, &dir.child(&stem), data, &options);
             let listing = read(&conn);
             match Waiter::new(&conn, &session, limit, created).await {
-                Ok(waiter) if has_ordered_number(&waiter.path, &stem) => {
-                    return Ok((waiter, listing.await));
-                }
                 Ok(mut waiter) => {
-                    waiter.delete_node().await;
-                    wait_for_numbers(&conn, &session, limit).await?;
-                    obstacle = used_up(dir, "the server gives out negative numbers");
+                    let sequence =
+                        waiter.path.name().strip_prefix(&stem).and_then(node_names::sequence_of);
+                    match sequence.filter(|sequence| is_ordered(*sequence)) {
+                        Some(sequence)
+                            if attempt == 0 && should_reset_early(&conn, dir, sequence).await =>
+                        {
+                            waiter.delete_node().await;
+                            // The directory still works if this fails.
+                            let _ = try_reset(&conn, dir, sequence.unsigned_abs() + 1).await;
+                        }
+                        Some(_) => return Ok((waiter, listing.await)),
+                        None => {
+                            waiter.delete_node().await;
+                            wait_for_numbers(&conn, &session, limit).await?;
+                            obstacle = used_up(dir, "the server gives out negative numbers");
+                        }
+                    }
                 }
                 Err(err) if err.kind() == ErrorKind::NoNode => self.create_dir(&conn, dir).await?,
                 // The cached session has ended; the next attempt opens another one.

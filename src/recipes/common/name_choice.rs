@@ -202,7 +202,12 @@ impl NameChoice {
             self.state.lock().adopted = Some(zksync);
             return Verdict::QueueAgain;
         }
-        if let Some(warning) = mixed_names_warning(children.iter().map(String::as_str)) {
+        // Contenders of this crate have a number without an order for a moment, too, before they leave.
+        let has_turn =
+            |name: &&str| ContenderName::parse(name).is_some_and(|it| is_ordered(it.sequence));
+        if let Some(warning) =
+            mixed_names_warning(children.iter().map(String::as_str).filter(has_turn))
+        {
             self.warn_once(dir, warning);
         }
         Verdict::Stay

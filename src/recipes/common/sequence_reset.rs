@@ -7,7 +7,7 @@
 use tracing::warn;
 
 use super::blocking_call::WaitLimit;
-use super::node_names::sequence_of;
+
 use super::read_nodes::read_nodes;
 use super::retry::{may_be_applied, pause_after};
 use super::watched_read;
@@ -19,15 +19,21 @@ use crate::runtime::backoff;
 
 /// The name prefix of the temporary node of `expect_creations`. No recipe takes it for one of its nodes.
 const PROBE: &str = "probe-";
+/// How many numbers are left when contenders try to reset their directory early.
+const EARLY_RESET: std::ops::Range<i32> = 8..1 << 20;
 
 /// Whether the number `sequence` tells when its node was created.
 pub(crate) fn is_ordered(sequence: i32) -> bool {
     (0..i32::MAX).contains(&sequence)
 }
 
-/// Whether the sequential node `path`, which was created with the name `stem`, has such a number.
-pub(super) fn has_ordered_number(path: &ZkPath, stem: &str) -> bool {
-    path.name().strip_prefix(stem).and_then(sequence_of).is_some_and(is_ordered)
+/// Whether a contender with the ordered number `sequence` should reset `dir` before the numbers are used up.
+///
+/// It should if it is alone. Later, newcomers would have to wait for all holders, and a client of another library
+/// with a negative number would ignore them. The last numbers are spared, because a failed attempt uses one up.
+pub(super) async fn should_reset_early(conn: &dyn Conn, dir: &ZkPath, sequence: i32) -> bool {
+    EARLY_RESET.contains(&(i32::MAX - sequence))
+        && matches!(conn.exists(dir).await, Ok(Some(stat)) if stat.num_children == 1)
 }
 
 /// Returns the error for a directory that this client cannot reset, because of `obstacle`.
@@ -85,11 +91,10 @@ pub(super) async fn wait_for_numbers(
     session: &Session,
     limit: &WaitLimit,
 ) -> Result<(), Error> {
-    let warning = "new contenders wait until the directory is empty, and then create it again";
-    warn!(target: "zkcells::recipes", path = limit.path.as_str(), warning, "sequence numbers are used up");
+    let mut has_warned = false;
     let mut attempts = 0;
     loop {
-        match has_numbers(conn, session, limit).await {
+        match has_numbers(conn, session, limit, &mut has_warned).await {
             Ok(true) => return Ok(()),
             Ok(false) => backoff::under_contention(attempts).await,
             Err(err) if limit.may_wait => pause_after(err).await?,
@@ -100,7 +105,12 @@ pub(super) async fn wait_for_numbers(
 }
 
 /// Returns `true` if the directory has numbers. Otherwise tries to reset it, or waits for one contender to leave.
-async fn has_numbers(conn: &dyn Conn, session: &Session, limit: &WaitLimit) -> Result<bool, Error> {
+async fn has_numbers(
+    conn: &dyn Conn,
+    session: &Session,
+    limit: &WaitLimit,
+    has_warned: &mut bool,
+) -> Result<bool, Error> {
     let dir = &limit.path;
     let listed = if_exists(conn.children(dir).await)?;
     let Some(listed) = listed.filter(|listed| listed.stat.sequences_left() == 0) else {
@@ -119,11 +129,14 @@ async fn has_numbers(conn: &dyn Conn, session: &Session, limit: &WaitLimit) -> R
         }
         newest = newest.max(Some((stat.czxid, path)));
     }
-    let timeout = limit.set_wait_reason(
-        "its sequence numbers are used up, and restart when all earlier contenders have left",
-    );
+    let warning =
+        "its sequence numbers are used up, and restart when all earlier contenders have left";
+    let timeout = limit.set_wait_reason(warning);
     if !limit.may_wait {
         return Err(timeout);
+    }
+    if !std::mem::replace(has_warned, true) {
+        warn!(target: "zkcells::recipes", path = dir.as_str(), warning, "a contender must wait");
     }
     // The newest contender usually leaves last.
     if let Some((_, path)) = newest

@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, OptionFuture, Shared, try_join_all};
 use tokio::sync::watch;
 
 use super::Queue;
-use super::layout::{Dirs, ItemName, is_delayed};
+use super::layout::{Dirs, ItemName, earlier_attempts, is_delayed};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Deadline, Error, ErrorKind, Lease, Op, Read, ReadReply, Reply, Request, ZkPath, wall_clock,
@@ -41,7 +41,7 @@ const SHORT_LANE: usize = 256;
 /// Completes when a listing may be out of date.
 pub(super) type Stale = Shared<BoxFuture<'static, ()>>;
 
-pub(super) fn stale(hint: Option<Hint>) -> Stale {
+fn stale(hint: Option<Hint>) -> Stale {
     let recheck = Deadline::after(RECHECK_AFTER.mul_f64(0.75 + fastrand::f64() / 2.0));
     let due = async move {
         tokio::select! {
@@ -157,6 +157,8 @@ pub(super) struct Backlog {
     behind: usize,
     /// How many claims have failed because of other workers.
     conflicts: u32,
+    /// Whether the last choice had an item that was given back with a delay.
+    chose_retry: bool,
 }
 
 struct Lane {
@@ -211,14 +213,24 @@ impl Backlog {
         let empty = self.lanes.iter_mut().filter(|lane| lane.names.is_empty());
         try_join_all(empty.map(|lane| lane.relist_if_stale(&queue.primary, dirs))).await?;
         let mut claimed = HashSet::new();
-        for index in 0..self.lanes.len() {
+        let mut order: Vec<usize> = (0..self.lanes.len()).collect();
+        // Items that keep failing are due again and again, so they take turns with the others.
+        if self.chose_retry {
+            order.sort_by_key(|index| {
+                self.lanes.get(*index).is_some_and(|lane| is_delayed(&lane.dir))
+            });
+        }
+        for index in order {
             let (free, is_probed) = self.free_items(queue, dirs, index, want, &mut claimed).await?;
             if free.is_empty() {
                 continue;
             }
             let batches = (free.len() / want).clamp(1, self.spread.max(1));
             let chosen = free.into_iter().skip(fastrand::usize(..batches) * want).take(want);
-            let tickets = chosen.map(|item| Ticket::new(item, &queue.shared.local)).collect();
+            let tickets: Vec<_> =
+                chosen.map(|item| Ticket::new(item, &queue.shared.local)).collect();
+            self.chose_retry =
+                tickets.iter().any(|ticket| earlier_attempts(ticket.item.name()).is_some());
             // A conflict costs two requests, so the spread shrinks slowly while other workers are active.
             self.spread -= self.spread.div_ceil(if self.behind == 0 { 2 } else { MAX_SPREAD });
             return Ok(Choice::Items { tickets, is_probed });

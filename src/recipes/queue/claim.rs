@@ -164,7 +164,8 @@ impl Claim {
 
     /// Gives the item back after a failed attempt. No worker takes it for `delay`, and other items go on meanwhile.
     ///
-    /// Then it goes before the undelayed items of its priority, as with [`NewItem::with_delay`](super::NewItem::with_delay).
+    /// Then it goes before the undelayed items of its priority. But after such an item, a worker prefers an undelayed
+    /// one of any priority, so items that keep failing cannot block the queue.
     ///
     /// # Errors
     ///

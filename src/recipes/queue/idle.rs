@@ -6,17 +6,19 @@
 //! |---|---|
 //! | not in the line | a change of the queue, and looks at once |
 //! | the first two in the line | a change of the queue, and looks after a pause, so that it seldom races |
-//! | the others | one of the two workers before it to leave |
+//! | the others | one of the two workers before it to leave; or a change of the queue and a long, random pause |
 //!
 //! So a backlog wakes the workers one after another. The line only saves requests: claims alone decide who gets an
-//! item, and each worker also looks about twice a minute, in case the first two are frozen.
+//! item. The random pauses grow with the line, so that its workers together look about once a second while the queue
+//! changes. That finds the items if the first two are frozen or dead.
 
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, FutureExt as _, try_join_all};
 
 use super::Queue;
-use super::backlog::stale;
+
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -31,6 +33,11 @@ const WATCHERS: usize = 2;
 /// The shortest head start that they give to workers outside the line. The longest is twice as long.
 const HEAD_START: Duration = Duration::from_millis(100);
 
+/// The longest pause of the other workers, for each worker in the line.
+const PAUSE_PER_WORKER: Duration = Duration::from_secs(2);
+/// The longest pause in a line of any length.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+
 /// A worker's place in the line. Dropping it leaves the line.
 pub(super) struct IdlePlace {
     conn: BoundConn<PrimaryAckConn>,
@@ -38,6 +45,9 @@ pub(super) struct IdlePlace {
     dir: ZkPath,
     name: String,
     is_watcher: bool,
+    /// Completes when one of the two workers before this one has left; `None` if the line must be read.
+    ahead_left: Option<BoxFuture<'static, ()>>,
+    longest_pause: Duration,
     _node: OwnedNode,
 }
 
@@ -66,6 +76,8 @@ impl IdlePlace {
             dir: dir.clone(),
             name: path.name().to_owned(),
             is_watcher: false,
+            ahead_left: None,
+            longest_pause: Duration::ZERO,
             _node: node,
         })
     }
@@ -84,15 +96,22 @@ impl IdlePlace {
             sleep(HEAD_START.mul_f64(1.0 + fastrand::f64())).await;
             return Ok(());
         }
-        tokio::select! {
-            advanced = self.advance() => advanced,
-            () = stale(None) => Ok(()),
+        self.read_line().await?;
+        let pause = self.longest_pause.mul_f64(fastrand::f64());
+        let mut overdue = pin!(changed.then(|_| sleep(pause)));
+        while let Some(ahead_left) = &mut self.ahead_left {
+            tokio::select! {
+                () = ahead_left => self.ahead_left = None,
+                () = &mut overdue => break,
+            }
+            self.read_line().await?;
         }
+        Ok(())
     }
 
-    /// Waits until this worker is one of the watchers.
-    async fn advance(&mut self) -> Result<(), Error> {
-        loop {
+    /// Makes this worker a watcher, or sets `ahead_left`.
+    async fn read_line(&mut self) -> Result<(), Error> {
+        while self.ahead_left.is_none() {
             let mut names = self.conn.children(&self.dir).await?.names;
             // Any order will do if all workers agree on it, so a full sequence counter does no harm.
             names.sort_by(|one, other| one.rsplit('-').cmp(other.rsplit('-')));
@@ -110,8 +129,10 @@ impl IdlePlace {
             .await?;
             if ahead.iter().all(|(stat, _)| stat.is_some()) {
                 let hints: Vec<_> = ahead.into_iter().map(|(_, hint)| hint).collect();
-                watched_read::any_due(hints).await;
+                self.ahead_left = Some(watched_read::any_due(hints).boxed());
+                self.longest_pause = PAUSE_PER_WORKER.mul_f64(names.len() as f64).min(MAX_PAUSE);
             }
         }
+        Ok(())
     }
 }

@@ -95,7 +95,7 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 /// and has one watch for each priority ever used; so keep the `Queue`, or clone it, instead of creating one per item.
 ///
 /// Idle workers that lose an item to another one form a line, of which only the first two watch the queue. An item
-/// for which no other worker is free waits up to 0.2 s for them, or up to 40 s if both are frozen. Takes with a
+/// for which no other worker is free waits up to 0.2 s for them, or a few seconds if both are dead. Takes with a
 /// timeout below 10 s, and clones that wait at the same time, stay outside the line. Any worker that keeps finding the
 /// items taken looks less often, so it can be up to a second later.
 ///

@@ -364,8 +364,13 @@ async fn a_put_wakes_few_of_many_idle_workers_and_a_backlog_wakes_all() {
     }
     let count_active = || spies.iter().filter(|spy| !spy.take().is_empty()).count();
     count_active();
-    put_and_settle(vec!["short"]).await;
-    assert_eq!(count_active(), 3);
+    let mut woken = 0;
+    for _ in 0..20 {
+        put_and_settle(vec!["short"]).await;
+        woken += count_active();
+    }
+    // Each put wakes three, and about two more look at random. Without the line, all 20 do.
+    assert!(woken < 20 * 8, "{woken}");
     put_and_settle(vec!["long"; 20]).await;
     assert_eq!(states(&producer).await, [ItemState::Claimed; 20]);
 }
@@ -383,6 +388,21 @@ async fn frozen_workers_at_the_head_of_the_line_only_delay_an_item() {
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut taking).await.is_err());
     assert_eq!(conn.children("/q/idle").await.unwrap().names.len(), 3);
     rival.put("b").await.unwrap();
-    let claim = tokio::time::timeout(Duration::from_secs(40), taking).await.unwrap().unwrap();
+    let claim = tokio::time::timeout(Duration::from_secs(7), taking).await.unwrap().unwrap();
     assert_eq!(claim.data(), "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn items_that_are_postponed_again_and_again_do_not_starve_others() {
+    let (_, queue, _) = pair(&QueueLayout::Native);
+    queue.put_all(["bad", "bad", "good"]).await.unwrap();
+    for _ in 0..6 {
+        let claim = queue.take().await.unwrap();
+        if claim.data() == "good" {
+            return;
+        }
+        sleep(Duration::from_secs(2)).await;
+        claim.postpone(Duration::from_secs(1)).await.unwrap();
+    }
+    panic!("the good item was not taken");
 }

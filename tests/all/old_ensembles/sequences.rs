@@ -196,3 +196,12 @@ async fn a_restored_watch_reports_a_new_child() {
     conn.join();
     assert!(watch.now_or_never().is_some());
 }
+
+/// Kazoo 2.11 takes a negative number for the lowest one, and would ignore a holder with any of the last numbers.
+#[tokio::test]
+async fn a_lock_that_is_free_near_the_limit_is_reset_early() {
+    let conn = exhausted().await;
+    conn.quorum().set_sequence("/d", i32::MAX - 1000).unwrap();
+    let held = Lock::new(conn, "/d").acquire().await.unwrap();
+    assert_eq!(held.path().name(), "lock-0000000000");
+}

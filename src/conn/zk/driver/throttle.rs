@@ -20,6 +20,9 @@ use crate::runtime::backoff::Backoff;
 /// How long after a throttled call a write waits for the replies to earlier calls.
 const CAUTIOUS_FOR: Duration = Duration::from_secs(30);
 
+/// The first pauses are short, because all calls wait meanwhile, and one request at a time is little load already.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
+
 /// How fast a driver may send.
 pub(super) struct Throttle {
     /// The calls that were put back into the queue since the driver has stopped sending.
@@ -33,12 +36,7 @@ pub(super) struct Throttle {
 
 impl Throttle {
     pub(super) fn new() -> Self {
-        Throttle {
-            repeated: Vec::new(),
-            resume_at: None,
-            pauses: Backoff::THROTTLED,
-            window: MAX_IN_FLIGHT,
-        }
+        Throttle { repeated: Vec::new(), resume_at: None, pauses: PAUSES, window: MAX_IN_FLIGHT }
     }
 
     /// Whether a call before the call `seq` waits to be sent again.
