@@ -247,7 +247,8 @@ pub trait ConnExt: Conn {
     /// order.
     ///
     /// With multi-read, a server handles about 30 times as many reads as one by one. The reads are
-    /// not one snapshot: writes may happen between them.
+    /// not one snapshot: writes may happen between them. One multi-read returns the data of at most 32 nodes. It has
+    /// no `exists`, so servers send the data for that read, too.
     ///
     /// # Errors
     ///

@@ -101,3 +101,6 @@ impl<C: Conn + ?Sized> Conn for Arc<C> {
         (**self).close()
     }
 }
+
+/// If nodes have more data than this, `exists` is sent alone, because a multi-read would return the data.
+pub(crate) const LARGE_NODE_BYTES: usize = 4 * 1024;
