@@ -25,7 +25,7 @@ public final class Server {
     /** The nodes of {@code MemoryQuorum::with_age}, and those of each server. The empty path is the root. */
     private static final String[][] AGED_NODES = {
         {"", ""}, {"/zookeeper", ""}, {"/zookeeper/config", ""}, {"/zookeeper/quota", ""},
-        {"/zk", ""}, {"/apps", ""}, {"/apps/old", ""},
+        {"/zk", ""}, {"/zk/retired", ""}, {"/apps", ""}, {"/apps/old", ""},
         {"/hbase", ""}, {"/hbase/master", "hb1:16000"},
         {"/kafka", ""}, {"/kafka/brokers", ""}, {"/kafka/brokers/topics", ""},
         {"/kafka/brokers/topics/orders", "{\"version\":3}"},

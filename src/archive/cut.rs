@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::{fmt, io};
 
 use futures::FutureExt as _;
-use futures::future::{join_all, try_join, try_join_all};
+use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::base::scan_with_base;
@@ -17,11 +17,12 @@ use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Read, ReadReply, TreeWatch, ZkPath};
+use crate::model::{Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
 use crate::tree::cut::{Tracker, Value, some_of};
-use crate::tree::origin::{CellList, Reserved};
+use crate::tree::origin::{CellList, Reserved, looks_virtual};
+use crate::tree::stats::{is_large, stats_by_size};
 use crate::tree::{
-    self, Consistency, Entries, NODES_PER_REQUEST, Origin, Place, ScanOptions, Scope, Source,
+    Consistency, Entries, NODES_PER_REQUEST, Origin, Place, ScanOptions, Scope, Source,
     check_root_identity, depth_first, root_identity,
 };
 
@@ -164,8 +165,8 @@ impl<'a> Cut<'a> {
     ///
     /// If the tree is too busy, the connection is interrupted, or the servers are older than ZooKeeper 3.6,
     /// the result has the nodes of an ordinary scan, and its [`consistency`](Source::consistency) says why.
-    /// Subtrees that the session may not read, and cells that are unreachable from the start, become errors
-    /// among the entries.
+    /// Subtrees that the session may not read, and cells that are unreachable from the start or have no
+    /// root node, become errors among the entries.
     ///
     /// A busy cell gets about 8 times the requests of its scan, or 1,000 if that is more, to reach a cut.
     ///
@@ -180,6 +181,16 @@ impl<'a> Cut<'a> {
     pub async fn take(
         source: &'a dyn Source,
         options: CutOptions<'_>,
+        on_node: impl FnMut() + Send,
+    ) -> Result<Self, Error> {
+        Cut::take_partial(source, options, Vec::new(), on_node).await
+    }
+
+    /// Like [`take`](Self::take), but the subtrees in `failed` are not read, and get these errors.
+    pub(crate) async fn take_partial(
+        source: &'a dyn Source,
+        options: CutOptions<'_>,
+        failed: Vec<(ZkPath, Error)>,
         mut on_node: impl FnMut() + Send,
     ) -> Result<Self, Error> {
         let mut cut = Cut {
@@ -196,16 +207,18 @@ impl<'a> Cut<'a> {
         let (Some(conn), Consistency::Unknown) = (source.conn(), &cut.consistency) else {
             return Ok(cut);
         };
+        for (path, err) in failed {
+            cut.changes.insert(TreeOrder(path.clone()), Err(err.at(path)));
+        }
         let mut cells = cut.watch(conn, options).await?;
         let roots: Vec<_> = cells.iter().flat_map(|cell| cell.roots.clone()).collect();
         let identities = try_join_all(roots.iter().map(|it| root_identity(source, it))).await?;
-        cut.scan(conn, options, &mut cells, &mut on_node).await?;
+        let mut problem = cut.scan(conn, options, &mut cells, &mut on_node).await?;
 
         let searches: Vec<_> = cells.iter_mut().map(|cell| cut.settle(conn, cell)).collect();
         let results: Vec<_> =
             stream::iter(searches).buffered(MAX_CONCURRENT_CELLS).try_collect().await?;
         let mut zxids = Vec::new();
-        let mut problem = None;
         for (cell, result) in cells.into_iter().zip(results) {
             cut.changes.extend(cell.changes);
             match result {
@@ -269,17 +282,19 @@ impl<'a> Cut<'a> {
             }
             list => list?,
         };
-        let roots = list.split(conn, &self.scope).await?;
+        let mut roots = list.split(conn, &self.scope).await?;
+        roots.retain(|root| !self.changes.contains_key(&TreeOrder(root.clone())));
         if self.scope.roots.contains(&ZkPath::root()) && !roots.contains(&ZkPath::root()) {
             self.exclude(Reserved::at(conn, &ZkPath::root()).await?);
         }
-        let probes =
-            roots.iter().map(|root| try_join(conn.session(root), Reserved::at(conn, root)));
+        let probes = roots.iter().map(|root| {
+            try_join3(conn.session(root), Reserved::at(conn, root), list.check_root(conn, root))
+        });
         let probes = join_all(probes).await;
         let mut cells = BTreeMap::<_, Vec<ZkPath>>::new();
         for (root, probe) in roots.into_iter().zip(probes) {
             match probe {
-                Ok((session, reserved)) => {
+                Ok((session, reserved, ())) => {
                     self.exclude(reserved);
                     cells.entry(list.history_of(&root, &session)).or_default().push(root);
                 }
@@ -299,13 +314,14 @@ impl<'a> Cut<'a> {
         self.origin.ensembles.extend(reserved.ensembles);
     }
 
+    /// Reads the nodes into the spool. Returns why they allow no cut, if they do not match the watched roots.
     async fn scan(
         &mut self,
         conn: &dyn Conn,
         options: CutOptions<'_>,
         cells: &mut [CellCut],
         on_node: &mut (dyn FnMut() + Send),
-    ) -> Result<(), Error> {
+    ) -> Result<Option<String>, Error> {
         let mut excluded = self.scope.excluded.clone();
         excluded.extend(self.changes.keys().map(|unreadable| unreadable.0.clone()));
         let scan = ScanOptions { acl: !options.no_acl, excluded, ..ScanOptions::default() };
@@ -316,10 +332,12 @@ impl<'a> Cut<'a> {
         let mut spool = Spool::new().map_err(spool_error)?;
         let mut cell_of_root = HashMap::new();
         for (index, cell) in cells.iter().enumerate() {
-            cell_of_root.extend(cell.roots.iter().map(|root| (root.to_string(), index)));
+            cell_of_root
+                .extend(cell.roots.iter().map(|root| (root.to_string(), (index, root.clone()))));
         }
         let requests_acls = !options.no_acl && options.base.is_none();
-        // The nodes above the cells come first. Each later node is in the root that came last.
+        let mut problem = None;
+        // The last watched root, with the index of its cell.
         let mut current = None;
         while let Some(entry) = entries.next().await {
             let path = match &entry {
@@ -328,8 +346,14 @@ impl<'a> Cut<'a> {
                 // More than this subtree may be missing.
                 Err(err) => return Err(err.clone()),
             };
-            current = cell_of_root.get(path).copied().or(current);
-            let mut cell = current.and_then(|index| cells.get_mut(index));
+            current = cell_of_root.remove(path).or(current);
+            if let Ok(entry) = &entry {
+                current.take_if(|(_, root)| !entry.path.is_in(root));
+                if current.is_none() && !looks_virtual(&entry.stat) {
+                    problem.get_or_insert_with(|| format!("{path} was read without a watch"));
+                }
+            }
+            let mut cell = current.as_ref().and_then(|(index, _)| cells.get_mut(*index));
             if let Ok(entry) = &entry {
                 on_node();
                 if let Some(CellCut { tracker: Ok(tracker), nodes, single_requests, .. }) =
@@ -353,7 +377,8 @@ impl<'a> Cut<'a> {
         }
         spool.flush().map_err(spool_error)?;
         self.scanned = Some(spool);
-        Ok(())
+        let unseen = cell_of_root.into_keys().min();
+        Ok(problem.or(unseen.map(|root| format!("{root} was deleted while the tree was read"))))
     }
 
     /// Finds the cut of `cell`. Returns its zxid, or why there is none.
@@ -417,28 +442,28 @@ impl<'a> Cut<'a> {
         let (mut stale, mut counter) = (Vec::new(), ChildCounter::default());
         let mut nodes = nodes.peekable();
         while nodes.peek().is_some() {
-            let (mut reads, mut stats) = (Vec::new(), Vec::new());
+            let mut scanned = Vec::new();
             for node in nodes.by_ref().take(CHECKED_NODES) {
                 let (path, entry) = node.map_err(spool_error)?;
                 let stat = entry.ok().map(|entry| entry.stat);
                 let is_whole = !tracker.scope().excluded.iter().any(|it| it.is_in(&path));
                 counter.enter(&path, stat.filter(|_| is_whole).map(|it| it.num_children));
                 if let Some(stat) = stat {
-                    reads.push(Read::Exists(path));
-                    stats.push(stat);
+                    scanned.push((path, stat));
                 }
             }
-            let (mut replies, mut stats) = (tree::read(conn, reads), stats.into_iter());
-            while let (Some(reply), Some(old)) = (replies.next().await, stats.next()) {
-                match reply? {
-                    (path, Ok(ReadReply::Exists(Some(new)))) if new.czxid == old.czxid => {
+            let sizes: Vec<_> = scanned.iter().map(|(path, stat)| (path, is_large(stat))).collect();
+            let replies = stats_by_size(conn, &sizes).await;
+            for ((path, old), reply) in scanned.into_iter().zip(replies) {
+                match reply {
+                    Ok(ReadReply::Exists(Some(new))) if new.czxid == old.czxid => {
                         let has_new_acl = self.has_acls && new.aversion != old.aversion;
                         if has_new_acl || tracker.has_missed_children(&path, &old, &new) {
                             stale.push(path);
                         }
                     }
-                    (path, Err(err)) if err.kind() == ErrorKind::NoAuth => stale.push(path),
-                    (_, reply) => drop(reply?),
+                    Err(err) if err.kind() == ErrorKind::NoAuth => stale.push(path),
+                    reply => drop(reply?),
                 }
             }
         }
@@ -548,6 +573,10 @@ impl Source for Cut<'_> {
 
     fn origin(&self) -> Origin {
         self.origin.clone()
+    }
+
+    fn missing(&self) -> &[ZkPath] {
+        self.source.missing()
     }
 
     fn has_stats(&self) -> bool {

@@ -37,6 +37,7 @@ use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_lin
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
 use crate::model::{Error, ErrorKind, IntoPath, ZkPath};
 use crate::sys::files;
+use crate::tree::origin::is_mount;
 use crate::tree::{
     Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source, depth_first, hidden_acl,
 };
@@ -70,7 +71,7 @@ pub struct BackupOptions {
 /// A live source is read as a [`Cut`]. For other [options](CutOptions), pass your own cut.
 ///
 /// `report` gets each node that was read, and each error that makes the backup partial: missing permissions,
-/// or a cell that is unreachable from the start.
+/// or a cell that is unreachable from the start or has no root node.
 ///
 /// # Errors
 ///
@@ -147,6 +148,7 @@ pub struct Archive {
     header: HeaderLine,
     scope: Scope,
     nodes: usize,
+    missing: Vec<ZkPath>,
 }
 
 impl Archive {
@@ -157,9 +159,12 @@ impl Archive {
     /// `Input` if the file cannot be read, is damaged or incomplete, or has a newer version.
     pub fn open(name: impl AsRef<Path>) -> Result<Self, Error> {
         let mut archive = Archive::open_unchecked(name.as_ref())?;
-        let count = || {
+        let mut count = || {
             let (mut reader, mut nodes) = (BackupReader::new(&archive.file)?, 0);
-            while reader.next()?.is_some() {
+            while let Some((path, entry)) = reader.next()? {
+                if entry.is_err() && (is_mount(&path) || archive.scope.roots.contains(&path)) {
+                    archive.missing.push(path);
+                }
                 nodes += 1;
             }
             Ok(nodes)
@@ -179,7 +184,7 @@ impl Archive {
             let reader = BackupReader::new(&file)?;
             let (scope, header) = (reader.scope(), reader.header.clone());
             drop(reader);
-            Ok(Archive { name: name.into(), file, header, scope, nodes: 0 })
+            Ok(Archive { name: name.into(), file, header, scope, nodes: 0, missing: Vec::new() })
         };
         open().map_err(|err| read_error(name, &err))
     }
@@ -264,6 +269,10 @@ impl Source for Archive {
 
     fn origin(&self) -> Origin {
         self.header.origin()
+    }
+
+    fn missing(&self) -> &[ZkPath] {
+        &self.missing
     }
 
     fn has_stats(&self) -> bool {

@@ -27,6 +27,7 @@ use futures::stream::StreamExt as _;
 
 use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Rebase, Stat, ZkPath, null};
 use crate::sys::files;
+use crate::tree::origin::is_above_cells;
 use crate::tree::{
     Consistency, Entry, ScanOptions, Source, hidden_acl, matches_any, scope_without_reserved,
 };
@@ -76,7 +77,7 @@ pub struct WrittenSnapshot {
     pub ttl_nodes: usize,
     /// The size of the largest node data in bytes, which the servers' `jute.maxbuffer` must allow.
     pub max_data_length: usize,
-    /// The ancestors that the source lacks. They are empty, and open to all clients.
+    /// The ancestors that the source lacks, or has as virtual nodes. They are empty, and open to all clients.
     pub ancestors: Vec<ZkPath>,
 }
 
@@ -228,6 +229,11 @@ impl<'a> TreeWriter<'a> {
         while self.branch.pop_if(|last| !path.is_in(last) || path == *last).is_some() {}
         if path.parent().as_ref() != self.branch.last() {
             self.add_ancestors(&path)?;
+        }
+        if is_above_cells(entry) {
+            self.written.ancestors.push(path.clone());
+            let stat = Stat { cversion: entry.stat.num_children, ..self.new_stat };
+            return self.write(path, &[], &[], stat);
         }
         let acl = if self.options.no_acl { &[] } else { checked_acl(entry)? };
         let stat = if self.has_stats { entry.stat } else { self.new_stat };

@@ -44,6 +44,8 @@ pub struct CellsBuilder {
     pub(super) max_request: Option<usize>,
     pub(super) null_data: bool,
     pub(super) allow_read_only: bool,
+    /// The cells that count as new while their roots are missing.
+    pub(super) new_cells: Vec<crate::model::CellName>,
     pub(super) tls: Option<Tls>,
     pub(super) auth: Vec<Auth>,
     environment: Environment,
@@ -69,6 +71,7 @@ impl CellsBuilder {
             max_request: None,
             null_data: false,
             allow_read_only: false,
+            new_cells: Vec::new(),
             tls: None,
             auth: Vec::new(),
             environment: Environment::real(),
@@ -288,6 +291,11 @@ impl CellsBuilder {
             || config_error("", "this user has no home directory; name a file with --config");
         let target = named.or_else(|| self.environment.user_file()).ok_or_else(no_home)?;
         for file in system_file.into_iter().chain([&target]).filter(|file| file.exists()) {
+            if file.metadata().is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES)
+                && std::fs::read(file).is_ok_and(|text| text.trim_ascii().is_empty())
+            {
+                continue;
+            }
             let (entries, _) = self.clone().config_file(file).read()?;
             if entries.cells.contains_key(cell.as_str()) {
                 let why = format!(

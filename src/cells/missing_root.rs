@@ -1,7 +1,7 @@
 //! Decides whether a cell without its root node is new, or configured wrongly.
 
 use super::{Address, CellConfig, Cells};
-use crate::model::{Children, Error, ErrorKind};
+use crate::model::{Children, Error, ErrorKind, Stat};
 
 /// The top-level nodes that ZooKeeper, ClickHouse Keeper and zkcells create for themselves.
 const RESERVED: [&str; 3] = ["zookeeper", "keeper", "zkcells"];
@@ -27,6 +27,16 @@ impl TopLevel {
         }
     }
 
+    /// Leaves out `/zk` if its `stat` shows no children. Only a cell in it is evidence of Vitess's layout.
+    pub(crate) fn without_empty_zk(mut self, stat: Option<Stat>) -> TopLevel {
+        if let TopLevel::Names(names) = &mut self
+            && stat.is_some_and(|stat| stat.num_children == 0)
+        {
+            names.retain(|name| name != "zk");
+        }
+        self
+    }
+
     /// Describes the nodes of applications, apart from `own`. Returns `None` if there are none.
     pub(crate) fn other_nodes(&self, own: Option<&str>) -> Option<String> {
         let names = match self {
@@ -50,6 +60,7 @@ impl CellConfig {
     /// Whether the root of the cell can be missing, and is checked. `zk global init` sets up replicated cells.
     pub(crate) fn may_lack_root(&self) -> bool {
         match &self.address {
+            _ if self.is_new => false,
             Address::Zk(hosts) => !hosts.on_servers(self.mount().to()).is_root(),
             Address::Memory(_) => !self.mount().to().is_root(),
             Address::Replicated(_) => false,
@@ -58,7 +69,10 @@ impl CellConfig {
 
     /// Explains why the root of this cell should not be missing. Returns `None` if the cell is just new.
     pub(crate) fn explain_missing_root(&self, top: &TopLevel) -> Option<String> {
-        let create = format!("or start a new tree with `zk touch {}`", Cells::path_of(&self.name));
+        let create = format!(
+            "or start a new tree with `zk touch {}` directly, not through a gateway",
+            Cells::path_of(&self.name)
+        );
         if let (TopLevel::NoChroot, Address::Zk(hosts)) = (top, &self.address) {
             let chroot = hosts.chroot();
             return Some(format!(

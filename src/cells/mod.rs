@@ -148,6 +148,8 @@ pub struct CellConfig {
     pub null_data: bool,
     /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::allow_read_only).
     pub allow_read_only: bool,
+    /// Whether a missing root may be created, whatever else the ensemble has.
+    pub(crate) is_new: bool,
     /// The index of this ensemble in a replicated cell, from 0.
     pub(crate) replica: usize,
     /// The in-memory ensembles of this configuration.
@@ -168,6 +170,7 @@ impl CellConfig {
             max_request: None,
             null_data: false,
             allow_read_only: false,
+            is_new: false,
             replica: 0,
             embedded: Embedded::default(),
         }
@@ -231,6 +234,14 @@ impl Cells {
         if !auth.is_empty() {
             settings.auth = auth;
         }
+        settings.build_with(self.0.embedded.clone())
+    }
+
+    /// Returns this configuration, in which `cells` are empty rather than wrong while their roots are missing.
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_new_cells(&self, cells: Vec<CellName>) -> Result<Cells, Error> {
+        let mut settings = self.settings();
+        settings.new_cells = cells;
         settings.build_with(self.0.embedded.clone())
     }
 
@@ -306,7 +317,7 @@ impl Cells {
     }
 
     /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
-    #[cfg(feature = "serve")]
+    #[cfg(any(feature = "cli", feature = "serve"))]
     pub(crate) fn wrong_local_cell(&self) -> Option<Error> {
         self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
     }
@@ -365,6 +376,7 @@ impl Cells {
         let Some(entry) = entry else { return Err(self.unknown_cell_error(cell, &name)) };
         let CellTable { settings, embedded, .. } = &*self.0;
         Ok(CellConfig {
+            is_new: settings.new_cells.contains(&name),
             name,
             session_timeout: settings.session_timeout.or(entry.session_timeout),
             max_request: settings.max_request.or(entry.max_request),

@@ -158,6 +158,14 @@ impl Context {
         ))
     }
 
+    /// Returns a connection on which the missing roots of `cells` are no error.
+    pub(super) fn connect_new_cells(&self, cells: Vec<CellName>) -> Result<Arc<dyn Conn>, Error> {
+        let cells = self.cells.with_new_cells(cells)?;
+        let conn = connect::open(cells, self.is_single_ensemble, self.give_up_after)?;
+        Ok(self
+            .close_at_end("new cells", Arc::new(WithTimeout::new(Reorderable(conn), self.timeout))))
+    }
+
     /// Registers `conn` to be closed at the end of the command, and returns it.
     ///
     /// If `name` is already registered, returns that earlier connection instead.
@@ -230,7 +238,7 @@ impl Context {
     }
 
     /// Whether `err` is about a cell that `/zk` lists, but whose nodes the configuration does not lead to.
-    fn is_unusable_cell(&self, err: &Error) -> bool {
+    pub(super) fn is_unusable_cell(&self, err: &Error) -> bool {
         let cell = ZkPath::new(err.path()).and_then(|path| Cells::cell_of(&path));
         err.is_misconfigured_cell()
             && cell.is_ok_and(|cell| cell.is_local() || self.cells.listed().contains(&cell))

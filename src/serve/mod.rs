@@ -309,7 +309,8 @@ impl ServerOptions {
     pub async fn with_nodes(mut self, source: &dyn Source) -> Result<Self, Error> {
         let Scope { roots, excluded } = crate::tree::origin::scope_without_reserved(source).await?;
         let options = ScanOptions { excluded, ..ScanOptions::default().with_acl() };
-        let nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
+        let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
+        nodes.retain(|node| !crate::tree::origin::is_above_cells(node));
         self.tree = InitialTree::Saved(nodes.into());
         self.quorum.reset(&self.tree)?;
         Ok(self)

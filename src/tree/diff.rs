@@ -78,6 +78,11 @@ pub trait Source: Send + Sync {
         Origin::default()
     }
 
+    /// Returns the roots and cells that a partial backup lacks. A comparison does not read them in its target.
+    fn missing(&self) -> &[ZkPath] {
+        &[]
+    }
+
     /// Whether entries have the whole [`Stat`](crate::Stat). Backups of format 1 only have sequence counters.
     fn has_stats(&self) -> bool {
         true
@@ -279,6 +284,13 @@ pub(crate) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
     (to_target, Scope { roots, excluded })
 }
 
+/// Returns the part of `target` that is read for a comparison with `source`.
+pub(crate) fn compared_scope(source: &dyn Source, target: &Scope) -> Scope {
+    let (to_target, mut scope) = common_scope(source.scope(), target);
+    scope.excluded.extend(rebase_all(source.missing(), &to_target));
+    scope
+}
+
 fn rebase_all(paths: &[ZkPath], by: &Rebase) -> Vec<ZkPath> {
     paths.iter().filter_map(|path| by.apply(path)).collect()
 }
@@ -328,10 +340,11 @@ async fn open_pairs<'a>(
         return Err(no_acls(&bare.scope().top()));
     }
     let (to_target, common) = common_scope(source.scope(), target.scope());
+    let compared = compared_scope(source, target.scope());
     let to_source = to_target.inverse();
     let (in_source, in_target) = tokio::try_join!(
         Reserved::find(source.conn(), source.scope()),
-        Reserved::find(target.conn(), &common)
+        Reserved::find(target.conn(), &compared)
     )?;
     let counters = aspects.counters.then(|| (Counters::of(source), Counters::of(target)));
     let options = |excluded| ScanOptions { acl: aspects.acl, excluded, ..ScanOptions::default() };
@@ -339,7 +352,7 @@ async fn open_pairs<'a>(
     let source = source.entries(source.scope().roots.clone(), options(excluded));
     let source = refuse_reserved(source, rebase_all(&in_target.subtrees, &to_source));
     let target =
-        target.entries(common.roots, options([common.excluded, in_target.subtrees].concat()));
+        target.entries(compared.roots, options([compared.excluded, in_target.subtrees].concat()));
     let target =
         refuse_reserved(target, rebase_all(&in_source.subtrees, &to_target)).filter(|entry| {
             future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))

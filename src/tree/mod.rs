@@ -32,6 +32,8 @@ mod read;
 mod remove;
 mod rename;
 mod scan;
+#[cfg(any(feature = "archive", feature = "serve"))]
+pub(crate) mod stats;
 mod sync;
 mod versions;
 mod walk;
@@ -41,7 +43,7 @@ pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
 pub use diff::{Aspects, Consistency, Pair, Scope, Source, Subtree, diff};
 #[cfg(feature = "cli")]
-pub(crate) use diff::{common_scope, no_acls, pairs};
+pub(crate) use diff::{common_scope, compared_scope, no_acls, pairs};
 pub(crate) use follow::{Rewatch, WatchConsumer, follow};
 #[cfg(feature = "archive")]
 pub(crate) use origin::scope_without_reserved;

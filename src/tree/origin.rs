@@ -5,7 +5,7 @@
 
 use std::time::SystemTime;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use super::diff::{Scope, Source};
@@ -61,25 +61,60 @@ fn if_visible<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     }
 }
 
+/// Whether `stat` has children and nothing else. Apart from those of a new server, real children leave a trace.
+pub(crate) fn looks_virtual(stat: &Stat) -> bool {
+    stat.num_children > 0 && *stat == (Stat { num_children: stat.num_children, ..Stat::default() })
+}
+
+/// Whether `entry` is a saved virtual node above the cells. Its stat and its read-only ACL do not fit a real node.
+#[cfg(any(feature = "archive", feature = "serve"))]
+pub(crate) fn is_above_cells(entry: &super::Entry) -> bool {
+    (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
+}
+
 /// The virtual node whose children are the cells, on a `MetaConn` or on the main port of a gateway.
 pub(crate) struct CellList(Option<ZkPath>);
 
 impl CellList {
     /// Looks for the list at `/zk`, and at `/`, where the chroot `/zk` puts it.
     pub(crate) async fn find(conn: &dyn Conn) -> Result<Self, Error> {
-        let paths = [ZkPath::new(Cells::PREFIX)?, ZkPath::root()];
-        let stats = join_all(paths.iter().map(|path| conn.exists(path))).await;
-        for (path, stat) in paths.into_iter().zip(stats) {
-            let Some(stat) = if_visible(stat)?.flatten() else { continue };
-            // Apart from those of a new server, real children leave a trace in the stat of their parent.
-            if stat.num_children > 0
-                && stat == (Stat { num_children: stat.num_children, ..Stat::default() })
-                && (!path.is_root() || Reserved::at(conn, &path).await?.ensembles.is_empty())
-            {
-                return Ok(CellList(Some(path)));
-            }
+        let list = ZkPath::new(Cells::PREFIX)?;
+        let root = ZkPath::root();
+        let (of_list, of_root, of_quota) =
+            tokio::join!(conn.exists(&list), conn.exists(&root), conn.exists("/zookeeper/quota"));
+        let of_list = if_visible(of_list)?.flatten();
+        let of_root = if_visible(of_root)?.flatten();
+        // A snapshot can give a real node any stat. But a virtual node has no real parent, and a gateway no quotas.
+        if if_visible(of_quota)?.flatten().is_some()
+            || of_root.is_some_and(|it| !looks_virtual(&it))
+        {
+            return Ok(CellList(None));
         }
-        Ok(CellList(None))
+        if of_list.is_some_and(|it| looks_virtual(&it)) {
+            return Ok(CellList(Some(list)));
+        }
+        let is_list = of_root.is_some() && Reserved::at(conn, &root).await?.ensembles.is_empty();
+        Ok(CellList(is_list.then_some(root)))
+    }
+
+    /// Fails with `NoCellRoot` if `path` is a cell without a root node.
+    ///
+    /// Connections take such a cell for a new one, but its nodes may have been lost.
+    #[cfg(feature = "archive")]
+    pub(crate) async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
+        if self.0.is_some() && self.0 == path.parent() && conn.exists(path).await?.is_none() {
+            let why = format!(
+                "the cell is new, or its nodes were deleted; if it is new, run `zk touch {path}`"
+            );
+            return Err(Error::new("exists", path, ErrorKind::NoCellRoot).with_detail(why));
+        }
+        Ok(())
+    }
+
+    /// Returns the paths of the cells.
+    pub(crate) async fn cells(&self, conn: &dyn Conn) -> Result<Vec<ZkPath>, Error> {
+        let Some(list) = &self.0 else { return Ok(Vec::new()) };
+        Ok(conn.children(list).await?.names.iter().map(|name| list.child(name)).collect())
     }
 
     /// Returns a key that is equal for paths in one cell. Only they share zxids and transactions.
@@ -98,9 +133,7 @@ impl CellList {
         let mut roots = Vec::new();
         for root in &scope.roots {
             match &self.0 {
-                Some(list) if list.is_in(root) => {
-                    roots.extend(conn.children(list).await?.names.iter().map(|it| list.child(it)));
-                }
+                Some(list) if list.is_in(root) => roots.extend(self.cells(conn).await?),
                 _ => roots.push(root.clone()),
             }
         }
@@ -123,6 +156,8 @@ pub(super) async fn is_one_cell(
 /// The parts of a live tree that belong to its servers, and that are neither copied, compared nor deleted.
 #[derive(Default)]
 pub(crate) struct Reserved {
+    /// The tops of chroots, cells and whole ensembles.
+    pub(crate) mounts: Vec<ZkPath>,
     /// The tops of whole ensembles.
     pub(crate) ensembles: Vec<ZkPath>,
     pub(crate) subtrees: Vec<ZkPath>,
@@ -139,7 +174,9 @@ impl Reserved {
             tops.extend(cells.split(conn, scope).await?);
             tops.dedup();
         }
+        tops.retain(|top| scope.contains(top));
         for found in try_join_all(tops.iter().map(|top| Reserved::at(conn, top))).await? {
+            all.mounts.extend(found.mounts);
             all.ensembles.extend(found.ensembles);
             all.subtrees.extend(found.subtrees.into_iter().filter(|path| scope.contains(path)));
         }
@@ -166,6 +203,7 @@ impl Reserved {
         if !is_mount(top) {
             return Ok(found);
         }
+        found.mounts.push(top.clone());
         let [zookeeper, zkcells] = Scope::reserved(top);
         let (own, system, session, has_records) = tokio::join!(
             conn.exists(top),
@@ -193,7 +231,7 @@ impl Reserved {
 }
 
 /// Whether `path` may be the top of a chroot or of a cell.
-pub(super) fn is_mount(path: &ZkPath) -> bool {
+pub(crate) fn is_mount(path: &ZkPath) -> bool {
     path.parent().is_none_or(|parent| parent == Cells::PREFIX)
 }
 

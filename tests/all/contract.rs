@@ -199,7 +199,7 @@ impl Subject for Meta {
                     share(&plain, "/zk").await?;
                     plain.close().await?;
                 }
-                _ => share(&memory.connect(), "/zk").await?,
+                _ => zkcells::tree::ensure_path(&memory.connect(), "/zk/retired").await?,
             }
             let dialer = Arc::new(Dials { memory, auth });
             Ok(Arc::new(MetaConn::with_dialers(cells, vec![dialer])) as Arc<dyn Conn>)

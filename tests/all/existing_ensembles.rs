@@ -6,12 +6,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use zkcells::recipes::Lock;
 use zkcells::serve::{Gateway, Limits, Server};
-use zkcells::testing::proxy::FaultProxy;
+use zkcells::testing::proxy::{Direction, FaultProxy};
+use zkcells::wire::OpCode;
 use zkcells::{
-    CellName, Cells, ConnExt as _, Error, ErrorKind, Hosts, MetaConn, Mode, Multi, SessionOptions,
-    WithTimeout, ZkConn, tree, wildcard,
+    CellName, Cells, ConnExt as _, Error, ErrorKind, Hosts, MetaConn, Mode, Multi, Read,
+    SessionOptions, WithTimeout, ZkConn, ZkPath, tree, wildcard,
 };
 
+use crate::support::command::{Workdir, outcome};
 use crate::support::servers::ask;
 use crate::support::until;
 
@@ -197,4 +199,62 @@ async fn a_gateway_accepts_the_largest_request_of_its_cells() {
     let options = SessionOptions::default().with_max_request(4 << 20);
     let conn = ZkConn::connect(&gateway.address().to_string(), options).await.unwrap();
     conn.create("/zk/prod/a", vec![0; 2 << 20], Mode::Persistent).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_empty_zk_beside_other_nodes_does_not_make_a_cell_new() {
+    let server = server_with(json!({ "/kafka": "", "/zk": "" })).await;
+    let cells = cells(json!({ "prod": server.connect_string() }));
+    assert_names(MetaConn::new(cells.clone()).children("/zk/prod").await, "have /kafka, but");
+    let options = Gateway::to(cells);
+    assert_names(options.check().await.pop().map_or(Ok(()), Err), "not through a gateway");
+    let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
+    let http = gateway.http("127.0.0.1:0", String::new).await.unwrap().to_string();
+    let request = "GET /v1/cells HTTP/1.0\r\nHost: localhost\r\n\r\n";
+    until("the check", || async { ask(&http, request).await.contains("root is missing") }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_cell_is_added_to_an_empty_file_and_needs_no_local_cell() {
+    let server = in_use().await;
+    let work = Workdir::new("\n");
+    let (code, _, said) = work.run(&["cells", "add", "prod", &server.connect_string()]);
+    assert_eq!(code, Some(0), "{said}");
+    let listed = work.zk(&["cells"]).env_remove("ZK_CLIENT_LOCAL_CELL").output().unwrap();
+    assert_eq!(outcome(listed).2, "");
+    assert!(work.run(&["cells"]).2.contains("the local cell is nyc"));
+}
+
+/// Returns the paths in each multi-read that `proxy` has seen.
+fn multi_reads(proxy: &FaultProxy) -> Vec<Vec<String>> {
+    let mut log = proxy.log();
+    log.retain(|it| it.direction == Direction::ToServer && it.op == Some(OpCode::MultiRead));
+    log.into_iter().map(|it| it.paths).collect()
+}
+
+#[tokio::test]
+async fn a_multi_read_asks_for_the_data_of_at_most_32_nodes() {
+    let server = in_use().await;
+    let proxy = FaultProxy::to(&server.connect_string()).await.unwrap();
+    let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
+    for read in [Read::Get, Read::Exists] {
+        conn.read_many(vec![read(ZkPath::new("/kafka").unwrap()); 1000]).await.unwrap();
+    }
+    assert_eq!(multi_reads(&proxy).iter().map(Vec::len).max(), Some(32));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_of_a_directory_of_files_is_not_read_for_its_stats() {
+    let files = (0..40).map(|n| (format!("/app/files/{n}"), "x".repeat(5000)));
+    let server = server_with(files.collect()).await;
+    let proxy = FaultProxy::to(&server.connect_string()).await.unwrap();
+    let work = Workdir::new("{}");
+    // `who` lists the children of each node, and `backup` reads its data.
+    for command in [&["who", "/app"][..], &["who", "/app/files"], &["backup", "/app", "-o", "f"]] {
+        proxy.clear_log();
+        assert_eq!(work.run(&[&["--server", &proxy.addr()], command].concat()).0, Some(0));
+        let paths = multi_reads(&proxy).concat();
+        let reads = paths.iter().filter(|path| path.starts_with("/app/files/")).count();
+        assert_eq!(reads, 40, "{command:?}");
+    }
 }

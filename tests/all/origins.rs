@@ -1,9 +1,15 @@
 //! Backups and copies of chroots, whole ensembles and cells behind a gateway, and what a backup says about itself.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use zkcells::Cells;
+use zkcells::archive::{Cut, CutOptions};
+use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::serve::{Gateway, Server};
+use zkcells::testing::Intercept;
+use zkcells::tree::{Consistency, Source as _, Subtree};
+use zkcells::{Cells, ErrorKind, MemoryQuorum, Pending, Stat};
 
 use crate::support::command::Workdir;
 
@@ -43,6 +49,17 @@ impl Site {
         let (code, output, errors) = self.dir.run(&Vec::from_iter(line.split(' ')));
         assert_eq!(code, Some(expected), "{line}: {output}{errors}");
         (output + &errors).replace(&host, "HOST")
+    }
+
+    /// Replaces the configuration of the command, but not of the gateway.
+    fn configure(&self, config: Value) {
+        let config = config.to_string().replace("HOST", &self.server.address().to_string());
+        std::fs::write(self.dir.dir.join("cells.json"), config).unwrap();
+    }
+
+    /// Configures the cell `a` as `entry`, and the cell `nyc` as the node `/cfg`.
+    fn configure_a(&self, entry: Value) {
+        self.configure(json!({"a": entry, "nyc": {"addrs": "HOST", "root": "/cfg"}}));
     }
 
     #[track_caller]
@@ -85,7 +102,7 @@ fn a_node_whose_name_the_target_reserves_is_reported() {
     let site = Site::new();
     site.zk("--server HOST/cfg backup / -o cfg", 0);
     assert!(site.zk("restore cfg zk://memory:/ --keep --yes", 3).contains("/zookeeper"));
-    assert!(site.zk("restore cfg --data-dir data", 1).contains("/zookeeper"));
+    assert!(site.zk("restore cfg / --data-dir data", 1).contains("/zookeeper"));
     site.zk("restore cfg zk://memory:/ --keep --yes --exclude zookeeper --exclude zkcells", 0);
 }
 
@@ -194,4 +211,154 @@ fn a_replicated_cell_with_one_chroot_refuses_a_node_called_zookeeper() {
     std::fs::write(sites[0].dir.dir.join("cells.json"), config.to_string()).unwrap();
     sites[0].zk("global init nyc --take-over", 0);
     assert!(sites[0].zk("create /zk/nyc/zookeeper lost", 1).contains("use another name"));
+}
+
+/// Returns the consistency of a cut of `/`, whose `/zk` has a blank stat. `exists` fails for the `hidden` paths.
+async fn cut_with_blank_zk(hidden: &'static [&str]) -> Consistency {
+    let quorum = MemoryQuorum::from_json(r#"{"/zk/a": "", "/zk/b": "", "/zz": ""}"#).unwrap();
+    let conn = Intercept::new(Arc::new(quorum.connect())).on(move |request| match request.op {
+        Op::Exists(_) if request.path == "/zk" => {
+            let stat = Stat { num_children: 2, ..Stat::default() };
+            Some(Pending::ready(Ok(Reply::Exists(Some(stat), None))))
+        }
+        Op::Exists(_) if hidden.contains(&request.path.as_str()) => {
+            Some(Pending::ready(Err(request.error(ErrorKind::BadPath))))
+        }
+        _ => None,
+    });
+    let live = Subtree::at(&*conn, "/").unwrap();
+    Cut::take(&live, CutOptions::default(), || {}).await.unwrap().consistency()
+}
+
+#[tokio::test]
+async fn a_real_node_with_a_blank_stat_is_no_list_of_cells() {
+    let found = cut_with_blank_zk(&[]).await;
+    assert!(matches!(&found, Consistency::At(zxids) if zxids[0].0 == "/"), "{found:?}");
+}
+
+#[tokio::test]
+async fn a_tree_with_unwatched_nodes_has_no_cut() {
+    let found = cut_with_blank_zk(&["/", "/zookeeper/quota"]).await;
+    assert!(matches!(found, Consistency::Inconsistent(_)), "{found:?}");
+}
+
+#[test]
+fn the_list_of_cells_becomes_an_ordinary_node_on_new_servers() {
+    let site = Site::new();
+    site.configure(json!({"nyc": "HOST", "sjc": "HOST"}));
+    site.zk("create /zk/nyc", 0);
+    site.zk("create /zk/sjc", 0);
+    site.zk("backup /zk -o all", 0);
+    assert!(site.zk("restore all --data-dir data", 0).contains("open to all clients: / /zk\n"));
+    let saved = site.backup("--offline data /zk");
+    assert!(!saved.contains(r#""stat":[0,"#) && !saved.contains(r#""acl""#), "{saved}");
+    let zk = env!("CARGO_BIN_EXE_zk");
+    site.zk(&format!("serve --memory --port 0 --tree all -- {zk} create /zk/new"), 0);
+}
+
+#[test]
+fn a_target_with_the_nodes_of_servers_counts_as_an_ensemble_whatever_their_zxids() {
+    let site = Site::new();
+    site.zk("--server HOST create /cfg/zookeeper/quota", 0);
+    site.zk("--server HOST/foreign backup / -o foreign", 0);
+    assert!(site.zk("--server HOST/cfg restore foreign / --yes", 2).contains("--force-top"));
+    site.zk("--server HOST/cfg backup / -o own", 0);
+    site.zk("--server HOST/cfg restore own --yes", 0);
+}
+
+#[test]
+fn a_cell_that_loses_its_root_behind_a_gateway_makes_backups_partial() {
+    let site = Site::new();
+    site.zk("--server GATEWAY create -p /zk/sjc/kafka", 0);
+    site.zk("--server GATEWAY backup /zk -o all", 0);
+    site.zk("--server GATEWAY rm -r --force-top /zk/sjc", 0);
+    for path in ["/zk", "/", "/zk/*", "/zk/*/kafka"] {
+        let said = site.zk(&format!("--server GATEWAY backup {path} -o all"), 3);
+        assert!(said.contains("backup /zk/sjc") && said.contains("root is missing"), "{said}");
+        site.zk("--offline all stat /zk/sjc/kafka", 0);
+    }
+}
+
+#[test]
+fn a_backup_records_an_unusable_cell_and_its_restore_skips_that_cell() {
+    let site = Site::new();
+    for entry in ["127.0.0.1:1", "HOST", "memory:"] {
+        site.configure_a(json!(entry));
+        for path in ["/zk", "/zk/*/kafka", "/zk/*/k*"] {
+            let said = site.zk(&format!("backup {path} -o part"), 3);
+            assert_eq!(said.matches("backup /zk/a").count(), 1, "{said}");
+            site.zk("set /zk/nyc/kafka/hosts changed", 0);
+            assert!(site.zk("restore part --yes", 3).contains("the backup is partial"));
+            assert_eq!(site.zk("cat /zk/nyc/kafka/hosts", 0), "k");
+            std::fs::remove_file(site.dir.dir.join("part")).unwrap();
+        }
+    }
+    site.zk("backup /zk/{nyc,typo}/kafka -o part", 1);
+}
+
+#[test]
+fn a_restore_does_not_need_an_excluded_cell() {
+    let site = Site::new();
+    site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
+    site.zk("backup /zk -o all", 0);
+    for entry in [json!({"addrs": "127.0.0.1:1", "root": "/foreign"}), json!("HOST")] {
+        site.configure_a(entry);
+        site.zk("restore all --exclude a --yes", 0);
+    }
+}
+
+#[test]
+fn a_restore_creates_a_deleted_root_only_where_it_was_saved() {
+    let site = Site::new();
+    site.zk("--server HOST create -p /apps/a/b/c saved", 0);
+    for (addrs, root) in [("HOST", "/apps/a"), ("HOST/apps/a", "/")] {
+        site.configure_a(json!({"addrs": addrs, "root": root}));
+        for path in ["/zk", "/zk/a", "/zk/a/b/c"] {
+            site.zk(&format!("backup {path} -o saved"), 0);
+            site.zk("--server HOST rm -r /apps/a", 0);
+            assert!(site.zk("restore saved", 0).contains("create  /zk/a/b/c"));
+            site.zk("--server HOST stat /apps/a", 1);
+            site.zk("restore saved --yes", 0);
+            assert_eq!(site.zk("cat /zk/a/b/c", 0), "saved");
+        }
+    }
+    site.configure_a(json!({"addrs": "HOST", "root": "/typo"}));
+    assert!(site.zk("restore saved /zk/a/b/c --yes", 1).contains("root is missing"));
+}
+
+#[test]
+fn a_snapshot_has_the_paths_of_the_saved_servers() {
+    let site = Site::new();
+    let sources = ["/zk/all", "/zk/local/kafka", "--server HOST/cfg /kafka /zookeeper"];
+    for (number, source) in sources.iter().enumerate() {
+        site.zk(&format!("backup {source} -o saved"), 0);
+        site.zk(&format!("restore saved --data-dir {number}"), 0);
+        site.zk(&format!("--offline {number} cat /cfg/kafka/hosts"), 0);
+    }
+    site.zk("--server GATEWAY backup /zk/all -o saved", 0);
+    site.zk("restore saved --data-dir data", 2);
+    site.zk("backup /zk --exclude sjc -o saved", 0);
+    assert!(site.zk("restore saved --data-dir data", 2).contains("--only /zk/all"));
+    site.zk("restore saved --exclude all --data-dir data", 0);
+    site.zk("--offline data cat /cfg/kafka/hosts", 0);
+}
+
+#[test]
+fn cells_that_overlap_are_not_restored_together() {
+    let site = Site::new();
+    site.zk("backup /zk --exclude sjc -o all", 0);
+    site.zk("set /zk/nyc/kafka/hosts changed", 0);
+    for line in ["restore all --yes", "restore all --keep --yes", "sync all /zk --yes"] {
+        assert!(site.zk(line, 2).contains("--exclude nyc"));
+    }
+    assert!(site.zk("restore all --exclude nyc --yes", 0).contains("done: 1 set"));
+}
+
+#[test]
+fn a_refused_restore_suggests_the_saved_nodes_as_its_target() {
+    let site = Site::new();
+    site.zk("backup zk://HOST/cfg/kafka -o kafka", 0);
+    assert!(site.zk("--server HOST/cfg restore kafka", 2).contains("such as /kafka"));
+    site.zk("backup /zk --exclude sjc -o all", 0);
+    assert!(site.zk("restore all /zk/nyc", 2).contains("--only /zk/nyc"));
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use futures::future::join_all;
+
 use crate::archive::{self, Archive, BackupOptions, Cut, CutOptions, Format};
 use crate::cli::context::Context;
 use crate::cli::exit::{FAILED, Stop};
@@ -15,8 +17,10 @@ use crate::cli::term::output::print_message;
 use crate::cli::term::progress::Progress;
 use crate::cli::term::sync_report::zxids_text;
 use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind, ZkPath};
 use crate::tree::Consistency;
+use crate::tree::origin::{CellList, is_mount};
+use crate::wildcard::{Failed, Pattern};
 
 /// The arguments of `zk backup`.
 #[derive(Debug, clap::Args)]
@@ -32,9 +36,9 @@ It contains data, ACLs and stats, and says where and when it was made. Servers r
 container and TTL nodes as persistent nodes; see zk restore --container.
 
 An existing file is replaced only by a complete and consistent backup. If a subtree
-cannot be read, the tree is too busy, or the servers are older than 3.6, the file is
-marked as partial or inconsistent, and the exit code is 3. If FILE already exists,
-such a backup is written to FILE.partial.
+cannot be read, a cell has no root node, the tree is too busy, or the servers are
+older than 3.6, the file is marked as partial or inconsistent, and the exit code is 3.
+If FILE already exists, such a backup is written to FILE.partial.
 
 The tree is first copied to a temporary file in $TMPDIR.")]
 pub(crate) struct BackupArgs {
@@ -61,6 +65,60 @@ pub(crate) struct BackupArgs {
     paths: Vec<String>,
 }
 
+/// The subtrees of a backup.
+struct Selection {
+    roots: Vec<ZkPath>,
+    /// The roots that stand for the unknown matches in a cell that is down or has no root node.
+    failed: Vec<(ZkPath, Error)>,
+}
+
+/// Resolves `paths`, and reports the errors that a backup cannot record.
+async fn select(context: &mut Context, paths: Vec<String>) -> Result<Selection, Error> {
+    let conn = context.conn.clone();
+    let nodes = PathArgs { force: false, paths };
+    let mut failed = Vec::new();
+    let on_failed = |context: &mut Context, pattern: &Pattern, Failed { prefix, error }| {
+        let err = error.at(&prefix);
+        let is_cell = is_mount(&prefix) && !prefix.is_root();
+        if is_cell && (err.is_unavailable() || context.is_unusable_cell(&err)) {
+            failed.push((pattern.extend_to_wildcard(prefix), err));
+        } else {
+            context.report(err);
+        }
+    };
+    let found = target::resolve_with(context, &*conn, &nodes, on_failed).await;
+    let mut roots: Vec<_> = found.into_iter().map(|it| it.path).collect();
+    roots.extend(failed.iter().map(|(root, _)| root.clone()));
+
+    let patterns =
+        nodes.paths.iter().filter_map(|text| target::pattern(target::trimmed(text)).ok());
+    let patterns: Vec<_> = patterns.filter(|pattern| !pattern.is_literal()).collect();
+    if patterns.is_empty() || context.offline.is_some() || context.exit_code() != 0 {
+        return Ok(Selection { roots, failed });
+    }
+    // A cell without a match may have lost its root.
+    let list = CellList::find(&*conn).await?;
+    let mut unmatched = Vec::new();
+    for cell in list.cells(&*conn).await? {
+        if !roots.iter().any(|root| root.is_in(&cell)) {
+            let searched =
+                patterns.iter().filter(|it| it.matches(&cell) || it.matches_below(&cell));
+            unmatched
+                .extend(searched.map(|it| (cell.clone(), it.extend_to_wildcard(cell.clone()))));
+        }
+    }
+    let checks = join_all(unmatched.iter().map(|(cell, _)| list.check_root(&*conn, cell))).await;
+    for ((_, root), checked) in unmatched.into_iter().zip(checks) {
+        if let Err(err) = checked
+            && err.kind() != ErrorKind::NoAuth
+        {
+            roots.push(root.clone());
+            failed.push((root, err));
+        }
+    }
+    Ok(Selection { roots, failed })
+}
+
 pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), Stop> {
     let is_binary_on_terminal = context.out.is_terminal() && args.format != Format::Jsonl;
     if args.output == Path::new("-") && (context.out.is_json() || is_binary_on_terminal) {
@@ -69,14 +127,13 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
             err.with_detail("name a file, or use --format jsonl without --json"),
         ));
     }
-    let found = target::resolve(context, &PathArgs { force: false, paths: args.paths }).await;
-    // A backup can mark unreadable subtrees, but not the unknown matches of a pattern.
+    let Selection { roots, failed } = select(context, args.paths).await?;
     if context.exit_code() != 0 {
         context.exit_with(FAILED);
         print_message("no backup was written");
         return Ok(());
     }
-    let mut source = Location::saved_nodes(context, found.into_iter().map(|it| it.path).collect());
+    let mut source = Location::saved_nodes(context, roots);
     source.exclude(&args.exclude)?;
     let output = NewFile::create(&args.output)?;
     let options =
@@ -84,7 +141,7 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
     let base = args.base.map(Archive::open).transpose()?;
     let progress = Progress::new("nodes read");
     let cut_options = CutOptions { no_acl: args.no_acl, base: base.as_ref() };
-    let cut = Cut::take(&source, cut_options, || progress.add(1)).await?;
+    let cut = Cut::take_partial(&source, cut_options, failed, || progress.add(1)).await?;
     drop(progress);
     let (progress, mut ephemerals) = (Progress::new("nodes saved"), 0_usize);
     progress.add_total(cut.nodes());

@@ -1,12 +1,17 @@
 //! `zk sync` and `zk restore`: make a subtree match another tree.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use futures::future::join_all;
+use futures::stream::StreamExt as _;
+
 use crate::archive::SnapshotOptions;
+use crate::cells::{Address, Cells};
 use crate::cli::context::Context;
 use crate::cli::exit::Stop;
-use crate::cli::input::location::{Check, FilterArgs, Location, not_a_node, place_of};
+use crate::cli::input::location::{Check, FilterArgs, Location, not_a_node, place_of, places_of};
 use crate::cli::input::side::Side;
 use crate::cli::input::{address, target};
 use crate::cli::options::SideOptions;
@@ -15,10 +20,14 @@ use crate::cli::term::names::{display_name, is_node};
 use crate::cli::term::output::print_message;
 use crate::cli::term::snapshot_report;
 use crate::cli::term::sync_report::{self, GuardArgs};
-use crate::model::{Error, ErrorKind, Rebase, ZkPath};
+use crate::conn::ConnExt as _;
+use crate::model::{CellName, Error, ErrorKind, Rebase, ZkPath};
 use crate::tree::cut::some_of;
 use crate::tree::origin::Reserved;
-use crate::tree::{Origin, Place, Scope, Source as _, SyncOptions, common_scope};
+use crate::tree::{
+    Aspects, Origin, Place, ScanOptions, Scope, Source as _, SyncOptions, common_scope,
+    compared_scope,
+};
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]
@@ -69,7 +78,7 @@ not in the backup are deleted, unless the backup is partial. With --no-acl, new 
 get their cell's default ACL. A backup without ACLs needs that option.
 
 The plan says where and when the backup was made. If the saved paths now have another
-chroot or root, PATH is required.
+chroot or root, PATH is required. Otherwise the missing root of a cell is created.
 
 A restored node never grants more permissions than the original. To write below
 protected nodes, zk may need to authenticate as any user (--auth), or else
@@ -77,8 +86,8 @@ protected nodes, zk may need to authenticate as any user (--auth), or else
 
 With --data-dir, no server is contacted and --yes is not needed. New servers that
 start from DIR keep versions, zxids and times, too. PATH is then a path on these
-servers, and --no-acl opens all nodes to all clients. If the backup is partial,
-the exit code is 3.
+servers; the default is the path on the saved servers, with any chroot. --no-acl
+opens all nodes to all clients. If the backup is partial, the exit code is 3.
 
 The whole file is verified first. If the command is interrupted, run it again.")]
 pub(crate) struct RestoreArgs {
@@ -130,7 +139,12 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
     let target = Side::open_tree(context, &args.target, &args.sides.target())?;
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
     source.exclude_target(&target).await?;
-    check_and_apply(context, source, target, args.flags).await
+    let aspects = args.flags.filter.apply(&mut source)?;
+    check_top(context, &source, &target, &args.flags).await?;
+    if !address::is_address(&args.target) {
+        check_overlap(context, &source, &target)?;
+    }
+    apply(context, source, target, aspects, args.flags).await
 }
 
 pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
@@ -141,26 +155,154 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
     {
         print_message(printable(&text));
     }
+    let aspects = args.flags.filter.apply(&mut source)?;
     if let Some(data_dir) = args.data_dir {
         args.flags.guards.check_consistency(&source, &SyncOptions::default())?;
-        let options = SnapshotOptions {
-            target: args.target.as_deref().map(target::literal).transpose()?,
-            no_acl: !args.flags.filter.apply(&mut source)?.acl,
-            containers: args.flags.container,
+        let target = match &args.target {
+            Some(path) => Some(target::literal(path)?),
+            None => default_snapshot_target(&mut source)?,
         };
+        let options =
+            SnapshotOptions { target, no_acl: !aspects.acl, containers: args.flags.container };
         return snapshot_report::run(context, &source, &data_dir, &options).await;
     }
-    let target = match args.target {
+    let mut target = match &args.target {
         Some(path) => {
-            check_target(&path)?;
-            Location::open(context, &path)?
+            check_target(path)?;
+            Location::open(context, path)?
         }
         None => {
             check_saved_paths(context, &source)?;
             Location::nodes(context, vec![source.scope().top()])
         }
     };
-    check_and_apply(context, source, target, args.flags).await
+    if !args.target.as_deref().is_some_and(address::is_address) {
+        check_overlap(context, &source, &target)?;
+        let lost = cells_with_lost_roots(context, &source, &target).await?;
+        if !lost.is_empty() {
+            target = Location::on_conn(context.connect_new_cells(lost)?, target.scope().clone());
+        }
+    }
+    check_top(context, &source, &target, &args.flags).await?;
+    apply(context, source, target, aspects, args.flags).await
+}
+
+fn refusal(path: &ZkPath, why: String) -> Stop {
+    Stop::Usage(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
+}
+
+/// Returns the path for the top of `source` that gives all its nodes the paths that they had on their servers.
+fn top_on_servers(source: &Location) -> Option<ZkPath> {
+    let top = source.scope().top();
+    let places = selected_places(source);
+    let Some(first) = places.iter().find_map(|place| place.server_path.clone()) else {
+        return Some(top);
+    };
+    std::iter::successors(Some(first), ZkPath::parent).find(|candidate| {
+        let rebase = Rebase::new(top.clone(), candidate.clone());
+        places.iter().all(|place| rebase.apply(&place.path) == place.server_path)
+    })
+}
+
+/// Returns the path of `source` on its servers, unless that is the saved path. The only cell in `/zk` becomes the top.
+fn default_snapshot_target(source: &mut Location) -> Result<Option<ZkPath>, Stop> {
+    let places = selected_places(source);
+    if let ([only], None) = (&places[..], top_on_servers(source)) {
+        source.narrow_to(only.path.clone());
+    }
+    let top = source.scope().top();
+    let Some(target) = top_on_servers(source) else {
+        let why = format!(
+            "its subtrees had their own roots on their servers; select one, as with --only {}, \
+             or name {top} after the file to keep the saved paths",
+            display_name(places.first().map_or(&top, |place| &place.path))
+        );
+        return Err(refusal(&top, why));
+    };
+    // A backup through a gateway has only the paths of the gateway.
+    let rebase = Rebase::new(top.clone(), target.clone());
+    for ensemble in source.origin().ensembles {
+        if source.scope().contains(&ensemble) && rebase.apply(&ensemble) != Some(ZkPath::root()) {
+            let why = format!(
+                "it was a whole ensemble; add `/ --only {ensemble}` after the file, or {top} to keep the saved paths"
+            );
+            return Err(refusal(&ensemble, why));
+        }
+    }
+    Ok((target != top).then_some(target))
+}
+
+/// Returns the cells of `target` whose roots are missing, although `source` was saved from the same path on servers.
+async fn cells_with_lost_roots(
+    context: &Context,
+    source: &Location,
+    target: &Location,
+) -> Result<Vec<CellName>, Error> {
+    let (to_target, _) = common_scope(source.scope(), target.scope());
+    let mut cells = Vec::new();
+    for saved in selected_places(source) {
+        if !context.is_single_ensemble
+            && let Some(path) = to_target.apply(&saved.path)
+            && place_of(context, &path).is_some_and(|now| now.server_path == saved.server_path)
+        {
+            cells.push(context.cells.resolve(&Cells::cell_of(&path)?)?);
+        }
+    }
+    cells.dedup();
+    let roots = join_all(cells.iter().map(|cell| context.conn.exists(Cells::path_of(cell)))).await;
+    let mut lost = Vec::new();
+    for (cell, root) in cells.into_iter().zip(roots) {
+        match root {
+            Err(err) if err.kind() == ErrorKind::NoCellRoot => lost.push(cell),
+            Err(err) if err.is_unavailable() => return Err(err),
+            _ => {}
+        }
+    }
+    Ok(lost)
+}
+
+/// Fails if the configuration leads to one node by two paths of the target, which would both be written.
+fn check_overlap(context: &Context, source: &Location, target: &Location) -> Result<(), Stop> {
+    if context.is_single_ensemble {
+        return Ok(());
+    }
+    let scope = compared_scope(source, target.scope());
+    // The subtrees on each server, by their paths there.
+    let mut subtrees = BTreeMap::<_, Vec<ZkPath>>::new();
+    for place in places_of(context, &scope) {
+        if let (Ok(Address::Zk(hosts)), Some(server_path)) =
+            (context.cells.address_of(&place.path), place.server_path)
+        {
+            for host in hosts.hosts() {
+                subtrees
+                    .entry((host.clone(), server_path.clone()))
+                    .or_default()
+                    .push(place.path.clone());
+            }
+        }
+    }
+    for ((host, server_path), paths) in &subtrees {
+        let Some(inner) = paths.last() else { continue };
+        for ancestor in std::iter::successors(Some(server_path.clone()), ZkPath::parent) {
+            if let Some(outer) =
+                subtrees.get(&(host.clone(), ancestor.clone())).and_then(|it| it.first())
+                && let Some(alias) = Rebase::new(ancestor, outer.clone()).apply(server_path)
+                && alias != *inner
+                && scope.contains(&alias)
+            {
+                let advice = if scope.roots.contains(inner) {
+                    format!("restore one subtree at a time, as with --only {}", display_name(outer))
+                } else {
+                    format!("add --exclude {}", inner.name())
+                };
+                let alias = display_name(alias);
+                let why =
+                    format!("it is the same node as {alias}, and would be written twice; {advice}");
+                return Err(refusal(inner, why));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the places of the nodes that are selected in `source`.
@@ -178,6 +320,7 @@ fn selected_places(source: &Location) -> Vec<Place> {
             }
         }
     }
+    selected.retain(|it| source.scope().contains(&it.path) && !source.missing().contains(&it.path));
     selected
 }
 
@@ -211,45 +354,87 @@ fn check_saved_paths(context: &Context, source: &Location) -> Result<(), Stop> {
         if let (Some(saved), Some(current)) = (server_path, current)
             && saved != current
         {
+            let example =
+                current_path(context, source).map(|it| format!(", such as {}", display_name(it)));
             let why = format!(
                 "it was saved from {saved} on its servers, but is {current} here; use the same \
-                 chroot or root, or name the target after the file, such as {}",
-                source.scope().top()
+                 chroot or root, or name the target after the file{}",
+                example.unwrap_or_default()
             );
-            return Err(Stop::Usage(
-                Error::new("", path, ErrorKind::BadArguments).with_detail(why),
-            ));
+            return Err(refusal(&path, why));
         }
     }
     Ok(())
 }
 
-/// Fails if a subtree or a chroot would replace a whole cell or ensemble, whose other nodes it never had.
-async fn check_top(source: &Location, target: &Location) -> Result<(), Stop> {
-    let refuse = |to: &ZkPath, what: String| {
-        let why = format!(
-            "{what} would replace all of it; name a node below it, or use --keep or --force-top"
-        );
-        Err(Stop::Usage(Error::new("", to, ErrorKind::BadArguments).with_detail(why)))
+/// Returns the path that now leads to where the top of `source` was on its servers.
+fn current_path(context: &Context, source: &Location) -> Option<ZkPath> {
+    let mount = if context.is_single_ensemble {
+        ZkPath::root()
+    } else {
+        Cells::path_of(&Cells::cell_of(&source.scope().top()).ok()?)
     };
+    Rebase::new(place_of(context, &mount)?.server_path?, mount).apply(&top_on_servers(source)?)
+}
+
+/// Fails if a subtree or a chroot would replace a whole cell or ensemble, whose other nodes it never had.
+async fn check_top(
+    context: &Context,
+    source: &Location,
+    target: &Location,
+    flags: &SyncFlags,
+) -> Result<(), Stop> {
+    if flags.keep || flags.force_top {
+        return Ok(());
+    }
+    let refuse = |to: &ZkPath, what: &str, advice: &str| {
+        Err(refusal(to, format!("{what} would replace all of it; {advice}")))
+    };
+    let advice = "name a node below it, or use --keep or --force-top";
     let from = source.scope().top();
     let to = target.scope().top();
     let is_same_level = is_top(&from) && from.components().count() == to.components().count();
     if is_top(&to) && !is_same_level {
-        return refuse(&to, display_name(from));
+        let is_saved = selected_places(source).iter().any(|place| place.path == to);
+        if context.subcommand() == "restore"
+            && (is_saved || from == Cells::PREFIX && to.is_in(&from))
+        {
+            let advice = format!("to restore only this cell, use --only {to}");
+            return refuse(&to, &display_name(from), &advice);
+        }
+        return refuse(&to, &display_name(from), advice);
     }
-    let (to_target, common) = common_scope(source.scope(), target.scope());
+    let to_source = Rebase::new(to, from);
     let mut ensembles = source.origin().ensembles;
     ensembles.extend(Reserved::find(source.conn(), source.scope()).await?.ensembles);
-    for top in Reserved::find(target.conn(), &common).await?.ensembles {
-        if !to_target.inverse().apply(&top).is_some_and(|from| ensembles.contains(&from)) {
-            return refuse(
-                &top,
-                "it is a whole ensemble, and a source that is not known to be one".into(),
-            );
+    let reserved = Reserved::find(target.conn(), &compared_scope(source, target.scope())).await?;
+    let checks = reserved.mounts.iter().map(|top| has_server_nodes(target, top));
+    for (top, has_nodes) in reserved.mounts.iter().zip(join_all(checks).await) {
+        let Some(from) = to_source.apply(top).filter(|from| !ensembles.contains(from)) else {
+            continue;
+        };
+        if reserved.ensembles.contains(top)
+            || (has_nodes? && !has_server_nodes(source, &from).await?)
+        {
+            let what = "it is a whole ensemble, and a source that is not known to be one";
+            return refuse(top, what, advice);
         }
     }
     Ok(())
+}
+
+/// Whether `top` has the nodes of ZooKeeper itself. Their zxids may not show that after a rewritten snapshot.
+async fn has_server_nodes(tree: &Location, top: &ZkPath) -> Result<bool, Error> {
+    for name in ["quota", "config"] {
+        let path = top.child("zookeeper").child(name);
+        match tree.entries(vec![path], ScanOptions::default().with_max_depth(0)).next().await {
+            Some(Ok(_)) => {}
+            Some(Err(err)) if err.kind() == ErrorKind::NoAuth => {}
+            Some(Err(err)) if err.is_unavailable() => return Err(err),
+            _ => return Ok(false),
+        }
+    }
+    Ok(true)
 }
 
 fn check_target(text: &str) -> Result<(), Stop> {
@@ -260,17 +445,15 @@ fn check_target(text: &str) -> Result<(), Stop> {
     }
 }
 
-async fn check_and_apply(
+async fn apply(
     context: &mut Context,
-    mut source: Location,
+    source: Location,
     target: Location,
+    aspects: Aspects,
     flags: SyncFlags,
 ) -> Result<(), Stop> {
-    if !flags.keep && !flags.force_top {
-        check_top(&source, &target).await?;
-    }
     let options = SyncOptions {
-        aspects: flags.filter.apply(&mut source)?,
+        aspects,
         keep_extra: flags.keep,
         dry_run: !flags.yes,
         containers: flags.container,

@@ -110,11 +110,7 @@ impl Location {
         if let Some(offline) = &context.offline {
             return Location::offline(offline.clone(), scope);
         }
-        let mut paths = scope.roots.clone();
-        if paths.iter().any(names::is_cell_list) {
-            paths = context.cells.known().iter().map(Cells::path_of).collect();
-        }
-        let places = paths.iter().filter_map(|path| place_of(context, path)).collect();
+        let places = places_of(context, &scope);
         Location { scope, store: Store::Nodes(context.conn.clone()), places }
     }
 
@@ -202,6 +198,11 @@ impl Location {
         Ok(())
     }
 
+    /// Selects only the subtree `root`.
+    pub(crate) fn narrow_to(&mut self, root: ZkPath) {
+        self.scope.roots = vec![root];
+    }
+
     /// Excludes the relative `paths` below each root.
     pub(crate) fn exclude(&mut self, paths: &[String]) -> Result<(), Stop> {
         for path in paths {
@@ -278,6 +279,10 @@ impl Source for Location {
         self.stored().map_or_else(live, Source::origin)
     }
 
+    fn missing(&self) -> &[ZkPath] {
+        self.stored().map_or(&[], Source::missing)
+    }
+
     fn has_stats(&self) -> bool {
         self.stored().is_none_or(Source::has_stats)
     }
@@ -285,6 +290,16 @@ impl Source for Location {
     fn has_acls(&self) -> bool {
         self.stored().is_none_or(Source::has_acls)
     }
+}
+
+/// Returns the servers of each root or cell in `scope`.
+pub(crate) fn places_of(context: &Context, scope: &Scope) -> Vec<Place> {
+    let mut paths = scope.roots.clone();
+    if paths.iter().any(names::is_cell_list) {
+        paths = context.cells.known().iter().map(Cells::path_of).collect();
+    }
+    paths.retain(|path| scope.contains(path));
+    paths.iter().filter_map(|path| place_of(context, path)).collect()
 }
 
 /// Returns the servers that the connection of `context` uses for `path`.

@@ -9,7 +9,7 @@ use crate::cli::context::{Context, Missing};
 use crate::cli::term::names;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, ZkPath};
-use crate::wildcard::{self, IntoPattern as _, Pattern};
+use crate::wildcard::{self, Failed, IntoPattern as _, Pattern};
 
 /// How many patterns are resolved at the same time.
 const MAX_CONCURRENT_PATTERNS: usize = 16;
@@ -99,6 +99,23 @@ pub(crate) async fn resolve_on(
     conn: &dyn Conn,
     nodes: &PathArgs,
 ) -> Vec<NodeTarget> {
+    let mut reported = HashSet::new();
+    let report = |context: &mut Context, _: &Pattern, failed: Failed| {
+        // An unreachable cell fails for every pattern, but is reported only once.
+        if reported.insert(failed.prefix.clone()) {
+            context.report(failed.error.at(&failed.prefix));
+        }
+    };
+    resolve_with(context, conn, nodes, report).await
+}
+
+/// Like [`resolve_on`], but `on_failed` gets the parts of the tree that could not be searched.
+pub(crate) async fn resolve_with(
+    context: &mut Context,
+    conn: &dyn Conn,
+    nodes: &PathArgs,
+    mut on_failed: impl FnMut(&mut Context, &Pattern, Failed),
+) -> Vec<NodeTarget> {
     let missing = if nodes.force { Missing::Ignore } else { Missing::Report };
     let mut patterns = Vec::new();
     for text in &nodes.paths {
@@ -112,7 +129,6 @@ pub(crate) async fn resolve_on(
     let results: Vec<_> = stream::iter(searches).buffered(MAX_CONCURRENT_PATTERNS).collect().await;
 
     let mut targets = Vec::new();
-    let mut reported = HashSet::new();
     for (pattern, result) in patterns.iter().zip(results) {
         let found = match result {
             Ok(found) => found,
@@ -129,10 +145,7 @@ pub(crate) async fn resolve_on(
             context.count_success();
         }
         for failed in found.failed {
-            // An unreachable cell fails for every pattern, but is reported only once.
-            if reported.insert(failed.prefix.clone()) {
-                context.report(failed.error.at(&failed.prefix));
-            }
+            on_failed(context, pattern, failed);
         }
         targets.extend(found.paths.into_iter().map(|path| {
             if pattern.is_literal() {

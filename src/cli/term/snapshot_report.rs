@@ -55,6 +55,10 @@ pub(crate) async fn run(
     let left_out =
         if *ephemerals > 0 { format!(", {ephemerals} ephemeral left out") } else { String::new() };
     print_message(format!("done{partial}: {nodes} written to {}{left_out}", file.display()));
+    if let Some(target) = &options.target {
+        let top = display_name(source.scope().top());
+        print_message(format!("{top} is {} on the new servers", display_name(target)));
+    }
     if !source.has_stats() {
         print_message("this backup has no versions, zxids or times, so they start anew");
     }

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 
-use crate::cells::{CellConfig, TopLevel};
+use crate::cells::{CellConfig, Cells, TopLevel};
 use crate::conn::{Conn, Pending};
 use crate::model::{Error, ErrorKind, LeaveWatch, MultiOp, Op, ReadReply, Reply, Request, ZkPath};
 
@@ -73,11 +73,19 @@ impl CheckedCell {
             Reply::Children(children, _) => Ok(children),
             _ => Err(Error::unexpected_reply("children", "/")),
         });
+        let zk = exists.subrequest(Op::Exists(LeaveWatch::No), ZkPath::new(Cells::PREFIX)?);
+        let zk = self.ensemble.call(zk);
         let found = self.ensemble.call(exists);
         if shows_node(found.await)? {
             return Ok(());
         }
-        match self.config.explain_missing_root(&TopLevel::of(listed.await)?) {
+        let zk = match zk.await {
+            Ok(Reply::Exists(stat, _)) => stat,
+            Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
+            _ => None,
+        };
+        let top_level = TopLevel::of(listed.await)?.without_empty_zk(zk);
+        match self.config.explain_missing_root(&top_level) {
             Some(why) => Err(Error::from(ErrorKind::NoCellRoot).with_detail(why)),
             None => Ok(()),
         }

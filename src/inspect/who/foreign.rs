@@ -5,6 +5,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
 use crate::model::{Children, Error, Read, ReadReply, Stat, ZkPath};
 use crate::recipes::{GROUP_MARKER, GrantRecord, GroupLayout, Json as _, Owner};
+use crate::tree::stats::stats;
 
 /// The node in which HDFS and YARN keep their last leader.
 const LAST_LEADER: &str = "ActiveBreadCrumb";
@@ -124,12 +125,19 @@ async fn ephemeral_children(
     names: &[String],
 ) -> Result<Vec<Holder>, Error> {
     let paths: Vec<ZkPath> = names.iter().map(|name| path.child(name)).collect();
-    let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
+    let stats = stats(conn, &paths).await;
     let is_ephemeral =
         |reply| matches!(reply, Ok(ReadReply::Exists(Some(stat))) if Stat::is_ephemeral(&stat));
     let paths =
         paths.into_iter().zip(stats).filter_map(|(path, stat)| is_ephemeral(stat).then_some(path));
-    let paths: Vec<ZkPath> = paths.collect();
+    read_members(conn, paths.collect()).await
+}
+
+/// Reads those of `paths` that are ephemeral.
+pub(super) async fn read_members(
+    conn: &dyn Conn,
+    paths: Vec<ZkPath>,
+) -> Result<Vec<Holder>, Error> {
     let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
     // The search of the subtree reports unreadable children.
     let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {

@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 
+use super::foreign::read_members;
 use super::{Finding, Foreign, WorkQueue, find, find_exactly, systems};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 use crate::recipes::{ContenderName, curator_lease_number, is_shard_group, parse_barrier_owner};
+use crate::tree::stats::stats;
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -55,7 +57,7 @@ impl WhoReport {
     ) -> Result<WhoReport, Error> {
         let (first, search) =
             tokio::join!(find(conn, top), Search::run(conn, top, max_nodes, on_nodes));
-        let Search { mut paths, system_roots, mut failed, .. } = search;
+        let Search { mut paths, systems, mut failed, .. } = search;
         let first = match first {
             // The search reports that node.
             Err(err) if err.kind() == ErrorKind::NoAuth && err.path() != top.as_str() => {
@@ -96,7 +98,18 @@ impl WhoReport {
         let mutexes: BTreeSet<ZkPath> = mutexes.collect();
         places.retain(|(path, _)| !mutexes.contains(path));
         let mut report = WhoReport { places, failed };
-        report.add_leaders(conn, system_roots).await;
+        let undecided = report.add_leaders(conn, systems.keys().cloned().collect()).await;
+        let mut candidates = BTreeSet::new();
+        for (root, nodes) in systems {
+            if wants_all || undecided.contains(&root) {
+                candidates.extend(nodes);
+            }
+        }
+        report.add_members(conn, candidates).await;
+        let mut reported = BTreeSet::new();
+        report.failed.retain(|err| {
+            err.kind() != ErrorKind::NoAuth || reported.insert(err.path().to_owned())
+        });
         let places = &mut report.places;
         places.sort_by(|one, other| one.0.cmp(&other.0));
         if places.len() > 1 {
@@ -106,7 +119,10 @@ impl WhoReport {
     }
 
     /// Adds the leaders of the systems at `roots` that the report does not have yet.
-    async fn add_leaders(&mut self, conn: &dyn Conn, roots: BTreeSet<ZkPath>) {
+    ///
+    /// Returns the roots whose leaders could not be read.
+    async fn add_leaders(&mut self, conn: &dyn Conn, roots: BTreeSet<ZkPath>) -> BTreeSet<ZkPath> {
+        let mut undecided = roots.clone();
         let mut known = BTreeSet::new();
         for (_, found) in &self.places {
             if let Finding::Other(Foreign::Held(holders)) = found {
@@ -122,6 +138,7 @@ impl WhoReport {
         while let Some(found) = reads.next().await {
             match found {
                 Ok((root, mut leaders)) => {
+                    undecided.remove(&root);
                     leaders.retain(|leader| known.insert(leader.path.clone()));
                     if !leaders.is_empty() {
                         self.places.push((root, Finding::Other(Foreign::Held(leaders))));
@@ -130,6 +147,30 @@ impl WhoReport {
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
                 Err(err) => self.failed.push(err),
             }
+        }
+        undecided
+    }
+
+    /// Adds the ephemeral `nodes` that the report does not have yet, each at its parent.
+    async fn add_members(&mut self, conn: &dyn Conn, mut nodes: BTreeSet<ZkPath>) {
+        for (_, found) in &self.places {
+            if let Finding::Other(other) = found {
+                for listed in other.nodes() {
+                    nodes.remove(&listed.path);
+                }
+            }
+        }
+        let members = match read_members(conn, Vec::from_iter(nodes)).await {
+            Ok(members) => members,
+            Err(err) => return self.failed.push(err),
+        };
+        let mut by_parent = BTreeMap::<_, Vec<_>>::new();
+        for member in members {
+            let parent = member.path.parent().unwrap_or_else(ZkPath::root);
+            by_parent.entry(parent).or_default().push(member);
+        }
+        for (parent, members) in by_parent {
+            self.places.push((parent, Finding::Other(Foreign::Members(members))));
         }
     }
 }
@@ -140,8 +181,8 @@ struct Search {
     unread: Vec<ZkPath>,
     /// The closed barriers, the work queues, and the nodes whose children are ephemeral or named like contenders.
     paths: BTreeSet<ZkPath>,
-    /// The roots of the known systems whose leaders are below their children.
-    system_roots: BTreeSet<ZkPath>,
+    /// The roots of the known systems whose leaders are below their children, with the nodes that may lead.
+    systems: BTreeMap<ZkPath, Vec<ZkPath>>,
     failed: Vec<Error>,
     /// The cells that are unreachable. Paths outside of cells have `None`.
     down: BTreeSet<Option<CellName>>,
@@ -169,18 +210,26 @@ impl Search {
             on_nodes(count);
         }
         search.paths.retain(|path| path.is_in(top));
-        let roots = search.system_roots.into_iter();
-        search.system_roots =
-            roots.map(|root| if root.is_in(top) { root } else { top.clone() }).collect();
+        for (root, nodes) in std::mem::take(&mut search.systems) {
+            let root = if root.is_in(top) { root } else { top.clone() };
+            search.systems.entry(root).or_default().extend(nodes);
+        }
         search
     }
 
     async fn read_round(&mut self, conn: &dyn Conn, round: Vec<ZkPath>) {
         let mut batch = Vec::new();
         let mut requests = Vec::new();
-        let stats = round.into_iter().map(Read::Exists).collect();
-        for (path, reply) in self.read(conn, vec![stats]).await {
-            let ReadReply::Exists(Some(stat)) = reply else { continue };
+        let stats = stats(conn, &round).await;
+        for (path, reply) in round.into_iter().zip(stats) {
+            let stat = match reply {
+                Ok(ReadReply::Exists(Some(stat))) => stat,
+                Ok(_) => continue,
+                Err(err) => {
+                    self.fail(&path, err.at(&path));
+                    continue;
+                }
+            };
             let may_be_barrier =
                 !is_contender(&path) && (1..=MAX_BARRIER_BYTES).contains(&stat.data_length);
             if may_be_barrier {
@@ -229,7 +278,7 @@ impl Search {
             // A direct child may also be a member of a group or a barrier, so its parent is inspected as usual.
             match systems::root_of_leader(path).filter(|root| Some(root) != path.parent().as_ref())
             {
-                Some(root) => self.system_roots.extend([root]),
+                Some(root) => self.systems.entry(root).or_default().push(path.clone()),
                 None => self.paths.extend(recipe_of(path)),
             }
         }
@@ -368,6 +417,47 @@ mod tests {
                 assert_eq!(held(&conn, top.as_str()).await, Vec::from_iter(below), "{top}");
             }
         }
+    }
+
+    /// Returns the ephemeral nodes of other systems in `report`.
+    fn listed(report: &WhoReport) -> Vec<&str> {
+        let mut listed = Vec::new();
+        for (_, found) in &report.places {
+            if let Finding::Other(other) = found {
+                listed.extend(other.nodes().iter().map(|node| node.path.as_str()));
+            }
+        }
+        listed
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_replica_is_reported_once_and_hides_no_other() {
+        let nodes = ["/w/t/replicas/r1/is_active", "/w/t/replicas/r3/is_active"];
+        let conn = MemoryConn::new();
+        for path in nodes {
+            tree::create_all(&conn, path, "", Mode::Ephemeral).await.unwrap();
+        }
+        conn.set_acl(nodes[1], vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+        for top in ["/w", "/w/t", "/w/t/replicas"] {
+            let report = search(&conn, top).await;
+            assert_eq!(listed(&report), [nodes[0]], "{top}");
+            assert_eq!(Vec::from_iter(report.failed.iter().map(Error::path)), [nodes[1]]);
+        }
+    }
+
+    #[tokio::test]
+    async fn replicas_and_waiters_are_listed_beside_their_leader() {
+        let nodes = [
+            "/w/t/leader_election/leader_election-0000000001",
+            "/w/t/leader_election/leader_election-0000000002",
+            "/w/t/replicas/r1/is_active",
+        ];
+        let conn = MemoryConn::new();
+        for path in nodes {
+            tree::create_all(&conn, path, "", Mode::Ephemeral).await.unwrap();
+        }
+        assert_eq!(listed(&search(&conn, "/w").await), nodes);
+        assert_eq!(held(&conn, "/w").await, [nodes[0]]);
     }
 
     #[tokio::test]

@@ -3,8 +3,9 @@
 use super::READY;
 use super::round::{MemberData, Ready};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, Stat, ZkPath, if_exists};
+use crate::model::{Error, ReadReply, Stat, ZkPath, if_exists};
 use crate::recipes::common::{Json, PartyInfo, read_nodes};
+use crate::tree::stats::{is_large, stats};
 
 /// A snapshot of a double barrier.
 #[derive(Clone, Debug)]
@@ -38,12 +39,20 @@ pub(crate) async fn read_double_snapshot(
     dir: &ZkPath,
 ) -> Result<Option<DoubleSnapshot>, Error> {
     let Some(children) = if_exists(conn.children(dir).await)? else { return Ok(None) };
-    let names = children.names;
-    let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
+    let all: Vec<ZkPath> = children.names.iter().map(|name| dir.child(name)).collect();
+    // `dir` may be any directory, such as one of files.
+    let mut paths = Vec::new();
+    for (stat, path) in stats(conn, &all).await.into_iter().zip(all) {
+        let is_file =
+            matches!(stat, Ok(ReadReply::Exists(Some(it))) if is_large(&it) && !it.is_ephemeral());
+        if !is_file || path.name() == READY {
+            paths.push(path);
+        }
+    }
     let found = read_nodes(conn, &paths).await?;
 
     let (mut ready, mut ready_data, mut members) = (None, None, Vec::new());
-    for (name, found) in names.iter().zip(found) {
+    for (name, found) in paths.iter().map(ZkPath::name).zip(found) {
         let Some((data, stat)) = found.into_parts() else { continue };
         if name == READY {
             (ready, ready_data) = (Some(stat), Ready::from_json(&data));
@@ -53,7 +62,7 @@ pub(crate) async fn read_double_snapshot(
         // Members from other libraries have no such data, but their nodes are ephemeral.
         if member_data.is_some() || stat.is_ephemeral() {
             let (owner, parties) = member_data.map(|data| (data.owner, data.parties)).unzip();
-            let (id, stat) = (name.clone(), Some(stat));
+            let (id, stat) = (name.to_owned(), Some(stat));
             members.push(PartyInfo { id, owner, parties, stat, inside: false });
         }
     }

@@ -385,6 +385,7 @@ impl Upstream {
         let exists =
             Request::Exists { path: on_servers(self.config.mount().to().as_str()), watch: false };
         let list = Request::GetChildren { path: on_servers("/"), watch: false };
+        let zk_exists = Request::Exists { path: on_servers(Cells::PREFIX), watch: false };
         while self.root_state() != RootState::Usable {
             let found = timeout(Deadline::DEFAULT, link.call(&exists)).await.ok()?.ok()?;
             zxid = found.zxid;
@@ -398,6 +399,12 @@ impl Upstream {
                 Ok(Response::GetChildren { children }) => TopLevel::Names(children),
                 Err(ErrorCode::NO_AUTH) => TopLevel::Denied,
                 Err(ErrorCode::NO_NODE) => TopLevel::NoChroot,
+                _ => return None,
+            };
+            let zk = timeout(Deadline::DEFAULT, link.call(&zk_exists)).await.ok()?.ok()?;
+            let top_level = match zk.decode(OpCode::Exists) {
+                Ok(Response::Exists { stat }) => top_level.without_empty_zk(Some(stat)),
+                Err(ErrorCode::NO_AUTH | ErrorCode::NO_NODE) => top_level,
                 _ => return None,
             };
             let Some(why) = self.config.explain_missing_root(&top_level) else { break };

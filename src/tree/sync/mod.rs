@@ -11,7 +11,7 @@ use futures::stream::StreamExt as _;
 #[cfg(feature = "cli")]
 pub(crate) use self::writer::create_large;
 use self::writer::{Needs, SyncWriter, VersionRaise};
-use super::diff::{Aspects, Pair, Source, Subtree, common_scope, pairs};
+use super::diff::{Aspects, Pair, Source, Subtree, compared_scope, pairs};
 use super::openness::{is_more_open, is_open, may_replace, reveals};
 use super::origin::Reserved;
 use super::scan::Entry;
@@ -127,7 +127,7 @@ pub async fn sync(
     options: &SyncOptions,
     mut report: impl FnMut(Step) + Send,
 ) -> Result<(), Error> {
-    let (_, mut scope) = common_scope(source.scope(), &target.scope);
+    let mut scope = compared_scope(source, &target.scope);
     let reserved = Reserved::find(Some(target.conn), &scope).await;
     scope.excluded.extend(reserved.map_err(|err| err.with_op(OPERATION))?.subtrees);
     overlap::check(source, target, options).await?;

@@ -58,6 +58,7 @@ pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop
 
     let conn = context.connect_ensemble(&hosts.to_string())?;
     let top_level = TopLevel::of(conn.children("/").await).map_err(|err| err.at(name.as_str()))?;
+    let top_level = top_level.without_empty_zk(conn.exists(Cells::PREFIX).await.ok().flatten());
     let root = match given_root {
         Some(root) => root,
         None => find_root(&*conn, &name, &hosts, &top_level).await?,
@@ -160,10 +161,10 @@ fn add_entry(
 
 /// Writes `line` before the closing brace of `file`. The other entries keep their layout, and the file its owner.
 fn append(file: &Path, line: &str) -> io::Result<()> {
-    if !file.exists() {
+    let old = if file.exists() { fs::read_to_string(file)? } else { String::new() };
+    if old.trim().is_empty() {
         return fs::write(file, format!("{{\n  {line}\n}}\n"));
     }
-    let old = fs::read_to_string(file)?;
     let kept = old.trim_end().strip_suffix('}').ok_or(io::ErrorKind::InvalidData)?.trim_end();
     let comma = if kept.ends_with('{') { "" } else { "," };
     let mut open = File::options().write(true).open(file)?;

@@ -72,8 +72,10 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     let local = match cells.cell(&CellName::local()) {
         Ok(cell) => Some(cell.name),
         Err(err) => {
-            // Only a warning: the list is complete without the mark.
-            print_error(&err);
+            // A local cell that was only guessed matters only if `global` depends on it.
+            if cells.wrong_local_cell().is_some() || cells.listed() != cells.known() {
+                print_error(&err);
+            }
             None
         }
     };
