@@ -124,26 +124,34 @@
 //! and [`replication`] how one tree is kept on several ensembles.
 
 #[cfg(feature = "archive")]
+#[path = "../crates/data/src/archive/mod.rs"]
 pub mod archive;
 pub mod cells;
 pub mod change;
 #[cfg(feature = "cli")]
 #[doc(hidden)] // Public for the binary `zk`, but not part of the API.
+#[path = "../crates/zk/src/main.rs"]
 pub mod cli;
 pub mod conn;
 #[cfg(feature = "decode")]
+#[path = "../crates/data/src/decode/mod.rs"]
 pub mod decode;
 #[cfg(any(feature = "cli", feature = "serve"))]
+#[path = "../crates/data/src/inspect/mod.rs"]
 mod inspect;
 mod model;
 pub mod naming;
 #[cfg(feature = "archive")]
+#[path = "../crates/data/src/offline/mod.rs"]
 pub mod offline;
 mod runtime;
 #[cfg(feature = "serve")]
+#[path = "../crates/server/src/lib.rs"]
 pub mod serve;
+#[path = "../crates/os/src/lib.rs"]
 mod sys;
 #[cfg(any(test, feature = "testing"))]
+#[path = "../crates/testkit/src/lib.rs"]
 pub mod testing;
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
@@ -160,6 +168,7 @@ pub mod tree;
 pub mod view;
 pub mod wildcard;
 #[doc(hidden)] // Public for tests, benchmarks and the fuzzer, but not part of the API.
+#[path = "../crates/wire/src/lib.rs"]
 pub mod wire;
 
 pub use cells::{Address, CellConfig, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};

@@ -220,7 +220,7 @@ fn only_sys_knows_the_system() {
     let others = source.0.values().filter(|it| !allowed.iter().any(|at| it.file.starts_with(at)));
     let wrong: Vec<_> =
         others.filter_map(|it| Some((&it.file, system_specific(&it.code)?))).collect();
-    assert!(wrong.is_empty(), "move this to src/sys: {wrong:?}");
+    assert!(wrong.is_empty(), "move this to crates/os/src: {wrong:?}");
 }
 
 #[test]

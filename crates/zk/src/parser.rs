@@ -257,12 +257,12 @@ mod tests {
     #[test]
     fn the_arguments_in_the_deployment_files_are_valid_and_secure() {
         let units = [
-            include_str!("../../etc/zk-serve.service"),
-            include_str!("../../etc/docs/production.md"),
+            include_str!("../../../etc/zk-serve.service"),
+            include_str!("../../../etc/docs/production.md"),
         ];
         let lists = [
-            (include_str!("../../etc/deploy/Containerfile"), "\nCMD ["),
-            (include_str!("../../etc/deploy/kubernetes.yml"), " args: ["),
+            (include_str!("../../../etc/deploy/Containerfile"), "\nCMD ["),
+            (include_str!("../../../etc/deploy/kubernetes.yml"), " args: ["),
         ];
         let lines = units.map(|unit| between(unit, "ExecStart=/usr/bin/zkcells ", '\n'));
         let lists = lists.map(|(file, start)| between(file, start, ']').replace(['"', ','], " "));

@@ -1,4 +1,4 @@
-#![doc = include_str!("../../etc/docs/backups.md")]
+#![doc = include_str!("../../../../etc/docs/backups.md")]
 //!
 //! # Example
 //!

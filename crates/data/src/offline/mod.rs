@@ -1,4 +1,4 @@
-#![doc = include_str!("../../etc/docs/data-directories.md")]
+#![doc = include_str!("../../../../etc/docs/data-directories.md")]
 
 mod commits;
 mod conn;
