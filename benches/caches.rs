@@ -1,6 +1,6 @@
 //! Caches and live views of this crate, and the caches of Kazoo and Curator on the same server.
 //!
-//! `cargo bench --bench caches --features testing`
+//! `cargo bench --bench caches`
 //!
 //! All read the same 100,000 nodes.
 
@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use serde_json::Value;
 use side::{Failure, Side, median, packets};
-use zkcells::testing::servers::Ensemble;
-use zkcells::view::{self, Change, State, TreeView, ViewOptions};
+use zkcells::view::{Change, State, TreeView, ViewOptions};
 use zkcells::{
     CacheOptions, CachedConn, Cells, Conn, ConnExt as _, MetaConn, Mode, SessionOptions, Version,
-    ZkConn, tree,
+    ZkConn, tree, view,
 };
+use zkcells_testkit::servers::Ensemble;
 
 const DIRECTORIES: usize = 1000;
 const LEAVES: usize = 99;

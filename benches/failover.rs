@@ -1,7 +1,7 @@
 //! The time until a client is served by another server after its follower has frozen, compared with Kazoo and
 //! the Java client. All have a session timeout of 30 s.
 //!
-//! `cargo bench --features testing --bench failover`
+//! `cargo bench --bench failover`
 //!
 //! The follower gets SIGSTOP, and the client then reads until it has a reply. The results are medians.
 
@@ -11,8 +11,8 @@ mod side;
 use std::time::Instant;
 
 use side::{Failure, Side, median};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{ConnExt as _, SessionOptions, ZkConn};
+use zkcells_testkit::servers::Ensemble;
 
 const ROUNDS: usize = 3;
 

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::FaultProxy;
 use zkcells::{Conn as _, Mode, SessionOptions, ZkConn, tree};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::FaultProxy;
 
 const NODES: usize = 2000;
 const ROUND_TRIP: Duration = Duration::from_millis(300);

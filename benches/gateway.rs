@@ -1,6 +1,6 @@
 //! Speed and memory of the gateway, compared with a direct connection and an older build.
 //!
-//! `cargo bench --features testing --bench gateway`, or only some parts: `cargo bench --features testing --bench gateway -- rates tls`. The parts are `rates`, `writes`,
+//! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates tls`. The parts are `rates`, `writes`,
 //! `readers`, `takeover`, `tls`, `top` and `flood`.
 //!
 //! `ZKCELLS_GATEWAY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to

@@ -1,7 +1,7 @@
 //! A replicated cell on three ensembles compared with one ensemble, with a round trip of 20 ms to each. Then,
 //! without delays, the first copy and the promotion of a large tree.
 //!
-//! `cargo bench --features testing --bench global`
+//! `cargo bench --bench global`
 //!
 //! `ZKCELLS_NODES` is the size of that tree, 100,000 by default.
 
@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use zkcells::replication::{Promotion, Replicate};
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
     Conn, ConnExt as _, Error, GlobalConn, GlobalOptions, Mode, Require, SessionOptions, Version,
     ZkConn, ZkPath, tree,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::FaultProxy;
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const ROUNDS: usize = 50;

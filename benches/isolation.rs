@@ -1,7 +1,7 @@
 //! The latency of calls to healthy cells while another cell has a fault, compared with the latency before the
 //! fault.
 //!
-//! `cargo bench --features testing --bench isolation`
+//! `cargo bench --bench isolation`
 //!
 //! Short rounds with and without the fault alternate, because the speed of the machine may change. In
 //! both, the third cell is called 200 times a second. The result is the median ratio of the rounds' 99th

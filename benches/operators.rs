@@ -19,7 +19,7 @@ use zkcells::{Conn as _, ConnExt as _, Mode, Multi, ZkConn, tree};
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 const ZK: &str = env!("CARGO_BIN_EXE_zk");
-const RIVALS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/rivals");
+const RIVALS: &str = concat!(env!("ZKCELLS_REPOSITORY"), "/benches/rivals");
 const PARTS: [&str; 4] = ["start", "search", "sync", "memory"];
 const ROUNDS: usize = 3;
 

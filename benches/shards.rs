@@ -1,6 +1,6 @@
 //! The shard lock: the cost of simultaneous workers for the server, and the time until all have a range.
 //!
-//! `cargo bench --features testing --bench shards`
+//! `cargo bench --bench shards`
 //!
 //! A round lasts from the first join until all ranges are assigned. Operations are counted by a proxy:
 //! each operation of a multi and each read of a batch counts. The Node package sends only single requests.
@@ -21,8 +21,8 @@ use futures::future::try_join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use zkcells::recipes::ShardLock;
-use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{Cells, Conn as _, ConnExt as _, Mode, SessionOptions, ZkConn, ZkPath, tree};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 type Failure = Box<dyn Error + Send + Sync>;
 

@@ -317,7 +317,7 @@ struct Kazoo {
 
 impl Kazoo {
     fn start(library: &Path) -> Result<Self, Failure> {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/kazoo_side.py");
+        let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("benches/kazoo_side.py");
         let mut process = tokio::process::Command::new("python3")
             .arg(script)
             .env("PYTHONPATH", library)
@@ -355,7 +355,7 @@ impl Kazoo {
 
 /// Installs Kazoo below `target/`, and returns its directory.
 fn install_kazoo() -> Result<PathBuf, Failure> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/rivals/install");
+    let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("benches/rivals/install");
     let output = Command::new(&script)
         .arg("kazoo-directory")
         .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).join(".."))

@@ -123,43 +123,25 @@
 //! Without features this is a lean library. [`promises`] says what each operation guarantees under each fault,
 //! and [`replication`] how one tree is kept on several ensembles.
 
-#[cfg(feature = "archive")]
-#[path = "../crates/data/src/archive/mod.rs"]
-pub mod archive;
+#![cfg_attr(docsrs, feature(doc_cfg))]
+#![cfg_attr(
+    not(feature = "unstable"),
+    allow(dead_code, unreachable_pub, reason = "only `unstable` exports some items")
+)]
+
 pub mod cells;
 pub mod change;
-#[cfg(feature = "cli")]
-#[doc(hidden)] // Public for the binary `zk`, but not part of the API.
-#[path = "../crates/zk/src/main.rs"]
-pub mod cli;
 pub mod conn;
-#[cfg(feature = "decode")]
-#[path = "../crates/data/src/decode/mod.rs"]
-pub mod decode;
-#[cfg(any(feature = "cli", feature = "serve"))]
-#[path = "../crates/data/src/inspect/mod.rs"]
-mod inspect;
 mod model;
 pub mod naming;
-#[cfg(feature = "archive")]
-#[path = "../crates/data/src/offline/mod.rs"]
-pub mod offline;
-mod runtime;
-#[cfg(feature = "serve")]
-#[path = "../crates/server/src/lib.rs"]
-pub mod serve;
-#[path = "../crates/os/src/lib.rs"]
-mod sys;
-#[cfg(any(test, feature = "testing"))]
-#[path = "../crates/testkit/src/lib.rs"]
-pub mod testing;
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
 pub mod recipes;
-#[cfg(feature = "serve")]
-#[doc = include_str!("../etc/docs/gateway.md")]
-pub mod gateways {}
-
+mod runtime;
+#[cfg(any(test, feature = "unstable"))]
+mod spy;
+#[cfg(feature = "unstable")]
+pub mod unstable;
 #[doc = include_str!("../etc/docs/replication.md")]
 pub mod replication {
     pub use crate::conn::global::{Existing, Lag, Promotion, QuorumStatus, Replicate, Role};
@@ -167,10 +149,8 @@ pub mod replication {
 pub mod tree;
 pub mod view;
 pub mod wildcard;
-#[doc(hidden)] // Public for tests, benchmarks and the fuzzer, but not part of the API.
-#[path = "../crates/wire/src/lib.rs"]
-pub mod wire;
 
+pub use bytes::Bytes;
 pub use cells::{Address, CellConfig, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
@@ -181,16 +161,15 @@ pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
 pub use conn::timeout::WithTimeout;
 pub use conn::zk::ZkConn;
-pub use conn::{Conn, ConnExt, LocalSessions, MemoryConn, MemoryQuorum, MemorySnapshot, Pending};
+pub use conn::{
+    Conn, ConnExt, Intercept, LocalSessions, MemoryConn, MemoryQuorum, MemorySnapshot, Pending,
+};
 pub use model::{
     Acl, Auth, CellName, Children, CreateOptions, Deadline, Error, ErrorKind, Event, EventKind,
     Hosts, Identity, IntoPath, Lease, Loss, Mode, Multi, MultiOp, MultiReply, Node, Perms, Read,
     ReadReply, Secret, Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch,
     Version, Watch, ZkPath, fault, is_directory, null,
 };
-
-#[cfg(test)]
-use testing::spy;
 
 /// The examples of the README.
 #[cfg(doctest)]
@@ -200,11 +179,3 @@ mod readme {}
 #[cfg(doctest)]
 #[doc = include_str!("../etc/docs/library.md")]
 mod library_guide {}
-
-#[cfg(doctest)]
-#[doc = include_str!("../etc/docs/testing.md")]
-mod testing_guide {}
-
-#[cfg(all(doctest, feature = "serve"))]
-#[doc = include_str!("../etc/docs/test-server.md")]
-mod test_server_guide {}

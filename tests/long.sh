@@ -14,7 +14,7 @@ cells/up >/dev/null </dev/null
 # Runs the tests whose names contain one of the arguments. Prints their output: seeds and figures.
 drill() {
     local output=$ZKCELLS_RUN/output status=0
-    cargo test --quiet --profile "${ZKCELLS_PROFILE:-test}" --features testing --test all -- --nocapture "$@" |
+    cargo test --quiet --profile "${ZKCELLS_PROFILE:-test}" --test all -- --nocapture "$@" |
         tee "$output" || status=$?
     # A name that matches no test passes, too.
     if ((status == 0)) && ! grep -q '^test result: ok\. [1-9]' "$output"; then

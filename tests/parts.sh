@@ -2,16 +2,18 @@
 
 logs=target/test-logs
 
-# Builds the tests. Sets `units` and `all` to the two test binaries.
+# Builds the tests. Sets `all` to the binary of tests/all, and the array `units` to the unit tests of each crate.
 build_tests() {
     local built
-    built=$(cargo test --features testing --no-run --message-format=json-render-diagnostics)
+    built=$(cargo test --no-run --message-format=json-render-diagnostics)
     binary() { sed -n "s|.*\"executable\":\"\([^\"]*/deps/$1-[0-9a-f]*\)\".*|\1|p" <<<"$built"; }
-    [[ $(binary '[^/"]*' | wc -l) == 2 ]] || {
-        echo "$0: expected two test binaries; put new tests into tests/all" >&2
+    all=$(binary all)
+    mapfile -t units < <(binary '[^/"]*' | grep -vxF "$all")
+    # Cargo does not look for tests there.
+    if compgen -G 'tests/*.rs'; then
+        echo "$0: put new tests into tests/all" >&2
         exit 1
-    }
-    units=$(binary zkcells) all=$(binary all)
+    fi
     rm -rf $logs && mkdir $logs
 }
 

@@ -49,5 +49,5 @@ jobs:
         with:
           python-version: "3.12"
       - run: python -m pip install kazoo==2.11.0
-      - run: cargo build --locked --features testing
+      - run: cargo build --locked
       - run: python tests/data/systems.py target/debug/zk${{ runner.os == 'Windows' && '.exe' || '' }}

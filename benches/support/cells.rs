@@ -20,7 +20,7 @@ pub(crate) fn provide_with(
     }
     let run = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("cells-{}", std::process::id()));
     let script = |name: &str| {
-        let mut script = Command::new(format!("{}/cells/{name}", env!("CARGO_MANIFEST_DIR")));
+        let mut script = Command::new(format!("{}/cells/{name}", env!("ZKCELLS_REPOSITORY")));
         script.env("ZKCELLS_RUN", &run).envs(variables.iter().copied());
         script
     };

@@ -6,7 +6,8 @@ use std::process::{Command, Stdio};
 use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
-use rustix::net::{self, AddressFamily, SocketType};
+use rustix::net;
+use rustix::net::{AddressFamily, SocketType};
 
 use super::load::{Failure, WINDOW, connect, handshake, reply, success};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::runtime::Runtime;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
-use zkcells::testing::servers::Ensemble;
+use zkcells_testkit::servers::Ensemble;
 
 use super::load::{Failure, handshake, reply};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use tokio::runtime::Runtime;
-use zkcells::serve::Server;
+use zkcells_server::Server;
 
 #[path = "../play.rs"]
 mod play;

@@ -282,7 +282,7 @@ impl CellsBuilder {
     /// # Errors
     ///
     /// `Config` if a file is invalid or has the cell already, or if the user has no home directory.
-    #[cfg(feature = "cli")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn file_for_new(&self, cell: &crate::model::CellName) -> Result<PathBuf, Error> {
         let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
         let named = self.explicit_file().or(variable.map(PathBuf::from));

@@ -1,10 +1,9 @@
 //! The process environment as `CellsBuilder` reads it, in a struct that tests can fake.
 
 use std::ffi::OsString;
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::{fmt, io};
 
 type Variables = dyn Fn(&str) -> Option<OsString> + Send + Sync;
 type HostName = dyn Fn() -> io::Result<OsString> + Send + Sync;
@@ -23,7 +22,7 @@ impl Environment {
         Environment {
             variables: Arc::new(|name| std::env::var_os(name)),
             host_name: Arc::new(hostname::get),
-            default_file: crate::sys::DEFAULT_CONFIG.into(),
+            default_file: zkcells_os::DEFAULT_CONFIG.into(),
         }
     }
 
@@ -33,7 +32,7 @@ impl Environment {
 
     /// Returns the name of the user's own configuration file, which need not exist.
     pub(super) fn user_file(&self) -> Option<PathBuf> {
-        crate::sys::USER_CONFIG_DIRS.iter().find_map(|(variable, below)| {
+        zkcells_os::USER_CONFIG_DIRS.iter().find_map(|(variable, below)| {
             let base = PathBuf::from(self.variable(variable)?);
             base.is_absolute().then(|| base.join(below).join("zookeeper").join("zk_client.json"))
         })

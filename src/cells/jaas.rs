@@ -45,6 +45,7 @@ impl Auth {
     }
 
     /// Like [`with_secret`](Self::with_secret), but the secret of the scheme `jaas` is a JAAS file.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn configured(scheme: &str, secret: Secret) -> Result<Auth, String> {
         match scheme {
             "jaas" => credentials(secret.expose()),

@@ -10,15 +10,18 @@ const RESERVED: [&str; 3] = ["zookeeper", "keeper", "zkcells"];
 const MAX_NAMED: usize = 3;
 
 /// The result of listing `/` at the address of a cell.
-pub(crate) enum TopLevel {
+pub enum TopLevel {
+    /// The names of the top nodes.
     Names(Vec<String>),
+    /// The top may not be listed.
     Denied,
+    /// The chroot does not exist.
     NoChroot,
 }
 
 impl TopLevel {
     /// Converts the reply to a listing of `/`. Errors that say nothing about the tree are returned.
-    pub(crate) fn of(reply: Result<Children, Error>) -> Result<TopLevel, Error> {
+    pub fn of(reply: Result<Children, Error>) -> Result<TopLevel, Error> {
         match reply {
             Ok(children) => Ok(TopLevel::Names(children.names)),
             Err(err) if err.kind() == ErrorKind::NoAuth => Ok(TopLevel::Denied),
@@ -28,7 +31,7 @@ impl TopLevel {
     }
 
     /// Leaves out `/zk` if its `stat` shows no children. Only a cell in it is evidence of Vitess's layout.
-    pub(crate) fn without_empty_zk(mut self, stat: Option<Stat>) -> TopLevel {
+    pub fn without_empty_zk(mut self, stat: Option<Stat>) -> TopLevel {
         if let TopLevel::Names(names) = &mut self
             && stat.is_some_and(|stat| stat.num_children == 0)
         {
@@ -38,7 +41,7 @@ impl TopLevel {
     }
 
     /// Describes the nodes of applications, apart from `own`. Returns `None` if there are none.
-    pub(crate) fn other_nodes(&self, own: Option<&str>) -> Option<String> {
+    pub fn other_nodes(&self, own: Option<&str>) -> Option<String> {
         let names = match self {
             TopLevel::Names(names) => names,
             TopLevel::Denied => return Some("nodes that this session may not list".into()),
@@ -58,6 +61,7 @@ impl TopLevel {
 
 impl CellConfig {
     /// Whether the root of the cell can be missing, and is checked. `zk global init` sets up replicated cells.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn may_lack_root(&self) -> bool {
         match &self.address {
             _ if self.is_new => false,
@@ -68,6 +72,7 @@ impl CellConfig {
     }
 
     /// Explains why the root of this cell should not be missing. Returns `None` if the cell is just new.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn explain_missing_root(&self, top: &TopLevel) -> Option<String> {
         let create = format!(
             "or start a new tree with `zk touch {}` directly, not through a gateway",

@@ -69,7 +69,7 @@ mod jaas;
 mod json;
 mod local;
 mod missing;
-mod missing_root;
+pub(crate) mod missing_root;
 mod properties;
 mod replicas;
 mod secret;
@@ -151,7 +151,7 @@ pub struct CellConfig {
     /// Whether a missing root may be created, whatever else the ensemble has.
     pub(crate) is_new: bool,
     /// The index of this ensemble in a replicated cell, from 0.
-    pub(crate) replica: usize,
+    pub replica: usize,
     /// The in-memory ensembles of this configuration.
     pub(crate) embedded: Embedded,
 }
@@ -221,13 +221,13 @@ impl Cells {
     }
 
     /// Returns the settings from which this configuration was built.
-    #[cfg(feature = "cli")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn settings(&self) -> CellsBuilder {
         self.0.settings.clone()
     }
 
     /// Returns this configuration with other TLS settings and credentials for all cells, where they are given.
-    #[cfg(feature = "cli")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells, Error> {
         let mut settings = self.settings();
         settings.tls = tls.or(settings.tls);
@@ -238,7 +238,7 @@ impl Cells {
     }
 
     /// Returns this configuration, in which `cells` are empty rather than wrong while their roots are missing.
-    #[cfg(feature = "cli")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn with_new_cells(&self, cells: Vec<CellName>) -> Result<Cells, Error> {
         let mut settings = self.settings();
         settings.new_cells = cells;
@@ -300,6 +300,7 @@ impl Cells {
 
     /// Returns the children of `/zk`: the [known](Self::known) cells, and `global` if only an unknown local cell
     /// hides it. Searches then report that cell as failed, and do not leave it out silently.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn listed(&self) -> Vec<CellName> {
         let mut listed = self.known();
         if self.has_site_globals()
@@ -317,7 +318,7 @@ impl Cells {
     }
 
     /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
-    #[cfg(any(feature = "cli", feature = "serve"))]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn wrong_local_cell(&self) -> Option<Error> {
         self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
     }
@@ -457,7 +458,7 @@ impl Cells {
 }
 
 /// The log target of warnings about the configuration.
-pub(crate) const LOG_TARGET: &str = "zkcells::cells";
+pub const LOG_TARGET: &str = "zkcells::cells";
 
 /// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
 fn warn_once(warning: &'static str) {

@@ -10,6 +10,7 @@ pub(crate) mod cached;
 pub(crate) mod engine;
 mod ext;
 pub(crate) mod global;
+mod intercept;
 pub(crate) mod memory;
 pub(crate) mod meta;
 pub(crate) mod mounted;
@@ -38,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use ext::ConnExt;
+pub use intercept::Intercept;
 pub use memory::{LocalSessions, MemoryConn, MemoryQuorum, MemorySnapshot};
 pub use pending::Pending;
 pub(crate) use pending::Responder;

@@ -7,7 +7,7 @@ use crate::model::{Reply, Request};
 
 /// A connection whose throttled requests are sent again even if later writes have overtaken them.
 #[derive(Debug)]
-pub(crate) struct Reorderable<C>(pub(crate) C);
+pub struct Reorderable<C>(pub C);
 
 impl<C: Conn> Conn for Reorderable<C> {
     fn call(&self, request: Request) -> Pending<Reply> {

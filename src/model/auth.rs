@@ -5,11 +5,12 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
+use zkcells_os::files::others_may_write;
+
 use super::error::{Error, ErrorKind};
-use crate::sys::files::others_may_write;
 
 /// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
-pub(crate) const KERBEROS: &str = "kerberos";
+pub const KERBEROS: &str = "kerberos";
 
 /// A larger file is not a password or a key.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -34,12 +35,14 @@ impl Secret {
     /// The error is one line.
     ///
     /// Rejects files that other users may write: they could replace the secret with their own.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn from_file(file: &Path) -> Result<Secret, String> {
         let secret = Some(Self::from_file_or_empty(file)?).filter(|it| !it.expose().is_empty());
         secret.ok_or_else(|| format!("the file {} is empty", file.display()))
     }
 
     /// Like [`from_file`](Self::from_file), but an empty file is no error.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn from_file_or_empty(file: &Path) -> Result<Secret, String> {
         let shown = file.display();
         let unreadable = |err| format!("the file {shown} cannot be read: {err}");
@@ -91,6 +94,7 @@ impl Auth {
     }
 
     /// Like [`new`](Self::new), but checks what the known schemes need. The error is one line.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
         match scheme {
             "" => Err("the scheme is empty; expected digest, sasl or kerberos".into()),

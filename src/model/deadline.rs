@@ -3,7 +3,6 @@
 use std::time::{Duration, SystemTime};
 
 use super::paused_clock;
-use crate::sys;
 
 /// The time by which a reply is needed.
 ///
@@ -26,7 +25,7 @@ impl Deadline {
 
     /// The current time.
     pub fn now() -> Self {
-        paused_clock::now().unwrap_or_else(|| Deadline(sys::since_boot()))
+        paused_clock::now().unwrap_or_else(|| Deadline(zkcells_os::since_boot()))
     }
 
     /// `wait` from now. Saturates: a very long wait never overflows.
@@ -41,7 +40,7 @@ impl Deadline {
     }
 
     /// This deadline, moved `by` earlier.
-    pub(crate) fn minus(self, by: Duration) -> Self {
+    pub fn minus(self, by: Duration) -> Self {
         Deadline(self.0.saturating_sub(by))
     }
 
@@ -51,12 +50,13 @@ impl Deadline {
     }
 
     /// The time since the deadline; zero before it.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn elapsed(self) -> Duration {
         Self::now().0.saturating_sub(self.0)
     }
 
     /// The time from `earlier` to this deadline; zero if that is later.
-    #[cfg(feature = "serve")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn duration_since(self, earlier: Deadline) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -68,7 +68,7 @@ impl Deadline {
 }
 
 /// Returns the time since 1970 by the system clock. Never use it for deadlines: that clock can jump.
-pub(crate) fn wall_clock() -> Duration {
+pub fn wall_clock() -> Duration {
     paused_clock::wall_clock().unwrap_or_else(system_time)
 }
 

@@ -177,6 +177,7 @@ impl Error {
     }
 
     /// A connection returned a reply that does not match the operation.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn unexpected_reply(op: &'static str, path: impl Into<Arc<str>>) -> Self {
         let err = Error::new(op, path, ErrorKind::Unexpected);
         err.with_detail("the reply does not match the request; this is a bug of the connection")
@@ -203,6 +204,7 @@ impl Error {
 
     /// Sets or removes the index of the failed operation in a `multi`.
     #[must_use]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn at_index(mut self, index: Option<usize>) -> Self {
         Arc::make_mut(&mut self.0).index = index;
         self
@@ -230,6 +232,7 @@ impl Error {
     }
 
     /// Whether the servers did not reply, so that the request itself may be fine.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn is_unavailable(&self) -> bool {
         matches!(
             self.kind(),
@@ -242,7 +245,7 @@ impl Error {
     }
 
     /// Whether the configuration does not lead to the nodes of this cell. Other cells may work.
-    #[cfg(feature = "archive")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn is_misconfigured_cell(&self) -> bool {
         matches!(self.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell)
     }
@@ -282,7 +285,7 @@ impl From<ErrorKind> for Error {
 }
 
 /// Turns the error `NoNode` into `Ok(None)`.
-pub(crate) fn if_exists<T>(found: Result<T, Error>) -> Result<Option<T>, Error> {
+pub fn if_exists<T>(found: Result<T, Error>) -> Result<Option<T>, Error> {
     match found {
         Ok(found) => Ok(Some(found)),
         Err(err) if err.kind() == ErrorKind::NoNode => Ok(None),

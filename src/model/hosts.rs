@@ -9,7 +9,7 @@ use super::error::{Error, ErrorKind};
 use super::path::ZkPath;
 
 /// The cell name of an ensemble that is known only by its address.
-pub(crate) const UNNAMED_CELL: &str = "server";
+pub const UNNAMED_CELL: &str = "server";
 
 /// A ZooKeeper connect string: the servers of one ensemble, and a chroot.
 ///
@@ -40,18 +40,21 @@ impl Hosts {
     pub const PORT: u16 = 2181;
 
     /// The optional start of a connect string.
-    #[cfg(feature = "cli")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) const SCHEME: &str = "zk://";
 
     /// The start of a connect string whose servers are listed by SRV records.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) const SRV_SCHEME: &str = "dns-srv://";
 
     /// Parses a connect string. The error is the reason, and contains no password.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn parse(text: &str) -> Result<Hosts, String> {
         Hosts::parse_parts(text).map_err(|why| safe_reason(text, why))
     }
 
     /// Returns `text` without `zk://`, `hbase+zk://` or BookKeeper's `zk+LAYOUT://`; `None` if it has none of them.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn after_scheme(text: &str) -> Option<&str> {
         let (scheme, rest) = text.split_once("://")?;
         let layout = scheme.strip_prefix("zk+");
@@ -85,7 +88,8 @@ impl Hosts {
         SrvName::parse(self.hosts.first()?.strip_prefix(Self::SRV_SCHEME)?).ok()
     }
 
-    pub(crate) fn without_chroot(&self) -> Hosts {
+    /// Returns the same servers without the chroot.
+    pub fn without_chroot(&self) -> Hosts {
         Hosts { hosts: self.hosts.clone(), chroot: ZkPath::root() }
     }
 
@@ -100,7 +104,7 @@ impl Hosts {
     }
 
     /// The path on the servers of `path`, which is relative to the chroot.
-    pub(crate) fn on_servers(&self, path: &ZkPath) -> ZkPath {
+    pub fn on_servers(&self, path: &ZkPath) -> ZkPath {
         path.components().fold(self.chroot.clone(), |below, name| below.child(name))
     }
 
@@ -168,7 +172,7 @@ impl fmt::Display for SrvName {
 }
 
 /// Returns the address `text` for a message, with `***` in place of `user:password`.
-pub(crate) fn without_credentials(text: &str) -> String {
+pub fn without_credentials(text: &str) -> String {
     text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("***@{rest}"))
 }
 

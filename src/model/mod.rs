@@ -9,7 +9,7 @@ mod error;
 pub mod fault;
 mod hosts;
 mod lease;
-mod limits;
+pub(crate) mod limits;
 mod multi;
 mod node;
 pub mod null;

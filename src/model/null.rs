@@ -39,11 +39,11 @@ pub(crate) fn copy(from: &[u8]) -> Bytes {
 }
 
 /// Returns `data` as the protocol has it: `None` for null.
-pub(crate) fn to_option(data: Bytes) -> Option<Bytes> {
+pub fn to_option(data: Bytes) -> Option<Bytes> {
     (!is_null(&data)).then_some(data)
 }
 
 /// Whether both are the same bytes, or both null.
-pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
+pub fn is_same(one: &[u8], other: &[u8]) -> bool {
     one == other && is_null(one) == is_null(other)
 }

@@ -184,6 +184,7 @@ impl Op {
     }
 
     /// Returns the kind of one-shot watch that the operation sets, if any.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn watch_kind(&self) -> Option<WatchKind> {
         match self {
             Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(WatchKind::Data),
@@ -250,6 +251,7 @@ impl Read {
     }
 
     /// The operation that performs this read by itself, without a watch.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn op(&self) -> Op {
         match self {
             Read::Get(_) => Op::Get(LeaveWatch::No),
@@ -259,6 +261,7 @@ impl Read {
     }
 
     /// The result of this read, from the reply to its [`op`](Self::op).
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn reply(&self, reply: Reply) -> Result<ReadReply, Error> {
         match reply {
             Reply::Node(node, _) => Ok(ReadReply::Node(node)),

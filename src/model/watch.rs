@@ -16,26 +16,11 @@ use tokio::sync::{mpsc, oneshot, watch as state};
 
 use super::node::Stat;
 use super::path::{Rebase, ZkPath};
-
-/// The kind of a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum EventKind {
-    /// The node was created.
-    Created,
-    /// The node was deleted.
-    Deleted,
-    /// The node's data was set.
-    DataChanged,
-    /// A child was created or deleted. Tree watches do not report this.
-    ChildrenChanged,
-    /// The session ended, and the watch with it. The node may have changed or not.
-    SessionEnded,
-}
+pub use zkcells_wire::EventKind;
 
 /// The kind of a one-shot watch. Servers keep separate lists of data watches and child watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum WatchKind {
+pub enum WatchKind {
     /// Data and existence of a node.
     Data,
     /// Children and deletion of a node.
@@ -253,6 +238,7 @@ impl TreeWatch {
     ///
     /// `receiver` runs on the thread of the connection, before any later reply. It must be fast and
     /// must not use the connection.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn deliver_to(&mut self, mut receiver: impl FnMut(TreeEvent) + Send + 'static) {
         let rebases = std::mem::take(&mut self.rebases);
         let mut receiver = move |event| receiver(rebase_event(&rebases, event));

@@ -74,7 +74,6 @@ enum Closed {
 }
 
 /// The process that closed the barrier with this data; `None` for other data.
-#[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) fn parse_barrier_owner(data: &[u8]) -> Option<Owner> {
     Json::from_json(data).map(|BarrierData { owner, .. }| owner)
 }

@@ -103,6 +103,7 @@ mod double_barrier;
 mod election;
 mod fence;
 mod group;
+pub mod inspect;
 mod lock;
 mod pid_node;
 mod queue;
@@ -115,25 +116,15 @@ mod typed_node;
 mod wait_for;
 
 pub use barrier::Barrier;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use barrier::parse_barrier_owner;
 pub use common::{
     Contender, Grant, Guard, GuardState, LockMode, LockNames, Owner, Released, Token, Wait,
     contenders, with,
 };
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use common::{ContenderName, GrantRecord, Json, PartyInfo, mixed_names_warning};
 pub use counter::{Counter, CounterEncoding};
 pub use cyclic_barrier::CyclicBarrier;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use cyclic_barrier::{CyclicSnapshot, read_cyclic_snapshot};
 pub use double_barrier::{DoubleBarrier, Inside};
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use double_barrier::{DoubleSnapshot, read_double_snapshot};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use group::GROUP_MARKER;
 pub use group::{Group, GroupLayout, LiveMembers, Member, Members, Membership};
 pub use lock::Lock;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
@@ -142,14 +133,6 @@ pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
 pub use semaphore::Semaphore;
 pub use semaphore_layout::SemaphoreLayout;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use shard_lock::is_shard_group;
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock, shard_contenders};
 pub use typed_node::{LiveValue, TypedNode, Versioned};
 pub use wait_for::wait_for;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use {
-    common::permits::PermitName,
-    semaphore::PermitRecord,
-    semaphore_layout::{CURATOR_LEASES, Directory, curator_lease_number},
-};

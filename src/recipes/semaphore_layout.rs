@@ -93,6 +93,7 @@ impl SemaphoreLayout {
     }
 
     /// The directory of the mutex for which the waiters of the semaphore at `dir` queue.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
         match self {
             SemaphoreLayout::Native => None,

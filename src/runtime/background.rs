@@ -32,7 +32,7 @@ pub(crate) static BACKGROUND: Background =
     Background::new("zkcells-keeper", || {}).or_paused_runtime();
 
 /// Sleeps on any runtime, by the same clock as `Deadline`.
-pub(crate) async fn sleep(wait: Duration) {
+pub async fn sleep(wait: Duration) {
     // Tokio's timers are bounded; deadlines are not.
     let wait = wait.min(Duration::from_secs(1 << 25));
     if paused_clock::is_followed() {

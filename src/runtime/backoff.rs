@@ -32,7 +32,7 @@ pub(crate) async fn under_contention(conflicts: u32) {
 
 /// Exponential backoff with jitter, for failures in a row.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     first: Duration,
     max: Duration,
     next: Duration,
@@ -40,23 +40,23 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     /// The pauses after `ThrottledOp`. They stay short, so that a lease renewal gets many attempts.
-    pub(crate) const THROTTLED: Backoff =
+    pub const THROTTLED: Backoff =
         Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
     /// A backoff whose limit starts at `first` and doubles up to `max`.
-    pub(crate) const fn new(first: Duration, max: Duration) -> Self {
+    pub const fn new(first: Duration, max: Duration) -> Self {
         Backoff { first, max, next: first }
     }
 
     /// The delay after one more failure: at least half of the current limit.
-    pub(crate) fn next_delay(&mut self) -> Duration {
+    pub fn next_delay(&mut self) -> Duration {
         let pause = self.next;
         self.next = (pause * 2).min(self.max);
         pause.mul_f64(0.5 + fastrand::f64() / 2.0)
     }
 
     /// Starts again with short delays, after a success.
-    pub(crate) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.next = self.first;
     }
 }

@@ -27,7 +27,7 @@ static DROPPED: AtomicUsize = AtomicUsize::new(0);
 /// Runs `report`, which emits events of `level`, after all reports before it.
 ///
 /// Returns `false` if it will not run: no subscriber wants the level, or the queue is full.
-pub(crate) fn send(level: Level, report: impl FnOnce() + Send + 'static) -> bool {
+pub fn send(level: Level, report: impl FnOnce() + Send + 'static) -> bool {
     // Without a subscriber, events may go to the crate `log`, whose level is not known here.
     if has_been_set() && level > LevelFilter::current() {
         return false;
@@ -50,7 +50,7 @@ pub(crate) fn send(level: Level, report: impl FnOnce() + Send + 'static) -> bool
 }
 
 /// Waits until the reports sent before are done, at most for [`FLUSH_TIMEOUT`].
-pub(crate) async fn flush() {
+pub async fn flush() {
     if QUEUED.load(Ordering::Relaxed) == 0 {
         return;
     }

@@ -129,9 +129,9 @@ fn add(wave: &mut Wave, op: MultiOp) {
 
 /// An operation that was not needed, and the reason.
 #[derive(Debug)]
-pub(crate) struct Skipped {
-    pub(crate) path: ZkPath,
-    pub(crate) kind: ErrorKind,
+pub struct Skipped {
+    pub path: ZkPath,
+    pub kind: ErrorKind,
 }
 
 /// Whether an error of this `kind` means that `op` is not needed, or must wait for another client.
@@ -148,7 +148,7 @@ fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
 ///
 /// Returns the operations that were skipped: nodes that exist already, are gone already, or cannot
 /// be deleted because they have children.
-pub(crate) async fn write(
+pub async fn write(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
     operation: &'static str,

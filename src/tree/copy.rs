@@ -109,8 +109,7 @@ mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::{Acl, Mode, Op, Perms, Read, Version};
-    use crate::spy::Spy;
-    use crate::testing::cells::aged_quorum;
+    use crate::spy::{Spy, aged_quorum};
     use crate::tree::{create_all, walk};
 
     async fn source() -> MemoryConn {

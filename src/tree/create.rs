@@ -253,8 +253,7 @@ pub fn put(
 mod tests {
     use super::*;
     use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
-    use crate::spy::{Spy, refuse};
-    use crate::testing::cells::aged_quorum;
+    use crate::spy::{Spy, aged_quorum, refuse};
 
     #[tokio::test]
     async fn with_an_existing_parent_it_takes_one_request() {

@@ -190,8 +190,7 @@ mod tests {
     use super::*;
     use crate::conn::ConnExt;
     use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
-    use crate::spy::{Spy, refuse};
-    use crate::testing::cells::aged_quorum;
+    use crate::spy::{Spy, aged_quorum, refuse};
     use crate::tree::walk;
 
     #[tokio::test]

@@ -51,16 +51,15 @@ const MAX_CHANGED_BYTES: usize = 512 << 20;
 const OPERATION: &str = "cut";
 
 /// A node at one time: `None` if it does not exist, `NoAuth` if it cannot be read.
-pub(crate) type Value = Result<Option<Entry>, Error>;
+pub type Value = Result<Option<Entry>, Error>;
 
 /// The result of [`Tracker::cut`].
 #[derive(Debug)]
-pub(crate) struct Changes {
+pub struct Changes {
     /// The zxid of the cut.
-    #[cfg_attr(not(feature = "archive"), allow(dead_code, reason = "only backups name it"))]
-    pub(crate) zxid: i64,
+    pub zxid: i64,
     /// The values at `zxid` of all nodes that have changed since the last cut, and perhaps of others.
-    pub(crate) nodes: BTreeMap<ZkPath, Value>,
+    pub nodes: BTreeMap<ZkPath, Value>,
 }
 
 /// How many events of each kind a path has had.
@@ -109,7 +108,7 @@ impl Events {
 }
 
 /// Collects the events of recursive watches in one session, and turns them into cuts.
-pub(crate) struct Tracker {
+pub struct Tracker {
     scope: Arc<Scope>,
     with_acl: bool,
     max_rounds: usize,
@@ -153,7 +152,7 @@ impl HotPaths {
 
 impl Tracker {
     /// Returns a tracker of the nodes in `scope`. With `with_acl`, values have their ACLs.
-    pub(crate) fn new(scope: Scope, with_acl: bool) -> Self {
+    pub fn new(scope: Scope, with_acl: bool) -> Self {
         Tracker {
             scope: Arc::new(scope),
             with_acl,
@@ -177,31 +176,29 @@ impl Tracker {
     }
 
     /// Makes cuts give up before they have sent more than `requests` requests in total.
-    #[cfg(feature = "archive")]
-    pub(crate) fn limit_requests(&mut self, requests: usize) {
+    pub fn limit_requests(&mut self, requests: usize) {
         self.budget = requests;
     }
 
-    #[cfg(feature = "archive")]
-    pub(crate) fn scope(&self) -> &Scope {
+    /// Returns the nodes that are tracked.
+    pub fn scope(&self) -> &Scope {
         &self.scope
     }
 
     /// Returns a receiver for `TreeWatch::deliver_to`. The watches must be set before any old value is read.
-    pub(crate) fn recorder(&self) -> impl FnMut(TreeEvent) + Send + 'static {
+    pub fn recorder(&self) -> impl FnMut(TreeEvent) + Send + 'static {
         let (scope, events) = (self.scope.clone(), self.events.clone());
         move |event| events.lock().record(&scope, event)
     }
 
     /// Makes the next cut read `path`, because it has changed without an event.
-    pub(crate) fn mark(&mut self, path: ZkPath) {
+    pub fn mark(&mut self, path: ZkPath) {
         self.acls.remove(&path);
         self.marked.insert(path);
     }
 
     /// Notes an old value that the caller has read.
-    #[cfg(feature = "archive")]
-    pub(crate) fn note_scanned(&mut self, entry: &Entry) {
+    pub fn note_scanned(&mut self, entry: &Entry) {
         self.note(&entry.stat);
         // A directory that became full later would cost another cut.
         const MARGIN: u32 = 1 << 20;
@@ -211,7 +208,7 @@ impl Tracker {
     }
 
     /// Keeps the ACL of `entry` until the next cut. It is used only for the same node with the same `aversion`.
-    pub(crate) fn remember_acl(&mut self, entry: &Entry) {
+    pub fn remember_acl(&mut self, entry: &Entry) {
         if self.with_acl {
             if *self.last_acl != *entry.acl {
                 self.last_acl = entry.acl.as_slice().into();
@@ -227,8 +224,7 @@ impl Tracker {
 
     /// Whether a child of `path` was created or deleted without an event, between its stat `old` in the last
     /// cut and `new`. Newer servers send no events for nodes that the session may not read.
-    #[cfg(feature = "archive")]
-    pub(crate) fn has_missed_children(&mut self, path: &ZkPath, old: &Stat, new: &Stat) -> bool {
+    pub fn has_missed_children(&mut self, path: &ZkPath, old: &Stat, new: &Stat) -> bool {
         if is_full(new) {
             // Its stat does not count changes, so it is exact only if it is from the multi-read.
             return self.full.insert(path.clone());
@@ -243,7 +239,7 @@ impl Tracker {
     ///
     /// `Contended` if the tree is too busy or events are missing, and the errors of reads. A later call
     /// continues the work, unless events are missing.
-    pub(crate) async fn cut(&mut self, conn: &dyn Conn) -> Result<Changes, Error> {
+    pub async fn cut(&mut self, conn: &dyn Conn) -> Result<Changes, Error> {
         let mut hot = HotPaths::new(&self.full);
         let mut last_shrunk = usize::MAX;
         let mut slow_shrinks = 0;
@@ -299,7 +295,7 @@ impl Tracker {
     }
 
     /// Fails with `Contended` if events are missing.
-    pub(crate) fn check_events(&self) -> Result<(), Error> {
+    pub fn check_events(&self) -> Result<(), Error> {
         self.events.lock().gap.map_or(Ok(()), |why| Err(self.contended(why)))
     }
 
@@ -555,7 +551,7 @@ fn size(value: &Value) -> usize {
 }
 
 /// Names the first few of `paths`, for a message.
-pub(crate) fn some_of(paths: &[ZkPath]) -> String {
+pub fn some_of(paths: &[ZkPath]) -> String {
     let names: Vec<_> = paths.iter().take(3).map(ZkPath::as_str).collect();
     match paths.len() - names.len() {
         0 => names.join(", "),

@@ -39,12 +39,13 @@ impl Scope {
     }
 
     /// The subtrees that belong to the ensemble whose root is at `root`.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn reserved(root: &ZkPath) -> [ZkPath; 2] {
         ["zookeeper", "zkcells"].map(|name| root.child(name))
     }
 
     /// Whether `path` is in one of the roots, and not excluded.
-    pub(crate) fn contains(&self, path: &ZkPath) -> bool {
+    pub fn contains(&self, path: &ZkPath) -> bool {
         let is_in = |subtrees: &[ZkPath]| subtrees.iter().any(|subtree| path.is_in(subtree));
         is_in(&self.roots) && !is_in(&self.excluded)
     }
@@ -161,6 +162,7 @@ pub struct Aspects {
 
 impl Aspects {
     /// Returns the aspects that both trees have.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn common(self, source: &dyn Source, target: &dyn Source) -> Self {
         let has_versions = source.has_stats() && target.has_stats();
         if has_versions { self } else { Aspects { versions: Versions::Ignored, ..self } }
@@ -225,6 +227,7 @@ impl Pair {
     }
 
     /// Returns the pair without ephemeral nodes, if it then differs.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn into_difference(mut self, aspects: Aspects) -> Option<Pair> {
         self.source.take_if(|entry| entry.stat.is_ephemeral());
         self.target.take_if(|entry| entry.stat.is_ephemeral());
@@ -273,7 +276,7 @@ pub fn diff<'a>(
 }
 
 /// Returns the mapping of paths from `source` to `target`, and the common scope in paths of `target`.
-pub(crate) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
+pub fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
     let to_target = Rebase::new(source.top(), target.top());
     let excluded = [rebase_all(&source.excluded, &to_target), target.excluded.clone()].concat();
     let roots = if target.roots.len() > 1 {
@@ -285,7 +288,7 @@ pub(crate) fn common_scope(source: &Scope, target: &Scope) -> (Rebase, Scope) {
 }
 
 /// Returns the part of `target` that is read for a comparison with `source`.
-pub(crate) fn compared_scope(source: &dyn Source, target: &Scope) -> Scope {
+pub fn compared_scope(source: &dyn Source, target: &Scope) -> Scope {
     let (to_target, mut scope) = common_scope(source.scope(), target);
     scope.excluded.extend(rebase_all(source.missing(), &to_target));
     scope
@@ -296,7 +299,7 @@ fn rebase_all(paths: &[ZkPath], by: &Rebase) -> Vec<ZkPath> {
 }
 
 /// Like [`diff`], but also yields equal and ephemeral nodes.
-pub(crate) fn pairs<'a>(
+pub fn pairs<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
     aspects: Aspects,
@@ -305,7 +308,7 @@ pub(crate) fn pairs<'a>(
 }
 
 /// Returns the error for a copy or a comparison that needs the ACL of `path`, which a backup lacks.
-pub(crate) fn no_acls(path: &ZkPath) -> Error {
+pub fn no_acls(path: &ZkPath) -> Error {
     Error::new("diff", path, ErrorKind::InvalidAcl).with_detail(
         "the backup has no ACLs, so they cannot be compared, and a copy may be open to all \
          clients; add --no-acl to accept that",

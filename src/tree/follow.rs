@@ -9,7 +9,7 @@ use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
 /// The user of the watches that [`follow`] sets.
-pub(crate) trait WatchConsumer: Send {
+pub trait WatchConsumer: Send {
     /// Handles the events of `watch` until its session ends, or until an error.
     ///
     /// Changes from before this call may have been missed. The consumer resets `backoff` once it considers
@@ -25,15 +25,17 @@ pub(crate) trait WatchConsumer: Send {
 }
 
 /// When [`follow`] sets the watch again.
-pub(crate) enum Rewatch {
-    #[cfg_attr(not(feature = "cli"), expect(dead_code))]
+pub enum Rewatch {
+    /// Set a new watch at once.
     Now,
+    /// Set a new watch after a pause.
     AfterBackoff,
+    /// Stop following.
     Never,
 }
 
 /// Passes one recursive watch on `root` after another to `consumer`, until it returns [`Rewatch::Never`].
-pub(crate) async fn follow(
+pub async fn follow(
     conn: &dyn Conn,
     root: &ZkPath,
     mut backoff: Backoff,

@@ -23,51 +23,34 @@ mod copy;
 mod create;
 mod create_many;
 pub(crate) mod cut;
-mod diff;
-mod follow;
+pub(crate) mod diff;
+pub(crate) mod follow;
 mod keeper;
 pub(crate) mod openness;
 pub(crate) mod origin;
 mod read;
 mod remove;
 mod rename;
-mod scan;
-#[cfg(any(feature = "archive", feature = "serve"))]
+pub(crate) mod scan;
 pub(crate) mod stats;
-mod sync;
+pub(crate) mod sync;
 mod versions;
-mod walk;
+pub(crate) mod walk;
 
 pub use copy::{Copied, copy};
 pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
 pub use diff::{Aspects, Consistency, Pair, Scope, Source, Subtree, diff};
-#[cfg(feature = "cli")]
-pub(crate) use diff::{common_scope, compared_scope, no_acls, pairs};
 pub(crate) use follow::{Rewatch, WatchConsumer, follow};
-#[cfg(feature = "archive")]
-pub(crate) use origin::scope_without_reserved;
 pub use origin::{Origin, Place};
 pub(crate) use read::read;
 pub use remove::remove_all;
 pub use rename::{RenameOptions, RenamePhase, Renamed, rename};
-#[cfg(feature = "archive")]
-pub(crate) use scan::NODES_PER_REQUEST;
 pub(crate) use scan::get_all;
-#[cfg(any(feature = "archive", feature = "serve"))]
-pub(crate) use scan::scan_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
-#[cfg(feature = "cli")]
-pub(crate) use sync::create_large;
 pub(crate) use sync::hidden_acl;
-#[cfg(feature = "cli")]
-pub(crate) use sync::overlap::target_inside;
 pub use sync::{Step, SyncOptions, sync};
-#[cfg(feature = "archive")]
-pub(crate) use sync::{check_root_identity, matches_any, root_identity};
 pub use versions::Versions;
-#[cfg(feature = "archive")]
-pub(crate) use walk::depth_first;
 pub use walk::{Walked, walk, walk_partial};
 
 /// How many times an operation is tried if other clients change the tree at the same time.

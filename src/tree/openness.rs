@@ -3,17 +3,17 @@
 use crate::model::{Acl, Perms, Stat};
 
 /// Whether `acl` protects nothing, because every client may replace it.
-pub(crate) fn is_open(acl: &[Acl]) -> bool {
+pub fn is_open(acl: &[Acl]) -> bool {
     acl.iter().any(|entry| is_world(entry) && entry.perms.has(Perms::ADMIN))
 }
 
 /// Whether `copy` gives some client a permission that `source` does not give it.
-pub(crate) fn is_more_open(copy: &[Acl], source: &[Acl]) -> bool {
+pub fn is_more_open(copy: &[Acl], source: &[Acl]) -> bool {
     copy.iter().any(|entry| !granted(source, entry).has(entry.perms))
 }
 
 /// Whether `copy` lets some client read what `source` hides from it. `ADMIN` leads to `READ`.
-pub(crate) fn reveals(copy: &[Acl], source: &[Acl]) -> bool {
+pub fn reveals(copy: &[Acl], source: &[Acl]) -> bool {
     let can_read = |perms: Perms| perms & (Perms::READ | Perms::ADMIN) != Perms::NONE;
     copy.iter().any(|entry| can_read(entry.perms) && !can_read(granted(source, entry)))
 }
@@ -27,7 +27,7 @@ pub(crate) fn may_replace(existing: &[Acl], source: &[Acl]) -> bool {
 }
 
 /// Whether two stats of one path show the same node with the same ACL.
-pub(crate) fn is_same_acl_version(one: &Stat, other: &Stat) -> bool {
+pub fn is_same_acl_version(one: &Stat, other: &Stat) -> bool {
     (one.czxid, one.aversion) == (other.czxid, other.aversion)
 }
 

@@ -16,16 +16,11 @@ use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Session, Stat, Z
 /// Where and when a saved tree was read.
 ///
 /// ```
-/// # #[cfg(not(feature = "archive"))] fn main() {}
-/// # #[cfg(feature = "archive")]
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-/// use zkcells::archive::{Cut, CutOptions};
-/// use zkcells::tree::{Source, Subtree};
-/// let conn = zkcells::MemoryConn::new();
-/// let live = Subtree::at(&conn, "/")?;
-/// let origin = Cut::take(&live, CutOptions::default(), || {}).await?.origin();
-/// assert!(origin.time.is_some() && origin.ensembles == ["/"]);
-/// # Ok(()) }
+/// use zkcells::ZkPath;
+/// use zkcells::tree::{Origin, Place};
+/// let mut origin = Origin::default();
+/// origin.places.push(Place::new(ZkPath::root(), "zk1:2181", None));
+/// assert_eq!(origin.places[0].servers, "zk1:2181");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -52,6 +47,13 @@ pub struct Place {
     pub server_path: Option<ZkPath>,
 }
 
+impl Place {
+    /// Returns a place with these fields.
+    pub fn new(path: ZkPath, servers: impl Into<String>, server_path: Option<ZkPath>) -> Self {
+        Place { path, servers: servers.into(), server_path }
+    }
+}
+
 /// Ignores the errors that concern only one node. The reads of the tree report them.
 fn if_visible<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     use ErrorKind::{BadPath, NoAuth, NoNode, UnknownCell};
@@ -62,22 +64,21 @@ fn if_visible<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
 }
 
 /// Whether `stat` has children and nothing else. Apart from those of a new server, real children leave a trace.
-pub(crate) fn looks_virtual(stat: &Stat) -> bool {
+pub fn looks_virtual(stat: &Stat) -> bool {
     stat.num_children > 0 && *stat == (Stat { num_children: stat.num_children, ..Stat::default() })
 }
 
 /// Whether `entry` is a saved virtual node above the cells. Its stat and its read-only ACL do not fit a real node.
-#[cfg(any(feature = "archive", feature = "serve"))]
-pub(crate) fn is_above_cells(entry: &super::Entry) -> bool {
+pub fn is_above_cells(entry: &super::Entry) -> bool {
     (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
 }
 
 /// The virtual node whose children are the cells, on a `MetaConn` or on the main port of a gateway.
-pub(crate) struct CellList(Option<ZkPath>);
+pub struct CellList(Option<ZkPath>);
 
 impl CellList {
     /// Looks for the list at `/zk`, and at `/`, where the chroot `/zk` puts it.
-    pub(crate) async fn find(conn: &dyn Conn) -> Result<Self, Error> {
+    pub async fn find(conn: &dyn Conn) -> Result<Self, Error> {
         let list = ZkPath::new(Cells::PREFIX)?;
         let root = ZkPath::root();
         let (of_list, of_root, of_quota) =
@@ -100,8 +101,7 @@ impl CellList {
     /// Fails with `NoCellRoot` if `path` is a cell without a root node.
     ///
     /// Connections take such a cell for a new one, but its nodes may have been lost.
-    #[cfg(feature = "archive")]
-    pub(crate) async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
+    pub async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
         if self.0.is_some() && self.0 == path.parent() && conn.exists(path).await?.is_none() {
             let why = format!(
                 "the cell is new, or its nodes were deleted; if it is new, run `zk touch {path}`"
@@ -112,7 +112,7 @@ impl CellList {
     }
 
     /// Returns the paths of the cells.
-    pub(crate) async fn cells(&self, conn: &dyn Conn) -> Result<Vec<ZkPath>, Error> {
+    pub async fn cells(&self, conn: &dyn Conn) -> Result<Vec<ZkPath>, Error> {
         let Some(list) = &self.0 else { return Ok(Vec::new()) };
         Ok(conn.children(list).await?.names.iter().map(|name| list.child(name)).collect())
     }
@@ -120,7 +120,7 @@ impl CellList {
     /// Returns a key that is equal for paths in one cell. Only they share zxids and transactions.
     ///
     /// The `session` of `path` is not enough, because a gateway has one session for all cells.
-    pub(crate) fn history_of(&self, path: &ZkPath, session: &Session) -> (i64, String, String) {
+    pub fn history_of(&self, path: &ZkPath, session: &Session) -> (i64, String, String) {
         let list = self.0.as_ref().filter(|list| path.is_in(list));
         let name = list.and_then(|list| path.components().nth(list.components().count()));
         let name =
@@ -129,7 +129,7 @@ impl CellList {
     }
 
     /// Returns the roots of `scope` that are not excluded, with the cells in place of a root above them.
-    pub(crate) async fn split(&self, conn: &dyn Conn, scope: &Scope) -> Result<Vec<ZkPath>, Error> {
+    pub async fn split(&self, conn: &dyn Conn, scope: &Scope) -> Result<Vec<ZkPath>, Error> {
         let mut roots = Vec::new();
         for root in &scope.roots {
             match &self.0 {
@@ -155,17 +155,18 @@ pub(super) async fn is_one_cell(
 
 /// The parts of a live tree that belong to its servers, and that are neither copied, compared nor deleted.
 #[derive(Default)]
-pub(crate) struct Reserved {
+pub struct Reserved {
     /// The tops of chroots, cells and whole ensembles.
-    pub(crate) mounts: Vec<ZkPath>,
+    pub mounts: Vec<ZkPath>,
     /// The tops of whole ensembles.
-    pub(crate) ensembles: Vec<ZkPath>,
-    pub(crate) subtrees: Vec<ZkPath>,
+    pub ensembles: Vec<ZkPath>,
+    /// The paths of the reserved subtrees.
+    pub subtrees: Vec<ZkPath>,
 }
 
 impl Reserved {
     /// Finds the reserved subtrees that `scope` does not exclude yet. A tree without a connection has none.
-    pub(crate) async fn find(conn: Option<&dyn Conn>, scope: &Scope) -> Result<Self, Error> {
+    pub async fn find(conn: Option<&dyn Conn>, scope: &Scope) -> Result<Self, Error> {
         let mut all = Reserved::default();
         let Some(conn) = conn else { return Ok(all) };
         let mut tops = scope.roots.clone();
@@ -184,8 +185,7 @@ impl Reserved {
     }
 
     /// Whether `path` is in a reserved subtree.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn includes(conn: &dyn Conn, path: &ZkPath) -> Result<bool, Error> {
+    pub async fn includes(conn: &dyn Conn, path: &ZkPath) -> Result<bool, Error> {
         let mut node = path.clone();
         while let Some(top) = node.parent() {
             let has_name = node.name() == "keeper" || Scope::reserved(&top).contains(&node);
@@ -198,7 +198,7 @@ impl Reserved {
     }
 
     /// Finds the reserved children of `top`. Only `/` and the top of a cell have any.
-    pub(crate) async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<Self, Error> {
+    pub async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<Self, Error> {
         let mut found = Reserved::default();
         if !is_mount(top) {
             return Ok(found);
@@ -231,7 +231,7 @@ impl Reserved {
 }
 
 /// Whether `path` may be the top of a chroot or of a cell.
-pub(crate) fn is_mount(path: &ZkPath) -> bool {
+pub fn is_mount(path: &ZkPath) -> bool {
     path.parent().is_none_or(|parent| parent == Cells::PREFIX)
 }
 
@@ -254,7 +254,7 @@ async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool, Error> {
 }
 
 /// Returns the scope of `tree` without its [`Reserved`] subtrees.
-pub(crate) async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope, Error> {
+pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope, Error> {
     let mut scope = tree.scope().clone();
     scope.excluded.extend(Reserved::find(tree.conn(), tree.scope()).await?.subtrees);
     Ok(scope)

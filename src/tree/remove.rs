@@ -95,8 +95,7 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
     use crate::model::{Acl, CreateOptions, Mode, Op, Perms, ZkPath};
-    use crate::spy::{Spy, refuse};
-    use crate::testing::cells::aged_quorum;
+    use crate::spy::{Spy, aged_quorum, refuse};
     use crate::tree::{create_all, create_many};
 
     async fn wide(nodes: usize) -> MemoryConn {

@@ -18,7 +18,7 @@ use crate::model::{
 };
 
 /// The number of nodes in one request, and in the first round.
-pub(crate) const NODES_PER_REQUEST: usize = 32;
+pub const NODES_PER_REQUEST: usize = 32;
 /// The maximum number of nodes in one round.
 const MAX_ROUND_NODES: usize = 2048;
 /// The limit of data in one round, in bytes.
@@ -42,7 +42,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
+    /// Returns the entry of a node whose ACL and mode are unknown.
+    pub fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
         Entry { path, data, stat, acl: Vec::new(), mode: None }
     }
 }
@@ -79,6 +80,8 @@ impl ScanOptions {
         self
     }
 
+    /// Whether `path` is in an excluded subtree.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn excludes(&self, path: &ZkPath) -> bool {
         self.excluded.iter().any(|excluded| path.is_in(excluded))
     }
@@ -118,7 +121,7 @@ pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entri
 }
 
 /// Like [`scan`], for several subtrees.
-pub(crate) fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
     let roots = roots.into_iter().filter(|root| !options.excludes(root));
     let queue = roots.map(|path| ScanItem::unread(path, 0)).collect();
     let scan = Scan { conn, options, queue, window: NODES_PER_REQUEST };
@@ -322,7 +325,7 @@ async fn read_acls<'a>(
 }
 
 /// Reads `paths` in one round trip, without ACLs.
-pub(crate) async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry, Error>> {
+pub async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry, Error>> {
     let send = |chunk: &[ZkPath]| conn.read_many(chunk.iter().cloned().map(Read::Get));
     let replies: Vec<_> = paths.chunks(NODES_PER_REQUEST).map(send).collect();
     let mut entries = Vec::with_capacity(paths.len());

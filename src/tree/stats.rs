@@ -7,19 +7,17 @@ use crate::conn::{Conn, ConnExt as _, LARGE_NODE_BYTES};
 use crate::model::{Error, Read, ReadReply, Stat, ZkPath};
 
 /// The smallest number of siblings that is worth a request for the size of one of them: a full multi-read.
-#[cfg(any(feature = "cli", feature = "serve"))]
 const MIN_SAMPLED_SIBLINGS: usize = 32;
 /// How many stats of large nodes are requested at the same time.
 const MAX_SINGLES_IN_FLIGHT: usize = 1024;
 
 /// Whether the node has too much data to read its stat in a multi-read, whose reply includes the data.
-pub(crate) fn is_large(stat: &Stat) -> bool {
+pub fn is_large(stat: &Stat) -> bool {
     stat.data_length.unsigned_abs() as usize > LARGE_NODE_BYTES
 }
 
 /// Returns the replies to `exists` for `paths`, in order. Of many adjacent siblings, one shows whether they are large.
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply, Error>> {
+pub async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply, Error>> {
     let mut directories = Vec::new();
     for siblings in paths.chunk_by(|one, other| one.parent() == other.parent()) {
         let sample = siblings.get(MIN_SAMPLED_SIBLINGS - 1).map(|path| conn.exists(path));
@@ -38,7 +36,7 @@ pub(crate) async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadR
 }
 
 /// Like `stats`, for paths that each come with whether the node [is large](is_large).
-pub(crate) async fn stats_by_size(
+pub async fn stats_by_size(
     conn: &dyn Conn,
     nodes: &[(&ZkPath, bool)],
 ) -> Vec<Result<ReadReply, Error>> {

@@ -100,7 +100,7 @@ async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked, Error> {
 }
 
 /// Compares by component. As plain text, `/a-b` would be between `/a` and `/a/b`.
-pub(crate) fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
+pub fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
     // Paths do not contain the byte 0.
     let slash_first = |byte| if byte == b'/' { 0 } else { byte };
     one.as_str().bytes().map(slash_first).cmp(other.as_str().bytes().map(slash_first))
@@ -110,8 +110,7 @@ pub(crate) fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
 mod tests {
     use super::*;
     use crate::model::{Acl, Mode, Op, Perms, Version};
-    use crate::spy::Spy;
-    use crate::testing::cells::aged_quorum;
+    use crate::spy::{Spy, aged_quorum};
     use crate::tree::{create_all, create_many};
 
     #[tokio::test]

@@ -75,7 +75,7 @@ pub enum State {
 
 impl State {
     /// Returns the error that an operator must see: the view has ended, or cannot authenticate.
-    pub(crate) fn failure(&self) -> Option<&Error> {
+    pub fn failure(&self) -> Option<&Error> {
         match self {
             State::Away(Some(err))
                 if matches!(err.kind(), ErrorKind::AuthFailed | ErrorKind::NoCellRoot) =>
@@ -88,8 +88,7 @@ impl State {
     }
 
     /// The state as one word.
-    #[cfg(feature = "serve")]
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             State::Reading => "reading",
             State::Live => "live",

@@ -230,9 +230,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum, Pending};
+    use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryQuorum, Pending};
     use crate::model::{Acl, ErrorKind, Mode, Op, Perms, Version};
-    use crate::testing::Intercept;
     use crate::tree;
     use crate::view::mirror::MAX_QUEUED_BATCHES;
     use crate::wildcard::Pattern;

@@ -99,7 +99,7 @@ impl Pattern {
     }
 
     /// Whether nodes below `path` can match.
-    pub(crate) fn matches_below(&self, path: &ZkPath) -> bool {
+    pub fn matches_below(&self, path: &ZkPath) -> bool {
         let mut components = self.components.iter();
         path.components().all(|name| components.next().is_some_and(|one| one.matches(name)))
             && components.next().is_some()
@@ -108,6 +108,7 @@ impl Pattern {
     /// Extends `path`, which matches the first components, by the components up to the next wildcard.
     ///
     /// All matching nodes in its subtree are at or below the result.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn extend_to_wildcard(&self, path: ZkPath) -> ZkPath {
         let rest = self.components.iter().skip(path.components().count());
         let names = rest.map_while(|component| match component {

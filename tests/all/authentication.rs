@@ -1,14 +1,14 @@
 //! SASL with servers that require it or ignore it, and `zk whoami`. Kerberos is in `tests/long.d/kerberos`.
 
 use serde_json::{Value, json};
-use zkcells::serve::Server;
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::testing::servers::Ensemble;
-use zkcells::wire::OpCode;
 use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, EventKind, Identity, Mode, Secret, SessionOptions,
     TreeEvent, Version, ZkConn,
 };
+use zkcells_server::Server;
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::servers::Ensemble;
+use zkcells_wire::OpCode;
 
 use crate::support::command::{Workdir, done};
 use crate::support::servers::nyc;

@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use zkcells::archive::{self, Archive, BackupOptions, Cut, CutOptions};
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{FaultProxy, LogEntry, OpKind};
-use zkcells::testing::servers::Ensemble;
-use zkcells::tree::{self, Aspects, ScanOptions, Source, Step, Subtree, SyncOptions};
+use zkcells::tree::{Aspects, ScanOptions, Source, Step, Subtree, SyncOptions};
 use zkcells::{
-    Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode, Pending,
-    Perms, SessionOptions, Version, ZkConn, null,
+    Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryQuorum, Mode,
+    Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
 };
+use zkcells_data::archive;
+use zkcells_data::archive::{Archive, BackupOptions, Cut, CutOptions};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{FaultProxy, LogEntry, OpKind};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::command::{Workdir, outcome, signal};
 use crate::support::random::{random, rounds};

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use tracing::Subscriber;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use zkcells::recipes::Lock;
-use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::{Conn as _, ConnExt as _, Mode, SessionOptions, Version, ZkConn};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::own_process::in_own_process;
 use crate::support::soon;

@@ -13,12 +13,13 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::naming::{self, Answer, Entry, Kind, Service, Zone, ZoneOptions};
-use zkcells::serve::Server;
+use zkcells::naming::{Answer, Entry, Kind, Service, Zone, ZoneOptions};
 use zkcells::view::{State, TreeView, ViewOptions};
 use zkcells::{
     Cells, Conn as _, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, Version, ZkConn, ZkPath,
+    naming,
 };
+use zkcells_server::Server;
 
 use crate::support::command::zk;
 use crate::support::secured::Authority;

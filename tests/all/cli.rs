@@ -4,14 +4,15 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc;
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use crate::support::command::{Workdir, signal, silent, zk};
 use crate::transcript::Sandbox;
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli")
+    Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/cli")
 }
 
 /// Returns a new directory with the demo cells.
@@ -249,7 +250,7 @@ fn a_terminal_gets_similar_names_of_nodes_and_cells() {
 fn load_on_a_cell_that_replies_immediately_finishes() {
     let mut command = zk();
     command.args(["load", "--duration", "100ms", "/zk/lax/vt/tablets"]);
-    let config = concat!(env!("CARGO_MANIFEST_DIR"), "/etc/demo.json");
+    let config = concat!(env!("ZKCELLS_REPOSITORY"), "/etc/demo.json");
     let child = command.env("ZK_CLIENT_CONFIG", config).stdout(Stdio::null()).spawn().unwrap();
     assert_eq!(code(child), Some(0));
 }

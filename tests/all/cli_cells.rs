@@ -7,15 +7,15 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use zkcells::recipes::ShardLock;
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::testing::servers::Ensemble;
-use zkcells::wire::OpCode;
 use zkcells::{Mode, SessionOptions, ZkConn, tree};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::servers::Ensemble;
+use zkcells_wire::OpCode;
 
-use crate::support::command::{self, Outcome, Workdir, done, outcome, silent};
+use crate::support::command::{Outcome, Workdir, done, outcome, silent};
 use crate::support::servers::nyc;
-use crate::support::until;
+use crate::support::{command, until};
 
 /// The cells `nyc` and `sjc`, and a directory with their configuration.
 struct Cells {

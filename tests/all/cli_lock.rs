@@ -5,13 +5,14 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::ops::Deref;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc;
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use zkcells::recipes::{Barrier, CyclicBarrier, DoubleBarrier};
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{Conn as _, ConnExt as _, Mode, ZkConn};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::support::command::{Outcome, Workdir, done, outcome, signal};
 

@@ -1,12 +1,13 @@
 //! The `zk` subcommands that write: the same transcripts in memory and on real servers, and faults.
 
-use std::io::{self, Read as _};
+use std::io;
+use std::io::Read as _;
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use zkcells::serve::Server;
-use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells_server::Server;
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::command::{Workdir, done, outcome, signal};
 use crate::support::random::{random, rounds};
@@ -24,7 +25,7 @@ fn cells(address: &str, root: &str) -> Workdir {
 }
 
 fn check(name: &str) {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/writes").join(name);
+    let file = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/cli/writes").join(name);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let memory = runtime.block_on(Server::memory().bind("127.0.0.1:0")).unwrap();
     for address in [memory.address().to_string(), real()] {

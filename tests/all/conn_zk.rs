@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zkcells::conn::plumbing::{LeaveWatch, Op, Request};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::wire::OpCode;
 use zkcells::{
     Auth, Conn as _, ConnExt as _, ErrorKind, EventKind, Loss, Mode, Multi, SessionOptions,
     SessionState, TreeEvent, TreeWatch, Version, WithTimeout, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_wire::OpCode;
 
 use crate::support::servers::addrs;
 use crate::support::stalls::again_after_stall;

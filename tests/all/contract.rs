@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::replication::Replicate;
-use zkcells::serve::{Gateway, Server};
-use zkcells::testing::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
-use zkcells::testing::contract::Subject;
 use zkcells::{
     Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Conn, ConnExt, Error, ErrorKind,
     GlobalConn, GlobalOptions, MemoryQuorum, MetaConn, Mode, MountedConn, Pending, SessionOptions,
-    ZkConn, ZkPath, contract_suite,
+    ZkConn, ZkPath,
 };
+use zkcells_server::{Gateway, Server};
+use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
+use zkcells_testkit::contract::Subject;
+use zkcells_testkit::contract_suite;
 
 fn options(auth: &[Auth]) -> SessionOptions {
     auth.iter().cloned().fold(SessionOptions::default(), SessionOptions::with_auth)

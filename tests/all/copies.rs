@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::fresh_root;
-use zkcells::tree::{self, Step, Subtree, SyncOptions};
+use zkcells::tree::{Step, Subtree, SyncOptions};
 use zkcells::{
-    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, MemoryConn,
-    MemoryQuorum, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn,
+    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
+    MemoryQuorum, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn, tree,
 };
+use zkcells_testkit::cells::fresh_root;
 
 use crate::support::servers::addrs;
 

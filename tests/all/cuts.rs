@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use zkcells::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells::conn::plumbing::Op;
-use zkcells::serve::Server;
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::fresh_root;
 use zkcells::tree::{
-    self, Aspects, Consistency, Entry, ScanOptions, Source, Subtree, SyncOptions, Versions,
+    Aspects, Consistency, Entry, ScanOptions, Source, Subtree, SyncOptions, Versions,
 };
 use zkcells::{
-    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryQuorum,
-    MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
+    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
+    MemoryQuorum, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
+    tree,
 };
+use zkcells_data::archive;
+use zkcells_data::archive::{Archive, BackupOptions, Cut, CutOptions};
+use zkcells_server::Server;
+use zkcells_testkit::cells::fresh_root;
 
 use crate::support::command::{Workdir, outcome};
 use crate::support::random::{random, rounds};

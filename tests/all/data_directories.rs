@@ -8,12 +8,13 @@ use bytes::{BufMut as _, Bytes};
 use fastrand::Rng;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
-use tokio::io::{self, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::offline::{OfflineConn, OfflineOptions, Point};
-use zkcells::testing::servers::Ensemble;
 use zkcells::tree::{Consistency, Entries, Entry, ScanOptions, Source as _, scan};
 use zkcells::{Acl, Conn as _, ConnExt as _, SessionOptions, Stat, ZkConn, ZkPath, null};
+use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::random::random;
 

@@ -9,12 +9,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, Fate, FaultProxy, LogEntry, OpKind};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
     Conn as _, ConnExt as _, Deadline, ErrorKind, Mode, SessionOptions, Version, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, Fate, FaultProxy, LogEntry, OpKind};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::random::{random, rounds};
 use crate::support::servers::nyc;

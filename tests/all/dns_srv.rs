@@ -4,12 +4,12 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use serde_json::json;
-use zkcells::naming::{self, Answer, Entry, Kind, RecordData, Service, Zone, ZoneOptions};
-use zkcells::serve::{Dns, Gateway, Server};
-use zkcells::testing::proxy::FaultProxy;
+use zkcells::naming::{Answer, Entry, Kind, RecordData, Service, Zone, ZoneOptions};
 use zkcells::{
-    CellName, Cells, ConnExt as _, ErrorKind, MetaConn, SessionOptions, Version, ZkConn,
+    CellName, Cells, ConnExt as _, ErrorKind, MetaConn, SessionOptions, Version, ZkConn, naming,
 };
+use zkcells_server::{Dns, Gateway, Server};
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::command::{Workdir, done};
 use crate::support::secured::Secured;

@@ -2,10 +2,11 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc;
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 /// The time limit for each step.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -28,7 +29,7 @@ impl Service {
         let mut command = example("service");
         command.envs(environment.iter().copied());
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let mut child = child.expect("build it before: cargo build --features testing --examples");
+        let mut child = child.expect("build it before: cargo build --examples");
         let (print, lines) = mpsc::channel();
         let output = BufReader::new(child.stdout.take().unwrap());
         std::thread::spawn(move || {
@@ -67,9 +68,7 @@ fn the_service_leads_and_stops_on_cells_in_memory() {
 
 #[test]
 fn the_jobs_are_done_once_and_the_bad_one_is_set_aside() {
-    let output = example("jobs")
-        .output()
-        .expect("build it before: cargo build --features testing --examples");
+    let output = example("jobs").output().expect("build it before: cargo build --examples");
     assert!(output.status.success(), "{output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     let counts = ["is done", "has failed", "SetAside"].map(|what| text.matches(what).count());

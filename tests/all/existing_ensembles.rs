@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use zkcells::recipes::Lock;
-use zkcells::serve::{Gateway, Limits, Server};
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::wire::OpCode;
 use zkcells::{
     CellName, Cells, ConnExt as _, Error, ErrorKind, Hosts, MetaConn, Mode, Multi, Read,
     SessionOptions, WithTimeout, ZkConn, ZkPath, tree, wildcard,
 };
+use zkcells_server::{Gateway, Limits, Server};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_wire::OpCode;
 
 use crate::support::command::{Workdir, outcome};
 use crate::support::servers::ask;

@@ -7,9 +7,9 @@ use futures::FutureExt as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{ConnExt as _, Mode, Pending, SessionOptions, Stat, Version, WithTimeout, ZkConn};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::support::servers::nyc;
 use crate::support::{LIMIT, soon, until};
@@ -18,8 +18,8 @@ use crate::support::{LIMIT, soon, until};
 const LONG: Duration = Duration::from_secs(300);
 
 /// Returns a server in memory that grants `LONG` sessions.
-async fn server() -> zkcells::serve::Server {
-    zkcells::serve::Server::memory().with_tick(LONG / 20).bind("127.0.0.1:0").await.unwrap()
+async fn server() -> zkcells_server::Server {
+    zkcells_server::Server::memory().with_tick(LONG / 20).bind("127.0.0.1:0").await.unwrap()
 }
 
 #[tokio::test]
@@ -151,7 +151,7 @@ mod real_time {
     use futures::future::join_all;
     use zkcells::Multi;
     use zkcells::recipes::Lock;
-    use zkcells::testing::servers::Ensemble;
+    use zkcells_testkit::servers::Ensemble;
 
     use super::*;
     use crate::support::command::Workdir;

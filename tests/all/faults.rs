@@ -1,17 +1,18 @@
-//! The fault tools of `zkcells::testing`, with real servers and `ZkConn`.
+//! The fault tools of `zkcells_testkit`, with real servers and `ZkConn`.
 
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, Fate, FaultProxy, OpKind};
-use zkcells::testing::servers::{self, Ensemble};
-use zkcells::wire::ErrorCode;
 use zkcells::{
     Acl, Conn as _, ConnExt as _, Error, ErrorKind, EventKind, Mode, Multi, Pending, Session,
     SessionOptions, TreeEvent, Version, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, Fate, FaultProxy, OpKind};
+use zkcells_testkit::servers;
+use zkcells_testkit::servers::Ensemble;
+use zkcells_wire::ErrorCode;
 
 use crate::support::clients::PATIENT;
 use crate::support::servers::nyc;
@@ -369,7 +370,7 @@ fn servers_inherit_no_open_files() {
     std::fs::write(run.join("map"), "one 1").unwrap();
     let script = |line: &str| {
         let mut script = std::process::Command::new("bash");
-        script.args(["-c", line]).current_dir(env!("CARGO_MANIFEST_DIR"));
+        script.args(["-c", line]).current_dir(env!("ZKCELLS_REPOSITORY"));
         script.env("ZKCELLS_RUN", &run).env("ZKCELLS_MAP", run.join("map"));
         script.output().unwrap()
     };

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::testing::cells::fresh_root;
 use zkcells::{
     CacheOptions, CachedConn, ConnExt as _, ErrorKind, Mode, Read, ReadReply, Version, ZkPath,
 };
+use zkcells_testkit::cells::fresh_root;
 
 use crate::support::clients::connect;
 use crate::support::random::{pause, rounds};

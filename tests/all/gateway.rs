@@ -9,14 +9,14 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Command;
-use zkcells::serve::{Gateway, GatewayOptions};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::wire::ErrorCode;
 use zkcells::{
     Acl, Auth, CacheOptions, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
     EventKind, MetaConn, Mode, Perms, SessionOptions, SessionState, TreeEvent, Version, ZkConn,
 };
+use zkcells_server::{Gateway, GatewayOptions};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_wire::ErrorCode;
 
 use crate::support::servers::{addrs, nyc};
 use crate::support::{soon, until};
@@ -468,7 +468,7 @@ async fn packets_sent_include_events() {
     let gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
     let address = gateway.address().to_string();
     let mut client = RawClient::connect(&address).await;
-    let watch = zkcells::wire::Request::GetData { path: "/zk/nyc/a".into(), watch: true };
+    let watch = zkcells_wire::Request::GetData { path: "/zk/nyc/a".into(), watch: true };
     client.call_all([create("/zk/nyc/a"), watch, set("/zk/nyc/a", "1")]).await;
     let status = crate::support::servers::ask(&address, "stat").await;
     assert!(status.contains("Received: 3\nSent: 4\n"), "{status}");
@@ -477,7 +477,7 @@ async fn packets_sent_include_events() {
 
 #[tokio::test]
 async fn a_start_reads_no_acls_below_the_roots() {
-    let server = zkcells::serve::Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let server = zkcells_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
     let direct = server.quorum().connect();
     let own = CreateOptions::default().with_acl(vec![Acl::new(Perms::READ, "ip", "127.0.0.1")]);
     direct.create("/own", "", own).await.unwrap();

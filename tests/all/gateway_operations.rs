@@ -11,10 +11,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use zkcells::serve::{Gateway, GatewayOptions, Server};
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::wire::{ErrorCode, OpCode, Request, Response};
 use zkcells::{CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, Mode};
+use zkcells_server::{Gateway, GatewayOptions, Server};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
 use crate::support::raw::{RawClient, Refusal, acl, create, get, set};
 use crate::support::servers::ask;
@@ -154,7 +154,7 @@ async fn mntr_leaves_out_what_a_gateway_does_not_measure() {
 #[tokio::test]
 async fn a_changed_cell_disconnects_only_its_own_clients() {
     let (_server, proxy, _direct) = cell().await;
-    let file = std::env::temp_dir().join(zkcells::testing::cells::fresh_root());
+    let file = std::env::temp_dir().join(zkcells_testkit::cells::fresh_root());
     let write =
         |nyc: Value| std::fs::write(&file, json!({ "nyc": nyc, "sjc": "memory:" }).to_string());
     write(whole(&proxy.addr())).unwrap();
@@ -290,7 +290,7 @@ mod real_time {
 
     #[tokio::test]
     async fn the_shared_link_leaves_a_frozen_server_in_time_for_short_sessions() {
-        let ensemble = zkcells::testing::servers::Ensemble::start(3).await.unwrap();
+        let ensemble = zkcells_testkit::servers::Ensemble::start(3).await.unwrap();
         let followers: Vec<_> = {
             let leader = ensemble.until_one_leads().await;
             (1..=3).filter(|n| *n != leader).collect()

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use zkcells::fault::OpKind;
-use zkcells::testing::proxy::{Direction, LogEntry};
-use zkcells::wire::{MultiRequest, Request};
+use zkcells_testkit::proxy::{Direction, LogEntry};
+use zkcells_wire::{MultiRequest, Request};
 
 use self::rig::{
     Cell, FOREVER, Rig, TICK, create_ephemeral, next_event, node, until_up, watch_data,

@@ -14,8 +14,8 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
-use zkcells::serve::{Gateway, GatewayOptions};
 use zkcells::{CellName, Cells, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
+use zkcells_server::{Gateway, GatewayOptions};
 
 use crate::key_stores::{assert_verdict, refusal};
 use crate::support::command::zk;
@@ -89,7 +89,7 @@ async fn each_frame_ends_a_tls_record_as_kazoo_2_11_needs() {
     const REQUESTS: u8 = 50;
     let pki = Pki::new();
     let (_gateway, [main, cell]) = start(in_memory(), open_to_all(&pki)).await;
-    let server = zkcells::serve::Server::memory().with_tls(open_to_all(&pki), [0]);
+    let server = zkcells_server::Server::memory().with_tls(open_to_all(&pki), [0]);
     let server = server.bind("127.0.0.1:0").await.unwrap();
     let test_server = server.members()[0].secure_address.unwrap();
 

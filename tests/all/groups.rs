@@ -11,12 +11,12 @@ use zkcells::recipes::{
     Group, GroupLayout, LiveMembers, Lock, Member, Members, PidLoss, PidState, Released, Semaphore,
     SemaphoreLayout,
 };
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryQuorum, MetaConn, Mode,
     Multi, Perms, Version, WithTimeout, tree,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::backends::Backend;
 use crate::support::clients::{PATIENT, connect};
@@ -25,7 +25,7 @@ use crate::support::fleet::{Side, install, package};
 use crate::support::servers::{addrs, nyc};
 use crate::support::{soon, until};
 
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
+const DATA: &str = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data");
 
 on_each_backend!(members_are_listed_and_followed, a_second_member_with_the_same_id_is_refused);
 

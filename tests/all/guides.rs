@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::json;
-use zkcells::serve::Server;
+use zkcells_server::Server;
 
-use crate::transcript::{self, Sandbox};
+use crate::transcript;
+use crate::transcript::Sandbox;
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("ZKCELLS_REPOSITORY"))
 }
 
 fn markdown_files() -> Vec<PathBuf> {

@@ -7,21 +7,19 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::support::random::pace;
-use crate::support::shared::Taken;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply};
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::history::{Fault, History, Report, Workload};
-use zkcells::testing::proxy::{Direction, FaultProxy, OpKind};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
-    CacheOptions, CachedConn, Cells, Conn, Error, ErrorKind, MetaConn, Node, Pending,
+    CacheOptions, CachedConn, Cells, Conn, Error, ErrorKind, Intercept, MetaConn, Node, Pending,
     SessionOptions, WithTimeout, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::history::{Fault, History, Report, Workload};
+use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind};
+use zkcells_testkit::servers::Ensemble;
 
-use crate::support::shared::ensemble;
+use crate::support::random::pace;
+use crate::support::shared::{Taken, ensemble};
 
 /// The value of an environment variable, or `otherwise`.
 fn setting(name: &str, otherwise: u64) -> u64 {

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::serve::{Gateway, GatewayOptions, Server};
 use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, MemoryQuorum, Mode, Perms, Version, tree,
 };
+use zkcells_server::{Gateway, GatewayOptions, Server};
 
 use crate::support::keeper::Keeper;
 use crate::support::{soon, until};
@@ -272,7 +272,7 @@ async fn changes_do_not_cover_a_cell_without_persistent_watches() {
 
 #[tokio::test]
 async fn a_reload_replaces_the_tokens_and_the_metrics_port_needs_none() {
-    let file = std::env::temp_dir().join(zkcells::testing::cells::fresh_root());
+    let file = std::env::temp_dir().join(zkcells_testkit::cells::fresh_root());
     std::fs::write(&file, "old").unwrap();
     let mut site = Site::new(|options| options.with_http_token_file(&file)).await;
     let gateway = &mut site._servers.1;

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use zkcells::recipes::Lock;
-use zkcells::serve::{Gateway, Server};
 use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, tree};
+use zkcells_server::{Gateway, Server};
 
 use crate::support::raw::ALICE;
 use crate::support::{soon, until};

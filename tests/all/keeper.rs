@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use zkcells::archive::{self, BackupOptions, Format};
 use zkcells::recipes::{Lock, ShardLock};
-use zkcells::tree::{self, Aspects, Subtree, SyncOptions};
+use zkcells::tree::{Aspects, Subtree, SyncOptions};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions,
-    MemoryQuorum, Mode, Multi, Version,
+    MemoryQuorum, Mode, Multi, Version, tree,
 };
+use zkcells_data::archive;
+use zkcells_data::archive::{BackupOptions, Format};
 
 use crate::support::command::{Outcome, Workdir};
 use crate::support::keeper::{Flag, Keeper};

@@ -9,8 +9,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ALL_VERSIONS, ServerConfig, SupportedProtocolVersion, crypto};
-use zkcells::serve::Server;
 use zkcells::{Conn as _, ErrorKind, Secret, SessionOptions, StorePassword, Tls, ZkConn};
+use zkcells_server::Server;
 
 use crate::support::command::{outcome, zk};
 use crate::support::pki::{Pki, STORE_PASSWORD};

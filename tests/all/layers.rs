@@ -7,13 +7,20 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// All modules, from the bottom up. A module may import only from those before it.
+/// The sources of all crates but `os`.
+const FOLDERS: [&str; 6] = [
+    "src",
+    "crates/data/src",
+    "crates/server/src",
+    "crates/testkit/src",
+    "crates/wire/src",
+    "crates/zk/src",
+];
+
+/// All modules of the library, from the bottom up. A module may import only from those before it.
 const LAYERS: &[&str] = &[
-    "sys",
     "model",
     "runtime",
-    "wire",
-    "decode",
     "conn",
     "cells",
     "tree",
@@ -26,14 +33,10 @@ const LAYERS: &[&str] = &[
     "change",
     "wildcard",
     "view",
-    "archive",
-    "offline",
     "recipes",
     "naming",
-    "inspect",
-    "serve",
-    "cli",
-    "testing",
+    "spy",
+    "unstable",
 ];
 
 /// A path of the crate without `crate::`, such as `["conn", "zk", "ZkConn"]`.
@@ -52,8 +55,8 @@ struct Module {
 struct Source(BTreeMap<ItemPath, Module>);
 
 impl Source {
-    fn of_this_crate() -> Self {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    fn of(folder: &str) -> Self {
+        let root = Path::new(env!("ZKCELLS_REPOSITORY")).join(folder);
         let files =
             glob::glob(&format!("{}/**/*.rs", glob::Pattern::escape(root.to_str().unwrap())));
         let files = files.unwrap().map(|file| {
@@ -61,7 +64,7 @@ impl Source {
             (file.strip_prefix(&root).unwrap().to_owned(), fs::read_to_string(&file).unwrap())
         });
         let source = Self::new(files);
-        assert!(source.0.len() > 100, "found only {} files", source.0.len());
+        assert!(source.0.len() > 10, "found only {} files", source.0.len());
         source
     }
 
@@ -74,8 +77,8 @@ impl Source {
             let stem = file.with_extension("");
             let mut name: ItemPath =
                 stem.iter().map(|part| part.to_str().unwrap().into()).collect();
-            name.retain(|part| part != "mod" && part != "lib");
-            if name.iter().any(|part| part == "tests" || part == "bin") {
+            name.retain(|part| part != "mod" && part != "lib" && part != "main");
+            if name.iter().any(|part| part == "tests") {
                 continue;
             }
             let lines = text.as_ref().lines().take_while(|line| *line != "mod tests {");
@@ -180,20 +183,22 @@ fn absolute(module: &[String], path: &str) -> ItemPath {
 
 #[test]
 fn imports_point_down() {
-    let wrong = Source::of_this_crate().upward_imports();
+    let wrong = Source::of("src").upward_imports();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
 fn no_import_cycle_spans_two_folders() {
-    let wrong = Source::of_this_crate().cycles_across_folders();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    for folder in FOLDERS {
+        let wrong = Source::of(folder).cycles_across_folders();
+        assert!(wrong.is_empty(), "{folder}: {}", wrong.join("\n"));
+    }
 }
 
 #[test]
 fn only_conn_zk_client_names_the_client_crate() {
     let name = Regex::new(r"\bzookeeper_client\b[^=]").unwrap();
-    for Module { file, code, .. } in Source::of_this_crate().0.values() {
+    for Module { file, code, .. } in Source::of("src").0.values() {
         let is_allowed = file.starts_with("conn/zk/client");
         assert!(is_allowed || !name.is_match(code), "{} names zookeeper_client", file.display());
     }
@@ -214,13 +219,20 @@ fn system_specific(code: &str) -> Option<&str> {
 
 #[test]
 fn only_sys_knows_the_system() {
-    // `testing::servers` controls real servers, and exists on Linux only.
-    let allowed = ["sys", "testing/servers", "testing/mod.rs"];
-    let source = Source::of_this_crate();
-    let others = source.0.values().filter(|it| !allowed.iter().any(|at| it.file.starts_with(at)));
-    let wrong: Vec<_> =
-        others.filter_map(|it| Some((&it.file, system_specific(&it.code)?))).collect();
-    assert!(wrong.is_empty(), "move this to crates/os/src: {wrong:?}");
+    // The testkit controls real servers on Linux only.
+    let allowed = ["crates/zk/src/sys", "crates/testkit/src/servers", "crates/testkit/src/lib.rs"];
+    for folder in FOLDERS {
+        for module in Source::of(folder).0.values() {
+            let file = Path::new(folder).join(&module.file);
+            if !allowed.iter().any(|place| file.starts_with(place)) {
+                assert_eq!(
+                    system_specific(&module.code),
+                    None,
+                    "move this from {file:?} to crates/os"
+                );
+            }
+        }
+    }
 }
 
 #[test]

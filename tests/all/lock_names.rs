@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use zkcells::recipes::{Election, Lock, LockNames, RwLock, contenders};
-use zkcells::testing::cells::fresh_root;
 use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version, ZkPath, tree};
+use zkcells_testkit::cells::fresh_root;
 
 use crate::support::fleet::package;
 use crate::support::servers::nyc;
@@ -26,7 +26,7 @@ async fn until_all_named(conn: &MemoryConn, count: usize, part: &str) {
 
 #[test]
 fn zk_excludes_kazoo_2_11_with_default_settings_on_both_sides() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kazoo_lock_names.py");
+    let script = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/kazoo_lock_names.py");
     let output = std::process::Command::new("python3")
         .args([script, &nyc(), &format!("/{}", fresh_root()), env!("CARGO_BIN_EXE_zk")])
         .env("PYTHONPATH", package())

@@ -12,15 +12,15 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdout, Command};
-use zkcells::serve::Server;
-use zkcells::testing::cells::fresh_root;
 use zkcells::{ConnExt as _, Mode, Secret};
+use zkcells_server::Server;
+use zkcells_testkit::cells::fresh_root;
 
 use crate::support::command::{Outcome, Workdir, outcome, signal};
 use crate::support::own_process::in_own_process;
-use crate::support::raw::{self, RawClient};
+use crate::support::raw::RawClient;
 use crate::support::servers::nyc;
-use crate::support::{soon, until};
+use crate::support::{raw, soon, until};
 
 const DATA: &str = "canary-data";
 const DIGEST: &str = "ann:canary-digest";

@@ -1,6 +1,6 @@
 //! Every test that uses the public interface: one binary, so that the library is linked once.
 //!
-//! `cargo test --features testing --test all NAME` runs the tests whose names contain `NAME`.
+//! `cargo test --test all NAME` runs the tests whose names contain `NAME`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail here")]
 
 #[macro_use]
@@ -15,7 +15,6 @@ mod certificates;
 mod cli;
 mod cli_cells;
 mod cli_lock;
-#[cfg(feature = "serve")]
 mod cli_writes;
 mod conn_zk;
 mod contract;

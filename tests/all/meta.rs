@@ -6,15 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use zkcells::conn::plumbing::{CellConnection, Dialer};
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
     Acl, CellConfig, CellName, Cells, Conn, ConnCache, ConnExt as _, Error, ErrorKind, EventKind,
-    MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, ReadReply, TreeEvent, Version, WithTimeout,
-    ZkPath, tree,
+    Intercept, MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, ReadReply, TreeEvent, Version,
+    WithTimeout, ZkPath, tree,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::soon;
 

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _};
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::fresh_root;
-use zkcells::tree::{self, RenameOptions, Renamed, ScanOptions, Subtree};
+use zkcells::tree::{RenameOptions, Renamed, ScanOptions, Subtree};
 use zkcells::{
-    Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode,
-    MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null,
+    Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
+    MemoryQuorum, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
 };
+use zkcells_testkit::cells::fresh_root;
 
 use crate::support::servers::addrs;
 

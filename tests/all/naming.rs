@@ -11,12 +11,14 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use zkcells::naming::{
-    self, Answer, Entry, Kind, RecordData, Service, Zone, ZoneOptions, lookup, register,
+    Answer, Entry, Kind, RecordData, Service, Zone, ZoneOptions, lookup, register,
 };
-use zkcells::serve::Dns;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::{Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Version, ZkConn};
+use zkcells::{
+    Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Version, ZkConn, naming,
+};
+use zkcells_server::Dns;
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::random::{random, rounds};
 use crate::support::servers::{addrs, nyc};

@@ -9,14 +9,14 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tracing::field::{Field, Visit};
 use tracing::{Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions,
     Loss, MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, SessionOptions, Version, ZkConn,
     ZkPath,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::own_process::in_own_process;
 use crate::support::servers::nyc;

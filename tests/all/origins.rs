@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use zkcells::archive::{Cut, CutOptions};
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::serve::{Gateway, Server};
-use zkcells::testing::Intercept;
 use zkcells::tree::{Consistency, Source as _, Subtree};
-use zkcells::{Cells, ErrorKind, MemoryQuorum, Pending, Stat};
+use zkcells::{Cells, ErrorKind, Intercept, MemoryQuorum, Pending, Stat};
+use zkcells_data::archive::{Cut, CutOptions};
+use zkcells_server::{Gateway, Server};
 
 use crate::support::command::Workdir;
 

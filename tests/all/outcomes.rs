@@ -9,12 +9,12 @@ use std::fmt::Write as _;
 use fastrand::Rng;
 use futures::FutureExt as _;
 use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::{FaultProxy, OpKind};
 use zkcells::{
     Acl, Auth, Conn as _, ConnExt as _, CreateOptions, Error, ErrorKind, EventKind, Mode, Multi,
     MultiReply, Perms, SessionOptions, Stat, TreeEvent, TreeWatch, Version, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::{FaultProxy, OpKind};
 
 use crate::support::clients::{PATIENT, connect};
 use crate::support::random::{random, rounds};

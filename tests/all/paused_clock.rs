@@ -135,7 +135,7 @@ async fn a_runtime_with_a_real_connection_keeps_real_time() {
     sleep(HOUR).await;
     let real = Arc::new(ZkConn::connect(&nyc(), SessionOptions::default()).await.unwrap());
     before.get("/").await.unwrap();
-    let path = format!("/{}", zkcells::testing::cells::fresh_root());
+    let path = format!("/{}", zkcells_testkit::cells::fresh_root());
     let guard = Lock::new(real, path).acquire().within(HOUR).await.unwrap();
     let deadline = Deadline::after(HOUR);
     sleep(2 * HOUR).await;

@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde_json::json;
 use zkcells::conn::plumbing::{LeaseFrom, Op, Request};
 use zkcells::recipes::Lock;
-use zkcells::serve::Gateway;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
     CacheOptions, CachedConn, CellName, Cells, Conn as _, ConnExt as _, ErrorKind, Mode,
     SessionOptions, SessionState, Version, WithTimeout, ZkConn, ZkPath,
 };
+use zkcells_server::Gateway;
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::command::{Workdir, done};
 use crate::support::{soon, until};

@@ -8,13 +8,13 @@ use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::recipes::{
     DoubleBarrier, FencedRegister, Lock, LockNames, PidNode, PidState, QueueLock, Released,
 };
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry};
-use zkcells::wire::OpCode;
 use zkcells::{
-    ConnExt as _, Error, ErrorKind, Loss, Mode, Pending, SessionOptions, Version, ZkConn, tree,
+    ConnExt as _, Error, ErrorKind, Intercept, Loss, Mode, Pending, SessionOptions, Version,
+    ZkConn, tree,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry};
+use zkcells_wire::OpCode;
 
 use crate::support::backends::Backend;
 use crate::support::clients::{PATIENT, connect};

@@ -10,18 +10,18 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{Counter, Queue, QueueLayout, SemaphoreLayout};
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
     ConnExt as _, MemoryConn, MemoryQuorum, Mode, Multi, SessionOptions, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::FaultProxy;
 
-use crate::support::dropped::{self, LATE};
+use crate::support::dropped::LATE;
 use crate::support::random::{random, rounds};
 use crate::support::recipes::rw::TheDowngraded;
 use crate::support::recipes::semaphore::TheSemaphore;
 use crate::support::recipes::{AnyGuard, Recipe, TheMember, all};
-use crate::support::until;
+use crate::support::{dropped, until};
 
 const PATH: &str = "/app/it";
 /// The time limit for the next contender.

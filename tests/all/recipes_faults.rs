@@ -15,8 +15,8 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::sleep;
 use zkcells::recipes::{Lock, Released};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{ConnExt as _, ErrorKind, Loss, SessionOptions, ZkConn};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::cases::{of_downgrades, of_holders, of_queues};
 use crate::support::clients::{PATIENT, TIMEOUT, connect, run_concurrently};

@@ -5,19 +5,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use zkcells::recipes::{LockNames, Released};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{FaultProxy, LogEntry, OpKind};
-use zkcells::wire::OpCode;
 use zkcells::{ConnExt as _, Mode, ZkConn};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{FaultProxy, LogEntry, OpKind};
+use zkcells_wire::OpCode;
 
-use crate::support::all_answered;
 use crate::support::clients::connect;
 use crate::support::flawed::{Flaw, FlawedLock};
 use crate::support::fleet::{libraries, mixed, mixed_latches, mixed_sides};
 use crate::support::recipes::{Recipe, all};
 use crate::support::rig::acquired;
 use crate::support::servers::nyc;
-use crate::support::until;
+use crate::support::{all_answered, until};
 
 /// Longer than any pause of this machine.
 const LONG: Duration = Duration::from_secs(30);

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use zkcells::testing::cells::{LocalCells, fresh_root};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::pauses::{Checks, Outcome, TIMEOUT, Writer, kill, pause};
 use crate::support::random::rounds;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use zkcells::recipes::{Counter, CounterEncoding, NewItem, Queue, QueueLayout, Released};
-use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::{ConnExt as _, MemoryConn, Mode, Version, ZkConn, ZkPath};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::clients::{PATIENT, connect};
 use crate::support::command::Workdir;

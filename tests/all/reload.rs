@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
     Cells, Conn as _, ConnExt as _, ErrorKind, EventKind, Loss, MetaConn, Mode, Version,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::servers::addrs;
 use crate::support::{servers, soon};

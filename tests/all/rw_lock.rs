@@ -9,12 +9,11 @@ use tokio::sync::Notify;
 use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{LockMode, LockNames, Released, RwLock, contenders};
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Loss, MemoryConn, MemoryQuorum, Mode, Pending, SessionOptions,
-    Version, ZkConn, tree,
+    Conn, ConnExt as _, ErrorKind, Intercept, Loss, MemoryConn, MemoryQuorum, Mode, Pending,
+    SessionOptions, Version, ZkConn, tree,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::backends::{Backend, until_children};
 use crate::support::dropped::{LATE, drop_after};

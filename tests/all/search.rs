@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use base64::prelude::*;
-use zkcells::serve::Server;
-use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::{Conn as _, ConnExt as _, Mode, Version, ZkConn, tree};
+use zkcells_server::Server;
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
-use crate::transcript::{self, Sandbox};
+use crate::transcript;
+use crate::transcript::Sandbox;
 
 /// The sessions `$ONE` and `$TWO` of a transcript.
 const ONE: Option<usize> = Some(0);
@@ -38,7 +39,7 @@ fn check(name: &str, samples: &str, nodes: &[(Option<usize>, &str, &str)]) {
             }
         });
         let ids = conns.each_ref().map(|conn| runtime.block_on(conn.session("/")).unwrap().id());
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/search").join(name);
+        let file = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/search").join(name);
         let zk = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
         transcript::check(&file, Sandbox::new(&format!("search-{name}")).path(), |command| {
             command.env("PATH", format!("{}:{}", zk.display(), std::env::var("PATH").unwrap()));

@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use zkcells::testing::contract::Subject;
 use zkcells::{
     Auth, Conn, ConnExt as _, Error, ErrorKind, Mode, Pending, Secret, SessionOptions, Tls, ZkConn,
-    ZkPath, contract_suite,
+    ZkPath,
 };
+use zkcells_testkit::contract::Subject;
+use zkcells_testkit::contract_suite;
 
 use crate::support::command::zk;
 use crate::support::own_process::in_own_process;
@@ -137,7 +138,7 @@ async fn sasl_authenticates_and_a_wrong_password_fails_at_once() {
     let conn = ZkConn::connect(&addrs, options(PASSWORD)).await.unwrap();
     let acl = vec![zkcells::Acl::creator(zkcells::Perms::ALL)];
     let node = zkcells::CreateOptions::from(Mode::Ephemeral).with_acl(acl);
-    let path = format!("/{}", zkcells::testing::cells::fresh_root());
+    let path = format!("/{}", zkcells_testkit::cells::fresh_root());
     conn.create(&path, "", node).await.unwrap();
     assert_eq!(conn.acl(&path).await.unwrap().0[0].to_string(), "sasl:alice rwdca");
     let err = ZkConn::connect(&addrs, options("wrong")).await.unwrap_err();
@@ -191,7 +192,7 @@ async fn use_secrets(server: &Secured) -> String {
 
     let address = server.address.to_string();
     let conn = ZkConn::connect(&address, options.clone()).await.unwrap();
-    let path = format!("/{}", zkcells::testing::cells::fresh_root());
+    let path = format!("/{}", zkcells_testkit::cells::fresh_root());
     let acl = vec![zkcells::Acl::creator(zkcells::Perms::ALL)];
     let node = zkcells::CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
     conn.create(&path, "", node).await.unwrap();
@@ -330,7 +331,7 @@ async fn command_uses_one_ensemble_without_a_file() {
     let server = Secured::shared().await;
     let file = |name: &str| server.file(name).display().to_string();
     let plain = server.ensemble.addrs();
-    let name = format!("/{}", zkcells::testing::cells::fresh_root());
+    let name = format!("/{}", zkcells_testkit::cells::fresh_root());
     let ok = |args: &[&str]| {
         let output = run(args);
         assert!(output.status.success(), "{args:?}: {output:?}");

@@ -10,12 +10,12 @@ use tokio::task::{JoinHandle, yield_now};
 use zkcells::fault::OpKind;
 use zkcells::recipes::SemaphoreLayout::{Curator, Kazoo, Native};
 use zkcells::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
     Acl, ConnExt as _, Error, ErrorKind, Lease, MemoryConn, MemoryQuorum, Mode, Multi, Perms,
     SessionOptions, Version, tree,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::clients::connect;
 use crate::support::command::Workdir;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::serve::{Gateway, Limits, Server};
-use zkcells::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, frame};
 use zkcells::{
     Acl, Auth, Cells, ConnExt as _, CreateOptions, ErrorKind, Mode, Multi, Perms, Secret,
     SessionOptions, Version, ZkConn,
 };
+use zkcells_server::{Gateway, Limits, Server};
+use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, frame};
 
 use crate::support::command::{signal, zk};
 use crate::support::fleet::package;
@@ -318,7 +318,7 @@ async fn tests_stop_and_start_members_by_http() {
 
 /// A file of this repository.
 fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
+    Path::new(env!("ZKCELLS_REPOSITORY")).join(name)
 }
 
 #[tokio::test]

@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use regex::Regex;
 use tokio::net::TcpStream;
-use zkcells::serve::{MemberMode, Server, ServerOptions};
-use zkcells::testing::servers::Ensemble;
-use zkcells::wire::{
+use zkcells::{ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
+use zkcells_server::{MemberMode, Server, ServerOptions};
+use zkcells_testkit::servers::Ensemble;
+use zkcells_wire::{
     ConnectRequest, ErrorCode, Hidden, MultiRequest, OpCode, Request, Response, ServerFrame,
 };
-use zkcells::{ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
 
 use crate::support::pki::Pki;
 use crate::support::raw::{DELETED, RawClient, Refusal, acl, create, delete, get, set, sync};

@@ -12,12 +12,12 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use zkcells::recipes::Lock;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
     ConnExt as _, Deadline, EventKind, Lease, Loss, Mode, SessionOptions, WithTimeout, ZkConn,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::random::{random, rounds};
 use crate::support::shared::ensemble;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
     Cells, Conn as _, ConnExt as _, ErrorKind, EventKind, Lease, Loss, MetaConn, Mode, Session,
     SessionState, TreeEvent, TreeWatch, Version, Watch, tree,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::servers::nyc;
 use crate::support::{servers, soon};

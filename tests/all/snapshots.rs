@@ -8,13 +8,14 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use zkcells::archive::{self, SnapshotOptions, WrittenSnapshot};
-use zkcells::testing::servers::Ensemble;
-use zkcells::tree::{self, Consistency, Entries, Entry, ScanOptions, Scope, Source};
+use zkcells::tree::{Consistency, Entries, Entry, ScanOptions, Scope, Source};
 use zkcells::{
     Acl, Auth, ConnExt as _, Error, ErrorKind, Mode, Perms, SessionOptions, Stat, Version, ZkConn,
-    ZkPath, null,
+    ZkPath, null, tree,
 };
+use zkcells_data::archive;
+use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::command::{Outcome, Workdir, outcome};
 use crate::support::random::{random, rounds};

@@ -174,7 +174,7 @@ impl Sandbox {
 
     /// Copies a directory of the repository into this one.
     pub(crate) fn copy(&self, directory: &str) {
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
+        let from = Path::new(env!("ZKCELLS_REPOSITORY")).join(directory);
         std::fs::create_dir_all(self.0.join(directory)).unwrap();
         for entry in std::fs::read_dir(from).unwrap() {
             let entry = entry.unwrap();

@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use zkcells::testing::cells::{AGED_ROOT, LocalCells, fresh_root};
 use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, Error, ErrorKind, MetaConn, Mode, Perms, Version,
     WithTimeout, ZkPath, change, tree, wildcard,
 };
+use zkcells_testkit::cells::{AGED_ROOT, LocalCells, fresh_root};
 
 /// Connects to the cells with new sessions. The cell `down` has no server.
 fn connect() -> MetaConn {

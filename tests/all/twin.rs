@@ -9,20 +9,20 @@ use bytes::BytesMut;
 use fastrand::Rng;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::serve::{Gateway, Server};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::servers::Ensemble;
-use zkcells::wire::{
+use zkcells::{Cells, MemoryQuorum, Stat};
+use zkcells_server::{Gateway, Server};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::servers::Ensemble;
+use zkcells_wire::{
     Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, MultiRequest, MultiResult,
     Request, Response, ServerFrame, WireError, frame,
 };
-use zkcells::{Cells, MemoryQuorum, Stat};
 
 use crate::support::random::{random, rounds};
-use crate::support::raw::{self, RawClient};
+use crate::support::raw::RawClient;
 use crate::support::requests::Requests;
 use crate::support::servers::{ask, nyc};
-use crate::support::{soon, until};
+use crate::support::{raw, soon, until};
 
 const CLIENTS: usize = 3;
 const BATCH: usize = 50;

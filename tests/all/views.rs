@@ -8,21 +8,20 @@ use fastrand::Rng;
 use futures::future::join_all;
 use tokio::time::timeout;
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::view::{self, Change, Changes, State, TreeView, ViewOptions};
+use zkcells::view::{Change, Changes, State, TreeView, ViewOptions};
 use zkcells::{
-    Conn, ConnExt as _, Mode, Node, Pending, Read, ReadReply, TreeEvent, TreeWatch, Version,
-    ZkConn, ZkPath, tree,
+    Conn, ConnExt as _, Intercept, Mode, Node, Pending, Read, ReadReply, TreeEvent, TreeWatch,
+    Version, ZkConn, ZkPath, tree, view,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::reload::Config;
 use crate::support::clients::{TIMEOUT, connect};
 use crate::support::random::{random, rounds};
 use crate::support::servers::addrs;
-use crate::support::shared::{self, FAULTS, fault_of_server};
-use crate::support::{LIMIT, soon};
+use crate::support::shared::{FAULTS, fault_of_server};
+use crate::support::{LIMIT, shared, soon};
 
 /// What a view must know about each node.
 type Listing = BTreeMap<ZkPath, (Bytes, i64, i64)>;

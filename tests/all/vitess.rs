@@ -8,18 +8,22 @@ fn source(directory: &Path) -> String {
     let mut text = String::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
-        text.push_str(&match path.is_dir() {
-            true => source(&path),
-            false => fs::read_to_string(&path).unwrap(),
-        });
+        if path.is_dir() {
+            text.push_str(&source(&path));
+        } else if path.extension().is_some_and(|it| it == "rs") {
+            text.push_str(&fs::read_to_string(&path).unwrap());
+        }
     }
     text
 }
 
 #[test]
 fn each_name_of_vitess_is_an_alias_or_explained() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (source, table) = (source(&root.join("src")), root.join("etc/docs/vitess.md"));
+    let root = Path::new(env!("ZKCELLS_REPOSITORY"));
+    let (source, table) = (
+        source(&root.join("src")) + &source(&root.join("crates")),
+        root.join("etc/docs/vitess.md"),
+    );
     let table = fs::read_to_string(table).unwrap();
     let explained: Vec<&str> =
         table.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();

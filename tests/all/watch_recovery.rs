@@ -6,12 +6,12 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::join_all;
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::FaultProxy;
 use zkcells::{
     Conn as _, ConnExt as _, EventKind, Mode, Read, ReadReply, SessionOptions, TreeEvent,
     TreeWatch, Version, Watch, WithTimeout, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::random::{random, rounds};
 use crate::support::shared::ensemble;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use zkcells::testing::cells::fresh_root;
-use zkcells::wire::{
+use zkcells::{Auth, ConnExt as _, Mode, Multi, Read, SessionOptions, Version, ZkConn};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_wire::{
     Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, OpCode, Request, Response,
     ServerFrame, frame,
 };
-use zkcells::{Auth, ConnExt as _, Mode, Multi, Read, SessionOptions, Version, ZkConn};
 
 use crate::support::servers::nyc;
 use crate::support::soon;
@@ -225,9 +225,9 @@ impl Raw {
     async fn ask(&mut self, request: Request) -> Result<Response, ErrorCode> {
         self.xid += 1;
         let xid = match request.op() {
-            OpCode::Ping => zkcells::wire::xid::PING,
-            OpCode::Auth => zkcells::wire::xid::AUTH,
-            OpCode::SetWatches | OpCode::SetWatches2 => zkcells::wire::xid::SET_WATCHES,
+            OpCode::Ping => zkcells_wire::xid::PING,
+            OpCode::Auth => zkcells_wire::xid::AUTH,
+            OpCode::SetWatches | OpCode::SetWatches2 => zkcells_wire::xid::SET_WATCHES,
             _ => self.xid,
         };
         let op = request.op();
@@ -306,7 +306,7 @@ async fn a_real_server_accepts_encoded_requests() {
 
 #[tokio::test]
 async fn old_clients_get_replies_without_a_read_only_flag() {
-    use zkcells::wire::ConnectResponse;
+    use zkcells_wire::ConnectResponse;
     for read_only in [None, Some(false)] {
         let (mut raw, answer) = Raw::connect(None, read_only).await;
         let opened = ConnectResponse::decode(answer.clone()).unwrap();

@@ -14,7 +14,8 @@ use std::fs::read_to_string;
 use std::future::Future;
 use std::time::Instant;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
 use zkcells::{Conn as _, ConnExt as _, SessionOptions, ZkConn};
 use zookeeper_client::{Acls, Client, CreateMode, TlsOptions};
 
@@ -54,10 +55,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let mut ratios = Vec::new();
     for round in 0..ROUNDS {
-        let alone = per_second(|| async { drop(alone.get_data("/bench").await.expect("data")) }).await;
+        let alone =
+            per_second(|| async { drop(alone.get_data("/bench").await.expect("data")) }).await;
         let ours = per_second(|| async { drop(ours.get("/bench").await.expect("data")) }).await;
         if round > 0 {
-            println!("client crate {alone:>7.0}/s   zkcells {ours:>7.0}/s   ratio {:.2}", ours / alone);
+            println!(
+                "client crate {alone:>7.0}/s   zkcells {ours:>7.0}/s   ratio {:.2}",
+                ours / alone
+            );
             ratios.push(ours / alone);
         }
     }

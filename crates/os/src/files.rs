@@ -5,20 +5,27 @@
 use std::fs::{DirBuilder, File, Metadata, OpenOptions};
 use std::io;
 #[cfg(unix)]
-use std::os::unix::fs::{
-    DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _,
-    PermissionsExt as _,
-};
+use std::os::unix::fs::DirBuilderExt as _;
+#[cfg(unix)]
+use std::os::unix::fs::FileExt as _;
+#[cfg(unix)]
+use std::os::unix::fs::FileTypeExt as _;
+#[cfg(unix)]
+use std::os::unix::fs::MetadataExt as _;
+#[cfg(unix)]
+use std::os::unix::fs::OpenOptionsExt as _;
+#[cfg(unix)]
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
 /// The name of standard input, which [`open`] knows on all systems.
-pub(crate) const STDIN: &str = "/dev/stdin";
+pub const STDIN: &str = "/dev/stdin";
 /// Another name of standard output. Opening it would truncate a file to which the shell appends.
-pub(crate) const STDOUT: &str = "/dev/stdout";
+pub const STDOUT: &str = "/dev/stdout";
 
 /// Opens the file `name` for reading.
-pub(crate) fn open(name: &Path) -> io::Result<File> {
+pub fn open(name: &Path) -> io::Result<File> {
     #[cfg(windows)]
     if name == Path::new(STDIN) {
         use std::os::windows::io::AsHandle as _;
@@ -28,7 +35,7 @@ pub(crate) fn open(name: &Path) -> io::Result<File> {
 }
 
 /// Returns a duplicate of standard output.
-pub(crate) fn stdout() -> io::Result<File> {
+pub fn stdout() -> io::Result<File> {
     #[cfg(unix)]
     let duplicate = std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned();
     #[cfg(windows)]
@@ -38,7 +45,7 @@ pub(crate) fn stdout() -> io::Result<File> {
 
 /// Returns options whose new files get the permissions `mode`.
 #[cfg_attr(windows, expect(unused_variables, unused_mut))]
-pub(crate) fn options_with_mode(mode: u32) -> OpenOptions {
+pub fn options_with_mode(mode: u32) -> OpenOptions {
     let mut options = File::options();
     #[cfg(unix)]
     options.mode(mode);
@@ -46,7 +53,7 @@ pub(crate) fn options_with_mode(mode: u32) -> OpenOptions {
 }
 
 /// Creates `dir` and its missing ancestors, for their owner only.
-pub(crate) fn create_private_dirs(dir: &Path) -> io::Result<()> {
+pub fn create_private_dirs(dir: &Path) -> io::Result<()> {
     let mut builder = DirBuilder::new();
     #[cfg(unix)]
     builder.mode(0o700);
@@ -54,9 +61,9 @@ pub(crate) fn create_private_dirs(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns a builder whose temporary files and directories get the permissions `mode`.
-#[cfg(feature = "archive")]
+#[cfg(feature = "tempfile")]
 #[cfg_attr(windows, expect(unused_variables, unused_mut))]
-pub(crate) fn temporary_with_mode(mode: u32) -> tempfile::Builder<'static, 'static> {
+pub fn temporary_with_mode(mode: u32) -> tempfile::Builder<'static, 'static> {
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]
     builder.permissions(std::fs::Permissions::from_mode(mode));
@@ -65,7 +72,7 @@ pub(crate) fn temporary_with_mode(mode: u32) -> tempfile::Builder<'static, 'stat
 
 /// Removes the permissions of other users from `file`.
 #[cfg_attr(windows, expect(unused_variables))]
-pub(crate) fn hide_from_others(file: &File) -> io::Result<()> {
+pub fn hide_from_others(file: &File) -> io::Result<()> {
     #[cfg(unix)]
     {
         let mode = file.metadata()?.mode();
@@ -78,14 +85,15 @@ pub(crate) fn hide_from_others(file: &File) -> io::Result<()> {
 
 /// Whether the mode of a file lets other users write it.
 #[cfg_attr(windows, expect(unused_variables))]
-pub(crate) fn others_may_write(metadata: &Metadata) -> bool {
+pub fn others_may_write(metadata: &Metadata) -> bool {
     #[cfg(unix)]
     return metadata.mode() & 0o022 != 0;
     #[cfg(windows)]
     return false;
 }
 
-pub(crate) fn is_pipe(file: &File) -> io::Result<bool> {
+/// Whether `file` is a pipe.
+pub fn is_pipe(file: &File) -> io::Result<bool> {
     #[cfg(unix)]
     return Ok(file.metadata()?.file_type().is_fifo());
     #[cfg(windows)]
@@ -93,7 +101,7 @@ pub(crate) fn is_pipe(file: &File) -> io::Result<bool> {
 }
 
 /// Reads from `offset`. Later writes go to the end of the file, if they did before.
-pub(crate) fn read_at(file: &File, to: &mut [u8], offset: u64) -> io::Result<usize> {
+pub fn read_at(file: &File, to: &mut [u8], offset: u64) -> io::Result<usize> {
     #[cfg(unix)]
     return file.read_at(to, offset);
     #[cfg(windows)]
@@ -102,13 +110,13 @@ pub(crate) fn read_at(file: &File, to: &mut [u8], offset: u64) -> io::Result<usi
 }
 
 /// Writes the entries of `dir` to the disk. Windows has no such call.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(windows) { Ok(()) } else { File::open(dir)?.sync_all() }
 }
 
 /// A value that changes when a file is written or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub struct Stamp {
     modified: Option<SystemTime>,
     size: u64,
     /// The inode and the time of its last change.
@@ -120,7 +128,7 @@ pub(crate) struct Stamp {
 
 impl Stamp {
     /// Returns `None` if `file` cannot be read.
-    pub(crate) fn of(file: &Path) -> Option<Stamp> {
+    pub fn of(file: &Path) -> Option<Stamp> {
         let metadata = file.metadata().ok()?;
         Some(Stamp {
             modified: metadata.modified().ok(),

@@ -1,4 +1,4 @@
-//! Everything that differs between Linux, macOS and Windows. No other module asks which system it runs on.
+//! What differs between Linux, macOS and Windows. Internal to zkcells: any release may change it.
 //!
 //! | | Linux | macOS | Windows |
 //! |---|---|---|---|
@@ -6,58 +6,33 @@
 //! | a tunnel accepts sockets of | this user | this process | this process |
 //! | the client crate's socket is found by | `pidfd_getfd` | `/dev/fd` | nothing |
 //! | other processes are seen through | `/proc` | `ps` | the crate `sysinfo` |
-//! | a command's processes are | its descendants | its process group | not supervised |
 //!
 //! `etc/docs/systems.md` says what that means for users.
-
-#![cfg_attr(
-    not(all(target_os = "linux", feature = "cli", feature = "serve")),
-    allow(dead_code, reason = "each system and feature uses a part")
-)]
 
 #[cfg(not(any(target_os = "linux", target_os = "macos", windows)))]
 compile_error!(
     "zkcells runs on Linux, macOS and Windows only: leases need a clock that counts suspended time"
 );
 
-#[cfg(feature = "cli")]
-pub(crate) mod command;
-#[cfg(feature = "cli")]
-pub(crate) mod directory;
-pub(crate) mod files;
-#[cfg(feature = "cli")]
-#[cfg_attr(windows, path = "no_group.rs")]
-pub(crate) mod group;
-pub(crate) mod net;
+pub mod files;
+pub mod net;
 #[cfg(unix)]
-pub(crate) mod next_socket;
-pub(crate) mod process;
-#[cfg(feature = "cli")]
-pub(crate) mod signals;
+pub mod next_socket;
+pub mod process;
 #[cfg(target_os = "linux")]
 mod socket_owner;
-#[cfg(all(unix, feature = "cli"))]
-pub(crate) mod supervisor;
-#[cfg(feature = "cli")]
-pub(crate) mod terminal;
 
 use std::time::Duration;
 
-#[cfg(all(windows, feature = "cli"))]
-pub(crate) use group as supervisor;
-
-/// The name of this system, if `zk` can neither supervise a command nor run the gateway on it.
-pub(crate) const LIMITED_SYSTEM: Option<&str> = if cfg!(windows) { Some("Windows") } else { None };
-
 /// The default configuration file. On Windows, any user could create `\etc`.
-pub(crate) const DEFAULT_CONFIG: &str = if cfg!(windows) {
+pub const DEFAULT_CONFIG: &str = if cfg!(windows) {
     r"C:\Program Files\zookeeper\zk_client.json"
 } else {
     "/etc/zookeeper/zk_client.json"
 };
 
 /// Where a user's configuration files are: a variable, and a directory below its value. The first that is set counts.
-pub(crate) const USER_CONFIG_DIRS: &[(&str, &str)] = if cfg!(windows) {
+pub const USER_CONFIG_DIRS: &[(&str, &str)] = if cfg!(windows) {
     &[("APPDATA", "")]
 } else {
     &[("XDG_CONFIG_HOME", ""), ("HOME", ".config")]
@@ -65,7 +40,7 @@ pub(crate) const USER_CONFIG_DIRS: &[(&str, &str)] = if cfg!(windows) {
 
 /// Returns the time since boot, suspended time included.
 #[cfg(unix)]
-pub(crate) fn since_boot() -> Duration {
+pub fn since_boot() -> Duration {
     #[cfg(target_os = "linux")]
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     // Invariant: every version of macOS that Rust supports has this clock.
@@ -80,7 +55,7 @@ pub(crate) fn since_boot() -> Duration {
 
 /// Returns the time since an arbitrary moment, suspended time included. Other processes have other moments.
 #[cfg(windows)]
-pub(crate) fn since_boot() -> Duration {
+pub fn since_boot() -> Duration {
     use std::sync::LazyLock;
     use std::time::Instant;
     /// Leaves room for subtracting from the current time.

@@ -7,26 +7,26 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 
 #[cfg(unix)]
-pub(crate) use super::next_socket::NextSocket;
+pub use super::next_socket::NextSocket;
 
 /// Does nothing, because Windows does not list the sockets of a process.
 #[cfg(windows)]
-pub(crate) struct NextSocket;
+pub struct NextSocket;
 
 #[cfg(windows)]
 impl NextSocket {
-    pub(crate) fn expect() -> Self {
+    pub fn expect() -> Self {
         NextSocket
     }
 
-    pub(crate) fn set_nodelay(&self, _peer: SocketAddr) {}
+    pub fn set_nodelay(&self, _peer: SocketAddr) {}
 }
 
 /// How long a local listener may take to accept a connection. Windows needs seconds to report that there is none.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Binds `address`, even if connections of an earlier listener are still closing.
-pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     // Other systems would let this socket take the local clients of a server that listens on all addresses.
     if !cfg!(target_os = "linux")
         && address.port() != 0
@@ -42,19 +42,19 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 /// Holds the port of `address` without listening, if this system then refuses connections to it.
-pub(crate) fn reserve(address: SocketAddr) -> Option<TcpSocket> {
+pub fn reserve(address: SocketAddr) -> Option<TcpSocket> {
     cfg!(target_os = "linux").then(|| bind(address).ok())?
 }
 
 /// Whether the open socket `local`, which is connected to `remote`, certainly belongs to this user.
 #[cfg(target_os = "linux")]
-pub(crate) async fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
+pub async fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
     Ok(super::socket_owner::of(local, remote).await? == Some(rustix::process::geteuid().as_raw()))
 }
 
 /// Whether the open socket `local`, which is connected to `remote`, certainly belongs to this process.
 #[cfg(not(target_os = "linux"))]
-pub(crate) async fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
+pub async fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
     #[cfg(target_os = "macos")]
     use super::next_socket::has_socket;
     tokio::task::spawn_blocking(move || has_socket(local, remote)).await?
@@ -77,8 +77,7 @@ fn has_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
 }
 
 /// Whether the peer has closed its side of `stream`, even if data is still unread.
-#[cfg(feature = "serve")]
-pub(crate) fn has_peer_closed(stream: &tokio::net::TcpStream) -> bool {
+pub fn has_peer_closed(stream: &tokio::net::TcpStream) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     #[cfg(target_os = "linux")]
     let wanted = PollFlags::RDHUP;
@@ -91,7 +90,7 @@ pub(crate) fn has_peer_closed(stream: &tokio::net::TcpStream) -> bool {
 }
 
 /// Whether a lookup failed because of the resolver, not because of the name.
-pub(crate) fn is_temporary_lookup_error(err: &io::Error) -> bool {
+pub fn is_temporary_lookup_error(err: &io::Error) -> bool {
     const WSATRY_AGAIN: i32 = 11002;
     if cfg!(windows) {
         return err.raw_os_error() == Some(WSATRY_AGAIN);

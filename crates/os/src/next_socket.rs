@@ -6,7 +6,8 @@
 //! The client crate creates the socket in the first poll of a connect. A new file gets the lowest free
 //! descriptor number, so the number is known, unless another thread opens or closes a file at that moment.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd as _, RawFd};
 
@@ -14,11 +15,11 @@ use std::os::fd::{AsRawFd as _, RawFd};
 const MAX_DISTANCE: RawFd = 128;
 
 /// The expected descriptor number of the next socket.
-pub(crate) struct NextSocket(RawFd);
+pub struct NextSocket(RawFd);
 
 impl NextSocket {
     /// Call this right before the socket is created.
-    pub(crate) fn expect() -> Self {
+    pub fn expect() -> Self {
         // The file is closed at once, so its number is free again.
         NextSocket(File::open("/").map_or(0, |file| file.as_raw_fd()))
     }
@@ -26,7 +27,7 @@ impl NextSocket {
     /// Sets the option on the new socket, which is connected to `peer` by now.
     ///
     /// It takes the socket to `peer` that lacks the option and is nearest to the expected number.
-    pub(crate) fn set_nodelay(&self, peer: SocketAddr) {
+    pub fn set_nodelay(&self, peer: SocketAddr) {
         let numbers = (0..MAX_DISTANCE).flat_map(|by| [self.0.saturating_add(by), self.0 - by - 1]);
         let mut sockets = numbers.filter_map(|number| socket_to(peer, number));
         if let Some(socket) = sockets.find(|it| matches!(it.nodelay(), Ok(false))) {
@@ -37,7 +38,7 @@ impl NextSocket {
 }
 
 /// Duplicates the descriptor `number` if it is a socket to `peer`. Both share their options.
-pub(crate) fn socket_to(peer: SocketAddr, number: RawFd) -> Option<TcpStream> {
+pub fn socket_to(peer: SocketAddr, number: RawFd) -> Option<TcpStream> {
     duplicate_socket(number).filter(|socket| socket.peer_addr().is_ok_and(|it| it == peer))
 }
 

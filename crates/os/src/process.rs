@@ -3,13 +3,19 @@
 use std::time::Duration;
 
 #[cfg(unix)]
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::Resource;
+#[cfg(unix)]
+use rustix::process::Rlimit;
+#[cfg(unix)]
+use rustix::process::getrlimit;
+#[cfg(unix)]
+use rustix::process::setrlimit;
 
 /// Returns how long the process `pid` has been running, or `None` if there is none.
 ///
 /// Fails if the system does not tell.
 #[cfg(target_os = "linux")]
-pub(crate) fn age(pid: u32) -> std::io::Result<Option<Duration>> {
+pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     /// Clock ticks per second in `/proc`, on all architectures that Rust supports.
     const USER_HZ: u64 = 100;
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -21,7 +27,7 @@ pub(crate) fn age(pid: u32) -> std::io::Result<Option<Duration>> {
 }
 
 #[cfg(windows)]
-pub(crate) fn age(pid: u32) -> std::io::Result<Option<Duration>> {
+pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     match with_process(pid, |process| (process.start_time(), process.run_time())) {
         // Another user's process does not show its start.
         Some((0, _)) => Err(std::io::ErrorKind::PermissionDenied.into()),
@@ -40,8 +46,8 @@ fn with_process<T>(pid: u32, read: impl FnOnce(&sysinfo::Process) -> T) -> Optio
 }
 
 /// Returns the id and the `columns` of all processes but `ps` itself.
-#[cfg(any(target_os = "macos", all(unix, feature = "cli")))]
-pub(super) fn ps(columns: &[&str]) -> std::io::Result<Vec<(u32, Vec<String>)>> {
+#[cfg(unix)]
+pub fn ps(columns: &[&str]) -> std::io::Result<Vec<(u32, Vec<String>)>> {
     use std::os::unix::process::CommandExt as _;
     use std::process::{Command, Stdio};
     let mut ps = Command::new("/bin/ps");
@@ -63,7 +69,7 @@ pub(super) fn ps(columns: &[&str]) -> std::io::Result<Vec<(u32, Vec<String>)>> {
 }
 
 #[cfg(target_os = "macos")]
-pub(crate) fn age(pid: u32) -> std::io::Result<Option<Duration>> {
+pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     let Some((_, row)) = ps(&["etime"])?.into_iter().find(|row| row.0 == pid) else {
         return Ok(None);
     };
@@ -81,7 +87,7 @@ fn parse_elapsed(text: &str) -> Option<Duration> {
 
 /// The process that has started this one.
 #[derive(PartialEq)]
-pub(crate) struct Parent(
+pub struct Parent(
     #[cfg(unix)] Option<rustix::process::Pid>,
     /// Its id and start time. Windows keeps the id of a parent that has exited, and reuses ids.
     #[cfg(windows)]
@@ -89,7 +95,8 @@ pub(crate) struct Parent(
 );
 
 impl Parent {
-    pub(crate) fn current() -> Self {
+    /// Returns the present parent.
+    pub fn current() -> Self {
         #[cfg(unix)]
         return Parent(rustix::process::getppid());
         #[cfg(windows)]
@@ -100,19 +107,20 @@ impl Parent {
         );
     }
 
-    pub(crate) fn has_exited(&self) -> bool {
+    /// Whether this parent has exited.
+    pub fn has_exited(&self) -> bool {
         *self != Parent::current()
     }
 }
 
 /// Returns the number of open files of this process, if the system tells.
-pub(crate) fn open_files() -> Option<usize> {
+pub fn open_files() -> Option<usize> {
     let dir = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
     std::fs::read_dir(dir).ok().map(Iterator::count)
 }
 
 /// Returns the limit on open files, if there is one.
-pub(crate) fn max_open_files() -> Option<u64> {
+pub fn max_open_files() -> Option<u64> {
     #[cfg(unix)]
     return getrlimit(Resource::Nofile).current;
     #[cfg(windows)]
@@ -120,7 +128,7 @@ pub(crate) fn max_open_files() -> Option<u64> {
 }
 
 /// Raises the limit on open files as far as the system allows.
-pub(crate) fn raise_max_open_files() {
+pub fn raise_max_open_files() {
     #[cfg(unix)]
     {
         /// `OPEN_MAX` of macOS, which may reject its own hard limit.
@@ -135,7 +143,7 @@ pub(crate) fn raise_max_open_files() {
 }
 
 /// Runs `main` with the stack that a main thread has on Linux. On Windows, it has an eighth of that.
-pub(crate) fn with_main_stack<T: Send>(main: fn() -> T) -> T {
+pub fn with_main_stack<T: Send>(main: fn() -> T) -> T {
     if cfg!(unix) {
         return main();
     }
@@ -145,25 +153,6 @@ pub(crate) fn with_main_stack<T: Send>(main: fn() -> T) -> T {
             Err(_) => main(),
         }
     })
-}
-
-/// What a service tells its manager.
-#[derive(Clone, Copy)]
-pub(crate) enum ServiceState {
-    Ready,
-    Stopping,
-}
-
-/// Sends `state` to systemd. Does nothing if systemd did not start this process.
-#[cfg(feature = "serve")]
-#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-pub(crate) fn notify_systemd(state: ServiceState) -> std::io::Result<()> {
-    #[cfg(target_os = "linux")]
-    sd_notify::notify(&[match state {
-        ServiceState::Ready => sd_notify::NotifyState::Ready,
-        ServiceState::Stopping => sd_notify::NotifyState::Stopping,
-    }])?;
-    Ok(())
 }
 
 #[cfg(all(unix, test))]

@@ -4,7 +4,8 @@ use std::net::{SocketAddr, SocketAddrV4};
 use std::{fs, io};
 
 use bytes::BufMut as _;
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType, netlink};
+use rustix::net;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink};
 use tokio::task::spawn_blocking;
 
 /// The state of an open connection.

@@ -13,13 +13,14 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use zkcells::MemoryQuorum;
+use zkcells::unstable::served::Attached;
+use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
 
-use super::four_letter_words::{self, ServerConfig};
+use super::four_letter_words;
+use super::four_letter_words::ServerConfig;
 use super::limits::Limits;
 use super::socket::Socket;
-use crate::conn::memory::MemoryQuorum;
-use crate::conn::memory::served::Attached;
-use crate::wire::server::outbox::{ConnectionEnd, Outbox};
 
 /// How long a client that does not read may hold up the last frames of its connection.
 const LAST_FRAMES_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,19 +8,20 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
-use axum::middleware::{self, Next};
+use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Json, Router, middleware};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
+use zkcells::Error;
+use zkcells::unstable::served::RequestFault;
+use zkcells_wire::OpCode;
 
-use super::allowed_hosts::{self, AllowedHosts};
+use super::allowed_hosts;
+use super::allowed_hosts::AllowedHosts;
 use super::ensemble::ServedEnsemble;
-use crate::conn::memory::served::RequestFault;
-use crate::model::Error;
-use crate::wire::OpCode;
 
 type Ensemble = State<Arc<ServedEnsemble>>;
 

@@ -13,10 +13,11 @@ use hickory_server::server::{
 };
 use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::net::{ToSocketAddrs, UdpSocket};
+use zkcells::Error;
+use zkcells::naming::{Answer, Kind, Record, RecordData, Zone};
 
-use super::socket::{self, listen_error};
-use crate::model::Error;
-use crate::naming::{Answer, Kind, Record, RecordData, Zone};
+use super::socket;
+use super::socket::listen_error;
 
 /// How long a TCP connection may be idle.
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +37,7 @@ const MAX_CNAME_CHAIN: usize = 8;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
 /// use std::sync::Arc;
 /// use zkcells::naming::{Zone, ZoneOptions};
-/// use zkcells::serve::Dns;
+/// use zkcells_server::Dns;
 /// use zkcells::{Cells, MetaConn};
 /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
 /// let conn = Arc::new(MetaConn::new(cells.clone()));

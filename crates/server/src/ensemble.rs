@@ -10,17 +10,16 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
+use zkcells::unstable::served::{InitialTree, RequestFault};
+use zkcells::{Error, ErrorKind, MemoryQuorum, MemorySnapshot};
+use zkcells_os::net;
+use zkcells_wire::OpCode;
+use zkcells_wire::server::status::MemberMode;
 
-use super::connection::{self, ServerState};
+use super::connection::ServerState;
 use super::gateway::SecurePort;
-use super::socket::{self, listen_error};
-use crate::conn::MemorySnapshot;
-use crate::conn::memory::MemoryQuorum;
-use crate::conn::memory::served::{InitialTree, RequestFault};
-use crate::model::{Error, ErrorKind};
-use crate::sys::net;
-use crate::wire::OpCode;
-use crate::wire::server::status::MemberMode;
+use super::socket::listen_error;
+use super::{connection, socket};
 
 /// How often, and with which pause, a start tries a port that is in use. A process that is being spawned has a copy
 /// of each socket for a moment.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use crate::conn::memory::MemoryQuorum;
-use crate::sys::process;
-use crate::wire::OpCode;
-use crate::wire::server::status::{ConnectionStatus, MemberMode, ServerStatus, SessionStatus};
+use zkcells::MemoryQuorum;
+use zkcells_os::process;
+use zkcells_wire::OpCode;
+use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus, SessionStatus};
 
 /// The commands that need a server which serves requests.
 const NEED_SERVICE: [&str; 12] = [

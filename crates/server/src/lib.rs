@@ -5,7 +5,7 @@
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-//! use zkcells::serve::Server;
+//! use zkcells_server::Server;
 //! use zkcells::{ConnExt, SessionOptions, ZkConn};
 //! let server = Server::memory().bind("127.0.0.1:0").await?;
 //! let conn = ZkConn::connect(&server.address().to_string(), SessionOptions::default()).await?;
@@ -18,13 +18,13 @@
 mod allowed_hosts;
 mod connection;
 mod control;
-#[cfg(feature = "dns")]
 mod dns;
 mod ensemble;
 mod four_letter_words;
 mod gateway;
 mod limits;
 mod socket;
+pub mod top;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,10 +34,14 @@ use futures::TryStreamExt as _;
 use tokio::net::ToSocketAddrs;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
+use zkcells::tree::{ScanOptions, Scope, Source};
+use zkcells::unstable::served::{InitialTree, RequestFault, ServedSettings};
+use zkcells::{Error, ErrorKind, LocalSessions, MemoryQuorum, Secret, Tls};
+use zkcells_wire::OpCode;
+pub use zkcells_wire::server::status::MemberMode;
 
 use self::allowed_hosts::AllowedHosts;
 use self::connection::ServerState;
-#[cfg(feature = "dns")]
 pub use self::dns::Dns;
 pub use self::ensemble::Member;
 use self::ensemble::ServedEnsemble;
@@ -46,13 +50,6 @@ use self::gateway::SecurePort;
 pub use self::gateway::{Gateway, GatewayOptions};
 pub use self::limits::Limits;
 use self::socket::listen_error;
-use crate::conn::LocalSessions;
-use crate::conn::memory::MemoryQuorum;
-use crate::conn::memory::served::{InitialTree, RequestFault, ServedSettings};
-use crate::model::{Error, ErrorKind, Secret, Tls};
-use crate::tree::{ScanOptions, Scope, Source};
-use crate::wire::OpCode;
-pub use crate::wire::server::status::MemberMode;
 
 /// The maximum number of members. A member's id is the first byte of its session ids.
 const MAX_MEMBERS: usize = 99;
@@ -63,7 +60,7 @@ const MAX_MEMBERS: usize = 99;
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-/// use zkcells::serve::{MemberMode, Server};
+/// use zkcells_server::{MemberMode, Server};
 /// use zkcells::{ConnExt, Mode, SessionOptions, ZkConn};
 /// let server = Server::memory().with_members(3).bind("127.0.0.1:0").await?;
 /// let conn = ZkConn::connect(&server.connect_string(), SessionOptions::default()).await?;
@@ -307,10 +304,12 @@ impl ServerOptions {
     ///
     /// The first error of `source`, for example of a subtree that a partial backup lacks.
     pub async fn with_nodes(mut self, source: &dyn Source) -> Result<Self, Error> {
-        let Scope { roots, excluded } = crate::tree::origin::scope_without_reserved(source).await?;
-        let options = ScanOptions { excluded, ..ScanOptions::default().with_acl() };
+        let Scope { roots, excluded } =
+            zkcells::unstable::tree::scope_without_reserved(source).await?;
+        let mut options = ScanOptions::default().with_acl();
+        options.excluded = excluded;
         let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
-        nodes.retain(|node| !crate::tree::origin::is_above_cells(node));
+        nodes.retain(|node| !zkcells::unstable::tree::is_above_cells(node));
         self.tree = InitialTree::Saved(nodes.into());
         self.quorum.reset(&self.tree)?;
         Ok(self)
@@ -512,3 +511,11 @@ impl std::fmt::Debug for Server {
         f.debug_struct("Server").field("address", &self.address).finish_non_exhaustive()
     }
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../etc/docs/gateway.md")]
+mod gateway_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../etc/docs/test-server.md")]
+mod test_server_guide {}

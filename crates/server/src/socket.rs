@@ -12,10 +12,9 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{sleep, timeout};
-
-use crate::model::{Error, ErrorKind};
-use crate::sys::net::bind;
-use crate::wire::{ConnectRequest, ErrorCode, frame, raw};
+use zkcells::{Error, ErrorKind};
+use zkcells_os::net::bind;
+use zkcells_wire::{ConnectRequest, ErrorCode, frame, raw};
 
 /// The maximum number of bytes per read.
 const READ_BYTES: usize = 64 << 10;

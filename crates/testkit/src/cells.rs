@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::conn::MemoryQuorum;
-use crate::model::{Error, ErrorKind, wall_clock};
+use zkcells::unstable::wall_clock;
+use zkcells::{Error, ErrorKind, MemoryQuorum};
 
 /// The cells of `cells/cells.map`, running.
 ///
@@ -18,7 +18,7 @@ use crate::model::{Error, ErrorKind, wall_clock};
 ///
 /// ```no_run
 /// # fn main() -> Result<(), zkcells::Error> {
-/// use zkcells::testing::cells::LocalCells;
+/// use zkcells_testkit::cells::LocalCells;
 /// let cells = LocalCells::up()?;
 /// println!("nyc listens at {}", cells.addrs("nyc")?);
 /// # Ok(()) }
@@ -93,7 +93,7 @@ pub fn aged_quorum() -> MemoryQuorum {
 /// A unique name for the root node of a test, also across processes.
 ///
 /// ```
-/// use zkcells::testing::cells::fresh_root;
+/// use zkcells_testkit::cells::fresh_root;
 /// assert_ne!(fresh_root(), fresh_root());
 /// ```
 pub fn fresh_root() -> String {

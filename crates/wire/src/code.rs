@@ -23,7 +23,6 @@ macro_rules! op_codes {
     ($($(#[$doc:meta])* $name:ident = $number:literal, $word:literal;)*) => {
         /// The operation of a request.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-        #[non_exhaustive]
         pub enum OpCode {
             $($(#[$doc])* $name = $number,)*
         }
@@ -136,7 +135,7 @@ impl JuteRecord for OpCode {
 /// The error code in a reply; 0 is success.
 ///
 /// ```
-/// use zkcells::wire::ErrorCode;
+/// use zkcells_wire::ErrorCode;
 /// assert_eq!(ErrorCode::NO_NODE.to_string(), "NoNode (-101)");
 /// assert_eq!(ErrorCode(-999).to_string(), "error -999");
 /// ```

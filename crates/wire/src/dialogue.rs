@@ -14,7 +14,6 @@ use super::response::Response;
 
 /// A frame from a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ClientFrame {
     /// The first frame.
     Connect(ConnectRequest),
@@ -29,7 +28,6 @@ pub enum ClientFrame {
 
 /// A frame from a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ServerFrame {
     /// The first frame.
     Connected(ConnectResponse),

@@ -2,7 +2,6 @@
 
 /// Why bytes could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-#[non_exhaustive]
 pub enum WireError {
     /// The payload ends before the record does.
     #[error("the record is at least {missing} bytes longer than its frame")]

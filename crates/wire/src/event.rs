@@ -4,8 +4,22 @@ use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
 use super::jute::JuteRecord;
-#[cfg(any(test, feature = "serve"))]
-use crate::model::EventKind;
+
+/// The kind of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum EventKind {
+    /// The node was created.
+    Created,
+    /// The node was deleted.
+    Deleted,
+    /// The node's data was set.
+    DataChanged,
+    /// A child was created or deleted. Tree watches do not report this.
+    ChildrenChanged,
+    /// The session ended, and the watch with it. The node may have changed or not.
+    SessionEnded,
+}
 
 /// A watch event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +34,6 @@ pub struct WatchEvent {
     pub path: String,
 }
 
-#[cfg(any(test, feature = "serve"))]
 impl WatchEvent {
     const CHANGES: [(i32, EventKind); 4] = [
         (1, EventKind::Created),
@@ -30,14 +43,13 @@ impl WatchEvent {
     ];
 
     /// Returns the event that a connected client gets for a change of `path`.
-    pub(crate) fn of(kind: EventKind, path: String) -> Self {
+    pub fn of(kind: EventKind, path: String) -> Self {
         let kind = Self::CHANGES.iter().find(|known| known.1 == kind).map_or(-1, |known| known.0);
         WatchEvent { kind, state: 3, path }
     }
 
     /// Returns the change of the node; `None` for other events.
-    #[cfg(feature = "serve")]
-    pub(crate) fn change(&self) -> Option<EventKind> {
+    pub fn change(&self) -> Option<EventKind> {
         Self::CHANGES.iter().find(|known| known.0 == self.kind).map(|known| known.1)
     }
 }

@@ -16,11 +16,11 @@ pub const FROM_SERVER: usize = 256 << 20;
 ///
 /// ```
 /// use bytes::BytesMut;
-/// use zkcells::wire::frame;
+/// use zkcells_wire::frame;
 /// let mut stream = BytesMut::from(&b"\0\0\0\x02hi\0"[..]);
 /// assert_eq!(frame::next(&mut stream, 10)?.as_deref(), Some(&b"hi"[..]));
 /// assert_eq!(frame::next(&mut stream, 10)?, None);
-/// # Ok::<(), zkcells::wire::WireError>(())
+/// # Ok::<(), zkcells_wire::WireError>(())
 /// ```
 ///
 /// # Errors
@@ -52,7 +52,7 @@ pub fn framed(payload: &[u8]) -> Bytes {
 /// As the length of a frame it would be above all limits.
 ///
 /// ```
-/// use zkcells::wire::frame;
+/// use zkcells_wire::frame;
 /// assert_eq!(frame::four_letter_word(b"srvr"), Some("srvr"));
 /// assert_eq!(frame::four_letter_word(b"\0\0\0\x2d\0"), None);
 /// ```

@@ -7,8 +7,10 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::error::WireError;
 
 /// A value that can be encoded and decoded.
-pub(crate) trait JuteRecord: Sized {
+pub trait JuteRecord: Sized {
+    /// Consumes one value. Fails if the bytes are invalid, or too few.
     fn read(from: &mut Bytes) -> Result<Self, WireError>;
+    /// Appends the value.
     fn write(&self, to: &mut BytesMut);
 }
 

@@ -6,12 +6,12 @@
 //! [`ErrorCode`]) and a [`Response`], or send a [`WatchEvent`]. The format of a reply
 //! depends on its request, so decoding both directions needs a [`Dialogue`] per connection.
 //!
-//! This module does no I/O, never panics on invalid bytes, and allocates memory only for bytes that
+//! This crate does no I/O, never panics on invalid bytes, and allocates memory only for bytes that
 //! have arrived.
 //!
 //! ```
-//! # fn main() -> Result<(), zkcells::wire::WireError> {
-//! use zkcells::wire::{ClientFrame, Dialogue, Request, Response, ServerFrame};
+//! # fn main() -> Result<(), zkcells_wire::WireError> {
+//! use zkcells_wire::{ClientFrame, Dialogue, Request, Response, ServerFrame};
 //! let request = Request::Exists { path: "/motd".into(), watch: false };
 //! let mut dialogue = Dialogue::connected();
 //! let sent = ClientFrame::Request { xid: 7, request: request.clone() }.encode();
@@ -30,28 +30,26 @@ mod event;
 pub mod frame;
 mod jute;
 mod multi;
-pub(crate) mod quota;
-#[cfg(any(test, feature = "serve"))]
-pub(crate) mod raw;
+pub mod quota;
+pub mod raw;
 mod records;
 mod request;
 mod response;
-pub(crate) mod rules;
-#[cfg(any(test, feature = "serve"))]
-pub(crate) mod server;
+pub mod rules;
+pub mod server;
+mod stat;
 
 pub use code::{ErrorCode, OpCode, xid};
 pub use connect::{ConnectRequest, ConnectResponse};
 pub use dialogue::{ClientFrame, Dialogue, ServerFrame};
 pub use error::WireError;
-pub use event::WatchEvent;
-pub use jute::Hidden;
-#[cfg(feature = "archive")]
-pub(crate) use jute::JuteRecord;
+pub use event::{EventKind, WatchEvent};
+pub use jute::{Hidden, JuteRecord};
 pub use multi::{MultiRequest, MultiResult};
 pub use records::{Acl, ClientInfo};
 pub use request::Request;
 pub use response::Response;
+pub use stat::Stat;
 
 #[cfg(test)]
 mod tests;

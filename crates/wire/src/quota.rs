@@ -5,18 +5,20 @@
 
 use std::collections::HashMap;
 
-pub(crate) const LIMITS_NODE: &str = "zookeeper_limits";
-pub(crate) const STATS_NODE: &str = "zookeeper_stats";
+/// The name of the node with the limits of a quota.
+pub const LIMITS_NODE: &str = "zookeeper_limits";
+/// The name of the node with its usage.
+pub const STATS_NODE: &str = "zookeeper_stats";
 /// The number that servers store for no limit, and assume for a missing field.
-pub(crate) const NO_LIMIT: i64 = -1;
+pub const NO_LIMIT: i64 = -1;
 
 /// The fields of a node with limits or usage, such as `count=2,bytes=3`.
 #[derive(Clone, Debug)]
-pub(crate) struct Fields(HashMap<String, i64>);
+pub struct Fields(HashMap<String, i64>);
 
 impl Fields {
     /// Parses `data`, and skips malformed fields.
-    pub(crate) fn parse(data: &[u8]) -> Self {
+    pub fn parse(data: &[u8]) -> Self {
         let field = |text: &str| {
             let (name, value) = text.trim_end_matches('=').split_once('=')?;
             Some((name.to_string(), value.parse().ok()?))
@@ -25,12 +27,12 @@ impl Fields {
     }
 
     /// The value of a field; `None` if it is missing or negative.
-    pub(crate) fn get(&self, name: &str) -> Option<i64> {
+    pub fn get(&self, name: &str) -> Option<i64> {
         Some(self.stored(name)).filter(|value| *value >= 0)
     }
 
     /// The value of a field as servers read it.
-    pub(crate) fn stored(&self, name: &str) -> i64 {
+    pub fn stored(&self, name: &str) -> i64 {
         self.0.get(name).copied().unwrap_or(NO_LIMIT)
     }
 }

@@ -9,12 +9,12 @@ use super::jute::JuteRecord;
 use super::response::Response;
 
 /// Returns the xid, the opcode and the body of a request.
-pub(crate) fn split_request(mut payload: Bytes) -> Result<(i32, i32, Bytes), WireError> {
+pub fn split_request(mut payload: Bytes) -> Result<(i32, i32, Bytes), WireError> {
     Ok((i32::read(&mut payload)?, i32::read(&mut payload)?, payload))
 }
 
 /// Appends a frame whose payload `write` appends.
-pub(crate) fn put_frame(to: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
+pub fn put_frame(to: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
     let start = to.len();
     to.put_i32(0);
     write(to);
@@ -25,7 +25,7 @@ pub(crate) fn put_frame(to: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
 }
 
 /// Appends a reply whose body `write` appends.
-pub(crate) fn put_reply_with(
+pub fn put_reply_with(
     to: &mut BytesMut,
     (xid, zxid, code): (i32, i64, ErrorCode),
     write: impl FnOnce(&mut BytesMut),
@@ -38,12 +38,8 @@ pub(crate) fn put_reply_with(
     });
 }
 
-pub(crate) fn put_reply(
-    to: &mut BytesMut,
-    xid: i32,
-    zxid: i64,
-    result: &Result<Response, ErrorCode>,
-) {
+/// Appends the frame of a reply.
+pub fn put_reply(to: &mut BytesMut, xid: i32, zxid: i64, result: &Result<Response, ErrorCode>) {
     match result {
         Ok(response) => put_reply_with(to, (xid, zxid, ErrorCode::OK), |to| response.write(to)),
         Err(code) => put_reply_with(to, (xid, zxid, *code), |_| {}),
@@ -51,38 +47,41 @@ pub(crate) fn put_reply(
 }
 
 /// Appends the reply to a failed SASL message. Unlike other errors, it has a body: a null token.
-pub(crate) fn put_sasl_failure(to: &mut BytesMut, xid: i32) {
+pub fn put_sasl_failure(to: &mut BytesMut, xid: i32) {
     put_reply_with(to, (xid, 0, ErrorCode::AUTH_FAILED), |to| (-1_i32).write(to));
 }
 
-pub(crate) fn put_event(to: &mut BytesMut, zxid: i64, event: &WatchEvent) {
+/// Appends the frame of a watch event.
+pub fn put_event(to: &mut BytesMut, zxid: i64, event: &WatchEvent) {
     put_reply_with(to, (xid::EVENT, zxid, ErrorCode::OK), |to| event.write(to));
 }
 
-#[cfg(feature = "serve")]
-pub(crate) use relayed::{RawReply, put_request, put_stat};
+pub use relayed::{RawReply, put_request, put_stat};
 
 /// What only the gateway needs: the client's side of a connection.
-#[cfg(feature = "serve")]
 mod relayed {
     use super::*;
-    use crate::model::Stat;
-    use crate::wire::{OpCode, Request};
+    use crate::{OpCode, Request, Stat};
 
     /// The encoded size of a `Stat`.
     const STAT_BYTES: usize = 68;
 
     /// A reply or an event, with its body as the server sent it.
     #[derive(Clone, Debug)]
-    pub(crate) struct RawReply {
-        pub(crate) xid: i32,
-        pub(crate) zxid: i64,
-        pub(crate) code: ErrorCode,
-        pub(crate) body: Bytes,
+    pub struct RawReply {
+        /// The number of the request.
+        pub xid: i32,
+        /// The last transaction of the server.
+        pub zxid: i64,
+        /// The result.
+        pub code: ErrorCode,
+        /// The bytes after the header.
+        pub body: Bytes,
     }
 
     impl RawReply {
-        pub(crate) fn split(mut payload: Bytes) -> Result<Self, WireError> {
+        /// Decodes the header of `payload`. Fails if it is too short.
+        pub fn split(mut payload: Bytes) -> Result<Self, WireError> {
             let from = &mut payload;
             let (xid, zxid, code) = (i32::read(from)?, i64::read(from)?, ErrorCode::read(from)?);
             Ok(RawReply { xid, zxid, code, body: payload })
@@ -91,7 +90,7 @@ mod relayed {
         /// Returns the event, or `None` if this is the reply to a request.
         ///
         /// The path need not be UTF-8: servers echo the invalid paths of a `setWatches` in their own encoding.
-        pub(crate) fn event(&self) -> Result<Option<WatchEvent>, WireError> {
+        pub fn event(&self) -> Result<Option<WatchEvent>, WireError> {
             if self.xid != xid::EVENT {
                 return Ok(None);
             }
@@ -102,7 +101,7 @@ mod relayed {
         }
 
         /// Decodes the reply to a request for `op`. A malformed body counts as `MarshallingError`.
-        pub(crate) fn decode(&self, op: OpCode) -> Result<Response, ErrorCode> {
+        pub fn decode(&self, op: OpCode) -> Result<Response, ErrorCode> {
             if self.code != ErrorCode::OK {
                 return Err(self.code);
             }
@@ -110,7 +109,7 @@ mod relayed {
         }
 
         /// Splits a body that ends in a `Stat`, as the replies to `exists`, `getData` and `getChildren2` do.
-        pub(crate) fn split_stat(&self) -> Result<(Bytes, Stat), ErrorCode> {
+        pub fn split_stat(&self) -> Result<(Bytes, Stat), ErrorCode> {
             if self.code != ErrorCode::OK {
                 return Err(self.code);
             }
@@ -120,7 +119,8 @@ mod relayed {
         }
     }
 
-    pub(crate) fn put_request(to: &mut BytesMut, xid: i32, request: &Request) {
+    /// Appends the frame of a request.
+    pub fn put_request(to: &mut BytesMut, xid: i32, request: &Request) {
         put_frame(to, |to| {
             xid.write(to);
             request.op().write(to);
@@ -128,7 +128,8 @@ mod relayed {
         });
     }
 
-    pub(crate) fn put_stat(to: &mut BytesMut, stat: &Stat) {
+    /// Appends `stat`.
+    pub fn put_stat(to: &mut BytesMut, stat: &Stat) {
         stat.write(to);
     }
 }

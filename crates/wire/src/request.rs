@@ -267,8 +267,7 @@ impl Request {
     }
 
     /// Whether the servers commit this request as a transaction on nodes.
-    #[cfg(feature = "serve")]
-    pub(crate) fn is_transaction(&self) -> bool {
+    pub fn is_transaction(&self) -> bool {
         use OpCode::{Create, Create2, CreateContainer, CreateTtl, Delete, Multi, SetAcl, SetData};
         matches!(
             self.op(),

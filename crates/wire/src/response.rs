@@ -7,7 +7,7 @@ use super::error::WireError;
 use super::jute::{Hidden, expect_end};
 use super::multi::MultiResult;
 use super::records::{Acl, ClientInfo, records};
-use crate::model::Stat;
+use crate::Stat;
 
 records! {
     /// The successful reply to the [`Request`](super::Request) of the same name.

@@ -5,47 +5,54 @@ use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest as _, Sha1};
 
 /// The longest TTL: servers store it in five bytes.
-pub(crate) const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
+pub const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
 
 /// The values of `flags` in a create request.
-#[cfg(any(test, feature = "serve"))]
-pub(crate) mod create_flags {
-    pub(crate) const PERSISTENT: i32 = 0;
-    pub(crate) const EPHEMERAL: i32 = 1;
-    pub(crate) const PERSISTENT_SEQUENTIAL: i32 = 2;
-    pub(crate) const EPHEMERAL_SEQUENTIAL: i32 = 3;
-    pub(crate) const CONTAINER: i32 = 4;
-    pub(crate) const TTL: i32 = 5;
-    pub(crate) const TTL_SEQUENTIAL: i32 = 6;
+pub mod create_flags {
+    /// A node that stays until it is deleted.
+    pub const PERSISTENT: i32 = 0;
+    /// A node that ends with its session.
+    pub const EPHEMERAL: i32 = 1;
+    /// A persistent node with a sequence number.
+    pub const PERSISTENT_SEQUENTIAL: i32 = 2;
+    /// An ephemeral node with a sequence number.
+    pub const EPHEMERAL_SEQUENTIAL: i32 = 3;
+    /// A node that is deleted after its last child.
+    pub const CONTAINER: i32 = 4;
+    /// A node with a time to live.
+    pub const TTL: i32 = 5;
+    /// A node with a time to live and a sequence number.
+    pub const TTL_SEQUENTIAL: i32 = 6;
 
-    #[cfg(feature = "serve")]
-    pub(crate) fn is_ephemeral(flags: i32) -> bool {
+    /// Whether the node ends with its session.
+    pub fn is_ephemeral(flags: i32) -> bool {
         matches!(flags, EPHEMERAL | EPHEMERAL_SEQUENTIAL)
     }
 
-    #[cfg(feature = "serve")]
-    pub(crate) fn is_sequential(flags: i32) -> bool {
+    /// Whether the node gets a sequence number.
+    pub fn is_sequential(flags: i32) -> bool {
         matches!(flags, PERSISTENT_SEQUENTIAL | EPHEMERAL_SEQUENTIAL | TTL_SEQUENTIAL)
     }
 
-    pub(crate) fn has_ttl(flags: i32) -> bool {
+    /// Whether the node has a time to live.
+    pub fn has_ttl(flags: i32) -> bool {
         matches!(flags, TTL | TTL_SEQUENTIAL)
     }
 }
 
 /// Returns `/` for the empty path. Servers accept it in reads, and it precedes the slash of a top-level path.
-pub(crate) fn or_root(path: &str) -> &str {
+pub fn or_root(path: &str) -> &str {
     if path.is_empty() { "/" } else { path }
 }
 
 /// Returns the id in an ACL for the `digest` credential `user:password`.
-pub(crate) fn digest_id(credential: &str) -> String {
+pub fn digest_id(credential: &str) -> String {
     let (user, hash) = (credential.split(':').next(), Sha1::digest(credential));
     format!("{}:{}", user.unwrap_or_default(), STANDARD.encode(hash))
 }
 
 /// Parses an IPv4 address with the number of bits to compare.
-pub(crate) fn parse_network(text: &str) -> Option<(u32, u32)> {
+pub fn parse_network(text: &str) -> Option<(u32, u32)> {
     let (address, bits) = match text.split_once('/') {
         Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
         None => (text, 32),
@@ -57,7 +64,7 @@ pub(crate) fn parse_network(text: &str) -> Option<(u32, u32)> {
 }
 
 /// Whether `address` is in the network of an entry: `10.0.0.0/8`, or a single address.
-pub(crate) fn in_network(address: &str, expected: &str) -> bool {
+pub fn in_network(address: &str, expected: &str) -> bool {
     let (Some((address, _)), Some((expected, bits))) =
         (parse_network(address), parse_network(expected))
     else {

@@ -6,7 +6,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::Stat;
+use crate::Stat;
 
 fn text() -> impl Strategy<Value = String> {
     prop_oneof!["/[a-zé/]{0,12}", Just(String::new())]
@@ -327,7 +327,7 @@ fn the_encoding_matches_zookeeper() {
         request: Request::Create {
             path: "/a".into(),
             data: Some(Bytes::from_static(b"x")),
-            acl: Some(vec![crate::model::Acl::open().remove(0).into()]),
+            acl: Some(vec![Acl { perms: 31, scheme: "world".into(), id: "anyone".into() }]),
             flags: 1,
         },
     };

@@ -4,12 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-
-use crate::cells::{Cells, CellsBuilder};
-use crate::conn::Conn;
-use crate::conn::meta::pool::ConnCache;
-use crate::conn::meta::{MetaConn, dialer};
-use crate::model::{CellName, Error, Hosts, UNNAMED_CELL};
+use zkcells::unstable::{UNNAMED_CELL, dialer};
+use zkcells::{CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
 /// How long a read-only session may take to close. The request has been sent by then, and waiting for
 /// a distant cell would double the time of a short command.

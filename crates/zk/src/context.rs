@@ -4,8 +4,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
 use parking_lot::Mutex;
+use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::unstable::{Reorderable, largest_request};
+use zkcells::{
+    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, WithTimeout, ZkPath,
+};
+use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
 use super::child::signals::SignalOwner;
 use super::connect;
@@ -14,14 +21,6 @@ use super::options::SideSecurity;
 use super::term::names::is_cell_list;
 use super::term::output::{Output, OutputFormat, print_error, print_error_as_typed};
 use super::term::progress::Progress;
-use crate::cells::Cells;
-use crate::conn::reorderable::Reorderable;
-use crate::conn::timeout::WithTimeout;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    CellName, Error, ErrorKind, MAX_REQUEST, Read, ReadReply, ZkPath, largest_request,
-};
-use crate::offline::{OfflineConn, OfflineOptions};
 
 /// How many reads one request contains.
 const READS_PER_REQUEST: usize = 250;

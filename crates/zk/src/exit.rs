@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::model::{Error, ErrorKind, Loss, ZkPath};
+use zkcells::{Error, ErrorKind, Loss, ZkPath};
 
 /// The exit code after an error.
 pub(crate) const FAILED: u8 = 1;
@@ -41,9 +41,9 @@ impl From<Error> for Stop {
 /// Returns the error for a lost lock or node. `consequence` ends its message.
 pub(crate) fn lost_error(path: &ZkPath, loss: Loss, consequence: &str) -> Error {
     let (kind, why) = match loss {
-        Loss::Deleted | Loss::Released => (ErrorKind::Revoked, ""),
         Loss::SessionEnded => (ErrorKind::SessionExpired, ""),
         Loss::Unproven => (ErrorKind::SessionExpired, "no server confirms the session; "),
+        _ => (ErrorKind::Revoked, ""),
     };
     Error::new("", path, kind).with_detail(format!("{why}{consequence}"))
 }

@@ -8,27 +8,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
+use zkcells::tree::{Consistency, Source};
+use zkcells::unstable::{Reorderable, reports};
+use zkcells::{Cells, Conn, Deadline, Error, ErrorKind, WithTimeout};
 
-use super::child::signals::{self, SignalHandler, SignalOwner, Signals};
-use super::child::supervisor;
+use super::child::signals::{SignalHandler, SignalOwner, Signals};
+use super::child::{signals, supervisor};
 use super::commands::{Subcommand, completion, man};
-use super::connect::{self, CLOSE_TIMEOUT_AFTER_READS};
+use super::connect;
+use super::connect::CLOSE_TIMEOUT_AFTER_READS;
 use super::context::{Context, RunMode};
 use super::exit::{FAILED, LOST};
 use super::input::saved;
 use super::parser::Args;
-use super::term::log::{self, DefaultEvents};
+use super::term::log::DefaultEvents;
 use super::term::output::print_message;
-use super::term::{names, suggest};
-use crate::cells::Cells;
-use crate::conn::Conn;
-use crate::conn::reorderable::Reorderable;
-use crate::conn::timeout::WithTimeout;
-use crate::model::{Deadline, Error, ErrorKind};
-use crate::runtime::reports;
+use super::term::{log, names, suggest};
 use crate::sys::signals::Signal;
 use crate::sys::terminal;
-use crate::tree::{Consistency, Source};
 
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
@@ -48,10 +45,9 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(start_error)?;
-    #[cfg(feature = "serve")]
     if let Subcommand::Serve(serve) = &args.subcommand {
         let cells = if serve.is_gateway() { Some(args.cells()?) } else { None };
-        let root = args.options.only_server().map(|_| crate::model::CellName::local());
+        let root = args.options.only_server().map(|_| zkcells::CellName::local());
         if let Subcommand::Serve(serve) = args.subcommand {
             let files = args.options.files.options();
             let code = runtime.block_on(super::commands::serve::run(*serve, cells, root, files));
@@ -71,9 +67,7 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
 
 fn default_events(args: &Args) -> DefaultEvents {
     match &args.subcommand {
-        #[cfg(feature = "serve")]
         Subcommand::Serve(serve) if serve.is_check() => DefaultEvents::Early,
-        #[cfg(feature = "serve")]
         Subcommand::Serve(_) => DefaultEvents::Server,
         Subcommand::Watch(_) => DefaultEvents::Warnings,
         // A worker reports the items that it sets aside in this way.
@@ -172,12 +166,11 @@ async fn signal_for_process(signals: &mut Signals, owner: &SignalOwner) -> Signa
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
+    use zkcells::conn::plumbing::Op;
+    use zkcells::unstable::Spy;
+    use zkcells::{ConnExt as _, MemoryConn, Mode, Version, tree};
 
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::model::{Mode, Op, Version};
-    use crate::spy::Spy;
-    use crate::tree;
 
     /// The exit code of a command line; `/zk/nyc/d/b` is deleted after the first listing.
     async fn code(line: &str) -> u8 {

@@ -31,6 +31,7 @@ mod input;
 mod lifecycle;
 mod options;
 mod parser;
+mod sys;
 mod term;
 
 use std::process::ExitCode;
@@ -38,8 +39,8 @@ use std::process::ExitCode;
 /// Runs `zk` with the arguments of this process.
 ///
 /// Errors are printed on stderr.
-pub fn main() -> ExitCode {
-    crate::sys::process::with_main_stack(run)
+fn main() -> ExitCode {
+    zkcells_os::process::with_main_stack(run)
 }
 
 fn run() -> ExitCode {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, Resettable};
 use serde_json::{Map, Value, json};
+use zkcells::unstable::KERBEROS;
+use zkcells::{Auth, Cells, CellsBuilder, Error, ErrorKind, Secret, StorePassword, Tls};
 
 use super::connect::with_single_ensemble;
 use super::input::saved::OfflineArgs;
 use super::term::log::LogArgs;
 use super::term::names::NameStyle;
-use crate::cells::{Cells, CellsBuilder};
-use crate::model::{Auth, Error, ErrorKind, KERBEROS, Secret, StorePassword, Tls};
 
 /// The options that all subcommands accept.
 #[derive(Debug, clap::Parser)]
@@ -255,15 +255,13 @@ impl SecurityOptions {
     }
 
     fn tls(&self) -> Result<Option<Tls>, Error> {
-        let tls = Tls {
-            ca: self.tls_ca.clone(),
-            cert: self.tls_cert.clone(),
-            key: self.tls_key.clone(),
-            password: self.tls_password_file.clone().map(StorePassword::File),
-            ca_password: self.tls_ca_password_file.clone().map(StorePassword::File),
-            server_name: self.tls_server_name.clone(),
-            ..Tls::default()
-        };
+        let mut tls = Tls::default();
+        tls.ca = self.tls_ca.clone();
+        tls.cert = self.tls_cert.clone();
+        tls.key = self.tls_key.clone();
+        tls.password = self.tls_password_file.clone().map(StorePassword::File);
+        tls.ca_password = self.tls_ca_password_file.clone().map(StorePassword::File);
+        tls.server_name = self.tls_server_name.clone();
         Ok(match &self.client_properties {
             Some(file) => Some(tls.or(Tls::from_properties(file)?)),
             None => (self.tls || tls != Tls::default()).then_some(tls),

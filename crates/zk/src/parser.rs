@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
+use zkcells::{Cells, Error};
+use zkcells_data::offline::OfflineOptions;
 
 use super::commands::Subcommand;
 use super::context::RunMode;
 use super::input::address;
 use super::options::{CellNeeds, CommonOptions, ignore_empty_variables, program};
 use super::term::output::OutputFormat;
-use crate::cells::Cells;
-use crate::model::Error;
-use crate::offline::OfflineOptions;
 
 const AFTER_HELP: &str = "\
 Paths:
@@ -177,7 +176,6 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         return Err(conflict(&format!("{name} is not supported on {system}; run it in WSL")));
     }
     args.check_offline().map_err(conflict)?;
-    #[cfg(feature = "serve")]
     if let Subcommand::Serve(serve) = &args.subcommand {
         serve.validate().map_err(|why| conflict(&why))?;
     }
@@ -239,7 +237,6 @@ fn suggest(mut err: clap::Error) -> clap::Error {
 }
 
 #[cfg(test)]
-#[cfg(feature = "serve")]
 mod tests {
     use super::*;
 

@@ -267,7 +267,6 @@ fn a_failed_reload_keeps_the_old_snapshot() {
     assert_eq!(names(&next.known()), ["nyc", "sjc"]);
 }
 
-#[cfg(feature = "cli")]
 #[test]
 fn the_users_file_adds_to_the_systems_file() {
     let home = tempfile::tempdir().unwrap();

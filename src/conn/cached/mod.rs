@@ -13,7 +13,7 @@ mod options;
 mod order;
 mod preload;
 mod stamps;
-mod subtree;
+pub(crate) mod subtree;
 mod sync_queue;
 
 use std::collections::HashMap;
@@ -27,8 +27,6 @@ use parking_lot::Mutex;
 
 pub use self::options::CacheOptions;
 pub(crate) use self::subtree::Listener;
-#[cfg(feature = "serve")]
-pub(crate) use self::subtree::Notification;
 
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
 use self::order::Callers;
@@ -131,7 +129,7 @@ impl CachedConn {
     ///
     /// `listener` learns of each change after the cache, and before any later reply. It runs on the thread
     /// of the connection. It must be fast and must not use the connection.
-    #[cfg(feature = "serve")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn with_listener(
         conn: impl Conn,
         options: CacheOptions,
@@ -174,7 +172,7 @@ impl CachedConn {
     }
 
     /// Whether changes of `path` are watched now, on a session that is connected.
-    #[cfg(feature = "serve")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn is_watched(&self, path: &ZkPath) -> bool {
         self.0.subtrees.ticket(path).is_some_and(|ticket| ticket.outage() == Some(None))
     }
@@ -191,7 +189,7 @@ impl CachedConn {
     }
 
     /// Reads as [`read_many`](crate::ConnExt::read_many) does, and says where each reply comes from.
-    #[cfg(feature = "serve")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn read_together(
         &self,
         reads: Vec<Read>,

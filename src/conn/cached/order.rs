@@ -17,7 +17,6 @@ pub(super) enum Callers {
     One,
     /// The clients of a gateway. They share syncs, and the write of one client does not affect the reads of
     /// the others.
-    #[cfg_attr(not(feature = "serve"), expect(dead_code))]
     Independent,
 }
 

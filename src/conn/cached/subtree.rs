@@ -37,8 +37,7 @@ pub(super) struct Subtrees {
 }
 
 /// A change notification for the `Listener` of a cache.
-#[cfg_attr(not(feature = "serve"), expect(dead_code, reason = "only the gateway listens"))]
-pub(crate) enum Notification<'a> {
+pub enum Notification<'a> {
     /// A node has changed.
     Changed(&'a Event),
     /// Changes in the subtree of this path may have been missed.

@@ -3,9 +3,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::cells::Cells;
 use crate::conn::meta::MetaConn;
-use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
+use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryQuorum};
 use crate::model::{Acl, Mode, Perms, Version};
-use crate::testing::Intercept;
 
 /// A cache, and the number of reads that reach its connection.
 async fn counted(conn: impl Conn, options: CacheOptions) -> (CachedConn, Arc<AtomicUsize>) {
@@ -226,7 +225,7 @@ async fn a_read_does_not_overtake_a_write_of_another_node() {
 
 #[tokio::test]
 async fn a_read_after_a_sync_is_sent_after_it() {
-    let spy = Arc::new(crate::testing::spy::Spy::slow(MemoryConn::new()));
+    let spy = Arc::new(crate::spy::Spy::slow(MemoryConn::new()));
     let conn = CachedConn::new(spy.clone(), CacheOptions::default());
     conn.watched("/").await;
     spy.take();

@@ -181,12 +181,13 @@ impl GlobalConn {
     }
 
     /// Returns the state behind the metrics, which is read every 15 s. It is empty at first.
-    #[cfg(feature = "serve")]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn reported_status(&self) -> Vec<QuorumStatus> {
         self.0.reported.lock().clone()
     }
 
     /// Like [`status`](Self::status), without comparing trees.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) async fn recorded_status(&self) -> Vec<QuorumStatus> {
         self.0.status(&MemberSurvey::take(&self.0, |_| false).await).await
     }

@@ -33,8 +33,7 @@ mod confirm;
 mod nodes;
 mod options;
 mod promote;
-#[cfg(feature = "serve")]
-mod relayed;
+pub(crate) mod relayed;
 mod replicator;
 mod route;
 mod topology;
@@ -51,8 +50,6 @@ use tokio::sync::{Notify, watch};
 pub use self::admin::{Existing, Lag, QuorumStatus, Role};
 pub use self::options::{GlobalOptions, Replicate};
 pub use self::promote::Promotion;
-#[cfg(feature = "serve")]
-pub(crate) use self::relayed::Primary;
 
 use self::confirm::Confirmations;
 use self::route::{Gate, Route};

@@ -92,7 +92,7 @@ impl GlobalOptions {
     }
 
     /// Makes the replicator copy without cuts and undo records, so that a test can show that it detects this.
-    #[cfg(feature = "testing")]
+    #[cfg(feature = "unstable")]
     #[doc(hidden)]
     #[must_use]
     pub fn without_cuts(self) -> Self {

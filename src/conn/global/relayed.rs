@@ -8,27 +8,28 @@ use crate::model::{Deadline, Error, ErrorKind, Op, Request, ZkPath};
 
 /// The primary of a replicated cell, until the next promotion.
 #[derive(Clone)]
-pub(crate) struct Primary {
+pub struct Primary {
     conn: Arc<GlobalConn>,
     /// The position of the primary in the list of ensembles.
-    pub(crate) index: usize,
+    pub index: usize,
     term: Term,
 }
 
 impl Primary {
     /// Waits until `conn` has verified a primary.
-    pub(crate) async fn of(conn: &Arc<GlobalConn>) -> Primary {
+    pub async fn of(conn: &Arc<GlobalConn>) -> Primary {
         conn.0.start();
         let route = conn.0.next_route().await;
         Primary { conn: conn.clone(), index: route.index, term: route.identity.term }
     }
 
-    pub(crate) fn epoch(&self) -> u64 {
+    /// Returns the epoch of this primary.
+    pub fn epoch(&self) -> u64 {
         self.term.epoch
     }
 
     /// Waits until another primary has been promoted.
-    pub(crate) async fn replaced(&self) {
+    pub async fn replaced(&self) {
         self.conn.0.term_ended(self.term).await;
     }
 
@@ -39,11 +40,7 @@ impl Primary {
     ///
     /// `WrongQuorum` if the primary is sealed or replaced, and `NotReplicated` if too few replicas have `paths`
     /// at the deadline.
-    pub(crate) async fn confirm(
-        self,
-        mut paths: Vec<ZkPath>,
-        deadline: Deadline,
-    ) -> Result<(), Error> {
+    pub async fn confirm(self, mut paths: Vec<ZkPath>, deadline: Deadline) -> Result<(), Error> {
         let cell = &self.conn.0;
         let route = tokio::time::timeout(deadline.remaining(), cell.next_route()).await;
         let route =

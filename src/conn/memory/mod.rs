@@ -20,7 +20,7 @@
 
 mod link;
 mod quorum;
-#[cfg(any(test, feature = "serve"))]
+#[cfg(feature = "unstable")]
 pub(crate) mod served;
 #[cfg(test)]
 mod tests;

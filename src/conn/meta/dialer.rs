@@ -70,7 +70,7 @@ impl fmt::Debug for CellConnection {
 }
 
 /// The default list of dialers. For `give_up_after`, see [`SessionOptions`].
-pub(crate) fn defaults(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
+pub fn defaults(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
     vec![Arc::new(CellDialer { sessions: SharedSessions::default(), give_up_after })]
 }
 
@@ -111,8 +111,7 @@ fn dial_ensemble(
 }
 
 /// Connects to the servers of `cell` without a chroot. Also returns the root of the cell on those servers.
-#[cfg(feature = "cli")]
-pub(crate) fn whole_quorum(
+pub fn whole_quorum(
     cell: &CellConfig,
     give_up_after: Option<Duration>,
 ) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
@@ -129,13 +128,12 @@ pub(crate) fn whole_quorum(
 }
 
 /// Connects to the single ensemble in the address of `cell`. Paths are relative to its chroot.
-#[cfg(feature = "serve")]
-pub(crate) fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>, Error> {
+pub fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>, Error> {
     Ok(dial_ensemble(cell, Some(Duration::ZERO))?.conn)
 }
 
 /// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`.
-pub(crate) fn memory_quorum(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryQuorum, Error> {
+pub fn memory_quorum(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryQuorum, Error> {
     let key = (cell.name.clone(), cell.replica, cell.address.clone());
     cell.embedded.quorum(key, || match file {
         None => Ok(MemoryQuorum::new()),
@@ -199,7 +197,7 @@ fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
 /// # Errors
 ///
 /// `BadArguments` if the cell has only one ensemble, and errors of the dialers.
-pub(crate) fn replicated(
+pub fn replicated(
     cell: &CellConfig,
     give_up_after: Option<Duration>,
     adjust: impl FnOnce(&mut GlobalOptions),

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing::{info, warn};
+use zkcells_os::files::Stamp;
 
 use super::MetaConn;
 use crate::cells::Cells;
 use crate::model::{Error, ErrorKind};
 use crate::runtime::background::SESSION_IO;
-use crate::sys::files::Stamp;
 
 /// The log target of this module.
 const TARGET: &str = "zkcells::conn::meta";

@@ -9,7 +9,7 @@
 //! | `client` | the only code that uses `zookeeper-client`, called "the client crate" here; lists the workarounds |
 
 mod client;
-mod dial;
+pub(crate) mod dial;
 mod driver;
 mod keeper;
 mod queue;
@@ -17,7 +17,6 @@ mod read_many;
 mod report;
 pub(crate) mod shared_session;
 #[cfg(test)]
-#[cfg(feature = "testing")]
 mod tests;
 mod watches;
 
@@ -36,10 +35,6 @@ use crate::model::{
 };
 use crate::runtime::background::SESSION_IO;
 use dial::resolve::Lookup;
-#[cfg(all(feature = "serve", feature = "tls"))]
-pub(crate) use dial::tls;
-#[cfg(feature = "serve")]
-pub(crate) use dial::{servers, stream::Stream};
 use driver::Driver;
 use queue::CallQueue;
 use report::SessionReporter;

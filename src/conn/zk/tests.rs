@@ -8,12 +8,12 @@ use futures::future::{FutureExt as _, join_all};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
+use zkcells_testkit::cells::LocalCells;
+use zkcells_testkit::proxy::FaultProxy;
 
 use super::dial::resolve::Lookup;
 use super::*;
 use crate::model::Session;
-use crate::testing::cells::LocalCells;
-use crate::testing::proxy::FaultProxy;
 
 fn nyc() -> String {
     LocalCells::up().unwrap().addrs("nyc").unwrap()

@@ -46,6 +46,12 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Returns the connection, bound to the session of the grant. Its writes do not wait for replicas.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
+    pub(crate) fn session_conn(&self) -> &dyn crate::conn::Conn {
+        &self.conn
+    }
+
     /// The fencing token, for resources that reject older tokens.
     pub fn token(&self) -> &Token {
         &self.token
@@ -81,6 +87,7 @@ impl Grant {
     }
 
     /// Same as [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
         self.multi_if_held(self.conn.clone(), ops)
     }

@@ -31,14 +31,12 @@ pub use grant::{Grant, GuardState};
 pub use guard::{Guard, Released, with};
 pub(crate) use json::Json;
 pub(crate) use name_choice::NameChoice;
-#[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) use name_choice::mixed_names_warning;
 pub(crate) use node_names::{ContenderName, LockRole, random_id};
 pub use node_names::{LockMode, LockNames};
 pub use owner::Owner;
 pub(crate) use primary_ack::PrimaryAckConn;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use read_nodes::PartyInfo;
+pub use read_nodes::PartyInfo;
 pub(crate) use read_nodes::read_nodes;
 pub(crate) use record::GrantRecord;
 pub(crate) use retry::{

@@ -4,10 +4,10 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+use zkcells_os::process;
 
 use super::json::Json;
 use crate::model::system_time;
-use crate::sys::process;
 
 /// The owner of a node, as stored in its data.
 ///
@@ -50,7 +50,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Owner {
     /// This process, in the attempt with this `id`.
-    pub(crate) fn here(id: &str) -> Self {
+    pub fn here(id: &str) -> Self {
         let hostname = hostname::get().map(|name| name.to_string_lossy().into_owned());
         Owner {
             hostname: hostname.unwrap_or_else(|_| "unknown".into()),

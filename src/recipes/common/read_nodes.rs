@@ -6,19 +6,19 @@ use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 
 /// A party at a double or cyclic barrier, as shown in a snapshot of the barrier.
-#[cfg(any(feature = "cli", feature = "serve"))]
 #[derive(Clone, Debug)]
-pub(crate) struct PartyInfo {
+#[non_exhaustive]
+pub struct PartyInfo {
     /// The name of its node.
-    pub(crate) id: String,
+    pub id: String,
     /// The process, if the node's data names it.
-    pub(crate) owner: Option<super::owner::Owner>,
+    pub owner: Option<super::owner::Owner>,
     /// The number of parties that it expects, if the node's data has it.
-    pub(crate) parties: Option<usize>,
+    pub parties: Option<usize>,
     /// The stat of its node; `None` if the node is deleted.
-    pub(crate) stat: Option<Stat>,
+    pub stat: Option<Stat>,
     /// Whether it is a member of the current round.
-    pub(crate) inside: bool,
+    pub inside: bool,
 }
 
 /// The result of reading one listed node.

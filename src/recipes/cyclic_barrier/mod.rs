@@ -40,15 +40,14 @@
 //! zksync have none.
 
 mod party;
-#[cfg(any(feature = "cli", feature = "serve"))]
 mod snapshot;
 mod state;
 
 use std::time::Duration;
 
 use self::party::Party;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use self::snapshot::{CyclicSnapshot, read_cyclic_snapshot};
+pub use self::snapshot::CyclicSnapshot;
+pub(super) use self::snapshot::read_cyclic_snapshot;
 use self::state::{Arrival, CyclicState};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{

@@ -7,14 +7,18 @@ use crate::recipes::common::{Owner, PartyInfo, read_nodes};
 
 /// A snapshot of the current generation of a cyclic barrier.
 #[derive(Clone, Debug)]
-pub(crate) struct CyclicSnapshot {
-    pub(crate) generation: u64,
-    pub(crate) parties: usize,
-    pub(crate) tolerant: bool,
+#[non_exhaustive]
+pub struct CyclicSnapshot {
+    /// The number of the current generation.
+    pub generation: u64,
+    /// How many parties make a generation complete.
+    pub parties: usize,
+    /// Whether a party still counts after its session has ended.
+    pub tolerant: bool,
     /// Why it is broken, if it is.
-    pub(crate) broken: Option<String>,
+    pub broken: Option<String>,
     /// In arrival order.
-    pub(crate) arrived: Vec<PartyInfo>,
+    pub arrived: Vec<PartyInfo>,
 }
 
 /// Parses the `data` of the node at `path`, and reads its parties. `None` if it is not a cyclic barrier.

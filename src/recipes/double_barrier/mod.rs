@@ -41,12 +41,11 @@
 mod enter;
 mod exit;
 mod round;
-#[cfg(any(feature = "cli", feature = "serve"))]
 mod snapshot;
 
 pub use exit::Inside;
-#[cfg(any(feature = "cli", feature = "serve"))]
-pub(crate) use snapshot::{DoubleSnapshot, read_double_snapshot};
+pub use snapshot::DoubleSnapshot;
+pub(super) use snapshot::read_double_snapshot;
 
 use self::enter::Entrant;
 use self::round::wait_for_round_end;

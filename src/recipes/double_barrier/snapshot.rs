@@ -9,19 +9,20 @@ use crate::tree::stats::{is_large, stats};
 
 /// A snapshot of a double barrier.
 #[derive(Clone, Debug)]
-pub(crate) struct DoubleSnapshot {
+#[non_exhaustive]
+pub struct DoubleSnapshot {
     /// The expected number of parties, taken from `ready`, or else from the earliest member that stores it.
-    pub(crate) parties: Option<usize>,
+    pub parties: Option<usize>,
     /// The stat of the `ready` node, if a round is open.
-    pub(crate) ready: Option<Stat>,
+    pub ready: Option<Stat>,
     /// The members, in arrival order.
-    pub(crate) members: Vec<PartyInfo>,
+    pub members: Vec<PartyInfo>,
 }
 
 impl DoubleSnapshot {
     /// The number of members waiting for the next round, except members that expect a different number of
     /// parties.
-    pub(crate) fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         let agrees =
             |member: &&PartyInfo| member.parties.is_none() || member.parties == self.parties;
         self.members.iter().filter(|member| !member.inside).filter(agrees).count()

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::conn::{ConnExt, MemoryConn, MemoryQuorum};
+use crate::conn::{ConnExt, Intercept, MemoryConn, MemoryQuorum};
 use crate::model::{Mode, Multi, Op, Version};
 use crate::spy::Spy;
-use crate::testing::Intercept;
 
 #[tokio::test]
 async fn bad_arguments_are_refused_before_any_write() {

@@ -80,7 +80,6 @@ pub use guard::ShardGuard;
 pub use shard::Shard;
 
 /// Whether `name` is the name of a group below the path of a shard lock.
-#[cfg(any(feature = "cli", feature = "serve"))]
 pub(crate) fn is_shard_group(name: &str) -> bool {
     sequence_numbers::number_of_group(name).is_some()
 }

@@ -3,13 +3,11 @@
 //! One pass compares both trees, parents first, and creates and sets nodes on its way. When it leaves
 //! a node, it raises the sequence counter and sets the ACL. Deletes wait for the end of the pass.
 
-pub(super) mod overlap;
-mod writer;
+pub(crate) mod overlap;
+pub(crate) mod writer;
 
 use futures::stream::StreamExt as _;
 
-#[cfg(feature = "cli")]
-pub(crate) use self::writer::create_large;
 use self::writer::{Needs, SyncWriter, VersionRaise};
 use super::diff::{Aspects, Pair, Source, Subtree, compared_scope, pairs};
 use super::openness::{is_more_open, is_open, may_replace, reveals};
@@ -429,7 +427,7 @@ impl Pass<'_> {
 }
 
 /// Whether `path` matches one of `patterns`, in which `*` stays within a name.
-pub(crate) fn matches_any(patterns: &[glob::Pattern], path: &ZkPath) -> bool {
+pub fn matches_any(patterns: &[glob::Pattern], path: &ZkPath) -> bool {
     let by_name =
         glob::MatchOptions { require_literal_separator: true, ..glob::MatchOptions::new() };
     patterns.iter().any(|pattern| pattern.matches_with(path.as_str(), by_name))
@@ -463,7 +461,7 @@ fn needs_credentials(path: &ZkPath) -> Error {
 }
 
 /// Returns an error if the ACL of `entry` lacks its password hashes. A copy would lock the owner out.
-pub(crate) fn hidden_acl(entry: &Entry) -> Option<Error> {
+pub fn hidden_acl(entry: &Entry) -> Option<Error> {
     entry.acl.iter().any(Acl::is_hidden).then(|| {
         Error::new(OPERATION, &entry.path, ErrorKind::NoAuth).with_detail(
             "only clients with the ADMIN permission see its whole ACL; \
@@ -473,7 +471,7 @@ pub(crate) fn hidden_acl(entry: &Entry) -> Option<Error> {
 }
 
 /// Returns the `czxid` of `root` and the id of the session that reads it; 0 for each that is unknown.
-pub(crate) async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64), Error> {
+pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64), Error> {
     let Some(conn) = source.conn() else { return Ok((0, 0)) };
     // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
     match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
@@ -487,7 +485,7 @@ pub(crate) async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<
 /// Fails if `root` was deleted or the session has changed since `before`.
 ///
 /// Unread nodes would otherwise look deleted.
-pub(crate) async fn check_root_identity(
+pub async fn check_root_identity(
     source: &dyn Source,
     root: &ZkPath,
     before: (i64, i64),

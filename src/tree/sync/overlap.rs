@@ -92,7 +92,7 @@ pub(crate) async fn check(
 /// Returns the subtree to exclude from `source`, if that is a whole ensemble or cell with `target` inside.
 ///
 /// It includes the ancestors of `target` that hold nothing else.
-pub(crate) async fn target_inside(
+pub async fn target_inside(
     source: &Subtree<'_>,
     target: &Subtree<'_>,
 ) -> Result<Option<ZkPath>, Error> {

@@ -338,7 +338,7 @@ impl<'a> SyncWriter<'a> {
 }
 
 /// Creates a node whose data may fit into a `set`, but not into a `create`, which also has the ACL.
-pub(crate) async fn create_large(
+pub async fn create_large(
     conn: &dyn Conn,
     path: &ZkPath,
     data: &[u8],

@@ -7,9 +7,9 @@ use futures::future::join_all;
 use tokio::sync::oneshot;
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::CyclicBarrier;
-use zkcells::testing::Intercept;
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode, Pending, Version, tree,
+    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryQuorum, Mode, Pending,
+    Version, tree,
 };
 
 use crate::barriers::{connect, end, settled, spawned};

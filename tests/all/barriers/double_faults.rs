@@ -7,8 +7,7 @@ use futures::FutureExt as _;
 use zkcells::conn::plumbing::Op;
 use zkcells::fault::OpKind;
 use zkcells::recipes::DoubleBarrier;
-use zkcells::testing::Intercept;
-use zkcells::{Conn as _, ConnExt as _, ErrorKind, Loss, MemoryQuorum, Mode, Pending};
+use zkcells::{Conn as _, ConnExt as _, ErrorKind, Intercept, Loss, MemoryQuorum, Mode, Pending};
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::until_children;

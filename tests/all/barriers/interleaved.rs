@@ -9,9 +9,9 @@ use futures::future::join_all;
 use tokio::sync::Notify;
 use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::recipes::{Barrier, CyclicBarrier, DoubleBarrier};
-use zkcells::testing::Intercept;
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, MemoryQuorum, Mode, MultiReply, Pending, Version, WithTimeout,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryQuorum, Mode, MultiReply, Pending, Version,
+    WithTimeout,
 };
 
 use crate::barriers::{connect, creates, deletes, end, settled, spawned};

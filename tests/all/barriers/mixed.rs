@@ -6,8 +6,8 @@ use futures::FutureExt as _;
 use serde_json::Value;
 use tokio::task::JoinHandle;
 use zkcells::recipes::{Barrier, DoubleBarrier, Inside};
-use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::{ConnExt as _, Error, ErrorKind, Mode, ZkConn};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::clients::connect;
 use crate::support::fleet::{Side, install, libraries};

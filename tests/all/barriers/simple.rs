@@ -6,9 +6,8 @@ use std::time::Duration;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply};
 use zkcells::fault::OpKind;
 use zkcells::recipes::Barrier;
-use zkcells::testing::Intercept;
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, MemoryQuorum, Mode, Pending, SessionOptions, Version,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryQuorum, Mode, Pending, SessionOptions, Version,
     WithTimeout, ZkConn,
 };
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::recipes::{Barrier, CyclicBarrier, DoubleBarrier};
-use zkcells::testing::Intercept;
-use zkcells::{Conn, ErrorKind, MemoryQuorum, Pending};
+use zkcells::{Conn, ErrorKind, Intercept, MemoryQuorum, Pending};
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::until_children;

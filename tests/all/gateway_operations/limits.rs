@@ -1,7 +1,7 @@
 //! No client can exhaust a gateway, or crowd out the others.
 
-use zkcells::serve::Limits;
 use zkcells::{Conn as _, ErrorKind};
+use zkcells_server::Limits;
 
 use super::*;
 use crate::support::raw::{add_auth, sync};
@@ -222,7 +222,7 @@ mod real_time {
         let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
         let opened = proxy.sessions();
         let list = Request::GetChildren { path: "/a".into(), watch: false };
-        let many = Request::MultiRead { ops: zkcells::wire::MultiRequest(vec![list; 16]) };
+        let many = Request::MultiRead { ops: zkcells_wire::MultiRequest(vec![list; 16]) };
         let [large, next] =
             RawClient::connect(&running.main).await.pipeline([many, get("/a")]).await;
         assert_eq!((large, next.is_ok()), (Err(ErrorCode::MARSHALLING), true));

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use zkcells::replication::Replicate;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{
     Acl, Auth, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Perms, Secret, SessionOptions,
     Version, ZkConn, ZkPath,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::servers::Ensemble;
 
 use super::*;
 use crate::support::raw::{ALICE, ALICE_ID, add_auth, create_private, delete};

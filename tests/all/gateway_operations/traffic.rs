@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use tempfile::TempDir;
 use tokio::process::Command;
-use zkcells::wire::MultiRequest;
 use zkcells::{Auth, Secret, SessionOptions, ZkConn};
+use zkcells_wire::MultiRequest;
 
 use super::*;
 use crate::support::raw::{ALICE, add_auth, delete};

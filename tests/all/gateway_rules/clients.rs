@@ -1,9 +1,9 @@
 //! What clients rely on, and the twin runs do not reach: outages, other gateways, and paths outside the cells.
 
 use zkcells::fault::OpKind;
-use zkcells::testing::proxy::{FaultProxy, LogEntry};
-use zkcells::wire::{ConnectRequest, ErrorCode, Request, Response, ServerFrame};
 use zkcells::{ConnExt as _, CreateOptions, Mode, SessionOptions, ZkConn};
+use zkcells_testkit::proxy::{FaultProxy, LogEntry};
+use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, ServerFrame};
 
 use super::rig::{FOREVER, Rig, create_ephemeral, next_event, node, watch_data, watch_exists};
 use crate::support::raw::{

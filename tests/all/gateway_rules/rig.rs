@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::timeout;
-use zkcells::serve::{Gateway, GatewayOptions, Server};
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::wire::{Request, Response, ServerFrame, WatchEvent};
 use zkcells::{CacheOptions, Cells, Stat};
+use zkcells_server::{Gateway, GatewayOptions, Server};
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_wire::{Request, Response, ServerFrame, WatchEvent};
 
 use crate::support::raw::{RawClient, Reply, acl, create, set, sync};
 use crate::support::{LIMIT, until};

@@ -16,7 +16,7 @@ mod timeline;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use zkcells::wire::{ErrorCode, Request, WatchEvent};
+use zkcells_wire::{ErrorCode, Request, WatchEvent};
 
 use self::timeline::{State, Timeline, is_write};
 use super::client::{Call, Seen};
@@ -278,7 +278,7 @@ fn replay(state: &State, path: &str, stamp: Option<i64>) -> Option<i32> {
 #[test]
 fn events_before_a_reconnect_do_not_close_the_gap_of_a_recursive_watch() {
     use zkcells::Stat;
-    use zkcells::wire::Response;
+    use zkcells_wire::Response;
 
     use crate::support::raw::{ALICE, acl, add_auth, set};
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
-use zkcells::wire::{ConnectRequest, ErrorCode, Request, ServerFrame, WatchEvent, xid};
+use zkcells_wire::{ConnectRequest, ErrorCode, Request, ServerFrame, WatchEvent, xid};
 
 use super::paths::Spelling;
 use crate::support::raw::{CHILDREN_CHANGED, DELETED, RawClient, Reply};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use futures::future::join_all;
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::wire::{MultiRequest, Request};
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_wire::{MultiRequest, Request};
 
 use super::checker::{CLOCK, DIR, History, NODES, SECRET, TOP, check, node_path};
 use super::client::{Client, Seen};
@@ -198,7 +198,7 @@ async fn the_checker_catches_doubled_events() {
 /// On a busy machine, a follower that is held back can drop out of its quorum.
 mod real_time {
     use tokio::time::sleep;
-    use zkcells::testing::servers::Ensemble;
+    use zkcells_testkit::servers::Ensemble;
 
     use super::*;
 

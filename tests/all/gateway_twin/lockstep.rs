@@ -11,7 +11,7 @@ use std::collections::{HashMap, VecDeque};
 
 use fastrand::Rng;
 use zkcells::Stat;
-use zkcells::wire::{MultiResult, Request, Response, WatchEvent};
+use zkcells_wire::{MultiResult, Request, Response, WatchEvent};
 
 use self::batches::{Batches, Role};
 use super::client::{Client, Seen};

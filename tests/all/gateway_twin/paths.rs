@@ -1,6 +1,6 @@
 //! Translates between the paths of a test, such as `/nyc/a`, and those that a client sends to its port.
 
-use zkcells::wire::{MultiResult, Request, Response};
+use zkcells_wire::{MultiResult, Request, Response};
 
 /// Pairs of a path of the test and the same path at a port.
 #[derive(Clone, Debug)]

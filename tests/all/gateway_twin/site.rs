@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::serve::Gateway;
-use zkcells::testing::cells::fresh_root;
 use zkcells::{Auth, CellName, Cells, SessionOptions, ZkConn, tree};
+use zkcells_server::Gateway;
+use zkcells_testkit::cells::fresh_root;
 
 use super::client::Client;
 use super::paths::Spelling;

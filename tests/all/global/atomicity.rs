@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use futures::future::join_all;
 use zkcells::conn::plumbing::Op;
-use zkcells::testing::cells::fresh_root;
-
 use zkcells::{CreateOptions, ZkPath, null};
+use zkcells_testkit::cells::fresh_root;
 
 use super::*;
 use crate::support::random::{random, rounds};
@@ -328,8 +327,8 @@ async fn a_promotion_can_lower_a_version() {
 }
 
 mod real_time {
-    use zkcells::testing::cells::LocalCells;
     use zkcells::{SessionOptions, ZkConn};
+    use zkcells_testkit::cells::LocalCells;
 
     use super::*;
 

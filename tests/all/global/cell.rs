@@ -69,7 +69,7 @@ async fn a_cells_session_timeout_applies_to_its_ensembles() {
 fn commands_in_messages_are_valid() {
     let (zk, mut commands) =
         (crate::support::command::Workdir::new("{}"), std::collections::BTreeSet::new());
-    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/conn/global")).unwrap()
+    for file in std::fs::read_dir(concat!(env!("ZKCELLS_REPOSITORY"), "/src/conn/global")).unwrap()
     {
         let text = std::fs::read_to_string(file.unwrap().path()).unwrap().replace("{}", "2");
         commands

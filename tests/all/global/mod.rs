@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use zkcells::replication::{Existing, Promotion, Replicate};
-use zkcells::testing::Intercept;
-use zkcells::tree::{self, Subtree};
+use zkcells::tree::Subtree;
 use zkcells::{
-    Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions, MemoryConn,
-    MemoryQuorum, MetaConn, Mode, Multi, Pending, Perms, Require, Version, WithTimeout,
+    Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions, Intercept,
+    MemoryConn, MemoryQuorum, MetaConn, Mode, Multi, Pending, Perms, Require, Version, WithTimeout,
+    tree,
 };
 
 use crate::support::{soon, until};

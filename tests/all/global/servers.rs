@@ -7,19 +7,18 @@ use std::cell::{Cell, RefCell};
 use std::process::{Child, Stdio};
 use std::time::Instant;
 
-use crate::support::shared::Taken;
 use futures::future::join_all;
 use tokio::time::sleep;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::history::Workload;
-use zkcells::testing::proxy::{FaultProxy, OpKind};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{SessionOptions, ZkConn, ZkPath};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::history::Workload;
+use zkcells_testkit::proxy::{FaultProxy, OpKind};
+use zkcells_testkit::servers::Ensemble;
 
 use super::*;
 use crate::support::command::{Workdir, done, signal};
 use crate::support::random::{pace, random, rounds};
-use crate::support::shared::Pool;
+use crate::support::shared::{Pool, Taken};
 
 /// A new replicated cell on three servers, each behind a proxy. One replica confirms a write.
 struct Sites {

@@ -8,10 +8,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use zkcells::conn::plumbing::BoundConn;
 use zkcells::recipes::Queue;
-use zkcells::serve::Server;
 use zkcells::{
     ConnExt as _, Deadline, ErrorKind, MemoryConn, Mode, SessionOptions, WithTimeout, ZkConn,
 };
+use zkcells_server::Server;
 
 use super::{gateway, serve};
 

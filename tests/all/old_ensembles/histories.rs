@@ -1,11 +1,11 @@
 //! A zxid is evidence only within the history that it came from.
 
 use zkcells::fault::OpKind;
-use zkcells::serve::Server;
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::testing::servers::Ensemble;
-use zkcells::wire::OpCode;
 use zkcells::{Conn, ConnExt as _, ErrorKind, MemoryConn, Mode, Version};
+use zkcells_server::Server;
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::servers::Ensemble;
+use zkcells_wire::OpCode;
 
 use super::{gateway, serve};
 use crate::support::clients::{PATIENT, connect};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Counter, Lock, Queue};
-use zkcells::serve::Server;
-use zkcells::testing::cells::aged_quorum;
-use zkcells::testing::proxy::FaultProxy;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{ConnExt as _, ErrorKind, LocalSessions, MemoryConn, Mode, Version, ZkConn};
+use zkcells_server::Server;
+use zkcells_testkit::cells::aged_quorum;
+use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::servers::Ensemble;
 
 use super::{gateway, serve};
 use crate::support::clients::{PATIENT, connect};

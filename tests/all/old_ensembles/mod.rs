@@ -9,8 +9,8 @@ mod versions;
 
 use std::sync::Arc;
 
-use zkcells::serve::{Gateway, Server, ServerOptions};
 use zkcells::{Cells, ZkConn};
+use zkcells_server::{Gateway, Server, ServerOptions};
 
 use crate::support::clients::{PATIENT, connect};
 

@@ -10,9 +10,9 @@ use zkcells::fault::OpKind;
 use zkcells::recipes::{
     Lock, LockNames, Queue, QueueLayout, QueueLock, RwLock, Semaphore, SemaphoreLayout,
 };
-use zkcells::testing::cells::{aged_quorum, next_age};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Version, tree};
+use zkcells_testkit::cells::{aged_quorum, next_age};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::clients::{PATIENT, connect};
 use crate::support::recipes::{Recipe, all};

@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Lock, Queue, Released};
-use zkcells::serve::Server;
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::wire::OpCode;
 use zkcells::{ConnExt as _, ErrorKind, Mode, TreeEvent, Version, WithTimeout, tree};
+use zkcells_server::Server;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_wire::OpCode;
 
 use super::{gateway, serve};
 use crate::support::clients::{PATIENT, connect};

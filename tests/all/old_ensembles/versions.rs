@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use zkcells::recipes::Counter;
-use zkcells::serve::Server;
-use zkcells::testing::cells::next_age;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryQuorum, Multi, MultiReply, Version, tree};
+use zkcells_server::Server;
+use zkcells_testkit::cells::next_age;
+use zkcells_testkit::servers::Ensemble;
 
 use super::serve;
 use crate::support::clients::{PATIENT, connect};

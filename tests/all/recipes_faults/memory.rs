@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::recipes::Released;
-use zkcells::testing::cells::next_age;
 use zkcells::{
     Acl, ConnExt as _, ErrorKind, Loss, MemoryConn, MemoryQuorum, Mode, Perms, SessionOptions,
     Version, ZkPath, tree,
 };
+use zkcells_testkit::cells::next_age;
 
 use crate::support::recipes::{AnyGuard, Recipe, TheMember, all};
 use crate::support::rig::{Contender, acquired};

@@ -7,9 +7,9 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
-use zkcells::serve::Gateway;
-use zkcells::testing::history::Workload;
 use zkcells::{CellName, Cells, SessionOptions, WithTimeout};
+use zkcells_server::Gateway;
+use zkcells_testkit::history::Workload;
 
 use super::*;
 

@@ -13,10 +13,10 @@ use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{Conn, ConnExt as _, Mode, ZkConn};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
+use zkcells_testkit::servers::Ensemble;
 
 use crate::support::clients::{PATIENT, connect};
 use crate::support::contest::{Contest, Style};

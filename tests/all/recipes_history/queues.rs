@@ -15,12 +15,12 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Claim, Counter, NewItem, Queue};
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::{FaultCounts, FaultProxy};
 use zkcells::{
     Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode, Multi, SessionOptions,
     Version, ZkConn, tree,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::{FaultCounts, FaultProxy};
 
 use crate::support::clients::{PATIENT, connect};
 use crate::support::random::{random, rounds};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::recipes::{ShardLock, shard_contenders};
-use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{Conn as _, Deadline};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::shard_lock::{GRACE, TICKS, TIMEOUT, connect, connect_healthy, on_servers, soon};
 use crate::support::random::random;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Released, ShardLock};
-use zkcells::testing::proxy::{Fate, FaultProxy};
 use zkcells::{ConnExt as _, SessionOptions, ZkConn};
+use zkcells_testkit::proxy::{Fate, FaultProxy};
 
 use crate::shard_lock::{GRACE, TIMEOUT, WAIT, connect, connect_healthy, names, on_servers, soon};
 use crate::support::until;

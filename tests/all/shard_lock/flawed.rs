@@ -8,8 +8,8 @@ use fastrand::Rng;
 use futures::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{ConnExt as _, Deadline, Error, Mode, Multi, Stat, Version, ZkConn};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::shard_lock::{TIMEOUT, connect, connect_healthy, on_servers, soon};
 use crate::support::random::random;

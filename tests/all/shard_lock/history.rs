@@ -9,9 +9,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{ShardLock, shard_contenders};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{ConnExt as _, Deadline, Mode, ZkConn};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::shard_lock::{TIMEOUT, connect, connect_healthy, on_servers, soon};
 use crate::support::random::{random, rounds};

@@ -7,14 +7,14 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Released, ShardGuard, ShardLock, shard_contenders};
-use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry};
 use zkcells::{ErrorKind, ZkConn};
+use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry};
 
 use crate::shard_lock::mixed::waiting_for_members;
 use crate::shard_lock::{WAIT, on_servers, soon};
 use crate::support::backends::until_children;
-use crate::support::clients::{self, PATIENT};
-use crate::support::until;
+use crate::support::clients::PATIENT;
+use crate::support::{clients, until};
 
 /// Connects with a session that also lasts on a busy machine.
 async fn connect(addrs: &str) -> Arc<ZkConn> {

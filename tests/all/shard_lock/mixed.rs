@@ -9,8 +9,7 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::{sleep, timeout};
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Released, ShardLock};
-use zkcells::testing::Intercept;
-use zkcells::{Conn, ConnExt as _, Deadline, Error, Mode, MultiOp, Pending, Version};
+use zkcells::{Conn, ConnExt as _, Deadline, Error, Intercept, Mode, MultiOp, Pending, Version};
 
 use crate::shard_lock::{WAIT, names, soon, system, worker};
 use crate::support::backends::{Backend, until_children};

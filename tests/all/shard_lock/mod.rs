@@ -22,11 +22,11 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use tokio::time::timeout;
 use zkcells::recipes::{ShardGuard, ShardLock};
-use zkcells::testing::Intercept;
-use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, MemoryQuorum, Mode, Pending, SessionOptions, ZkConn, tree,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryQuorum, Mode, Pending, SessionOptions, ZkConn,
+    tree,
 };
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use self::mixed::waiting_for_members;
 use crate::support::backends::Backend;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Released, ShardGuard, ShardLock, shard_contenders};
-use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy};
 use zkcells::{
     Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, ZkPath, tree,
 };
+use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy};
 
 use crate::shard_lock::WAIT;
 use crate::support::backends::until_children;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::testing::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
 use zkcells::{
     Cells, Conn, ConnExt as _, MemoryQuorum, MetaConn, MountedConn, SessionOptions, ZkConn,
 };
+use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
 
 /// A backend with a tree of its own.
 pub struct Backend {

@@ -9,7 +9,7 @@ mod waiting;
 use std::time::Duration;
 
 use zkcells::Perms;
-use zkcells::testing::proxy::OpKind;
+use zkcells_testkit::proxy::OpKind;
 
 use self::entering::{directory_deleted_meanwhile, enter, enter_as_waiter};
 use self::holding::{

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::stream::{self, StreamExt as _};
+use futures::stream::StreamExt as _;
+use futures::{FutureExt as _, stream};
 use tokio::time::timeout;
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{FaultCounts, FaultProxy};
 use zkcells::{
     Acl, Conn as _, ConnExt as _, Error, ErrorKind, Mode, Perms, Read, ReadReply, Session,
     SessionOptions, Version, ZkConn, ZkPath, tree,
 };
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{FaultCounts, FaultProxy};
 
 use super::until;
 

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use zkcells::testing::cells::fresh_root;
+use zkcells_testkit::cells::fresh_root;
 
 /// The command, with the default action for signals.
 ///

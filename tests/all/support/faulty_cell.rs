@@ -5,10 +5,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use zkcells::testing::cells::{LocalCells, fresh_root};
-use zkcells::testing::proxy::{Direction, FaultProxy};
-use zkcells::testing::servers::Ensemble;
 use zkcells::{Cells, ConnExt as _, MetaConn, Mode};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_testkit::servers::Ensemble;
 
 /// The fault of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,9 +14,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{Election, Guard, Lock, LockNames, RwLock};
-use zkcells::serve::Gateway;
-use zkcells::testing::cells::{LocalCells, fresh_root};
 use zkcells::{CellName, Cells, ConnExt as _, Mode, ZkConn};
+use zkcells_server::Gateway;
+use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use super::clients::connect;
 
@@ -38,7 +38,7 @@ pub fn libraries() -> &'static [&'static str] {
 
 /// Installs another library, and returns the command that starts a client of it.
 pub fn install(library: &str) -> String {
-    let install = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/rivals/install");
+    let install = concat!(env!("ZKCELLS_REPOSITORY"), "/benches/rivals/install");
     let output = Command::new(install).arg(library).stdin(Stdio::null()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()

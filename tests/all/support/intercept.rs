@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::fault::OpKind;
-use zkcells::testing::Intercept;
-use zkcells::{Conn, ErrorKind, MemoryConn, MultiOp, Pending};
+use zkcells::{Conn, ErrorKind, Intercept, MemoryConn, MultiOp, Pending};
 
 use super::soon;
 

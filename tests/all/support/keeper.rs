@@ -16,9 +16,9 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use zkcells::serve::Server;
-use zkcells::wire::{ClientFrame, Dialogue, OpCode, Request, Response, ServerFrame, frame};
 use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Perms, SessionOptions, Version, ZkConn};
+use zkcells_server::Server;
+use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, Response, ServerFrame, frame};
 
 /// A feature flag, with its number in Keeper.
 #[derive(Clone, Copy, PartialEq)]

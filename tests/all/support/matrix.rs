@@ -8,8 +8,8 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::sleep;
 use zkcells::ConnExt as _;
 use zkcells::fault::Target;
-use zkcells::testing::proxy::{FaultCounts, FaultProxy};
-use zkcells::testing::servers::Ensemble;
+use zkcells_testkit::proxy::{FaultCounts, FaultProxy};
+use zkcells_testkit::servers::Ensemble;
 
 use super::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
 use super::stalls::Stalls;

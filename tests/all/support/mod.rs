@@ -36,8 +36,8 @@ use std::collections::HashSet;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use zkcells::testing::proxy::{Direction, FaultProxy, LogEntry, OpKind};
 use zkcells::{ConnExt as _, Session, SessionState, ZkConn};
+use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry, OpKind};
 
 /// The time limit foreverything that tests do not delay. A busy machine needs some seconds.
 pub const LIMIT: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use zkcells::wire::{
+use zkcells_wire::{
     Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, Request, Response, ServerFrame,
     WatchEvent, frame, xid,
 };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use fastrand::Rng;
-use zkcells::wire::{Acl, Hidden, MultiRequest, Request};
+use zkcells_wire::{Acl, Hidden, MultiRequest, Request};
 
 /// Random requests below `root`.
 pub struct Requests<'a> {

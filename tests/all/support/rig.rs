@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use zkcells::recipes::Released;
-use zkcells::testing::proxy::OpKind;
 use zkcells::{ConnExt as _, Deadline, Error, ErrorKind, Loss, Mode, ZkConn};
+use zkcells_testkit::proxy::OpKind;
 
 use super::clients::{Clients, GRACE, TIMEOUT};
 use super::recipes::{AnyGuard, Recipe};

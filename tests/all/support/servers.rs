@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::testing::cells::LocalCells;
+use zkcells_testkit::cells::LocalCells;
 
 /// The servers of a cell, as a connect string.
 pub fn addrs(cell: &str) -> String {

@@ -7,9 +7,9 @@ use fastrand::Rng;
 use futures::future::select_all;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
-use zkcells::testing::cells::next_age;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{SessionOptions, ZkConn};
+use zkcells_testkit::cells::next_age;
+use zkcells_testkit::servers::Ensemble;
 
 /// Up to `N` values that take long to create.
 pub struct Pool<T, const N: usize>([Mutex<Option<T>>; N]);

@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use zkcells::testing::servers::ask;
+use zkcells_testkit::servers::ask;
 
 /// How often a case runs at most.
 const ATTEMPTS: usize = 3;

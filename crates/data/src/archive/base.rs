@@ -2,13 +2,13 @@
 
 use std::iter::Peekable;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::tree::{Entries, Entry, ScanOptions, scan};
+use zkcells::unstable::tree::{depth_first, is_same_acl_version, scan_all};
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 use super::Archive;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, Error, ErrorKind, ZkPath};
-use crate::tree::openness::is_same_acl_version;
-use crate::tree::{Entries, Entry, ScanOptions, depth_first, scan, scan_all};
 
 /// The most nodes whose ACLs are requested at the same time.
 const CHUNK_NODES: usize = 256;
@@ -17,13 +17,14 @@ const CHUNK_NODES: usize = 256;
 pub(super) fn scan_with_base<'a>(
     conn: &'a dyn Conn,
     roots: Vec<ZkPath>,
-    options: ScanOptions,
+    mut options: ScanOptions,
     base: &'a Archive,
 ) -> Entries<'a> {
     let saved = base.read(base.scope.roots.clone(), ScanOptions::default().with_acl());
     // If the base can no longer be read, the ACLs come from the servers.
     let mut saved = saved.filter_map(Result::ok).peekable();
-    scan_all(conn, roots, ScanOptions { acl: false, ..options })
+    options.acl = false;
+    scan_all(conn, roots, options)
         .map(move |entry| entry.map(|entry| Entry { acl: saved_acl(&mut saved, &entry), ..entry }))
         .ready_chunks(CHUNK_NODES)
         .then(move |chunk| add_missing_acls(conn, chunk))

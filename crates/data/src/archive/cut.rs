@@ -8,23 +8,20 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::{fmt, io};
 
-use futures::FutureExt as _;
 use futures::future::{join_all, try_join_all, try_join3};
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures::stream::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, stream};
+use zkcells::tree::{Consistency, Entries, Origin, Place, ScanOptions, Scope, Source};
+use zkcells::unstable::tree::{
+    CellList, NODES_PER_REQUEST, Reserved, Tracker, Value, check_root_identity, depth_first,
+    is_large, looks_virtual, root_identity, some_of, stats_by_size,
+};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;
 use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
-use crate::tree::cut::{Tracker, Value, some_of};
-use crate::tree::origin::{CellList, Reserved, looks_virtual};
-use crate::tree::stats::{is_large, stats_by_size};
-use crate::tree::{
-    Consistency, Entries, NODES_PER_REQUEST, Origin, Place, ScanOptions, Scope, Source,
-    check_root_identity, depth_first, root_identity,
-};
 
 /// How many cuts are tried while nodes change without events.
 const MAX_CHECKS: usize = 4;
@@ -43,7 +40,6 @@ const OPERATION: &str = "cut";
 
 /// The options of [`Cut::take`].
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct CutOptions<'a> {
     /// Whether ACLs are left out. Default: no.
     pub no_acl: bool,
@@ -57,7 +53,7 @@ pub struct CutOptions<'a> {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-/// use zkcells::archive::{Cut, CutOptions};
+/// use zkcells_data::archive::{Cut, CutOptions};
 /// use zkcells::tree::{self, Consistency, Source, Subtree, SyncOptions};
 /// use zkcells::{ConnExt, MemoryQuorum, Version};
 /// let conn = MemoryQuorum::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
@@ -187,7 +183,7 @@ impl<'a> Cut<'a> {
     }
 
     /// Like [`take`](Self::take), but the subtrees in `failed` are not read, and get these errors.
-    pub(crate) async fn take_partial(
+    pub async fn take_partial(
         source: &'a dyn Source,
         options: CutOptions<'_>,
         failed: Vec<(ZkPath, Error)>,
@@ -237,8 +233,7 @@ impl<'a> Cut<'a> {
         }
         try_join_all(checks).await?;
         if cut.origin.places.is_empty() {
-            let place =
-                Place { path: cut.scope.top(), servers: conn.to_string(), server_path: None };
+            let place = Place::new(cut.scope.top(), conn.to_string(), None);
             cut.origin.places.push(place);
         }
         cut.consistency = problem.map_or(Consistency::At(zxids), Consistency::Inconsistent);
@@ -324,7 +319,9 @@ impl<'a> Cut<'a> {
     ) -> Result<Option<String>, Error> {
         let mut excluded = self.scope.excluded.clone();
         excluded.extend(self.changes.keys().map(|unreadable| unreadable.0.clone()));
-        let scan = ScanOptions { acl: !options.no_acl, excluded, ..ScanOptions::default() };
+        let mut scan = ScanOptions::default();
+        scan.acl = !options.no_acl;
+        scan.excluded = excluded;
         let mut entries = match options.base.filter(|_| scan.acl) {
             Some(base) => scan_with_base(conn, self.scope.roots.clone(), scan, base),
             None => self.source.entries(self.scope.roots.clone(), scan),

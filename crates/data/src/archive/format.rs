@@ -4,18 +4,20 @@
 //! parses and validates a file for `Archive`.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
+use zkcells::tree::{Consistency, Entry, Origin, Place, Scope, Source};
+use zkcells::unstable::tree::depth_first;
+use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
+use zkcells_os::files;
+use zkcells_wire::rules::MAX_TTL_MILLIS;
 
 use super::BackupOptions;
-use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
-use crate::sys::files;
-use crate::tree::{Consistency, Entry, Origin, Place, Scope, Source, depth_first};
-use crate::wire::rules::MAX_TTL_MILLIS;
 
 const VERSION: u64 = 2;
 /// The version without stats, modes and zxids.
@@ -68,7 +70,7 @@ impl HeaderLine {
         };
         let zkcells_backup = if source.has_stats() { VERSION } else { FIRST_VERSION };
         let no_acl = options.no_acl || !source.has_acls();
-        let Origin { time, places, ensembles } = source.origin();
+        let Origin { time, places, ensembles, .. } = source.origin();
         let time = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         let time = time.and_then(|time| time.as_millis().try_into().ok());
         HeaderLine {
@@ -86,11 +88,11 @@ impl HeaderLine {
 
     pub(super) fn origin(&self) -> Origin {
         let time = self.time.map(Duration::from_millis);
-        Origin {
-            time: time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time)),
-            places: self.places.clone(),
-            ensembles: self.ensembles.clone(),
-        }
+        let mut origin = Origin::default();
+        origin.time = time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time));
+        origin.places = self.places.clone();
+        origin.ensembles = self.ensembles.clone();
+        origin
     }
 
     pub(super) fn has_stats(&self) -> bool {

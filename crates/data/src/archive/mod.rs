@@ -1,13 +1,13 @@
-#![doc = include_str!("../../../../etc/docs/backups.md")]
+//! Backup files. The guide is `etc/docs/backups.md`.
 //!
 //! # Example
 //!
-//! An [`Archive`] is a [`Source`], so [`tree::sync`](crate::tree::sync) restores it and
-//! [`tree::diff`](crate::tree::diff) compares it. This module reads and writes files with blocking calls.
+//! An [`Archive`] is a [`Source`], so [`tree::sync`](zkcells::tree::sync) restores it and
+//! [`tree::diff`](zkcells::tree::diff) compares it. This module reads and writes files with blocking calls.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use zkcells::archive::{self, Archive, BackupOptions};
+//! use zkcells_data::archive::{self, Archive, BackupOptions};
 //! use zkcells::tree::{self, Subtree, SyncOptions};
 //! use zkcells::{ConnExt, MemoryQuorum};
 //! let conn = MemoryQuorum::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
@@ -27,25 +27,24 @@ mod snapshot;
 mod spool;
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io;
+use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
+use zkcells::unstable::tree::{depth_first, hidden_acl, is_mount};
+use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
+use zkcells_os::files;
 
 pub use self::cut::{Cut, CutOptions};
 use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_line};
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
-use crate::model::{Error, ErrorKind, IntoPath, ZkPath};
-use crate::sys::files;
-use crate::tree::origin::is_mount;
-use crate::tree::{
-    Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source, depth_first, hidden_acl,
-};
 
 /// The encoding of a backup. Readers detect it automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "cli", derive(clap::ValueEnum))]
-#[non_exhaustive]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Format {
     /// Lines of JSON, compressed by zstd.
     #[default]
@@ -56,7 +55,6 @@ pub enum Format {
 
 /// The options of [`backup`].
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct BackupOptions {
     /// The encoding.
     pub format: Format,
@@ -108,7 +106,9 @@ async fn write_lines(
     let (mut to, header, mut node_count) = (BufWriter::new(to), HeaderLine::new(cut, options), 0);
     write_line(&mut to, &header).map_err(write_error)?;
     let Scope { roots, excluded } = cut.scope().clone();
-    let scan = ScanOptions { acl: !options.no_acl, excluded, ..ScanOptions::default() };
+    let mut scan = ScanOptions::default();
+    scan.acl = !options.no_acl;
+    scan.excluded = excluded;
     let mut entries = cut.entries(roots.clone(), scan);
     while let Some(entry) = entries.next().await {
         let line = match &entry {
@@ -174,7 +174,7 @@ impl Archive {
     }
 
     /// Like [`open`](Self::open), but damage only shows among the entries, at the latest as the last one.
-    pub(crate) fn open_unchecked(name: &Path) -> Result<Self, Error> {
+    pub fn open_unchecked(name: &Path) -> Result<Self, Error> {
         let open = || {
             let mut file = files::open(name)?;
             if files::is_pipe(&file)? {

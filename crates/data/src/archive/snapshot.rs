@@ -17,21 +17,20 @@
 //! temporary files, which are joined at the end.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Seek as _, Write};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Seek as _, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use std::{fs, io};
 
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
-
-use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Rebase, Stat, ZkPath, null};
-use crate::sys::files;
-use crate::tree::origin::is_above_cells;
-use crate::tree::{
-    Consistency, Entry, ScanOptions, Source, hidden_acl, matches_any, scope_without_reserved,
-};
-use crate::wire::rules::MAX_TTL_MILLIS;
+use zkcells::conn::plumbing::Rebase;
+use zkcells::tree::{Consistency, Entry, ScanOptions, Source};
+use zkcells::unstable::tree::{hidden_acl, is_above_cells, matches_any, scope_without_reserved};
+use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
+use zkcells_os::files;
+use zkcells_wire::rules::MAX_TTL_MILLIS;
 
 const OPERATION: &str = "restore";
 /// The magic number, the version, the database id, and the number of sessions.
@@ -51,9 +50,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// The options of [`write_snapshot`].
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct SnapshotOptions {
-    /// The path on the new servers of the source's [top](crate::tree::Scope::top). Default: the same path.
+    /// The path on the new servers of the source's [top](zkcells::tree::Scope::top). Default: the same path.
     pub target: Option<ZkPath>,
     /// Whether all nodes are open to all clients, whatever their ACLs. This raises each `aversion`. Default: no.
     pub no_acl: bool,
@@ -63,7 +61,6 @@ pub struct SnapshotOptions {
 
 /// What [`write_snapshot`] has written.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct WrittenSnapshot {
     /// The file: `version-2/snapshot.<zxid>` in the data directory.
     pub file: PathBuf,
@@ -93,7 +90,7 @@ pub struct WrittenSnapshot {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// use zkcells::archive::{self, SnapshotOptions};
+/// use zkcells_data::archive::{self, SnapshotOptions};
 /// use zkcells::tree::Subtree;
 /// let conn = zkcells::MemoryQuorum::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let (source, dir) = (Subtree::at(&conn, "/app")?, tempfile::tempdir()?);
@@ -122,8 +119,9 @@ pub async fn write_snapshot(
     let rebase = Rebase::new(scope.top(), options.target.clone().unwrap_or_else(|| scope.top()));
     let roots = scope.roots.iter().filter_map(|root| rebase.apply(root)).collect();
     let mut writer = TreeWriter::new(source, data_dir.as_ref(), options, roots)?;
-    let scan =
-        ScanOptions { acl: !options.no_acl, excluded: scope.excluded, ..ScanOptions::default() };
+    let mut scan = ScanOptions::default();
+    scan.acl = !options.no_acl;
+    scan.excluded = scope.excluded;
     let mut entries = source.entries(scope.roots, scan);
     let mut skipped: Option<ZkPath> = None;
     while let Some(entry) = entries.next().await {

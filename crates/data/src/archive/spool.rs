@@ -1,15 +1,16 @@
 //! `Spool`: the result of a scan in a temporary file without a name.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
+use std::io;
+use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use zkcells::tree::Entry;
+use zkcells::{Acl, Error, Node, ZkPath, null};
+use zkcells_wire::{JuteRecord, WireError};
 
 use super::format::{Cursor, Saved};
-use crate::model::{Acl, Error, Node, ZkPath, null};
-use crate::tree::Entry;
-use crate::wire::{self, JuteRecord, WireError};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -50,7 +51,7 @@ impl Spool {
                 (-1_i64).write(to);
                 null::to_option(data).write(to);
                 stat.write(to);
-                acl.into_iter().map(wire::Acl::from).collect::<Vec<_>>().write(to);
+                acl.into_iter().map(zkcells_wire::Acl::from).collect::<Vec<_>>().write(to);
             }
             Err(err) => {
                 err.path().to_owned().write(to);
@@ -102,7 +103,7 @@ impl Spool {
         }
         let data = Option::<Bytes>::read(from)?.unwrap_or_else(null::data);
         let node = Node { data, stat: JuteRecord::read(from)? };
-        let acl = Vec::<wire::Acl>::read(from)?.into_iter().map(Acl::from).collect();
+        let acl = Vec::<zkcells_wire::Acl>::read(from)?.into_iter().map(Acl::from).collect();
         Ok(Ok(Entry { acl, ..Entry::without_acl(path.clone(), node) }))
     }
 }

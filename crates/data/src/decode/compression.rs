@@ -1,6 +1,7 @@
 //! Detects, decompresses and compresses node data in gzip, zlib and zstd.
 
-use std::io::{self, Read};
+use std::io;
+use std::io::Read;
 
 use flate2::bufread::{GzEncoder, MultiGzDecoder, ZlibDecoder, ZlibEncoder};
 
@@ -9,7 +10,7 @@ use super::MAX_UNPACKED;
 /// A format of compressed data.
 ///
 /// ```
-/// use zkcells::decode::Compression;
+/// use zkcells_data::decode::Compression;
 ///
 /// let packed = Compression::Gzip.pack(b"hello")?;
 /// assert_eq!(Compression::unpack(&packed), Some((Compression::Gzip, b"hello".to_vec())));
@@ -17,7 +18,6 @@ use super::MAX_UNPACKED;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Compression {
     /// RFC 1952, used by Helix, Pinot, Druid and Curator.
     Gzip,

@@ -2,14 +2,13 @@
 //!
 //! To add a format, add a row to [`FORMATS`]: a name, the paths where it occurs, and a decoder.
 
-use bytes::Buf as _;
-
-use super::protobuf::Type::{self, Enum, Hex, Message, Number, Text};
-use super::protobuf::{self, Fields};
-use super::{Compression, java};
-use crate::model::ZkPath;
-
 use PathFilter::{Anywhere, Below, Named};
+use bytes::Buf as _;
+use zkcells::ZkPath;
+
+use super::protobuf::Type::{Enum, Hex, Message, Number, Text};
+use super::protobuf::{Fields, Type};
+use super::{Compression, java, protobuf};
 
 /// The paths at which a format is tried.
 enum PathFilter {

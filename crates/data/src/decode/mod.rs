@@ -11,7 +11,6 @@
 //!
 //! The first bytes and the last components of the path select the format, so a chroot changes nothing.
 //! Different data can have the same text: compare and copy bytes, never text.
-#![cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command uses all of it"))]
 
 mod compression;
 mod formats;
@@ -21,9 +20,8 @@ mod protobuf;
 
 use std::borrow::Cow;
 
-use crate::model::ZkPath;
-
 pub use compression::Compression;
+use zkcells::ZkPath;
 
 /// The size limit of decompressed data in bytes. Larger data stays compressed.
 pub const MAX_UNPACKED: usize = 32 << 20;
@@ -46,15 +44,16 @@ pub fn text(path: &ZkPath, data: &[u8]) -> String {
 
 /// The data of a node after unpacking and decoding, but before indentation or a hex dump.
 #[derive(Debug)]
-pub(crate) struct Decoded<'a> {
+pub struct Decoded<'a> {
     /// The names of the formats that were decoded, the outer one first.
-    pub(crate) formats: Vec<&'static str>,
+    pub formats: Vec<&'static str>,
     /// Text, or bytes of an unknown format.
-    pub(crate) content: Cow<'a, [u8]>,
+    pub content: Cow<'a, [u8]>,
 }
 
 impl<'a> Decoded<'a> {
-    pub(crate) fn new(path: &ZkPath, data: &'a [u8]) -> Self {
+    /// Decodes the `data` of the node `path`.
+    pub fn new(path: &ZkPath, data: &'a [u8]) -> Self {
         let (mut formats, mut content) = match Compression::unpack(data) {
             Some((compression, content)) => (vec![compression.name()], Cow::Owned(content)),
             None => (Vec::new(), Cow::Borrowed(data)),
@@ -67,12 +66,12 @@ impl<'a> Decoded<'a> {
     }
 
     /// Returns the content if it is text. It may contain escape sequences for terminals.
-    pub(crate) fn as_str(&self) -> Option<&str> {
+    pub fn as_str(&self) -> Option<&str> {
         as_text(&self.content)
     }
 
     /// Returns the content as [`text`] does.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         match self.as_str() {
             Some(text) => escaped(layout::indented_json(text).as_deref().unwrap_or(text)),
             None => layout::hex_dump(&self.content),
@@ -80,7 +79,7 @@ impl<'a> Decoded<'a> {
     }
 
     /// Returns the start of the content in one line, with an ellipsis after `width` characters.
-    pub(crate) fn line(&self, width: usize) -> String {
+    pub fn line(&self, width: usize) -> String {
         let line = match self.as_str() {
             Some(text) => text.split_whitespace().take(width).collect::<Vec<_>>().join(" "),
             None => layout::hex(self.content.get(..width).unwrap_or(&self.content)),
@@ -99,7 +98,7 @@ fn as_text(data: &[u8]) -> Option<&str> {
 }
 
 /// Escapes control characters, except newlines and tabs.
-pub(crate) fn escaped(text: &str) -> String {
+pub fn escaped(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() && !matches!(c, '\n' | '\t') {
@@ -178,7 +177,7 @@ mod tests {
 
     #[test]
     fn damaged_data_is_shown_without_control_characters() {
-        let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/encoded/samples");
+        let samples = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/encoded/samples");
         for line in std::fs::read_to_string(samples).unwrap().lines() {
             use base64::prelude::*;
             let (path, data) = line.split_once(' ').unwrap();

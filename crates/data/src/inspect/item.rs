@@ -5,26 +5,26 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
-
-use crate::model::{Stat, ZkPath, null};
-use crate::recipes::Owner;
+use zkcells::recipes::Owner;
+use zkcells::{Stat, ZkPath, null};
 
 /// Formats the session that owns a node in hexadecimal; `0x0` for a persistent node.
-pub(crate) fn session(stat: &Stat) -> String {
+pub fn session(stat: &Stat) -> String {
     format!("{:#x}", stat.ephemeral_owner)
 }
 
 /// A JSON object with its fields in this order. Fields without a value are omitted.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Item(String);
+pub struct Item(String);
 
 impl Item {
     /// An object about the node `path`.
-    pub(crate) fn new(path: &ZkPath) -> Self {
+    pub fn new(path: &ZkPath) -> Self {
         Item::default().with("path", path.as_str())
     }
 
-    pub(crate) fn with(self, name: &str, value: impl Serialize) -> Self {
+    /// Adds the field `name`, unless `value` is null.
+    pub fn with(self, name: &str, value: impl Serialize) -> Self {
         match serde_json::to_string(&value) {
             Ok(json) if json != "null" => self.with_json(name, &json),
             // Strings, numbers and lists of them always convert to JSON.
@@ -38,7 +38,7 @@ impl Item {
     }
 
     /// Adds the data of a node: as text if it is UTF-8, and otherwise as base64. Null data is `null`.
-    pub(crate) fn with_data(self, data: &[u8]) -> Self {
+    pub fn with_data(self, data: &[u8]) -> Self {
         match std::str::from_utf8(data) {
             _ if null::is_null(data) => self.with_json("data", "null"),
             Ok(text) => self.with("data", text),

@@ -2,13 +2,14 @@
 
 use std::sync::atomic::Ordering;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::conn::plumbing::{Op, Reply, Request};
+use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
+use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;
 use super::store::{NodeId, UNREADABLE};
-use crate::conn::{Conn, Pending};
-use crate::model::{Children, Error, ErrorKind, Node, Op, Read, Reply, Request, ZkPath};
-use crate::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
 
 impl OfflineConn {
     fn find(&self, path: &ZkPath) -> Result<NodeId, Error> {
@@ -82,7 +83,7 @@ impl OfflineConn {
     }
 
     /// Returns the subtree `root` in depth-first order.
-    pub(crate) fn into_subtree(
+    pub fn into_subtree(
         self,
         root: ZkPath,
         options: ScanOptions,

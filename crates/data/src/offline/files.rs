@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use zkcells::Error;
+
 use super::input::file_error;
-use crate::model::Error;
 
 /// A snapshot or log, with the zxid in its name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

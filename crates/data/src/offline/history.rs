@@ -4,12 +4,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::path::Path;
 
+use zkcells::{Error, Mode, ZkPath};
+
 use super::commits::{doubtful_after, epoch_of};
 use super::files::NumberedFile;
 use super::input::file_error;
 use super::log::{Change, Logs, Transaction};
 use super::{OfflineOptions, Point};
-use crate::model::{Error, Mode, ZkPath};
 
 /// The transactions in the logs of a data directory, oldest first.
 ///
@@ -17,7 +18,7 @@ use crate::model::{Error, Mode, ZkPath};
 /// Logs can have transactions that were never committed: see [`Transaction::is_doubtful`].
 ///
 /// ```no_run
-/// use zkcells::offline::{Change, History, OfflineOptions};
+/// use zkcells_data::offline::{Change, History, OfflineOptions};
 /// for transaction in History::open("/var/lib/zookeeper", &OfflineOptions::default())? {
 ///     let transaction = transaction?;
 ///     for change in &transaction.changes {
@@ -82,8 +83,7 @@ impl History {
     }
 
     /// Whether a transaction so far is from a member of an ensemble, which logs before the commit.
-    #[cfg(feature = "cli")]
-    pub(crate) fn is_of_ensemble(&self) -> bool {
+    pub fn is_of_ensemble(&self) -> bool {
         self.epoch > 0
     }
 

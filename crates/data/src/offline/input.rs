@@ -2,12 +2,12 @@
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io;
+use std::io::{BufRead as _, BufReader, Read};
 use std::path::Path;
 
 use adler2::Adler32;
-
-use crate::model::{Acl, Error, ErrorKind, Perms};
+use zkcells::{Acl, Error, ErrorKind, Perms};
 
 pub(super) const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 /// The start of snappy-java's own frame, which is not the standard Snappy frame.

@@ -5,16 +5,17 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Seek as _};
+use std::io;
+use std::io::Seek as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use adler2::Adler32;
 use bytes::Bytes;
+use zkcells::{Acl, Error, Mode, ZkPath, null};
 
 use super::files::NumberedFile;
 use super::input::{Fields, Input, file_error, invalid};
-use crate::model::{Acl, Error, Mode, ZkPath, null};
 
 const MAGIC: &[u8] = b"ZKLG";
 const END_MARK: u8 = 0x42;
@@ -34,7 +35,6 @@ const MULTI: i32 = 14;
 
 /// One transaction of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Transaction {
     /// Its id.
     pub zxid: i64,
@@ -56,7 +56,6 @@ pub struct Transaction {
 
 /// One change of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Change {
     /// A node was created.
     Create {

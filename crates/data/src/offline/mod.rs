@@ -1,4 +1,4 @@
-#![doc = include_str!("../../../../etc/docs/data-directories.md")]
+//! Reads the snapshots and transaction logs of ZooKeeper. The guide is `etc/docs/data-directories.md`.
 
 mod commits;
 mod conn;
@@ -13,14 +13,16 @@ mod store;
 mod tests;
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
-use std::{fmt, iter};
+use std::{fmt, io, iter};
 
 use futures::{FutureExt as _, StreamExt as _};
+use zkcells::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
+use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
 use self::files::NumberedFile;
 pub use self::history::History;
@@ -29,8 +31,6 @@ pub use self::log::{Change, Transaction};
 use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};
 use crate::archive::Archive;
-use crate::model::{Error, ErrorKind, Stat, ZkPath};
-use crate::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
 
 /// A point in the history of an ensemble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,6 @@ impl Point {
 
 /// How a data directory is read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct OfflineOptions {
     /// Where to stop. Default: at the end of the logs.
     pub at: Option<Point>,
@@ -87,7 +86,7 @@ impl OfflineOptions {
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
 /// use zkcells::ConnExt;
-/// use zkcells::offline::{OfflineConn, OfflineOptions, Point};
+/// use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
 /// let options = OfflineOptions::default().with_at(Point::Zxid(0x1_0000_002a));
 /// let conn = OfflineConn::open("/var/lib/zookeeper", &options)?;
 /// println!("{:?}", conn.children("/brokers/ids").await?.names);
@@ -148,12 +147,14 @@ impl Saved {
         let root = ZkPath::root();
         let servers = std::path::absolute(name).unwrap_or_else(|_| name.into());
         let servers = format!("file:{}:", servers.display());
-        let place = Place { path: root.clone(), servers, server_path: Some(root.clone()) };
+        let mut origin = Origin::default();
+        origin.places.push(Place::new(root.clone(), servers, Some(root.clone())));
+        origin.ensembles.push(root.clone());
         Saved {
             name: name.into(),
             tree: store.finish(),
             scope: Scope { roots: vec![root.clone()], excluded: Scope::reserved(&root).into() },
-            origin: Origin { time: None, places: vec![place], ensembles: vec![root] },
+            origin,
             consistency,
             has_stats: true,
             has_acls: true,
@@ -256,13 +257,12 @@ fn starts_with_any(name: &Path, prefixes: &[&[u8]]) -> bool {
 }
 
 /// Whether `name` looks like a snapshot of ZooKeeper.
-pub(crate) fn is_snapshot(name: &Path) -> bool {
+pub fn is_snapshot(name: &Path) -> bool {
     starts_with_any(name, &[snapshot::MAGIC, GZIP_MAGIC, SNAPPY_MAGIC])
 }
 
 /// Whether `name` looks like a backup: compressed with zstd, or JSON with the first key of a backup.
-#[cfg(all(feature = "cli", feature = "serve"))]
-pub(crate) fn is_backup(name: &Path) -> bool {
+pub fn is_backup(name: &Path) -> bool {
     starts_with_any(name, &[&[0x28, 0xb5, 0x2f, 0xfd], br#"{"zkcells_backup""#])
 }
 

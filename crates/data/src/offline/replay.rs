@@ -8,6 +8,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::path::Path;
 
+use zkcells::{Error, ZkPath};
+
 use super::commits::{describe_doubt, doubtful_after, epoch_of};
 use super::files::{NumberedFile, files_directory};
 use super::input::file_error;
@@ -15,7 +17,6 @@ use super::log::{Change, Logs, Transaction, is_epoch_start};
 use super::snapshot::Snapshot;
 use super::store::{Meta, NodeId, Store, nullable};
 use super::{OfflineOptions, Point};
-use crate::model::{Error, ZkPath};
 
 /// The first transaction of a new standalone server, and of a new ensemble.
 const FIRST_ZXIDS: [i64; 2] = [1, (1 << 32) + 1];

@@ -8,9 +8,10 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use zkcells::{Acl, Error};
+
 use super::input::{Fields as _, Input, file_error, invalid};
 use super::store::{AclId, Meta, NodeId, ROOT, Store, UNKNOWN_ACL};
-use crate::model::{Acl, Error};
 
 pub(super) const MAGIC: &[u8] = b"ZKSN";
 /// The id of the open ACL, which has no entry in the table.

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hashbrown::HashTable;
+use zkcells::{Acl, Mode, Stat, null};
 
 use super::input::invalid;
-use crate::model::{Acl, Mode, Stat, null};
 
 pub(super) type NodeId = u32;
 pub(super) type AclId = u32;

@@ -6,12 +6,11 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use proptest::prelude::*;
 use tempfile::TempDir;
+use zkcells::tree::Subtree;
+use zkcells::{Acl, ConnExt as _, MemoryQuorum, Mode, Perms, Version};
 
 use super::*;
 use crate::archive::{BackupOptions, backup};
-use crate::conn::{ConnExt as _, MemoryQuorum};
-use crate::model::{Acl, Mode, Perms, Version};
-use crate::tree::Subtree;
 
 const SESSION: i64 = 0x51;
 const EPOCH: i64 = 1 << 32;
@@ -260,7 +259,7 @@ fn digest(conn: Result<OfflineConn, Error>) -> i64 {
 
 #[test]
 fn digests_equal_those_of_a_server() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/zookeeper");
+    let directory = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/zookeeper");
     let history = History::open(directory, &OfflineOptions::default()).unwrap().flatten();
     let logged: Vec<_> = history.filter_map(|it| Some((it.zxid, it.digest?))).collect();
     assert!(logged.len() > 10);

@@ -3,17 +3,19 @@
 //! A thread writes the lines, so that a slow disk cannot block the gateway. While it is behind, clients that write
 //! are slowed down. Lines that are lost all the same are counted, and the log gets a line with their number.
 
-use std::io::{self, Write};
+use std::io;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use zkcells::unstable::wall_clock;
+use zkcells::{Error, ErrorKind};
+use zkcells_data::inspect::item::Item;
+use zkcells_os::files;
 
 use super::log::Warnings;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, wall_clock};
-use crate::sys::files;
 
 /// With this many bytes unwritten, writers are slowed down.
 const BEHIND_BYTES: usize = 1 << 20;

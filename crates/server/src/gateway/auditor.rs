@@ -4,14 +4,15 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use zkcells::Cells;
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::{ErrorCode, OpCode, Request, Response};
+
 use super::audit::{AuditLog, new_line};
 use super::cell::Upstream;
 use super::meter::truncated;
 use super::paths::CONFIG;
 use super::state::Core;
-use crate::cells::Cells;
-use crate::wire::raw::RawReply;
-use crate::wire::{ErrorCode, OpCode, Request, Response};
 
 /// The result of a write whose reply did not arrive.
 pub(super) const OUTCOME_UNKNOWN: &str = "OutcomeUnknown";

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use zkcells::{Deadline, EventKind, Stat, ZkPath};
+use zkcells_wire::ErrorCode;
+use zkcells_wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
 use super::peer::{Mail, Peer};
-use crate::model::{Deadline, EventKind, Stat, ZkPath};
-use crate::wire::ErrorCode;
-use crate::wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
 /// The memory overhead of a node, in bytes, excluding its path and data.
 const NODE_OVERHEAD: usize = 400;

@@ -8,6 +8,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
+use zkcells::unstable::servers::Servers;
+use zkcells::unstable::{Backoff, Primary, TopLevel, dialer, if_exists};
+use zkcells::{
+    Acl, Address, CacheOptions, CellConfig, CellName, Cells, Conn, ConnExt as _, CreateOptions,
+    Deadline, Error, ErrorKind, Mode, Perms, ZkPath,
+};
+use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 
 use super::link::{LinkDialer, Refusal, ServerLink, handshake};
 use super::log::{OutageLog, Warnings};
@@ -17,19 +24,8 @@ use super::peer::Peer;
 use super::record::{DIRECTORY, Tag};
 use super::shared_link::{Phase, SharedLink};
 use super::tls::ListenerTls;
-use crate::cells::{Address, CellConfig, Cells, TopLevel};
-use crate::conn::cached::CacheOptions;
-use crate::conn::global::Primary;
-use crate::conn::meta::dialer;
-use crate::conn::zk::servers::Servers;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    Acl, CellName, CreateOptions, Deadline, Error, ErrorKind, Mode, Perms, ZkPath, if_exists,
-};
-use crate::runtime::backoff::Backoff;
-use crate::serve::connection::ServerState;
-use crate::serve::limits::Limits;
-use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
+use crate::connection::ServerState;
+use crate::limits::Limits;
 
 /// How often a cell that enforces authentication is probed, and how many probes pass before an anonymous
 /// session is tried again.
@@ -179,6 +175,10 @@ impl Upstream {
                 )
             }
             Address::Replicated(_) => (LinkDialer::NoPrimary, ""),
+            _ => {
+                let err = Error::new("serve", config.name.as_str(), zkcells::ErrorKind::Config);
+                return Err(err.with_detail("a gateway cannot relay to this kind of address"));
+            }
         };
         let chroot = chroot.trim_end_matches('/').to_string();
         let root = format!("{chroot}{}", config.mount().to());

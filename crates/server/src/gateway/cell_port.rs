@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use zkcells::Deadline;
+use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
+
 use super::auditor::Auditor;
 use super::cell::Upstream;
 use super::meter::Meter;
@@ -14,9 +17,7 @@ use super::peer::{Peer, SessionKind};
 use super::relay::{Incoming, Relay};
 use super::state::Core;
 use super::stream::{ClientStream, has_left};
-use crate::model::Deadline;
-use crate::serve::socket::Socket;
-use crate::wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
+use crate::socket::Socket;
 
 /// How long the servers may take for a handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);

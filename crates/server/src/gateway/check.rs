@@ -6,19 +6,18 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use futures::future::join_all;
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::unstable::servers::Servers;
+use zkcells::unstable::{dialer, if_exists};
+use zkcells::{
+    Acl, Address, CellConfig, CellName, Cells, Conn as _, ConnExt as _, Deadline, Error, ErrorKind,
+    MetaConn, Mode, Perms, Tls, ZkPath, tree,
+};
+use zkcells_wire::rules::in_network;
 
 use super::link::explain_full;
 use super::record::DIRECTORY;
-use crate::cells::{Address, CellConfig, Cells};
-use crate::conn::meta::{MetaConn, dialer};
-use crate::conn::zk::servers::Servers;
-use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{
-    Acl, CellName, Deadline, Error, ErrorKind, Mode, Perms, Tls, ZkPath, if_exists,
-};
-use crate::tree;
-use crate::wire::rules::in_network;
 
 /// The maximum number of concurrent ACL reads per cell.
 const MAX_CONCURRENT_READS: usize = 1000;
@@ -73,7 +72,10 @@ async fn check_cell(
     }
     check_acls(conn, &config, scope, problems).await?;
     for (replica, address) in ensembles.into_iter().enumerate() {
-        let ensemble = dialer::ensemble(&CellConfig { address, replica, ..config.clone() })?;
+        let mut config_of_one = config.clone();
+        config_of_one.address = address;
+        config_of_one.replica = replica;
+        let ensemble = dialer::ensemble(&config_of_one)?;
         problems.extend(check_directory(&*ensemble, cell).await.err());
         problems.extend(check_ephemerals(&*ensemble, cell).await.err());
         // If the server is unreachable, the session expires.
@@ -87,7 +89,9 @@ pub(super) async fn check_admission(cells: &Cells) -> Vec<Error> {
     let check_one = async |cell: &CellName| {
         let config = cells.cell(cell).ok()?;
         let own = config.tls.clone().filter(|tls| tls.cert.is_some())?;
-        let none = Tls { cert: None, key: None, ..own.clone() };
+        let mut none = own.clone();
+        none.cert = None;
+        none.key = None;
         read_anonymously(&config, own).await.ok()?;
         read_anonymously(&config, none)
             .await
@@ -108,7 +112,11 @@ async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
         address => address,
     };
     let (address, tls) = (address.clone(), Some(tls));
-    let conn = dialer::ensemble(&CellConfig { address, tls, auth: Vec::new(), ..config.clone() })?;
+    let mut anonymous = config.clone();
+    anonymous.address = address;
+    anonymous.tls = tls;
+    anonymous.auth.clear();
+    let conn = dialer::ensemble(&anonymous)?;
     let read = conn.exists("/").await;
     // If the server is unreachable, the session expires.
     let _ = conn.close().await;
@@ -128,7 +136,7 @@ async fn check_servers(address: &Address, config: &CellConfig) -> Result<(), Err
 }
 
 /// Fails if the ensemble refuses ephemeral nodes. The parent of the probe does not exist, so nothing is created.
-async fn check_ephemerals(ensemble: &dyn crate::conn::Conn, cell: &CellName) -> Result<(), Error> {
+async fn check_ephemerals(ensemble: &dyn zkcells::Conn, cell: &CellName) -> Result<(), Error> {
     let probe = ZkPath::new(DIRECTORY)?.child("missing").child("probe");
     match ensemble.create(probe, "", Mode::Ephemeral).await {
         Err(err) if err.kind() == ErrorKind::Unsupported => {
@@ -139,7 +147,7 @@ async fn check_ephemerals(ensemble: &dyn crate::conn::Conn, cell: &CellName) -> 
 }
 
 /// Fails unless anyone may create records and nobody may delete them, or the gateway can arrange that.
-async fn check_directory(ensemble: &dyn crate::conn::Conn, cell: &CellName) -> Result<(), Error> {
+async fn check_directory(ensemble: &dyn zkcells::Conn, cell: &CellName) -> Result<(), Error> {
     let problem = |why: &str| {
         let advice = format!("create {DIRECTORY} on its servers with the ACL world:anyone:rc");
         let err = Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config);
@@ -228,7 +236,7 @@ async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
     let ensembles = match &config.address {
         Address::Zk(_) => std::slice::from_ref(&config.address),
         Address::Replicated(set) => &set.quorums[..],
-        Address::Memory(_) => return vec![IpAddr::from([127, 0, 0, 1])],
+        _ => return vec![IpAddr::from([127, 0, 0, 1])],
     };
     let mut own = Vec::new();
     for ensemble in ensembles {

@@ -11,14 +11,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::broadcast;
+use zkcells::conn::plumbing::{CellConnection, Dialer};
+use zkcells::replication::Replicate;
+use zkcells::unstable::{Notification, dialer};
+use zkcells::{Address, Auth, CachedConn, CellConfig, Cells, Deadline, Error, MetaConn, ZkPath};
 
 use super::cell::GatewaySettings;
-use crate::cells::{Address, CellConfig, Cells};
-use crate::conn::cached::{CacheOptions, CachedConn, Notification};
-use crate::conn::global::Replicate;
-use crate::conn::meta::MetaConn;
-use crate::conn::meta::dialer::{self, CellConnection, Dialer};
-use crate::model::{Auth, Deadline, Error, ZkPath};
 
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +36,8 @@ struct UserDialer(Arc<dyn Dialer>, Option<Auth>);
 
 impl Dialer for UserDialer {
     fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
-        let cell = CellConfig { auth: self.1.iter().cloned().collect(), ..cell.clone() };
+        let mut cell = cell.clone();
+        cell.auth = self.1.iter().cloned().collect();
         if !matches!(cell.address, Address::Replicated(_)) {
             return self.0.dial(&cell);
         }
@@ -156,7 +155,8 @@ impl HttpSource {
             // Fails if no stream is open.
             let _ = sender.send(path.clone());
         });
-        let options = CacheOptions { max_bytes, ..settings.cache.clone() };
+        let mut options = settings.cache.clone();
+        options.max_bytes = max_bytes;
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
         let reserved = (max_bytes, settings.cached_bytes.clone());
         HttpSource { uncached, conn, user, changes, reserved }

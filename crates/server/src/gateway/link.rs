@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
+use zkcells::Deadline;
+use zkcells::unstable::servers::{ProbedServer, Servers, Stream};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, raw, xid};
 
-use crate::conn::zk::Stream;
-use crate::conn::zk::servers::{ProbedServer, Servers};
-use crate::model::Deadline;
-use crate::serve::connection::{self, ServerState};
-use crate::serve::socket::{HANDSHAKE_BYTES, Socket};
-use crate::wire::raw::{self, RawReply};
-use crate::wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, xid};
+use crate::connection;
+use crate::connection::ServerState;
+use crate::socket::{HANDSHAKE_BYTES, Socket};
 
 /// The size limit of a reply. A larger reply breaks a client's own link, and is an error on a shared link.
 pub(super) const MAX_REPLY: usize = 64 << 20;

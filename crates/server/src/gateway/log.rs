@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing::{Level, debug, info, warn};
+use zkcells::Deadline;
+use zkcells::unstable::reports;
+use zkcells_wire::{ErrorCode, OpCode};
 
 use super::peer::Peer;
-use crate::model::Deadline;
-use crate::runtime::reports;
-use crate::wire::{ErrorCode, OpCode};
 
 /// How long an event is not logged again.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -53,7 +53,10 @@ pub(super) struct Warnings(Recent<String>);
 impl Warnings {
     pub(super) fn emit(&self, text: String) {
         if self.0.admits(text.clone()) {
-            reports::send(Level::WARN, move || warn!(warning = text.as_str(), "gateway"));
+            reports::send(
+                Level::WARN,
+                move || warn!(target: "zkcells::serve::gateway", warning = text.as_str(), "gateway"),
+            );
         }
     }
 }
@@ -77,15 +80,24 @@ impl ClientLog {
     /// Logs that the gateway refuses a connection or a request of `client`.
     pub(super) fn refused(&self, client: SocketAddr, reason: String) {
         if self.refused.admits((client.ip(), reason.clone())) {
-            reports::send(Level::WARN, move || warn!(%client, reason, "client refused"));
+            reports::send(
+                Level::WARN,
+                move || warn!(target: "zkcells::serve::gateway", %client, reason, "client refused"),
+            );
         } else {
-            reports::send(Level::DEBUG, move || debug!(%client, reason, "client refused"));
+            reports::send(
+                Level::DEBUG,
+                move || debug!(target: "zkcells::serve::gateway", %client, reason, "client refused"),
+            );
         }
     }
 
     pub(super) fn throttled(&self, client: SocketAddr) {
         if self.throttled.admits(client.ip()) {
-            reports::send(Level::WARN, move || warn!(%client, "client slowed by the rate limit"));
+            reports::send(
+                Level::WARN,
+                move || warn!(target: "zkcells::serve::gateway", %client, "client slowed by the rate limit"),
+            );
         }
     }
 
@@ -103,7 +115,7 @@ impl ClientLog {
                 (op.map_or("unknown", OpCode::name), code.name().unwrap_or("Unknown"));
             let took_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
             reports::send(Level::WARN, move || {
-                warn!(%client, session, op, path, took_ms, result, "slow request");
+                warn!(target: "zkcells::serve::gateway", %client, session, op, path, took_ms, result, "slow request");
             });
         }
     }
@@ -126,9 +138,15 @@ impl OutageLog {
         let (cell, is_due) = (self.cell.clone(), self.reminders.admits(()));
         if self.lost.is_none() {
             self.lost = Some(since);
-            reports::send(Level::WARN, move || warn!(cell, reason, "cell lost"));
+            reports::send(
+                Level::WARN,
+                move || warn!(target: "zkcells::serve::gateway", cell, reason, "cell lost"),
+            );
         } else if is_due {
-            reports::send(Level::WARN, move || warn!(cell, reason, "cell still unreachable"));
+            reports::send(
+                Level::WARN,
+                move || warn!(target: "zkcells::serve::gateway", cell, reason, "cell still unreachable"),
+            );
         }
     }
 
@@ -136,7 +154,10 @@ impl OutageLog {
         if let Some(since) = self.lost.take() {
             let cell = self.cell.clone();
             let away_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-            reports::send(Level::INFO, move || info!(cell, away_ms, "cell back"));
+            reports::send(
+                Level::INFO,
+                move || info!(target: "zkcells::serve::gateway", cell, away_ms, "cell back"),
+            );
         }
     }
 }

@@ -13,8 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use ring::digest::{Digest, SHA256, digest};
 use serde_json::json;
-
-use crate::model::{Error, ErrorKind, Secret};
+use zkcells::{Error, ErrorKind, Secret};
 
 /// The maximum length of a user name from a proxy, in bytes. It bounds lines of the audit log.
 const MAX_NAME_BYTES: usize = 256;

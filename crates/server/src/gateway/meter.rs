@@ -12,15 +12,14 @@ use std::task::Context;
 use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
+use zkcells::{Cells, Deadline};
+use zkcells_wire::{ErrorCode, OpCode, Request, xid};
 
 use super::metrics::RequestKind;
 use super::peer::Peer;
 use super::rate_limit::Budget;
 use super::state::Core;
 use super::top::Usage;
-use crate::cells::Cells;
-use crate::model::Deadline;
-use crate::wire::{ErrorCode, OpCode, Request, xid};
 
 /// How many bytes of a path are kept for statistics and logs.
 const MAX_PATH: usize = 256;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use zkcells_wire::ErrorCode;
+
 use super::peer::SessionKind;
 use super::state::Core;
 use super::top::Top;
-use crate::wire::ErrorCode;
 
 /// The upper bounds of the latency buckets, in microseconds.
 const BUCKETS: [u64; 15] = [

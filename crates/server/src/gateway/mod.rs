@@ -1,6 +1,6 @@
 //! The gateway: a ZooKeeper proxy that relays frames, and lets the servers decide.
 //!
-//! [`crate::gateways`] is the guide, and states the nine rules to which the comments here refer.
+//! `etc/docs/gateway.md` is the guide, and states the nine rules to which the comments here refer.
 //!
 //! | module | question |
 //! |---|---|
@@ -55,6 +55,7 @@ use tokio::net::ToSocketAddrs;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
+use zkcells::{CellName, Cells, Deadline, Error};
 
 use self::cell::Upstream;
 pub use self::options::GatewayOptions;
@@ -62,9 +63,8 @@ use self::shared_link::Phase;
 use self::state::{Core, PortKind};
 pub(super) use self::stream::SecurePort;
 use self::stream::Service;
-use super::socket::{self, listen_error};
-use crate::cells::Cells;
-use crate::model::{CellName, Deadline, Error};
+use super::socket;
+use super::socket::listen_error;
 
 /// How long a new gateway waits for its cells before it accepts clients.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -84,14 +84,14 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// A running gateway: a ZooKeeper proxy that shows all cells to any client as `/zk/<cell>/…`.
 ///
 /// Any number of gateways can serve the same cells, and need no coordination. The
-/// [guide](crate::gateways) lists how they differ from ZooKeeper.
+/// guide `etc/docs/gateway.md` lists how they differ from ZooKeeper.
 ///
 /// Dropping it closes all connections. Sessions and ephemeral nodes stay until their timeout, so clients can
 /// resume them at another gateway.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-/// use zkcells::serve::Gateway;
+/// use zkcells_server::Gateway;
 /// use zkcells::{Cells, ConnExt, SessionOptions, ZkConn};
 /// let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?;
 /// let gateway = Gateway::to(cells).bind("127.0.0.1:0").await?;
@@ -181,8 +181,8 @@ impl Gateway {
     /// [login](GatewayOptions::with_http_token_file), if there is one; a request without it gets status 401 or 403.
     ///
     /// In a reply of `/v1/get`, no node is older than a node of the same cell before it. The reply is not a
-    /// snapshot: a write may fall between two nodes. Reads come from a [`CachedConn`](crate::CachedConn), and
-    /// have its [limits](crate::CachedConn#limits).
+    /// snapshot: a write may fall between two nodes. Reads come from a [`CachedConn`](zkcells::CachedConn), and
+    /// have its [limits](zkcells::CachedConn#limits).
     ///
     /// With [`with_http_writes`](GatewayOptions::with_http_writes), `PUT /v1/zk/nyc/path` creates a node
     /// with the body as its data, or sets the data with `?version=3`, and `DELETE` deletes a node. With
@@ -216,7 +216,7 @@ impl Gateway {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
     /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").build()?;
-    /// let mut gateway = zkcells::serve::Gateway::to(cells).bind("127.0.0.1:0").await?;
+    /// let mut gateway = zkcells_server::Gateway::to(cells).bind("127.0.0.1:0").await?;
     /// let address = gateway.bind_metrics("127.0.0.1:0", String::new).await?;
     /// println!("scrape http://{address}/metrics");
     /// # Ok(()) }
@@ -263,7 +263,7 @@ impl Gateway {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::serve::Gateway;
+    /// use zkcells_server::Gateway;
     /// use zkcells::{Cells, ConnExt, Mode, SessionOptions, ZkConn};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
     /// let old = Gateway::to(cells.clone()).bind("127.0.0.1:0").await?;

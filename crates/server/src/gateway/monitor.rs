@@ -17,13 +17,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use zkcells::unstable::servers::{ProbedServer, Servers};
+use zkcells::unstable::{dialer, wall_clock};
+use zkcells::{Address, CellConfig, MemoryQuorum};
 
-use crate::cells::{Address, CellConfig};
-use crate::conn::memory::MemoryQuorum;
-use crate::conn::meta::dialer;
-use crate::conn::zk::servers::{ProbedServer, Servers};
-use crate::model::wall_clock;
-use crate::serve::four_letter_words::{self, ServerConfig};
+use crate::four_letter_words;
+use crate::four_letter_words::ServerConfig;
 
 /// The time between two polls while somebody is looking. With `LATE` and `SILENT`, a frozen cell shows within 2 s.
 /// With the pings of the page's session, an ensemble gets about one request a second.
@@ -200,7 +199,9 @@ impl CellMonitor {
                 health: health.clone(),
                 changed: changed.clone(),
             };
-            let config = CellConfig { address, replica, ..config.clone() };
+            let mut config = config.clone();
+            config.address = address;
+            config.replica = replica;
             let servers = match &config.address {
                 Address::Zk(hosts) => Some(Servers::new(hosts, config.tls.clone())),
                 _ => None,

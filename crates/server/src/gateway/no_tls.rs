@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
+use zkcells::{Error, ErrorKind, Tls};
 
 use super::log::ClientLog;
 use super::stream::{ClientStream, Service};
-use crate::model::{Error, ErrorKind, Tls};
 
 pub(super) type Encrypted = TcpStream;
 

@@ -5,16 +5,16 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::{CacheOptions, CellName, Cells, Error, Tls};
+use zkcells_wire::frame;
+
 use super::check;
 use super::login::{Login, LoginOptions};
 use super::tls::ListenerTls;
-use crate::cells::Cells;
-use crate::conn::cached::CacheOptions;
-use crate::model::{CellName, Error, MAX_REQUEST, Tls};
-use crate::serve::limits::Limits;
-use crate::wire::frame;
+use crate::limits::Limits;
 
-/// The rules of the [guide](crate::gateways), by their numbers.
+/// The rules of the guide `etc/docs/gateway.md`, by their numbers.
 #[derive(Clone, Copy)]
 pub(super) enum GatewayRule {
     OneRoute = 1,
@@ -53,7 +53,7 @@ pub struct GatewayOptions {
 
 impl GatewayOptions {
     /// Returns the largest request of any cell, with room for `/zk/<cell>`. So what fits a server fits here.
-    pub(crate) fn default_frame(cells: &Cells) -> usize {
+    pub fn default_frame(cells: &Cells) -> usize {
         let limits =
             cells.known().into_iter().filter_map(|name| cells.cell(&name).ok()?.max_request);
         frame::FROM_CLIENT + limits.max().unwrap_or(0).saturating_sub(MAX_REQUEST)
@@ -190,7 +190,7 @@ impl GatewayOptions {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::serve::Gateway;
+    /// use zkcells_server::Gateway;
     /// use zkcells::{Cells, ErrorKind};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
     /// let started = Gateway::to(cells).with_http_token_file("missing").bind("127.0.0.1:0").await;
@@ -237,7 +237,7 @@ impl GatewayOptions {
     ///
     /// ```
     /// # fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::serve::Gateway;
+    /// use zkcells_server::Gateway;
     /// use zkcells::{Cells, Tls};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
     /// let tls = Tls::default().with_identity("gateway.pem", "gateway.key").with_ca("clients.pem");
@@ -284,7 +284,7 @@ impl GatewayOptions {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
     /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
-    /// assert!(zkcells::serve::Gateway::to(cells).quick_check().await.is_empty());
+    /// assert!(zkcells_server::Gateway::to(cells).quick_check().await.is_empty());
     /// # Ok(()) }
     /// ```
     pub async fn quick_check(&self) -> Vec<Error> {

@@ -7,12 +7,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use zkcells::Stat;
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::rules::{create_flags, digest_id};
+use zkcells_wire::{Acl, ErrorCode, OpCode, Request, Response, raw};
 
 use super::cell::Upstream;
-use crate::model::Stat;
-use crate::wire::raw::{self, RawReply};
-use crate::wire::rules::{create_flags, digest_id};
-use crate::wire::{Acl, ErrorCode, OpCode, Request, Response};
 
 /// The node with the addresses of the servers. It reads as empty, or Curator would connect to them directly.
 pub(super) const CONFIG: &str = "/zookeeper/config";

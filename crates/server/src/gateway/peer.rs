@@ -7,10 +7,10 @@ use std::task::Waker;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use zkcells::EventKind;
 
 use super::cache::ReadResult;
 use super::shared_link::SharedReply;
-use crate::model::EventKind;
 
 /// A connection of a client, after its handshake.
 pub(super) struct Peer {
@@ -28,7 +28,7 @@ pub(super) struct Peer {
     pub(super) watches: AtomicUsize,
     /// The number of requests without a reply, and when the oldest of them arrived.
     pub(super) pending: AtomicUsize,
-    pub(super) oldest_pending: Mutex<Option<crate::model::Deadline>>,
+    pub(super) oldest_pending: Mutex<Option<zkcells::Deadline>>,
     mail: Mutex<Vec<Mail>>,
     has_mail: AtomicBool,
     is_cut: AtomicBool,
@@ -69,7 +69,7 @@ impl Peer {
             key,
             address,
             session: Mutex::default(),
-            established: crate::model::wall_clock().as_millis().try_into().unwrap_or_default(),
+            established: zkcells::unstable::wall_clock().as_millis().try_into().unwrap_or_default(),
             kind: Mutex::new(SessionKind::Shared),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),

@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
+use zkcells::Deadline;
 
 use super::peer::Peer;
 use super::state::{Core, PortKind};
 use super::stream::{ClientStream, Service};
 use super::top::Usage;
 use super::{cell_port, client};
-use crate::model::Deadline;
-use crate::serve::four_letter_words::{self, Health, ServerConfig};
-use crate::serve::socket::{self, Socket};
+use crate::four_letter_words::{Health, ServerConfig};
+use crate::socket::Socket;
+use crate::{four_letter_words, socket};
 
 /// How long the rate limit may delay a handshake. Clients give up after a part of their session timeout.
 const MAX_HANDSHAKE_DELAY: Duration = Duration::from_millis(500);

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-
-use crate::model::Deadline;
+use zkcells::Deadline;
 
 /// An idle address saves up the requests of this much time.
 const BURST: Duration = Duration::from_secs(1);

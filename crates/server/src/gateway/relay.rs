@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, FutureExt as _};
+use zkcells::{Deadline, Error};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::rules::create_flags;
+use zkcells_wire::{OpCode, Request, Response, WatchEvent, raw};
 
 use super::auditor::Auditor;
 use super::cell::{LinkPermit, Upstream};
 use super::link::{MAX_REPLY, ServerLink, next_xid};
-use crate::model::{Deadline, Error};
-use crate::wire::raw::{self, RawReply};
-use crate::wire::rules::create_flags;
-use crate::wire::{OpCode, Request, Response, WatchEvent};
 
 /// How many requests of one client may wait for replies.
 pub(super) const MAX_IN_FLIGHT: usize = 1024;

@@ -5,13 +5,12 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
+use zkcells::replication::QuorumStatus;
+use zkcells::unstable::{Primary, dialer};
+use zkcells::{Address, CellConfig, Error, GlobalConn};
 
 use super::cell::{GatewaySettings, RootState, Upstream};
 use super::monitor::CellMonitor;
-use crate::cells::{Address, CellConfig};
-use crate::conn::global::{GlobalConn, Primary, QuorumStatus};
-use crate::conn::meta::dialer;
-use crate::model::Error;
 
 /// A configured cell. Dropping it disconnects the cell's clients.
 pub(super) struct RunningCell {
@@ -97,7 +96,9 @@ async fn follow_primary(
     loop {
         let primary = Primary::of(&global).await;
         let Some(address) = replicas.quorums.get(primary.index).cloned() else { return };
-        let config = CellConfig { address, replica: primary.index, ..first.config.clone() };
+        let mut config = first.config.clone();
+        config.address = address;
+        config.replica = primary.index;
         let Ok(upstream) = Upstream::new(config, Some(primary.clone()), &settings) else {
             return;
         };

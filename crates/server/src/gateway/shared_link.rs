@@ -15,6 +15,11 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use zkcells::unstable::Backoff;
+use zkcells::{Deadline, EventKind};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::server::watch_table::{Kinds, List};
+use zkcells_wire::{ErrorCode, Request, raw};
 
 use super::cache::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
 use super::cell::GatewaySettings;
@@ -22,11 +27,6 @@ use super::link::{MAX_REPLY, ServerLink, next_xid};
 use super::metrics::CacheCounts;
 use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
-use crate::model::{Deadline, EventKind};
-use crate::runtime::backoff::Backoff;
-use crate::wire::raw::{self, RawReply};
-use crate::wire::server::watch_table::{Kinds, List};
-use crate::wire::{ErrorCode, Request};
 
 /// How long the link may be idle before it is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(1);

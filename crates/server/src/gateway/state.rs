@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use zkcells::{Auth, CellName, Cells, Deadline, Error};
+use zkcells_os::process;
+use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
 use super::audit::AuditLog;
 use super::cell::{GatewaySettings, Upstream};
@@ -23,11 +26,7 @@ use super::running_cell::{MonitoredCell, RunningCell};
 use super::shared_link::Phase;
 use super::tls::ListenerTls;
 use super::top::Top;
-use crate::cells::Cells;
-use crate::model::{Auth, CellName, Deadline, Error};
-use crate::serve::four_letter_words::Health;
-use crate::sys::process;
-use crate::wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
+use crate::four_letter_words::Health;
 
 /// How many file descriptors clients cannot take: for the process, and for each cell's links and probes.
 const RESERVED_FILES: (u64, u64) = (128, 16);

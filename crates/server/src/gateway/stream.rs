@@ -9,12 +9,12 @@ use std::task::{Context, Poll, ready};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use zkcells::unstable::servers::Stream;
+use zkcells::{Error, Tls};
+use zkcells_os::net;
 
 use super::tls::{Encrypted, ListenerTls, tcp_of};
-use crate::conn::zk::Stream;
-use crate::model::{Error, Tls};
-use crate::serve::socket::Socket;
-use crate::sys::net;
+use crate::socket::Socket;
 
 /// What a port serves.
 #[derive(Clone, Copy, PartialEq)]
@@ -73,15 +73,15 @@ impl ClientStream {
 
 /// The certificates of the in-memory server's TLS ports.
 #[derive(Clone)]
-pub(in crate::serve) struct SecurePort(Arc<ListenerTls>);
+pub(crate) struct SecurePort(Arc<ListenerTls>);
 
 impl SecurePort {
-    pub(in crate::serve) fn load(settings: &Tls) -> Result<Self, Error> {
+    pub(crate) fn load(settings: &Tls) -> Result<Self, Error> {
         Ok(SecurePort(Arc::new(ListenerTls::load(settings, Arc::default())?)))
     }
 
     /// Returns the connection of `client`, which is encrypted if there is a `port`.
-    pub(in crate::serve) fn accept(
+    pub(crate) fn accept(
         port: Option<&Self>,
         stream: TcpStream,
         client: SocketAddr,

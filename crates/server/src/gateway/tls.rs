@@ -1,6 +1,7 @@
 //! TLS on the gateway's ports: loads and reloads the certificates, and does the handshakes.
 
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,14 +20,14 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{Error as TlsError, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tracing::{Level, info};
+use zkcells::unstable::tls::Unlock;
+use zkcells::unstable::{reports, tls};
+use zkcells::{Error, ErrorKind, StorePassword, Tls};
+use zkcells_os::files::Stamp;
 
 use super::log::{ClientLog, Warnings};
 use super::stream::{ClientStream, Service};
-use crate::conn::zk::tls::{self, Unlock};
-use crate::model::{Error, ErrorKind, StorePassword, Tls};
-use crate::runtime::reports;
-use crate::serve::socket::{HANDSHAKE_TIMEOUT, Socket};
-use crate::sys::files::Stamp;
+use crate::socket::{HANDSHAKE_TIMEOUT, Socket};
 
 /// How often the files are checked for changes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,7 +135,10 @@ impl ListenerTls {
         let loaded = load(&self.settings)
             .map_err(|why| config_error(format!("{why}; the old certificates stay in use")))?;
         *self.loaded.lock() = loaded;
-        reports::send(Level::INFO, || info!("reloaded the TLS certificates"));
+        reports::send(
+            Level::INFO,
+            || info!(target: "zkcells::serve::gateway", "reloaded the TLS certificates"),
+        );
         Ok(())
     }
 

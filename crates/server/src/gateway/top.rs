@@ -10,9 +10,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use zkcells::Deadline;
+
 use super::state::Core;
-use crate::inspect::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
-use crate::model::Deadline;
+use crate::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
 
 /// How long one window collects. A report covers the current window and the one before.
 const WINDOW: Duration = Duration::from_secs(1);

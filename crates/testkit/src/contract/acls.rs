@@ -4,10 +4,12 @@
 
 use std::sync::Arc;
 
+use zkcells::ErrorKind::{InvalidAcl, NoAuth, NodeExists};
+use zkcells::{
+    Acl, Conn, ConnExt as _, CreateOptions, EventKind, Mode, Multi, Perms, Read, ReadReply, Version,
+};
+
 use super::{Bench, password};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::ErrorKind::{InvalidAcl, NoAuth, NodeExists};
-use crate::model::{Acl, CreateOptions, EventKind, Mode, Multi, Perms, Read, ReadReply, Version};
 
 fn with_acl(acl: impl Into<Vec<Acl>>) -> CreateOptions {
     CreateOptions::from(Mode::Persistent).with_acl(acl.into())

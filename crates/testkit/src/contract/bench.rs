@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use zkcells::{
+    Auth, Conn, ConnExt as _, Error, ErrorKind, EventKind, Mode, Session, Stat, TreeEvent,
+    TreeWatch, Version, Watch, ZkPath,
+};
 
 use super::{CHECK_INTERVAL, Subject, TIMEOUT};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    Auth, Error, ErrorKind, EventKind, Mode, Session, Stat, TreeEvent, TreeWatch, Version, Watch,
-    ZkPath,
-};
-use crate::testing::cells::fresh_root;
+use crate::cells::fresh_root;
 
 /// The environment of a clause: a connection, a fresh root node, and common assertions.
 ///

@@ -5,12 +5,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells::conn::plumbing::{Op, Request};
+use zkcells::{
+    Acl, Conn as _, ConnExt as _, CreateOptions, ErrorKind, EventKind, Mode, MultiOp, Version,
+    ZkPath,
+};
 
 use super::Bench;
-use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{
-    Acl, CreateOptions, ErrorKind, EventKind, Mode, MultiOp, Op, Request, Version, ZkPath,
-};
 
 /// The longest TTL that ZooKeeper can store, in milliseconds.
 const LONGEST: u64 = (1 << 40) - 1;
@@ -80,7 +81,9 @@ fn abandonable(path: ZkPath, is_multi: bool) -> Request {
     } else {
         Op::Create { data, options }
     };
-    Request { delete_if_abandoned: true, ..Request::new(op, path) }
+    let mut request = Request::new(op, path);
+    request.delete_if_abandoned = true;
+    request
 }
 
 pub async fn an_abandoned_ephemeral_node_is_deleted(b: Bench) {

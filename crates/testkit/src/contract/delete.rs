@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{ConnExt as _, ErrorKind, Version};
+
 use super::Bench;
-use crate::conn::ConnExt as _;
-use crate::model::{ErrorKind, Version};
 
 pub async fn delete_removes_a_leaf(b: Bench) {
     b.make("/a", "").await;

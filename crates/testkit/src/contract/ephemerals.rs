@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{Conn as _, ConnExt as _, EventKind, Mode, Multi, Version};
+
 use super::Bench;
-use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{EventKind, Mode, Multi, Version};
 
 pub async fn an_ephemeral_belongs_to_its_session(b: Bench) {
     let (_, stat) = b.ok(b.conn.create(b.at("/e"), "", Mode::Ephemeral).await);

@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use zkcells::conn::plumbing::{LeaveWatch, MAX_REQUEST, Op, Request};
+use zkcells::{Acl, Conn as _, ConnExt as _, ErrorKind, Mode, Multi, Perms, Version, ZkPath};
 
 use super::Bench;
-use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{
-    Acl, ErrorKind, LeaveWatch, MAX_REQUEST, Mode, Multi, Op, Perms, Request, Version, ZkPath,
-};
 
 const MILLION: usize = 1_000_000;
 
@@ -111,7 +109,7 @@ pub async fn long_names_and_deep_paths_work(b: Bench) {
 
 /// The client rejects these paths itself, so the error is immediate.
 pub async fn bad_paths_are_refused_before_sending(b: Bench) {
-    let refused = |answer: Option<Result<(), crate::model::Error>>, path: &str| {
+    let refused = |answer: Option<Result<(), zkcells::Error>>, path: &str| {
         let answer = answer.unwrap_or_else(|| panic!("{b}: asked a server about {path:?}"));
         b.refused(answer, ErrorKind::BadPath);
     };

@@ -6,7 +6,7 @@
 //! ```
 //! use std::sync::Arc;
 //! use std::time::Duration;
-//! use zkcells::testing::contract::Subject;
+//! use zkcells_testkit::contract::Subject;
 //! use zkcells::{Auth, Conn, MemoryQuorum, Pending, SessionOptions, ZkPath};
 //!
 //! struct Memory(MemoryQuorum);
@@ -24,7 +24,7 @@
 //!     }
 //! }
 //!
-//! zkcells::contract_suite!(memory, Memory(MemoryQuorum::new()));
+//! zkcells_testkit::contract_suite!(memory, Memory(MemoryQuorum::new()));
 //! # fn main() {}
 //! ```
 //!
@@ -40,10 +40,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use zkcells::{Auth, Conn, Pending, ZkPath};
+
 pub use self::bench::{Bench, password};
 pub use self::suite::clauses;
-use crate::conn::{Conn, Pending};
-use crate::model::{Auth, ZkPath};
 
 #[doc(hidden)]
 pub mod acls;
@@ -128,8 +128,9 @@ pub fn run(subject: impl Subject, clause: Clause) {
 
 #[cfg(test)]
 mod tests {
+    use zkcells::{Session, Stat, TreeWatch, Watch};
+
     use super::*;
-    use crate::model::{Session, Stat, TreeWatch, Watch};
 
     #[test]
     fn futures_and_watches_are_send() {

@@ -2,9 +2,11 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{
+    Acl, ConnExt as _, CreateOptions, ErrorKind, EventKind, Mode, Multi, MultiReply, Version,
+};
+
 use super::Bench;
-use crate::conn::ConnExt as _;
-use crate::model::{Acl, CreateOptions, ErrorKind, EventKind, Mode, Multi, MultiReply, Version};
 
 /// Asserts that `steps` fail at `index` with `kind`.
 async fn refused_at(b: &Bench, steps: Multi, index: usize, kind: ErrorKind) {

@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version};
+
 use super::Bench;
-use crate::conn::ConnExt as _;
-use crate::model::{ErrorKind, EventKind, Mode, Multi, Version};
 
 /// More than a connection sends at once.
 const MANY: usize = 300;

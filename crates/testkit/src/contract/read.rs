@@ -3,10 +3,9 @@
 //! `contract_suite!` turns each public function into a test.
 
 use futures::future::join_all;
+use zkcells::{Acl, ConnExt as _, CreateOptions, ErrorKind, Mode, Perms};
 
 use super::Bench;
-use crate::conn::ConnExt as _;
-use crate::model::{Acl, CreateOptions, ErrorKind, Mode, Perms};
 
 pub async fn get_returns_the_data_of_the_last_set(b: Bench) {
     b.make("/a", "one").await;

@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{ConnExt as _, ErrorKind, Mode, Read, ReadReply, Version};
+
 use super::Bench;
-use crate::conn::ConnExt as _;
-use crate::model::{ErrorKind, Mode, Read, ReadReply, Version};
 
 pub async fn read_many_replies_in_the_order_of_the_reads(b: Bench) {
     b.make("/a", "data").await;

@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{Conn, ConnExt as _, ErrorKind, Mode, Version};
+
 use super::Bench;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{ErrorKind, Mode, Version};
 
 /// The name of a created sequential node.
 async fn next(b: &Bench, conn: &dyn Conn, prefix: &str, mode: Mode) -> String {

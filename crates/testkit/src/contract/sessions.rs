@@ -4,10 +4,13 @@
 
 use std::time::Duration;
 
+use zkcells::conn::plumbing::BoundConn;
+use zkcells::{
+    Acl, Conn as _, ConnExt as _, Deadline, ErrorKind, Loss, Mode, Multi, Read, SessionState,
+    Version,
+};
+
 use super::Bench;
-use crate::conn::bound::BoundConn;
-use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{Acl, Deadline, ErrorKind, Loss, Mode, Multi, Read, SessionState, Version};
 
 pub async fn a_session_describes_itself(b: Bench) {
     let session = b.session().await;

@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{Acl, ConnExt as _, Mode, Perms, Stat, Version};
+
 use super::Bench;
-use crate::conn::ConnExt as _;
-use crate::model::{Acl, Mode, Perms, Stat, Version};
 
 pub async fn a_new_node_starts_all_its_counters(b: Bench) {
     let stat = b.make("/a", "four").await;

@@ -8,7 +8,7 @@ pub fn clauses() -> &'static [&'static str] {
 /// Creates a module of tests, one for each clause of the contract.
 ///
 /// `contract_suite!(memory, subject)` creates `mod memory`. The expression `subject` returns a
-/// [`Subject`](crate::testing::contract::Subject) and is evaluated for each test.
+/// [`Subject`](crate::contract::Subject) and is evaluated for each test.
 #[macro_export]
 macro_rules! contract_suite {
     ($module:ident, $subject:expr $(,)?) => {
@@ -22,9 +22,9 @@ macro_rules! contract_suite {
         $(
             #[test]
             fn $clause() {
-                $crate::testing::contract::run(
+                $crate::contract::run(
                     $subject,
-                    |bench| ::std::boxed::Box::pin($crate::testing::contract::$file::$clause(bench)),
+                    |bench| ::std::boxed::Box::pin($crate::contract::$file::$clause(bench)),
                 );
             }
         )*

@@ -2,10 +2,10 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::EventKind::{ChildrenChanged, Created, DataChanged, Deleted};
+use zkcells::{Acl, Conn as _, ConnExt as _, Mode, Multi, TreeEvent, TreeWatch, Version, Watch};
+
 use super::Bench;
-use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::EventKind::{ChildrenChanged, Created, DataChanged, Deleted};
-use crate::model::{Acl, Mode, Multi, TreeEvent, TreeWatch, Version, Watch};
 
 pub async fn a_tree_watch_reports_changes_below_its_node(b: Bench) {
     b.make("/p", "").await;

@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{Acl, Conn as _, ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version};
+
 use super::Bench;
-use crate::conn::{Conn as _, ConnExt as _};
-use crate::model::{Acl, ErrorKind, EventKind, Mode, Multi, Version};
 
 pub async fn get_watch_fires_for_new_data(b: Bench) {
     b.make("/a", "old").await;

@@ -2,9 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
+use zkcells::{Acl, ConnExt as _, ErrorKind, Perms, Version};
+
 use super::Bench;
-use crate::conn::ConnExt as _;
-use crate::model::{Acl, ErrorKind, Perms, Version};
 
 pub async fn set_needs_a_node(b: Bench) {
     let err = b.refused(b.conn.set(b.at("/none"), "", Version::Any).await, ErrorKind::NoNode);

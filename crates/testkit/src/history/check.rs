@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells::{ErrorKind, ZkPath};
 
 use super::record::{CallOutcome, RecordedCall, Requested};
 use super::register::{RegisterStep, WriteResult};
 use super::report::{Fault, Report, Violation};
 use super::search::{Operation, SearchResult, find_order};
-use crate::model::{ErrorKind, ZkPath};
 
 /// The time limit of the search for an order, per node.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -264,10 +264,10 @@ fn shown_by(calls: &[&RecordedCall], write: &RecordedCall) -> Option<i64> {
 mod tests {
     use std::sync::Arc;
 
+    use zkcells::{ConnExt as _, MemoryConn, Mode, Stat, Version};
+
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::model::{Mode, Stat, Version};
-    use crate::testing::history::History;
+    use crate::history::History;
 
     /// A history of one node, written by hand.
     struct ByHand(History);

@@ -3,9 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
+use zkcells::conn::plumbing::{Op, Reply, Request};
+use zkcells::{Conn, Error, ErrorKind, Mode, MultiOp, Pending};
+
 use super::record::{CallOutcome, History, Requested};
-use crate::conn::{Conn, Pending};
-use crate::model::{Error, ErrorKind, Mode, MultiOp, Op, Reply, Request};
 
 /// A connection that records its calls in a [`History`]. Created by [`History::conn`].
 ///

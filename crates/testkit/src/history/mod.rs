@@ -1,13 +1,13 @@
 //! Records histories of requests and replies, and checks them against the contract.
 //!
 //! A [`History`] records all calls on its [connections](History::conn). [`check`](History::check)
-//! then decides whether the contract of [`Conn`](crate::Conn) allows that history. A [`Workload`]
+//! then decides whether the contract of [`Conn`](zkcells::Conn) allows that history. A [`Workload`]
 //! creates one: clients that write and read a few nodes at random, while the test injects faults.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
 //! use std::sync::Arc;
-//! use zkcells::testing::history::Workload;
+//! use zkcells_testkit::history::Workload;
 //! use zkcells::{Conn, Error, MemoryQuorum};
 //! let quorum = MemoryQuorum::new();
 //! let connect = |_| {

@@ -2,19 +2,18 @@
 //!
 //! Each `RecordedCall` has a request, an outcome, and start and end times on a logical clock.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use zkcells::{Conn, ErrorKind, Stat, Version, ZkPath};
 
-use super::HistoryConn;
-use super::check;
 use super::check::leaves_open;
 use super::report::Report;
-use crate::conn::Conn;
-use crate::model::{ErrorKind, Stat, Version, ZkPath};
+use super::{HistoryConn, check};
 
 /// The requests for some nodes, and their replies.
 ///
@@ -24,7 +23,7 @@ use crate::model::{ErrorKind, Stat, Version, ZkPath};
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
 /// use std::sync::Arc;
-/// use zkcells::testing::history::History;
+/// use zkcells_testkit::history::History;
 /// use zkcells::{ConnExt, MemoryConn, Mode};
 /// let history = History::new();
 /// let conn = history.conn(Arc::new(MemoryConn::new()));

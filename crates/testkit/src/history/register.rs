@@ -2,7 +2,7 @@
 //!
 //! The checker tries orders of the recorded calls. `step` decides whether a call can come next.
 
-use crate::model::{ErrorKind, Version};
+use zkcells::{ErrorKind, Version};
 
 /// The state of a node: its version and a number that identifies its data. `None` if the node is absent.
 pub(super) type Held = Option<(i32, usize)>;

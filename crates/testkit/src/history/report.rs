@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::model::ZkPath;
+use zkcells::ZkPath;
 
 /// Statistics of a [`History`](super::History), and its violations of the contract.
 #[derive(Clone, Debug, Default)]

@@ -133,9 +133,10 @@ impl Timeline {
 
 #[cfg(test)]
 mod tests {
+    use zkcells::Version;
+
     use super::*;
-    use crate::model::Version;
-    use crate::testing::history::register::WriteResult;
+    use crate::history::register::WriteResult;
 
     fn random_step() -> RegisterStep {
         let (data, version) = (fastrand::usize(..2), Version::Any);

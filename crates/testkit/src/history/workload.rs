@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use futures::future::{join, join_all, try_join_all};
 use parking_lot::Mutex;
+use zkcells::{Conn, ConnExt as _, Deadline, Error, ErrorKind, Mode, Version, ZkPath, tree};
 
 use super::check::leaves_open;
 use super::{History, HistoryConn};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Deadline, Error, ErrorKind, Mode, Version, ZkPath};
-use crate::tree;
 
 /// The maximum number of writes of unknown outcome on one node. More would make the search too slow.
 const MAX_UNKNOWN: usize = 6;

@@ -12,11 +12,11 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::watch;
+use zkcells_wire::{Hidden, frame};
 
 use super::faults::{Direction, ProxyState};
 use super::interceptor::{FrameAction, Interceptor, Payload};
 use super::queue::{CountedFault, DeliveryQueue, QueueItem, Sender};
-use crate::wire::{Hidden, frame};
 
 /// How a connection is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use zkcells_wire::{ClientFrame, ConnectRequest, ConnectResponse, Hidden, Request, frame};
 
 use super::faults::ProxyState;
-use crate::wire::{ClientFrame, ConnectRequest, ConnectResponse, Hidden, Request, frame};
 
 /// How long a server may take to end a session.
 const TIMEOUT: Duration = Duration::from_secs(10);

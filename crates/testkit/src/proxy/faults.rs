@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
+use zkcells::fault::{FaultCounts, OpKind, Target};
+use zkcells_wire::Request;
 
 use super::connection::{BreakKind, Live};
 use super::log::Log;
-use crate::model::fault::{FaultCounts, OpKind, Target};
-use crate::wire::Request;
 
 /// A direction of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -116,7 +116,7 @@ impl ProxyState {
     }
 
     /// The sessions of all connections, with their passwords.
-    pub(super) fn credentials(&self) -> Vec<(i64, crate::wire::Hidden)> {
+    pub(super) fn credentials(&self) -> Vec<(i64, zkcells_wire::Hidden)> {
         self.live.lock().1.values().filter_map(Live::session).collect()
     }
 

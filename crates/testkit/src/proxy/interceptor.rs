@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
+use zkcells::fault::{OpKind, take};
+use zkcells_wire::{
+    ClientFrame, ConnectRequest, ConnectResponse, Dialogue, ErrorCode, OpCode, Request, Response,
+    ServerFrame, frame, xid,
+};
 
 use super::connection::Live;
 use super::faults::{Direction, ProxyState, kind_of};
 use super::log::{Fate, LogEntry};
 use super::queue::CountedFault;
-use crate::model::fault::{OpKind, take};
-use crate::wire::{
-    ClientFrame, ConnectRequest, ConnectResponse, Dialogue, ErrorCode, OpCode, Request, Response,
-    ServerFrame, frame, xid,
-};
 
 /// The next piece of a stream.
 pub(super) enum Payload {

@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use zkcells::fault::OpKind;
+use zkcells_wire::{ErrorCode, OpCode};
+
 use super::faults::Direction;
-use crate::model::fault::OpKind;
-use crate::wire::{ErrorCode, OpCode};
 
 /// The maximum number of frames in the log.
 const CAPACITY: usize = 10_000;
@@ -43,7 +44,7 @@ impl LogEntry {
 
     /// Whether it is a watch event.
     pub fn is_event(&self) -> bool {
-        self.direction == Direction::ToClient && self.xid == crate::wire::xid::EVENT
+        self.direction == Direction::ToClient && self.xid == zkcells_wire::xid::EVENT
     }
 }
 

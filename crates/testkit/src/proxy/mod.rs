@@ -7,7 +7,7 @@
 //!
 //! ```no_run
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-//! use zkcells::testing::proxy::{FaultProxy, OpKind};
+//! use zkcells_testkit::proxy::{FaultProxy, OpKind};
 //! use zkcells::{ConnExt, Mode, SessionOptions, ZkConn};
 //! let proxy = FaultProxy::to("127.0.0.1:2181").await?;
 //! let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await?;
@@ -36,7 +36,7 @@
 //! | [`give_another_session`](FaultProxy::give_another_session) | a client asks for its session and gets a new session | [`another_session`](FaultCounts::another_session) |
 //! | [`end_sessions`](FaultProxy::end_sessions) | sessions really expire | [`ended`](FaultCounts::ended) |
 //!
-//! A [`MemoryConn`](crate::MemoryConn) has methods of the same names, for tests without servers.
+//! A [`MemoryConn`](zkcells::MemoryConn) has methods of the same names, for tests without servers.
 //!
 //! Four-letter words pass, too. Only faults of whole connections affect them, and only `refused`
 //! counts them.
@@ -54,17 +54,17 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+pub use faults::Direction;
+use faults::ProxyState;
+pub use log::{Fate, LogEntry};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
-
-pub use crate::model::fault::{FaultCounts, OpKind, Target};
+pub use zkcells::fault::{FaultCounts, OpKind, Target};
+use zkcells::{Error, ErrorKind};
 #[doc(inline)]
-pub use crate::wire::{ErrorCode, OpCode};
-pub use faults::Direction;
-pub use log::{Fate, LogEntry};
-
-use crate::model::{Error, ErrorKind};
-use faults::ProxyState;
+pub use zkcells_wire::ErrorCode;
+#[doc(inline)]
+pub use zkcells_wire::OpCode;
 
 /// How long [`FaultProxy::until`] waits.
 const UNTIL: Duration = Duration::from_secs(30);
@@ -131,7 +131,7 @@ impl FaultProxy {
     /// Waits until `enough` accepts the numbers of faults.
     ///
     /// ```no_run
-    /// # async fn f(proxy: zkcells::testing::proxy::FaultProxy) {
+    /// # async fn f(proxy: zkcells_testkit::proxy::FaultProxy) {
     /// proxy.down();
     /// proxy.until(|counts| counts.cut == 1 && counts.refused > 0).await;
     /// # }

@@ -11,11 +11,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
+use zkcells::fault::FaultCounts;
+use zkcells_wire::frame;
 
 use super::connection::{BreakKind, Live};
 use super::faults::{Direction, ProxyState};
-use crate::model::fault::FaultCounts;
-use crate::wire::frame;
 
 /// The maximum number of queued frames. Beyond it, senders wait.
 const CAPACITY: usize = 4096;

@@ -1,13 +1,13 @@
 //! Servers for one test, which it can stop, kill, and partition.
 //!
-//! All tests share [`LocalCells`](crate::testing::cells::LocalCells). An [`Ensemble`] is for tests
+//! All tests share [`LocalCells`](crate::cells::LocalCells). An [`Ensemble`] is for tests
 //! that break servers. It takes a few seconds to start, so tests that repair what they break may
 //! share one. For faults between clients and a server, use a
-//! [`FaultProxy`](crate::testing::proxy::FaultProxy).
+//! [`FaultProxy`](crate::proxy::FaultProxy).
 //!
 //! ```no_run
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-//! use zkcells::testing::servers::Ensemble;
+//! use zkcells_testkit::servers::Ensemble;
 //! use zkcells::{ConnExt, SessionOptions, ZkConn};
 //! let ensemble = Ensemble::start(3).await?;
 //! let conn = ZkConn::connect(&ensemble.addrs(), SessionOptions::default()).await?;
@@ -45,14 +45,12 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 pub use four_letter_words::{Mode, ServerInfo, ask};
-
-use crate::model::Error;
 use links::Links;
 use process::Process;
 use run::EnsembleRun;
+use tokio::time::{Instant, sleep};
+use zkcells::Error;
 
 /// The name of the only cell in the cell map of an ensemble.
 const CELL: &str = "ensemble";
@@ -99,7 +97,7 @@ impl Ensemble {
         Self::launch(servers, properties, settings, "new").await
     }
 
-    /// Like [`start`](Self::start), with an age as in [`MemoryQuorum::with_age`](crate::MemoryQuorum::with_age).
+    /// Like [`start`](Self::start), with an age as in [`MemoryQuorum::with_age`](zkcells::MemoryQuorum::with_age).
     ///
     /// Only `/apps/main` depends on whether `seed` is odd. The nodes `/apps/old/0` to `/apps/old/31` are always two
     /// writes below `i32::MAX` child creates and versions, and `/apps/old/minus-two-0` and so on have version -2.

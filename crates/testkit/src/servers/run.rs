@@ -2,12 +2,14 @@
 //!
 //! `cells/up` starts the servers. A `cells/keep` child process cleans up when the test process exits.
 
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Output, Stdio};
 
-use crate::model::{Error, ErrorKind};
-use crate::testing::cells::fresh_root;
+use zkcells::{Error, ErrorKind};
+
+use crate::cells::fresh_root;
 
 /// The servers of one directory. Dropping it stops them and deletes the directory.
 pub(super) struct EnsembleRun {

@@ -1,5 +1,5 @@
 //! What the test server and the gateway share.
 
-pub(crate) mod outbox;
-pub(crate) mod status;
-pub(crate) mod watch_table;
+pub mod outbox;
+pub mod status;
+pub mod watch_table;

@@ -7,14 +7,14 @@ use bytes::{BufMut as _, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::wire::code::ErrorCode;
-use crate::wire::event::WatchEvent;
-use crate::wire::raw;
-use crate::wire::response::Response;
+use crate::code::ErrorCode;
+use crate::event::WatchEvent;
+use crate::raw;
+use crate::response::Response;
 
 /// The frames for one client, in order.
 #[derive(Default)]
-pub(crate) struct Outbox {
+pub struct Outbox {
     unsent: Mutex<UnsentFrames>,
     /// Wakes the task that sends the frames.
     arrived: Notify,
@@ -28,7 +28,8 @@ struct UnsentFrames {
 
 /// Whether and when the connection ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ConnectionEnd {
+pub enum ConnectionEnd {
+    /// The connection stays open.
     #[default]
     Open,
     /// The connection ends when all frames are sent.
@@ -42,22 +43,22 @@ impl Outbox {
     const MAX_UNSENT_BYTES: usize = 64 << 20;
 
     /// Adds a payload that is not a reply to a request.
-    pub(crate) fn payload(&self, payload: &[u8]) {
+    pub fn payload(&self, payload: &[u8]) {
         self.push(|to| raw::put_frame(to, |to| to.put_slice(payload)));
     }
 
     /// Adds the reply to a request, from the connection's own task.
-    pub(crate) fn reply(&self, xid: i32, zxid: i64, result: &Result<Response, ErrorCode>) {
+    pub fn reply(&self, xid: i32, zxid: i64, result: &Result<Response, ErrorCode>) {
         self.push(|to| raw::put_reply(to, xid, zxid, result));
     }
 
     /// Adds the reply to a failed SASL message.
-    pub(crate) fn sasl_failed(&self, xid: i32) {
+    pub fn sasl_failed(&self, xid: i32) {
         self.push(|to| raw::put_sasl_failure(to, xid));
     }
 
     /// Adds a watch event.
-    pub(crate) fn event(&self, zxid: i64, event: &WatchEvent) {
+    pub fn event(&self, zxid: i64, event: &WatchEvent) {
         self.push(|to| raw::put_event(to, zxid, event));
         let mut unsent = self.unsent.lock();
         if unsent.frames.len() > Self::MAX_UNSENT_BYTES {
@@ -68,7 +69,7 @@ impl Outbox {
     }
 
     /// Ends the connection.
-    pub(crate) fn end(&self, end: ConnectionEnd) {
+    pub fn end(&self, end: ConnectionEnd) {
         let mut unsent = self.unsent.lock();
         unsent.end = unsent.end.max(end);
         drop(unsent);
@@ -76,25 +77,25 @@ impl Outbox {
     }
 
     /// Moves all frames into `to`, which must be empty. Returns whether and when the connection ends.
-    pub(crate) fn take(&self, to: &mut BytesMut) -> ConnectionEnd {
+    pub fn take(&self, to: &mut BytesMut) -> ConnectionEnd {
         let mut unsent = self.unsent.lock();
         std::mem::swap(&mut unsent.frames, to);
         unsent.end
     }
 
     /// Whether the connection stays open, and has at most `limit` unsent bytes.
-    pub(crate) fn has_room(&self, limit: usize) -> bool {
+    pub fn has_room(&self, limit: usize) -> bool {
         let unsent = self.unsent.lock();
         unsent.end == ConnectionEnd::Open && unsent.frames.len() <= limit
     }
 
     /// Waits until there may be new frames or an end.
-    pub(crate) async fn changed(&self) {
+    pub async fn changed(&self) {
         self.arrived.notified().await;
     }
 
     /// Waits until the connection must end as `end` says, or sooner.
-    pub(crate) async fn ended(&self, end: ConnectionEnd) {
+    pub async fn ended(&self, end: ConnectionEnd) {
         while self.unsent.lock().end < end {
             self.changed().await;
         }

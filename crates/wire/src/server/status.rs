@@ -4,12 +4,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::wire::code::OpCode;
+use crate::code::OpCode;
 
 /// What a member of an ensemble is doing. It prints as in the reply to `srvr`, such as `read-only`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[cfg_attr(not(feature = "serve"), allow(unreachable_pub, reason = "`serve` exports it"))]
 pub enum MemberMode {
     /// It is the only member, and serves clients.
     Standalone,
@@ -40,48 +38,68 @@ impl fmt::Display for MemberMode {
 
 /// Server statistics for monitoring tools.
 #[derive(Clone, Debug)]
-pub(crate) struct ServerStatus {
-    pub(crate) version: String,
-    pub(crate) mode: MemberMode,
+pub struct ServerStatus {
+    /// The version that the server reports.
+    pub version: String,
+    /// Its role.
+    pub mode: MemberMode,
     /// `None` for a gateway, which has no tree of its own.
-    pub(crate) tree: Option<TreeStatus>,
-    pub(crate) watches: usize,
-    pub(crate) received: u64,
-    pub(crate) sent: u64,
-    pub(crate) tick: Duration,
+    pub tree: Option<TreeStatus>,
+    /// The number of watches.
+    pub watches: usize,
+    /// The number of packets received.
+    pub received: u64,
+    /// The number of packets sent.
+    pub sent: u64,
+    /// ZooKeeper's `tickTime`.
+    pub tick: Duration,
     /// The shortest and the longest session timeout, in milliseconds.
-    pub(crate) session_timeouts: (i64, i64),
-    pub(crate) connections: Vec<ConnectionStatus>,
+    pub session_timeouts: (i64, i64),
+    /// The open connections.
+    pub connections: Vec<ConnectionStatus>,
 }
 
 /// The size and the last transaction of a tree.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TreeStatus {
-    pub(crate) zxid: i64,
-    pub(crate) nodes: usize,
-    pub(crate) ephemerals: usize,
-    pub(crate) bytes: usize,
+pub struct TreeStatus {
+    /// The last transaction.
+    pub zxid: i64,
+    /// The number of nodes.
+    pub nodes: usize,
+    /// The number of ephemeral nodes.
+    pub ephemerals: usize,
+    /// The approximate size of the tree.
+    pub bytes: usize,
 }
 
 /// A connection with a session. Times are in milliseconds since 1970.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ConnectionStatus {
-    pub(crate) session: i64,
-    pub(crate) address: SocketAddr,
+pub struct ConnectionStatus {
+    /// The session id.
+    pub session: i64,
+    /// The address of the client.
+    pub address: SocketAddr,
     /// The session timeout in milliseconds.
-    pub(crate) timeout: i64,
-    pub(crate) established: i64,
-    pub(crate) received: u64,
-    pub(crate) sent: u64,
-    pub(crate) last_op: Option<OpCode>,
-    pub(crate) last_xid: i32,
-    pub(crate) last_zxid: i64,
+    pub timeout: i64,
+    /// When it connected, in milliseconds since 1970.
+    pub established: i64,
+    /// The number of packets received.
+    pub received: u64,
+    /// The number of packets sent.
+    pub sent: u64,
+    /// The last operation.
+    pub last_op: Option<OpCode>,
+    /// The number of the last request.
+    pub last_xid: i32,
+    /// The zxid of the last reply.
+    pub last_zxid: i64,
     /// 0 before the first reply.
-    pub(crate) last_reply: i64,
+    pub last_reply: i64,
 }
 
 impl ConnectionStatus {
-    pub(crate) fn new(session: i64, address: SocketAddr, timeout: i64, established: i64) -> Self {
+    /// Returns the status of a connection without requests.
+    pub fn new(session: i64, address: SocketAddr, timeout: i64, established: i64) -> Self {
         ConnectionStatus {
             session,
             address,
@@ -99,13 +117,15 @@ impl ConnectionStatus {
 
 /// A session, as one member sees it.
 #[derive(Clone, Debug)]
-pub(crate) struct SessionStatus {
-    pub(crate) id: i64,
+pub struct SessionStatus {
+    /// The session id.
+    pub id: i64,
     /// When it expires without another request, in milliseconds since 1970.
-    pub(crate) expiry: i64,
+    pub expiry: i64,
     /// The client's address, if it is connected to this member.
-    pub(crate) address: Option<SocketAddr>,
-    pub(crate) ephemerals: Vec<String>,
+    pub address: Option<SocketAddr>,
+    /// The paths of its ephemeral nodes.
+    pub ephemerals: Vec<String>,
     /// The paths of its watches at this member, without child watches.
-    pub(crate) watches: Vec<String>,
+    pub watches: Vec<String>,
 }

@@ -3,28 +3,30 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use crate::model::{EventKind, Stat};
-use crate::wire::code::ErrorCode;
-use crate::wire::request::Request;
+use crate::code::ErrorCode;
+use crate::request::Request;
+use crate::{EventKind, Stat};
 
 /// The watches of one client on one path, as bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Kinds(u8);
+pub struct Kinds(u8);
 
 impl Kinds {
-    pub(crate) const NONE: Kinds = Kinds(0);
+    /// No watch.
+    pub const NONE: Kinds = Kinds(0);
     /// A one-shot data watch.
-    pub(crate) const DATA: Kinds = Kinds(1);
+    pub const DATA: Kinds = Kinds(1);
     /// A one-shot child watch.
-    pub(crate) const CHILDREN: Kinds = Kinds(2);
+    pub const CHILDREN: Kinds = Kinds(2);
     /// A persistent watch: 4 stands for events of the node, and 8 for its list of children.
-    pub(crate) const PERSISTENT: Kinds = Kinds(4 | 8);
+    pub const PERSISTENT: Kinds = Kinds(4 | 8);
     /// A persistent recursive watch: events of the node and of all nodes below it.
-    pub(crate) const RECURSIVE: Kinds = Kinds(16);
-    pub(crate) const ANY: Kinds = Kinds(31);
+    pub const RECURSIVE: Kinds = Kinds(16);
+    /// Watches of all kinds.
+    pub const ANY: Kinds = Kinds(31);
 
     /// Decodes the watcher type of `checkWatches` and `removeWatches`. Versions before 3.9 know fewer types.
-    pub(crate) fn of(number: i32, is_3_9: bool) -> Result<Kinds, ErrorCode> {
+    pub fn of(number: i32, is_3_9: bool) -> Result<Kinds, ErrorCode> {
         Ok(match number {
             1 => Kinds::CHILDREN,
             2 => Kinds::DATA,
@@ -36,26 +38,33 @@ impl Kinds {
     }
 
     /// Whether `self` has any of the kinds in `other`.
-    pub(crate) fn has(self, other: Kinds) -> bool {
+    pub fn has(self, other: Kinds) -> bool {
         self.0 & other.0 != 0
     }
 
-    pub(crate) fn with(self, other: Kinds) -> Kinds {
+    /// Returns the union.
+    pub fn with(self, other: Kinds) -> Kinds {
         Kinds(self.0 | other.0)
     }
 
-    pub(crate) fn without(self, other: Kinds) -> Kinds {
+    /// Returns the difference.
+    pub fn without(self, other: Kinds) -> Kinds {
         Kinds(self.0 & !other.0)
     }
 }
 
 /// One of the lists in a `setWatches`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum List {
+pub enum List {
+    /// Data watches on existing nodes.
     Data,
+    /// Watches on missing nodes.
     Exist,
+    /// Child watches.
     Child,
+    /// Persistent watches.
     Persistent,
+    /// Recursive watches.
     Recursive,
 }
 
@@ -63,7 +72,8 @@ impl List {
     const ALL: [List; 5] =
         [List::Data, List::Exist, List::Child, List::Persistent, List::Recursive];
 
-    pub(crate) fn kinds(self) -> Kinds {
+    /// Returns the kind of the watches in this list.
+    pub fn kinds(self) -> Kinds {
         match self {
             List::Data | List::Exist => Kinds::DATA,
             List::Child => Kinds::CHILDREN,
@@ -73,7 +83,7 @@ impl List {
     }
 
     /// Returns the event that a watch has missed, given its node's `stat` and the last zxid that it has seen.
-    pub(crate) fn missed(self, stat: Option<Stat>, since: i64) -> Option<EventKind> {
+    pub fn missed(self, stat: Option<Stat>, since: i64) -> Option<EventKind> {
         match (self, stat) {
             (List::Data | List::Child, None) => Some(EventKind::Deleted),
             (List::Data, Some(stat)) => (stat.mzxid > since).then_some(EventKind::DataChanged),
@@ -86,7 +96,7 @@ impl List {
 
 /// The watches of a `setWatches`.
 #[derive(Debug, Default)]
-pub(crate) struct WatchLists(Vec<(List, String)>);
+pub struct WatchLists(Vec<(List, String)>);
 
 impl FromIterator<(List, String)> for WatchLists {
     fn from_iter<I: IntoIterator<Item = (List, String)>>(watches: I) -> Self {
@@ -96,7 +106,7 @@ impl FromIterator<(List, String)> for WatchLists {
 
 impl WatchLists {
     /// Returns the watches and the zxid of a `setWatches` or `setWatches2`.
-    pub(crate) fn of(request: Request) -> Option<(WatchLists, i64)> {
+    pub fn of(request: Request) -> Option<(WatchLists, i64)> {
         let (lists, since) = match request {
             Request::SetWatches { relative_zxid, data, exist, child } => {
                 ([data, exist, child, Vec::new(), Vec::new()], relative_zxid)
@@ -112,18 +122,18 @@ impl WatchLists {
         Some((watches.collect(), since))
     }
 
-    pub(crate) fn into_paths(self) -> impl DoubleEndedIterator<Item = (List, String)> {
+    /// Returns each path with its list.
+    pub fn into_paths(self) -> impl DoubleEndedIterator<Item = (List, String)> {
         self.0.into_iter()
     }
 
-    #[cfg(feature = "serve")]
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (List, &String)> {
+    /// Borrows each path with its list.
+    pub fn iter(&self) -> impl Iterator<Item = (List, &String)> {
         self.0.iter().map(|(list, path)| (*list, path))
     }
 
     /// Returns requests that set these watches. Each is short enough for a server, even with longer paths.
-    #[cfg(feature = "serve")]
-    pub(crate) fn into_requests(self, relative_zxid: i64) -> Vec<Request> {
+    pub fn into_requests(self, relative_zxid: i64) -> Vec<Request> {
         const MAX_PATHS: usize = 1000;
         const MAX_BYTES: usize = 128 << 10;
         let (mut requests, mut watches) = (Vec::new(), self.0.into_iter().peekable());
@@ -150,7 +160,7 @@ impl WatchLists {
 
 /// All watches, by path and by session.
 #[derive(Debug, Default)]
-pub(crate) struct WatchTable {
+pub struct WatchTable {
     by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
     by_session: HashMap<i64, HashSet<Arc<str>>>,
     /// The number of recursive watches.
@@ -159,44 +169,46 @@ pub(crate) struct WatchTable {
 
 impl WatchTable {
     /// The number of watched paths, counted for each session.
-    #[cfg(feature = "serve")]
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.by_session.values().map(HashSet::len).sum()
     }
 
     /// Returns the watches of `session`.
-    pub(crate) fn of(&self, session: i64) -> impl Iterator<Item = (&str, Kinds)> {
+    pub fn of(&self, session: i64) -> impl Iterator<Item = (&str, Kinds)> {
         let paths = self.by_session.get(&session).into_iter().flatten();
         paths.map(move |path| (&**path, self.kinds_of(session, path)))
     }
 
     /// Counts the watches of `session` as `mntr` does: a persistent watch is on the data and on the children.
-    pub(crate) fn watches_of(&self, session: i64) -> usize {
+    pub fn watches_of(&self, session: i64) -> usize {
         self.of(session).map(|(_, kinds)| kinds.0.count_ones() as usize).sum()
     }
 
-    pub(crate) fn count_of(&self, session: i64) -> usize {
+    /// Returns how many paths `session` watches.
+    pub fn count_of(&self, session: i64) -> usize {
         self.by_session.get(&session).map_or(0, HashSet::len)
     }
 
-    pub(crate) fn add(&mut self, session: i64, path: &str, kinds: Kinds) {
+    /// Adds watches of `session` on `path`.
+    pub fn add(&mut self, session: i64, path: &str, kinds: Kinds) {
         let old = self.kinds_of(session, path);
         self.set(session, path, old.with(kinds));
     }
 
     /// Removes some kinds of watches. Returns whether any of them existed.
-    pub(crate) fn remove(&mut self, session: i64, path: &str, kinds: Kinds) -> bool {
+    pub fn remove(&mut self, session: i64, path: &str, kinds: Kinds) -> bool {
         let old = self.kinds_of(session, path);
         self.set(session, path, old.without(kinds));
         old.has(kinds)
     }
 
-    pub(crate) fn has(&self, session: i64, path: &str, kinds: Kinds) -> bool {
+    /// Whether `session` has one of `kinds` on `path`.
+    pub fn has(&self, session: i64, path: &str, kinds: Kinds) -> bool {
         self.kinds_of(session, path).has(kinds)
     }
 
     /// Removes all watches of a session, and returns them.
-    pub(crate) fn end(&mut self, session: i64) -> Vec<(Arc<str>, Kinds)> {
+    pub fn end(&mut self, session: i64) -> Vec<(Arc<str>, Kinds)> {
         let mut ended = Vec::new();
         for path in self.by_session.remove(&session).unwrap_or_default() {
             if let Some(sessions) = self.by_path.get_mut(&path) {
@@ -212,19 +224,17 @@ impl WatchTable {
     }
 
     /// Whether a session watches exactly this path.
-    #[cfg(feature = "serve")]
-    pub(crate) fn is_watched(&self, path: &str) -> bool {
+    pub fn is_watched(&self, path: &str) -> bool {
         self.by_path.contains_key(path)
     }
 
     /// Returns the watched paths.
-    #[cfg(feature = "serve")]
-    pub(crate) fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
         self.by_path.keys()
     }
 
     /// Returns the sessions to notify of an event, each once, and removes the one-shot watches that fired.
-    pub(crate) fn fire(&mut self, path: &str, kind: EventKind) -> Vec<i64> {
+    pub fn fire(&mut self, path: &str, kind: EventKind) -> Vec<i64> {
         let mut fired = Vec::new();
         if self.by_path.is_empty() {
             return fired;

@@ -1,7 +1,7 @@
 //! Runs the child command of `zk lock`, `elect` and `queue work` while the lock, leadership or claim is held.
 //!
 //! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The
-//! module `sys::group` starts and signals the processes.
+//! module `zkcells_os::group` starts and signals the processes.
 
 use std::fs::File;
 use std::io::IsTerminal as _;
@@ -11,23 +11,22 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::try_join;
 use tokio::time::sleep;
+use zkcells::recipes::{Grant, Guard, Released};
+use zkcells::{Conn, Deadline, Error, ErrorKind, Loss, ZkPath};
+use zkcells_data::inspect::item::session;
+use zkcells_data::inspect::who;
+use zkcells_data::inspect::who::Finding;
 
 use super::signals::{SignalHandler, Signals};
-use crate::cli::context::Context;
-use crate::cli::exit::{FAILED, LOST, Stop, lost_error};
-use crate::cli::input::args::RunArgs;
-use crate::cli::term::describe::{owner_text, since};
-use crate::cli::term::log;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::print_message;
-use crate::conn::Conn;
-use crate::inspect::item::session;
-use crate::inspect::who::{self, Finding};
-use crate::model::{Deadline, Error, ErrorKind, Loss, ZkPath};
-use crate::recipes::{Grant, Guard, Released};
-use crate::sys;
+use crate::context::Context;
+use crate::exit::{FAILED, LOST, Stop, lost_error};
+use crate::input::args::RunArgs;
 use crate::sys::group::{KillScope, ProcessGroup};
 use crate::sys::signals::Signal;
+use crate::term::describe::{owner_text, since};
+use crate::term::log;
+use crate::term::names::display_name;
+use crate::term::output::print_message;
 
 /// How long before an unrenewed lease expires the command gets TERM, unless the session timeout is short.
 const MAX_GRACE: Duration = Duration::from_secs(2);
@@ -173,7 +172,7 @@ pub(crate) async fn supervise(
 
 /// Returns `deadline` on the clock that this process shares with the supervisor.
 fn since_boot(deadline: Deadline) -> Duration {
-    sys::since_boot().saturating_add(deadline.remaining())
+    zkcells_os::since_boot().saturating_add(deadline.remaining())
 }
 
 /// Waits for `acquire`. If that takes long, the current holder is shown on the terminal.
@@ -280,9 +279,7 @@ impl Monitor<'_> {
     fn handle_loss(&mut self, loss: Loss) {
         self.kill_at = self.kill_at.min(match loss {
             Loss::Unproven => self.lease_end,
-            Loss::Deleted | Loss::SessionEnded | Loss::Released => {
-                self.lease_end.min(Deadline::after(GRACE_AFTER_LOSS))
-            }
+            _ => self.lease_end.min(Deadline::after(GRACE_AFTER_LOSS)),
         });
         if self.lost.is_none() {
             self.lost = Some(loss);

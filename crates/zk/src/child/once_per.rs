@@ -18,20 +18,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
+use zkcells::recipes::{Grant, Guard, Owner};
+use zkcells::unstable::if_exists;
+use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
+use zkcells_data::inspect::who::LAST_RUN;
 
 use super::guarded;
 use super::supervisor::report_spawn_error;
-use crate::cli::context::Context;
-use crate::cli::exit::{SKIPPED, Stop};
-use crate::cli::input::args::RunArgs;
-use crate::cli::term::describe::{short_text, time};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::print_message;
-use crate::conn::ConnExt as _;
-use crate::inspect::who::LAST_RUN;
-use crate::model::{Error, ErrorKind, Mode, Multi, Version, ZkPath, if_exists};
-use crate::recipes::{Grant, Guard, Json as _, Owner};
+use crate::context::Context;
+use crate::exit::{SKIPPED, Stop};
+use crate::input::args::RunArgs;
 use crate::sys::command::find_program;
+use crate::term::describe::{short_text, time};
+use crate::term::names::display_name;
+use crate::term::output::print_message;
 
 /// How often the record is read and written before a transient error is reported.
 const MAX_ATTEMPTS: u32 = 10;
@@ -53,6 +53,17 @@ struct LastRun {
     started: bool,
     #[serde(flatten)]
     owner: Owner,
+}
+
+impl LastRun {
+    fn from_json(data: &[u8]) -> Option<Self> {
+        serde_json::from_slice(data).ok()
+    }
+
+    fn to_json(&self) -> Vec<u8> {
+        // Strings and numbers always convert to JSON.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
 }
 
 impl LastRun {
@@ -181,7 +192,7 @@ where
 
 /// Records that the command was started, unless an operator or the command has deleted the record.
 async fn confirm_start(lock: &Grant, record: &ZkPath) -> Result<(), Error> {
-    let Some(node) = if_exists(lock.conn.get(record).await)? else { return Ok(()) };
+    let Some(node) = if_exists(lock.session_conn().get(record).await)? else { return Ok(()) };
     let Some(last) = LastRun::from_json(&node.data) else { return Ok(()) };
     let data = LastRun { started: true, ..last }.to_json();
     lock.multi_on_primary(Multi::new().set(record, data, Version::Exact(node.stat.version)))
@@ -196,10 +207,10 @@ async fn try_claim(
     owner: &Owner,
 ) -> Result<Option<LastRun>, Error> {
     // Only a write shows the servers' clock.
-    let own_data = lock.conn.get(lock.path()).await?.data;
-    let own_node = lock.conn.set(lock.path(), own_data, Version::Any);
-    let directory = lock.conn.get(record.parent().unwrap_or_else(ZkPath::root));
-    let node = lock.conn.get(record);
+    let own_data = lock.session_conn().get(lock.path()).await?.data;
+    let own_node = lock.session_conn().set(lock.path(), own_data, Version::Any);
+    let directory = lock.session_conn().get(record.parent().unwrap_or_else(ZkPath::root));
+    let node = lock.session_conn().get(record);
     let own_node = own_node.await?;
     let now = own_node.mtime;
     let lock_created_ms = directory.await?.stat.ctime;
@@ -247,12 +258,13 @@ fn is_transient(err: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::SessionOptions;
-    use crate::conn::{MemoryConn, MemoryQuorum};
-    use crate::model::fault::OpKind;
-    use crate::recipes::Lock;
     use std::sync::Arc;
+
+    use zkcells::fault::OpKind;
+    use zkcells::recipes::Lock;
+    use zkcells::{MemoryConn, MemoryQuorum, SessionOptions};
+
+    use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
 
@@ -375,7 +387,7 @@ mod tests {
         let copy = Arc::new(MemoryConn::new());
         copy.quorum().advance(later);
         let data = original.get(&record).await.unwrap().data;
-        crate::tree::create_all(&copy, &record, data, Mode::Persistent).await.unwrap();
+        zkcells::tree::create_all(&copy, &record, data, Mode::Persistent).await.unwrap();
         claim(&Lock::new(copy, "/job").acquire().await.unwrap(), &record, HOUR).await
     }
 

@@ -3,11 +3,12 @@
 use std::ffi::OsStr;
 use std::io;
 
-use crate::cli::exit::{FAILED, NOT_EXECUTABLE, NOT_FOUND};
-use crate::cli::term::output::print_error;
-use crate::model::{Error, ErrorKind};
+use zkcells::{Error, ErrorKind};
+
+use crate::exit::{FAILED, NOT_EXECUTABLE, NOT_FOUND};
 pub(crate) use crate::sys::supervisor::SuperviseArgs;
 use crate::sys::supervisor::supervise;
+use crate::term::output::print_error;
 
 /// Runs the command of `args`, and returns its exit code.
 pub(crate) fn run(args: SuperviseArgs) -> u8 {

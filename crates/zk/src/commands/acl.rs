@@ -3,20 +3,21 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, Version, ZkPath, tree};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::acl::{parse_acl, split_entries};
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target::{self, NodeTarget};
-use crate::cli::term::names::{self, display_name};
-use crate::cli::term::observed::ObservedConn;
-use crate::cli::term::progress::Progress;
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{Acl, Error, ErrorKind, Perms, Version, ZkPath};
-use crate::tree;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::acl::{parse_acl, split_entries};
+use crate::input::args::PathArgs;
+use crate::input::target;
+use crate::input::target::NodeTarget;
+use crate::term::names;
+use crate::term::names::display_name;
+use crate::term::observed::ObservedConn;
+use crate::term::progress::Progress;
 
 /// How many ACLs are read or written at the same time.
 const MAX_CONCURRENT_UPDATES: usize = 256;
@@ -227,7 +228,11 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> Vec<NodeTar
             let walked = tree::walk_partial(&conn, &target.path).await;
             // An unlistable node is still changed, because the change may make it listable.
             let walked = walked.or_else(|err| match err.kind() {
-                ErrorKind::NoAuth => Ok(tree::Walked { failed: vec![err], paths: Vec::new() }),
+                ErrorKind::NoAuth => {
+                    let mut walked = tree::Walked::default();
+                    walked.failed.push(err);
+                    Ok(walked)
+                }
                 _ => Err(err),
             });
             let Some(walked) = context.check(target.missing, walked) else { continue };

@@ -5,22 +5,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
+use zkcells::tree::Consistency;
+use zkcells::unstable::tree::{CellList, is_mount};
+use zkcells::wildcard::{Failed, Pattern};
+use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_data::archive;
+use zkcells_data::archive::{Archive, BackupOptions, Cut, CutOptions, Format};
+use zkcells_data::inspect::item::Item;
 
-use crate::archive::{self, Archive, BackupOptions, Cut, CutOptions, Format};
-use crate::cli::context::Context;
-use crate::cli::exit::{FAILED, Stop};
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::location::Location;
-use crate::cli::input::new_file::NewFile;
-use crate::cli::input::target;
-use crate::cli::term::output::print_message;
-use crate::cli::term::progress::Progress;
-use crate::cli::term::sync_report::zxids_text;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::Consistency;
-use crate::tree::origin::{CellList, is_mount};
-use crate::wildcard::{Failed, Pattern};
+use crate::context::Context;
+use crate::exit::{FAILED, Stop};
+use crate::input::args::PathArgs;
+use crate::input::location::Location;
+use crate::input::new_file::NewFile;
+use crate::input::target;
+use crate::term::output::print_message;
+use crate::term::progress::Progress;
+use crate::term::sync_report::zxids_text;
 
 /// The arguments of `zk backup`.
 #[derive(Debug, clap::Args)]
@@ -77,7 +78,7 @@ async fn select(context: &mut Context, paths: Vec<String>) -> Result<Selection, 
     let conn = context.conn.clone();
     let nodes = PathArgs { force: false, paths };
     let mut failed = Vec::new();
-    let on_failed = |context: &mut Context, pattern: &Pattern, Failed { prefix, error }| {
+    let on_failed = |context: &mut Context, pattern: &Pattern, Failed { prefix, error, .. }| {
         let err = error.at(&prefix);
         let is_cell = is_mount(&prefix) && !prefix.is_root();
         if is_cell && (err.is_unavailable() || context.is_unusable_cell(&err)) {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::with_timeout;
-use crate::cli::input::target;
-use crate::model::ErrorKind;
-use crate::recipes;
+use zkcells::{ErrorKind, recipes};
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::with_timeout;
+use crate::input::target;
 
 /// The arguments of `zk barrier`.
 #[derive(Debug, clap::Args)]

@@ -1,13 +1,14 @@
 //! `zk cat`: prints the data of nodes.
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::read_ahead::ReadAhead;
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::decode;
-use crate::inspect::item::Item;
+use zkcells_data::decode;
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::read_ahead::ReadAhead;
+use crate::input::target;
+use crate::term::names::display_name;
 
 /// The arguments of `zk cat`.
 #[derive(Debug, clap::Args)]

@@ -8,18 +8,17 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use clap::{Command, CommandFactory as _, FromArgMatches as _, ValueHint};
+use clap_complete::engine;
 use clap_complete::engine::{
-    self, ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter as _,
+    ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter as _,
 };
 use tokio::time::timeout;
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply};
 
-use crate::cells::Cells;
-use crate::cli::connect;
-use crate::cli::input::target;
-use crate::cli::options::{CellNeeds, CommonOptions, ignore_empty_variables, program};
-use crate::cli::term::names;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Read, ReadReply};
+use crate::connect;
+use crate::input::target;
+use crate::options::{CellNeeds, CommonOptions, ignore_empty_variables, program};
+use crate::term::names;
 
 /// How long a key press waits for servers, unless `--timeout` is given.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);

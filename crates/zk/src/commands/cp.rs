@@ -6,30 +6,36 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::tree::{Aspects, Consistency, ScanOptions, Source as _, SyncOptions};
+use zkcells::unstable::if_exists;
+use zkcells::unstable::tree::{
+    create_large, is_more_open, is_open, is_same_acl_version, no_acls, reveals,
+};
+use zkcells::{
+    Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, tree,
+};
+use zkcells_data::archive::Cut;
+use zkcells_data::inspect::item::Item;
+use zkcells_os::files;
 
-use crate::archive::Cut;
-use crate::cli::context::{Context, Missing};
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::directory::DirectoryWriter;
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::location::Location;
-use crate::cli::input::new_file::{self, Readers, file_error};
-use crate::cli::input::read_ahead::ReadAhead;
-use crate::cli::input::side::{Side, is_pattern, node_path};
-use crate::cli::input::target;
-use crate::cli::options::SideOptions;
-use crate::cli::term::describe::counted;
-use crate::cli::term::output::print_message;
-use crate::cli::term::sync_report::{self, GuardArgs};
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, if_exists};
+use crate::context::{Context, Missing};
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::directory::DirectoryWriter;
+use crate::input::endpoint::Endpoint;
+use crate::input::location::Location;
+use crate::input::new_file::{Readers, file_error};
+use crate::input::read_ahead::ReadAhead;
+use crate::input::side::{Side, is_pattern, node_path};
+use crate::input::{new_file, target};
+use crate::options::SideOptions;
 use crate::sys::directory::{IGNORES_CASE, folded};
-use crate::sys::files;
-use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
-use crate::tree::{self, Aspects, Consistency, ScanOptions, Source as _, SyncOptions};
+use crate::term::describe::counted;
+use crate::term::output::print_message;
+use crate::term::sync_report;
+use crate::term::sync_report::GuardArgs;
 
 /// The largest number of copies in one batch.
 const MAX_BATCH_NODES: usize = 4000;
@@ -141,14 +147,12 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         }
     }
     if args.recursive {
-        let options = SyncOptions {
-            aspects: Aspects { acl: !args.no_acl, ..Aspects::default() },
-            only_restrict: true,
-            open_temporarily: args.open_temporarily,
-            keep_extra: true,
-            dry_run: args.dry_run,
-            ..SyncOptions::default()
-        };
+        let mut options = SyncOptions::default();
+        options.aspects = Aspects { acl: !args.no_acl, ..Aspects::default() };
+        options.only_restrict = true;
+        options.open_temporarily = args.open_temporarily;
+        options.keep_extra = true;
+        options.dry_run = args.dry_run;
         for (from, _, to) in copies {
             copy_tree(context, (&source, from), (&destination, to), &options, args.guards).await?;
         }
@@ -211,7 +215,8 @@ async fn copy_tree(
             let from = Location::directory(context, &from)?;
             let to = destination.location(context, to);
             // Files have no ACLs that a copy would need.
-            let options = SyncOptions { only_restrict: false, ..options.clone() };
+            let mut options = options.clone();
+            options.only_restrict = false;
             sync_report::run(context, &from, &to, &options, guards).await.map(drop)
         }
         (Endpoint::Node(from), Endpoint::File(to)) => {
@@ -231,11 +236,12 @@ async fn write_directory(
 ) -> Result<(), Stop> {
     let scope = source.scope().clone();
     if options.aspects.acl && !source.has_acls() {
-        return Err(tree::no_acls(&scope.top()).into());
+        return Err(no_acls(&scope.top()).into());
     }
     let mut writer = DirectoryWriter::new(scope.top(), top);
-    let scan =
-        ScanOptions { acl: options.aspects.acl, excluded: scope.excluded, ..Default::default() };
+    let mut scan = ScanOptions::default();
+    scan.acl = options.aspects.acl;
+    scan.excluded = scope.excluded;
     let mut entries = source.entries(scope.roots, scan);
     let (mut written, mut ephemerals, mut skipped) = (0, 0, None);
     while let Some(entry) = entries.next().await {
@@ -383,7 +389,7 @@ impl CopyWriter<'_> {
             (copy.data, acl) = (entry.data, entry.acl);
         }
         if acl.is_empty() && self.is_offline {
-            return Err(tree::no_acls(path));
+            return Err(no_acls(path));
         }
         Ok(is_more_open(&Acl::open(), &acl).then_some(acl))
     }
@@ -444,7 +450,7 @@ impl CopyWriter<'_> {
         options: CreateOptions,
     ) -> Result<(), Error> {
         tree::ensure_path(self.conn, path.parent().unwrap_or_else(ZkPath::root)).await?;
-        tree::create_large(self.conn, path, data, &options).await
+        create_large(self.conn, path, data, &options).await
     }
 }
 
@@ -455,9 +461,9 @@ fn item(from: &Endpoint, to: &Endpoint, data: &[u8]) -> Item {
 
 #[cfg(test)]
 mod tests {
+    use zkcells::{MemoryConn, Perms};
+
     use super::*;
-    use crate::conn::MemoryConn;
-    use crate::model::Perms;
 
     #[tokio::test]
     async fn a_secret_does_not_get_the_acl_of_the_data_that_replaced_it() {

@@ -1,15 +1,14 @@
 //! `zk create`: creates one node in any mode.
 
-use crate::cli::context::Context;
-use crate::cli::exit::{LOST, Stop, lost_error};
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::new_node::NewNode;
-use crate::cli::term::names::{display_name, with_parent_hint};
-use crate::cli::term::output::print_message;
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{ErrorKind, Mode};
-use crate::tree;
+use zkcells::{ConnExt as _, ErrorKind, Mode, tree};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::{LOST, Stop, lost_error};
+use crate::input::endpoint::Endpoint;
+use crate::input::new_node::NewNode;
+use crate::term::names::{display_name, with_parent_hint};
+use crate::term::output::print_message;
 
 /// The arguments of `zk create`.
 #[derive(Debug, clap::Args)]

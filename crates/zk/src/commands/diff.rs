@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
+use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source as _, Versions};
+use zkcells::{Acl, ErrorKind, null};
+use zkcells_data::decode;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::location::{FilterArgs, no_versions};
-use crate::cli::input::side::Side;
-use crate::cli::options::SideOptions;
-use crate::cli::term::describe::{difference_item, difference_kinds};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output, print_message};
-use crate::cli::term::progress::Progress;
-use crate::decode;
-use crate::model::{Acl, ErrorKind, null};
-use crate::tree::{self, Aspects, Consistency, Entry, Pair, Source as _, Versions};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::location::{FilterArgs, no_versions};
+use crate::input::side::Side;
+use crate::options::SideOptions;
+use crate::term::describe::{difference_item, difference_kinds};
+use crate::term::names::display_name;
+use crate::term::output::{Colour, Output, print_message};
+use crate::term::progress::Progress;
 
 /// The arguments of `zk diff`.
 #[derive(Debug, clap::Args)]
@@ -66,7 +66,7 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
     }
     let progress = Progress::new("nodes compared");
     progress.add_total(source.node_count().max(target.node_count()));
-    let mut pairs = tree::pairs(&source, &target, aspects);
+    let mut pairs = zkcells::unstable::tree::pairs(&source, &target, aspects);
     while let Some(pair) = pairs.next().await {
         progress.add(1);
         match pair.map(|pair| pair.into_difference(aspects)) {

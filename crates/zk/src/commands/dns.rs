@@ -3,20 +3,19 @@
 use std::ffi::OsString;
 
 use tokio::process::Command;
+use zkcells::naming::{Entry, Service};
+use zkcells::{ConnExt as _, Error, ErrorKind, Version, ZkPath, naming};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::child::signals::{SignalHandler, Signals};
-use crate::cli::child::supervisor::report_spawn_error;
-use crate::cli::context::{Context, Missing};
-use crate::cli::exit::{FAILED, Stop};
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{table, table_with_header};
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, Version, ZkPath};
-use crate::naming::{self, Entry, Service};
+use crate::child::signals::{SignalHandler, Signals};
+use crate::child::supervisor::report_spawn_error;
+use crate::context::{Context, Missing};
+use crate::exit::{FAILED, Stop};
+use crate::input::args::PathArgs;
+use crate::input::target;
 use crate::sys::command;
+use crate::term::names::display_name;
+use crate::term::output::{table, table_with_header};
 
 /// The subcommands of `zk dns`.
 #[derive(Debug, clap::Subcommand)]
@@ -101,7 +100,7 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
     match subcommand {
         DnsCommand::Ls(nodes) => {
             for target in target::resolve(context, &nodes).await {
-                let below = crate::tree::walk(&*context.conn, &target.path).await;
+                let below = zkcells::tree::walk(&*context.conn, &target.path).await;
                 let Some(below) = context.check(target.missing, below) else { continue };
                 for path in below.into_iter().skip(1) {
                     print_entries(context, &path, true).await?;

@@ -4,15 +4,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use indicatif::HumanBytes;
+use zkcells::ZkPath;
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::search::{SubtreeSearch, Visit};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output};
-use crate::inspect::item::Item;
-use crate::model::ZkPath;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::search::{SubtreeSearch, Visit};
+use crate::term::names::display_name;
+use crate::term::output::{Colour, Output};
 
 /// The arguments of `zk du`.
 #[derive(Debug, clap::Args)]

@@ -1,25 +1,27 @@
 //! `zk edit`: changes the data of a node in an editor. Edits that were not written stay in a file.
 
-use std::fs;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use similar::TextDiff;
 use tokio::process::Command;
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Stat, Version, ZkPath};
+use zkcells_data::decode;
+use zkcells_data::decode::{Compression, MAX_UNPACKED};
+use zkcells_data::inspect::item::Item;
+use zkcells_os::files;
 
-use crate::cli::child::signals::{self, SignalHandler, Signals};
-use crate::cli::context::{Context, Missing};
-use crate::cli::exit::{FAILED, Stop};
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::target;
-use crate::cli::term::output::print_message;
-use crate::conn::{Conn, ConnExt as _};
-use crate::decode::{self, Compression, MAX_UNPACKED};
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, Node, Stat, Version, ZkPath};
+use crate::child::signals;
+use crate::child::signals::{SignalHandler, Signals};
+use crate::context::{Context, Missing};
+use crate::exit::{FAILED, Stop};
+use crate::input::endpoint::Endpoint;
+use crate::input::target;
+use crate::sys::command;
 use crate::sys::signals::Signal;
-use crate::sys::{command, files};
+use crate::term::output::print_message;
 
 /// How many times the write is tried if other clients change the version but not the data.
 const MAX_ATTEMPTS: usize = 10;

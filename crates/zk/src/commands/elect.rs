@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::cli::child::guarded;
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
-use crate::cli::input::target;
-use crate::recipes::{Election, LockNames};
+use zkcells::recipes::{Election, LockNames};
+
+use crate::child::guarded;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::{RunArgs, lock_names, parse_timeout, with_timeout};
+use crate::input::target;
 
 /// The arguments of `zk elect`.
 #[derive(Debug, clap::Args)]
@@ -33,7 +34,7 @@ pub(crate) struct ElectArgs {
     #[arg(long, value_name = "TEXT")]
     info: Option<String>,
     /// Name the nodes as SYSTEM does, to share the election with its clients [default: vitess]
-    #[arg(long, value_enum, value_name = "SYSTEM")]
+    #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<LockNames>,
 }
 

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cli::child::signals::{SignalHandler, Signals};
-use crate::cli::context::Context;
-use crate::cli::exit::{LOST, Stop, lost_error};
-use crate::cli::input::args::parse_timeout;
-use crate::cli::input::target;
-use crate::cli::term::names::{display_name, with_parent_hint};
-use crate::cli::term::output::print_message;
-use crate::conn::bound::BoundConn;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Deadline, Error, ErrorKind, Lease, Loss, Mode, Version, ZkPath};
-use crate::recipes::{Json as _, Owner};
-use crate::runtime::background::sleep;
+use zkcells::conn::plumbing::BoundConn;
+use zkcells::recipes::Owner;
+use zkcells::unstable::sleep;
+use zkcells::{Conn, ConnExt as _, Deadline, Error, ErrorKind, Lease, Loss, Mode, Version, ZkPath};
+
+use crate::child::signals::{SignalHandler, Signals};
+use crate::context::Context;
+use crate::exit::{LOST, Stop, lost_error};
+use crate::input::args::parse_timeout;
+use crate::input::target;
+use crate::term::names::{display_name, with_parent_hint};
+use crate::term::output::print_message;
 
 /// The arguments of `zk elock`.
 #[derive(Debug, clap::Args)]
@@ -77,7 +77,8 @@ async fn create(
 ) -> Result<(BoundConn<Arc<dyn Conn>>, Lease), Error> {
     let deadline = Deadline::after(wait.unwrap_or_default());
     let mut old_session_deadline = None;
-    let data = Owner::here("").to_json();
+    // Strings and numbers always convert to JSON.
+    let data = serde_json::to_vec(&Owner::here("")).unwrap_or_default();
     let mut is_reported = false;
     loop {
         let session = context.conn.session(path).await?;

@@ -4,18 +4,19 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use regex::bytes::RegexBuilder;
+use zkcells::Stat;
+use zkcells::unstable::wall_clock;
+use zkcells::wildcard::Pattern;
+use zkcells_data::decode::Decoded;
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::search::{SubtreeSearch, Visit, compile_regex, usage_error};
-use crate::cli::input::target;
-use crate::cli::term::describe::{coloured, long_line};
-use crate::cli::term::names::display_name;
-use crate::decode::Decoded;
-use crate::inspect::item::Item;
-use crate::model::{Stat, wall_clock};
-use crate::wildcard::Pattern;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::search::{SubtreeSearch, Visit, compile_regex, usage_error};
+use crate::input::target;
+use crate::term::describe::{coloured, long_line};
+use crate::term::names::display_name;
 
 /// The arguments of `zk find`.
 #[derive(Debug, clap::Args)]

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use crate::cells::{Address, CellConfig, Cells};
-use crate::cli::context::{Context, Missing};
-use crate::cli::exit::Stop;
-use crate::cli::input::target;
-use crate::cli::term::describe::{difference_item, difference_kinds};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{print_message, table};
-use crate::conn::ConnExt as _;
-use crate::conn::global::{Existing, GlobalConn, Promotion, Replicate, Role};
-use crate::conn::meta::dialer;
-use crate::inspect::item::Item;
-use crate::model::{CellName, Error, Rebase};
-use crate::tree::{Aspects, Pair};
+use zkcells::conn::plumbing::Rebase;
+use zkcells::replication::{Existing, Promotion, Replicate, Role};
+use zkcells::tree::{Aspects, Pair};
+use zkcells::unstable::dialer;
+use zkcells::{Address, CellConfig, CellName, Cells, ConnExt as _, Error, GlobalConn};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::{Context, Missing};
+use crate::exit::Stop;
+use crate::input::target;
+use crate::term::describe::{difference_item, difference_kinds};
+use crate::term::names::display_name;
+use crate::term::output::{print_message, table};
 
 /// The subcommands of `zk global`.
 #[derive(Debug, clap::Subcommand)]

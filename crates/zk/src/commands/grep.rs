@@ -3,16 +3,16 @@
 use std::borrow::Cow;
 
 use regex::bytes::{Regex, RegexBuilder};
+use zkcells::ZkPath;
+use zkcells_data::decode::{Decoded, escaped};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::{AlwaysRecursive, PathArgs};
-use crate::cli::input::search::{SubtreeSearch, Visit, compile_regex};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output};
-use crate::decode::{Decoded, escaped};
-use crate::inspect::item::Item;
-use crate::model::ZkPath;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::{AlwaysRecursive, PathArgs};
+use crate::input::search::{SubtreeSearch, Visit, compile_regex};
+use crate::term::names::display_name;
+use crate::term::output::{Colour, Output};
 
 /// How many characters a terminal shows on each side of a match. JSON is often one long line.
 const CONTEXT_CHARS: usize = 60;

@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use zkcells::{Conn, ConnExt as _, Error, Mode, Version, ZkPath};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::{Context, Missing};
-use crate::cli::exit::{FAILED, Stop};
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target;
-use crate::cli::term::output::table_with_header;
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{Error, Mode, Version, ZkPath};
+use crate::context::{Context, Missing};
+use crate::exit::{FAILED, Stop};
+use crate::input::args::PathArgs;
+use crate::input::target;
+use crate::term::output::table_with_header;
 
 /// The upper bound of the latency histogram: one hour. Longer latencies are recorded as this value.
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cli::child::{guarded, once_per};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
-use crate::cli::input::target;
-use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
+use zkcells::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
+use zkcells::{Conn, Error, ErrorKind, ZkPath};
+
+use crate::child::{guarded, once_per};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::{RunArgs, lock_names, parse_timeout, with_timeout};
+use crate::input::target;
 
 /// The arguments of `zk lock`.
 #[derive(Debug, clap::Args)]
@@ -89,7 +89,7 @@ pub(crate) struct LockArgs {
     permits: Option<u32>,
     /// Name the nodes as SYSTEM does, to share the lock with its clients [default: as the other
     /// contenders do, or else vitess; zksync for read-write locks]
-    #[arg(long, value_enum, value_name = "SYSTEM")]
+    #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<LockNames>,
 }
 

@@ -2,17 +2,18 @@
 
 use std::path::PathBuf;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::search::report_partial;
-use crate::cli::input::target;
-use crate::cli::term::describe::{counted, time};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Colour, Output, print_error_as_typed, print_message};
-use crate::inspect::item::Item;
-use crate::model::{Acl, Mode, ZkPath};
-use crate::offline::{Change, History, Transaction};
-use crate::wildcard::Pattern;
+use zkcells::wildcard::Pattern;
+use zkcells::{Acl, Mode, ZkPath};
+use zkcells_data::inspect::item::Item;
+use zkcells_data::offline::{Change, History, Transaction};
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::search::report_partial;
+use crate::input::target;
+use crate::term::describe::{counted, time};
+use crate::term::names::display_name;
+use crate::term::output::{Colour, Output, print_error_as_typed, print_message};
 
 /// The arguments of `zk log`.
 #[derive(Debug, clap::Args)]
@@ -120,7 +121,7 @@ fn lines(change: &Change) -> Vec<Line<'_>> {
         }
         Change::SetAcl { path, acl, .. } => {
             let entries: Vec<_> = acl.iter().map(without_hash).collect();
-            line("set-acl", Some(path), crate::decode::escaped(&entries.join(",")))
+            line("set-acl", Some(path), zkcells_data::decode::escaped(&entries.join(",")))
         }
         Change::Delete(path) => line("delete", Some(path), String::new()),
         Change::Expire(path) => line("delete", Some(path), "container or TTL expired".into()),

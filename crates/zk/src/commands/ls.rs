@@ -1,19 +1,20 @@
 //! `zk ls`: lists the children of nodes, the nodes themselves, or all descendants.
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::tree::Walked;
+use zkcells::{Cells, Error, ErrorKind, Read, ReadReply, Stat, ZkPath, tree};
+use zkcells_data::inspect::item::Item;
 
-use crate::cells::Cells;
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::read_ahead::ReadAhead;
-use crate::cli::input::target::{self, NodeTarget};
-use crate::cli::term::describe::{coloured, long_line, missing_line, preview};
-use crate::cli::term::names::{display_name, is_cell_list};
-use crate::cli::term::observed::ObservedConn;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
-use crate::tree::{self, Walked};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::read_ahead::ReadAhead;
+use crate::input::target;
+use crate::input::target::NodeTarget;
+use crate::term::describe::{coloured, long_line, missing_line, preview};
+use crate::term::names::{display_name, is_cell_list};
+use crate::term::observed::ObservedConn;
 
 /// How many subtrees are listed at the same time. Several dead cells then cost only one timeout.
 const MAX_CONCURRENT_WALKS: usize = 16;

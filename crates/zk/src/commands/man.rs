@@ -1,12 +1,13 @@
 //! `zk man`: writes the help texts as man pages.
 
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use clap::Command;
+use zkcells::{Error, ErrorKind};
 
-use crate::cli::options;
-use crate::model::{Error, ErrorKind};
+use crate::options;
 
 /// The arguments of `zk man`.
 #[derive(Debug, clap::Args)]

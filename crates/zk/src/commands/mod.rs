@@ -33,14 +33,12 @@ mod qlock;
 mod queue;
 mod quota;
 mod rm;
-#[cfg(feature = "serve")]
 pub(super) mod serve;
 mod sessions;
 mod set;
 mod shards;
 mod stat;
 mod sync;
-#[cfg(feature = "serve")]
 mod top;
 mod touch;
 mod tree;
@@ -50,7 +48,8 @@ mod who;
 mod whoami;
 mod zip;
 
-use futures::future::{self, BoxFuture, FutureExt as _};
+use futures::future;
+use futures::future::{BoxFuture, FutureExt as _};
 
 use super::child::supervisor;
 use super::context::Context;
@@ -142,10 +141,8 @@ pub(super) enum Subcommand {
     #[command(subcommand)]
     Queue(queue::QueueCommand),
     /// Run a gateway to all cells, or an in-memory server for tests
-    #[cfg(feature = "serve")]
     Serve(Box<serve::ServeArgs>),
     /// Show the busiest clients and paths of a gateway
-    #[cfg(feature = "serve")]
     Top(top::TopArgs),
     /// Generate load, and measure throughput and latency
     Load(load::LoadArgs),
@@ -206,7 +203,6 @@ impl Subcommand {
             Self::Lock(_) => Some("zk lock"),
             Self::Elect(_) => Some("zk elect"),
             Self::Queue(args) if args.is_worker() => Some("zk queue work"),
-            #[cfg(feature = "serve")]
             Self::Serve(args) if !args.is_memory() => Some("zk serve without --memory"),
             _ => None,
         }
@@ -231,7 +227,6 @@ impl Subcommand {
             Self::Restore(args) => is_directory(&args.file),
             Self::Sync(args) => is_directory(&args.source),
             Self::Diff(args) => is_directory(&args.source) || is_directory(&args.target),
-            #[cfg(feature = "serve")]
             Self::Serve(args) => args.in_memory.tree.as_ref().is_some_and(|tree| tree.is_dir()),
             _ => false,
         }
@@ -242,7 +237,6 @@ impl Subcommand {
         let trees = match self {
             Self::Log(_) => return true,
             Self::Cells(args) => return args.is_add(),
-            #[cfg(feature = "serve")]
             Self::Top(_) => return true,
             Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),
             Self::Mv(args) => args.sources.iter().chain([&args.destination]).collect(),
@@ -275,7 +269,6 @@ impl Subcommand {
         match self {
             Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
-            #[cfg(feature = "serve")]
             Self::Top(_) => OutputFormat::Objects,
             Self::Barrier(_) => OutputFormat::Text,
             Self::Queue(args) if !args.only_reads() => OutputFormat::Text,
@@ -327,7 +320,6 @@ impl Subcommand {
             Self::Wait(args) => wait::run(context.named("wait"), args).boxed(),
             Self::Barrier(args) => barrier::run(context, args).boxed(),
             Self::Queue(args) => queue::run(context, args).boxed(),
-            #[cfg(feature = "serve")]
             Self::Top(args) => top::run(context.named("top"), args).boxed(),
             Self::Load(args) => load::run(context.named("load"), args).boxed(),
             Self::Dns(args) => dns::run(context.named("dns"), args).boxed(),
@@ -336,7 +328,6 @@ impl Subcommand {
             Self::Global(args) => global::run(context, args).boxed(),
             // `lifecycle::run` has handled these, because they need no `Context`.
             Self::Supervise(_) | Self::Completion(_) | Self::Man(_) => future::ok(()).boxed(),
-            #[cfg(feature = "serve")]
             Self::Serve(_) => future::ok(()).boxed(),
         }
     }

@@ -3,18 +3,17 @@
 use std::path::PathBuf;
 
 use clap::Parser;
+use zkcells::{ConnExt as _, Error, ErrorKind, MultiOp, MultiReply, Version};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::new_node::{Data, NewNode};
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::with_causes;
-use crate::cli::term::prompt;
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, MultiOp, MultiReply, Version};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::endpoint::Endpoint;
+use crate::input::new_node::{Data, NewNode};
+use crate::input::target;
+use crate::term::names::display_name;
+use crate::term::output::with_causes;
+use crate::term::prompt;
 
 /// The arguments of `zk multi`.
 #[derive(Debug, clap::Args)]

@@ -2,22 +2,23 @@
 
 use std::collections::HashSet;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::{AlwaysRecursive, PathArgs};
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::side::{Side, is_pattern, node_path};
-use crate::cli::input::{address, target};
-use crate::cli::options::SideOptions;
-use crate::cli::term::describe::counted;
-use crate::cli::term::names::{display_name, is_cell_list};
-use crate::cli::term::output::print_message;
-use crate::cli::term::progress::Progress;
-use crate::cli::term::sync_report::DEFAULT_MAX_STEPS;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::origin::Reserved;
-use crate::tree::{self, Aspects, RenameOptions, RenamePhase, Renamed, Subtree, Versions};
+use zkcells::tree::{Aspects, RenameOptions, RenamePhase, Renamed, Subtree, Versions};
+use zkcells::unstable::tree::Reserved;
+use zkcells::{Error, ErrorKind, ZkPath, tree};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::{AlwaysRecursive, PathArgs};
+use crate::input::endpoint::Endpoint;
+use crate::input::side::{Side, is_pattern, node_path};
+use crate::input::{address, target};
+use crate::options::SideOptions;
+use crate::term::describe::counted;
+use crate::term::names::{display_name, is_cell_list};
+use crate::term::output::print_message;
+use crate::term::progress::Progress;
+use crate::term::sync_report::DEFAULT_MAX_STEPS;
 
 /// The arguments of `zk mv`.
 #[derive(Debug, clap::Args)]
@@ -90,13 +91,12 @@ pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop>
         (false, true) => Versions::Ignored,
         (false, false) => Versions::Counters,
     };
-    let options = RenameOptions {
-        max_steps: Some(args.max_steps),
-        aspects: Aspects { acl: !args.no_acl, counters: !args.no_counters, versions },
-        dry_run: args.dry_run,
-        resume: args.resume,
-        open_temporarily: args.open_temporarily,
-    };
+    let mut options = RenameOptions::default();
+    options.max_steps = Some(args.max_steps);
+    options.aspects = Aspects { acl: !args.no_acl, counters: !args.no_counters, versions };
+    options.dry_run = args.dry_run;
+    options.resume = args.resume;
+    options.open_temporarily = args.open_temporarily;
     let paths = args.sources.iter().map(|text| address::path(text).into()).collect();
     let mut moves = Vec::new();
     let mut taken = HashSet::new();
@@ -147,9 +147,9 @@ async fn move_one(
         if std::mem::replace(&mut advice.phase, phase) != phase {
             progress.take();
             progress = Some(Progress::new(match phase {
-                RenamePhase::Checking | RenamePhase::Verifying => "nodes verified",
                 RenamePhase::Copying => "nodes copied",
                 RenamePhase::Deleting => "nodes deleted",
+                _ => "nodes verified",
             }));
         }
         progress.iter().for_each(|progress| progress.add(1));
@@ -181,7 +181,7 @@ fn print_move(
     context: &mut Context,
     from: &ZkPath,
     to: &ZkPath,
-    &Renamed { nodes, is_atomic, reset_versions }: &Renamed,
+    &Renamed { nodes, is_atomic, reset_versions, .. }: &Renamed,
     options: &RenameOptions,
 ) -> Result<(), Stop> {
     context.out.item(|| {
@@ -217,6 +217,7 @@ impl Drop for Advice<'_> {
                 format!("{from} is complete, and {to} may have a partial copy")
             }
             RenamePhase::Deleting => format!("{to} has a copy, and {from} may be partly deleted"),
+            _ => format!("{from} may be partly moved to {to}"),
         };
         print_message(format!("stopped: {state}; run zk mv with --resume to finish"));
     }

@@ -1,14 +1,15 @@
 //! `zk orphans`: finds nodes that refer to something that no longer exists.
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::search::{SubtreeSearch, Visit, report_partial};
-use crate::cli::term::names::{cell_depth, display_name};
-use crate::cli::term::output::{Colour, Output};
-use crate::inspect::item::Item;
-use crate::model::{Read, ReadReply, ZkPath};
-use crate::recipes::ContenderName;
+use zkcells::recipes::inspect::is_contender;
+use zkcells::{Read, ReadReply, ZkPath};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::search::{SubtreeSearch, Visit, report_partial};
+use crate::term::names::{cell_depth, display_name};
+use crate::term::output::{Colour, Output};
 
 /// The number of nodes to visit between two checks of the collected suspects.
 const CHECK_EVERY: usize = 1000;
@@ -73,7 +74,7 @@ pub(super) async fn run(context: &mut Context, args: OrphansArgs) -> Result<(), 
     let mut suspects = Vec::new();
     while let Some(Visit { path, entry, .. }) = search.next(context).await? {
         if entry.is_some_and(|entry| !entry.stat.is_ephemeral()) {
-            if ContenderName::parse(path.name()).is_some() {
+            if is_contender(&path) {
                 show(&mut context.out, &path, "lock", "the contender has no session")?;
             }
             let names: Vec<&str> = path.components().collect();

@@ -2,12 +2,14 @@
 //!
 //! It reads DNS queries from stdin, one per line, and writes the answers of `naming::Zone` to stdout.
 
-use std::io::{self, BufRead, Read as _, Write as _};
+use std::io;
+use std::io::{BufRead, Read as _, Write as _};
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::parse_zone;
-use crate::naming::{Answer, Kind, RecordData, Zone, ZoneOptions};
+use zkcells::naming::{Answer, Kind, RecordData, Zone, ZoneOptions};
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::parse_zone;
 
 /// The maximum length of an input line in bytes. PowerDNS sends shorter ones.
 const MAX_LINE: u64 = 4096;
@@ -137,12 +139,9 @@ mod tests {
     use std::sync::Arc;
 
     use fastrand::Rng;
+    use zkcells::{Cells, ConnExt as _, MetaConn, Mode};
 
     use super::*;
-    use crate::cells::Cells;
-    use crate::conn::ConnExt as _;
-    use crate::conn::meta::MetaConn;
-    use crate::model::Mode;
 
     /// Pieces of node data and queries: ordinary text, and text that could break a line.
     const PIECES: [&str; 24] = [

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::parse_timeout;
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::recipes::QueueLock;
+use zkcells::recipes::QueueLock;
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::parse_timeout;
+use crate::input::target;
+use crate::term::names::display_name;
 
 /// The arguments of `zk qlock`.
 #[derive(Debug, clap::Args)]

@@ -5,23 +5,23 @@ use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::time::sleep;
+use zkcells::recipes::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
+use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::child::guarded::{self, Ended, Job};
-use crate::cli::child::signals::{self, Signals};
-use crate::cli::child::supervisor::report_spawn_error;
-use crate::cli::context::Context;
-use crate::cli::exit::{NOT_EXECUTABLE, NOT_FOUND, Stop};
-use crate::cli::input::args::{RunArgs, parse_timeout, with_timeout};
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::target;
-use crate::cli::term::describe::{counted, time};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{print_message, table_with_header};
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::recipes::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
+use crate::child::guarded::{Ended, Job};
+use crate::child::signals::Signals;
+use crate::child::supervisor::report_spawn_error;
+use crate::child::{guarded, signals};
+use crate::context::Context;
+use crate::exit::{NOT_EXECUTABLE, NOT_FOUND, Stop};
+use crate::input::args::{RunArgs, parse_timeout, with_timeout};
+use crate::input::endpoint::Endpoint;
+use crate::input::target;
 use crate::sys::command::{find_program, input_file};
+use crate::term::describe::{counted, time};
+use crate::term::names::display_name;
+use crate::term::output::{print_message, table_with_header};
 
 /// How many lines one transaction stores.
 const MAX_BATCH_LINES: usize = 500;

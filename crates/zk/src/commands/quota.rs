@@ -6,22 +6,24 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures::stream;
+use futures::stream::{StreamExt as _, TryStreamExt as _};
+use zkcells::conn::plumbing::Rebase;
+use zkcells::unstable::{dialer, if_exists};
+use zkcells::{
+    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Version, WithTimeout,
+    ZkPath, tree,
+};
+use zkcells_data::inspect::item::Item;
+use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
-use crate::cells::Cells;
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target;
-use crate::cli::term::names::{self, display_name};
-use crate::cli::term::output::table;
-use crate::conn::meta::dialer;
-use crate::conn::timeout::WithTimeout;
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{CellName, Error, ErrorKind, Mode, Multi, Rebase, Version, ZkPath, if_exists};
-use crate::tree;
-use crate::wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::target;
+use crate::term::names;
+use crate::term::names::display_name;
+use crate::term::output::table;
 
 /// How many quotas are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;

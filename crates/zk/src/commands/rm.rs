@@ -2,21 +2,22 @@
 
 use std::collections::{HashMap, HashSet};
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::conn::plumbing::Reply;
+use zkcells::{ConnExt as _, Error, ErrorKind, Read, ReadReply, Version, ZkPath, tree};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target::{self, NodeTarget};
-use crate::cli::term::describe::counted;
-use crate::cli::term::observed::{ObservedConn, count_children};
-use crate::cli::term::output::print_message;
-use crate::cli::term::progress::Progress;
-use crate::cli::term::{names, prompt};
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, Read, ReadReply, Reply, Version, ZkPath};
-use crate::tree;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::target;
+use crate::input::target::NodeTarget;
+use crate::term::describe::counted;
+use crate::term::observed::{ObservedConn, count_children};
+use crate::term::output::print_message;
+use crate::term::progress::Progress;
+use crate::term::{names, prompt};
 
 /// How many nodes are deleted at the same time.
 const MAX_CONCURRENT_DELETES: usize = 64;

@@ -1,39 +1,35 @@
 //! `zk serve`: an in-memory ZooKeeper server, or a gateway to all cells.
 
 use std::ffi::OsString;
-use std::io::{self, BufRead, BufReader, Write as _};
+use std::io;
+use std::io::{BufRead, BufReader, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tracing::{Level, info, warn};
+use zkcells::naming::{Zone, ZoneOptions};
+use zkcells::unstable::reports;
+use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind};
+use zkcells_data::offline::OfflineOptions;
+use zkcells_os::process;
+use zkcells_os::process::Parent;
+use zkcells_server::{Dns, Gateway, GatewayOptions, Limits, ServerOptions};
 
-use crate::cells::Cells;
-use crate::cli::child::supervisor::report_spawn_error;
-#[cfg(feature = "dns")]
-use crate::cli::connect;
-use crate::cli::exit::FAILED;
-use crate::cli::input::access::{AccessArgs, Listeners};
-#[cfg(feature = "dns")]
-use crate::cli::input::args::parse_zone;
-use crate::cli::input::listen_tls::ListenTlsArgs;
-use crate::cli::input::memory::{MEMORY_HEADING, MemoryArgs};
-use crate::cli::input::traffic::TrafficArgs;
-use crate::cli::term::describe::counted;
-use crate::cli::term::output::{print_error, with_causes};
-use crate::conn::cached::CacheOptions;
-use crate::model::{CellName, Error, ErrorKind};
-#[cfg(feature = "dns")]
-use crate::naming::{Zone, ZoneOptions};
-use crate::offline::OfflineOptions;
-use crate::runtime::reports;
-#[cfg(feature = "dns")]
-use crate::serve::Dns;
-use crate::serve::{Gateway, GatewayOptions, Limits, ServerOptions};
+use crate::child::supervisor::report_spawn_error;
+use crate::connect;
+use crate::exit::FAILED;
+use crate::input::access::{AccessArgs, Listeners};
+use crate::input::args::parse_zone;
+use crate::input::listen_tls::ListenTlsArgs;
+use crate::input::memory::{MEMORY_HEADING, MemoryArgs};
+use crate::input::traffic::TrafficArgs;
 use crate::sys::command::{exec, resolve};
-use crate::sys::process::{self, Parent, ServiceState};
 use crate::sys::signals::{Listener, Signal};
+use crate::sys::systemd::{self, ServiceState};
+use crate::term::describe::counted;
+use crate::term::output::{print_error, with_causes};
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -113,12 +109,10 @@ pub(crate) struct ServeArgs {
     #[arg(long, help_heading = GATEWAY_HEADING, requires = "http", conflicts_with = "memory")]
     write: bool,
     /// Answer DNS queries at this address, over UDP and TCP
-    #[cfg(feature = "dns")]
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", requires = "dns_zone")]
     #[arg(conflicts_with = "memory")]
     dns: Option<SocketAddr>,
     /// A domain and the path that holds its names: zk.example=/zk/nyc/zkns, or /zk/*/zkns for all cells
-    #[cfg(feature = "dns")]
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DOMAIN=PATH", requires = "dns",
           value_parser = parse_zone)]
     dns_zone: Vec<(String, String)>,
@@ -357,7 +351,6 @@ async fn run_gateway(
         .with_max_bytes(args.cache_bytes)
         .with_max_stale(args.max_stale)
         .with_acl_bound(args.acl_bound);
-    #[cfg(feature = "dns")]
     let is_single_ensemble = root.is_some();
     let options = Gateway::to(cells.clone())
         .with_cache(cache)
@@ -412,7 +405,6 @@ async fn run_gateway(
         let address = gateway.bind_metrics(address, render).await.map_err(at(address))?;
         lines += &format!("metrics on {address}\n");
     }
-    #[cfg(feature = "dns")]
     let _dns = match args.dns {
         None => None,
         Some(address) => {
@@ -428,7 +420,10 @@ async fn run_gateway(
     };
     print(&lines)?;
     let (version, ports) = (env!("CARGO_PKG_VERSION"), lines.trim_end().replace('\n', ", "));
-    reports::send(Level::INFO, move || info!(version, ports, local_cell, "started"));
+    reports::send(
+        Level::INFO,
+        move || info!(target: "zkcells::serve", version, ports, local_cell, "started"),
+    );
     notify_systemd(ServiceState::Ready);
     // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
     let mut check = std::pin::pin!(async {
@@ -444,7 +439,7 @@ async fn run_gateway(
             () = stop.recv() => break,
         }
     }
-    reports::send(Level::INFO, || info!("stopping"));
+    reports::send(Level::INFO, || info!(target: "zkcells::serve", "stopping"));
     notify_systemd(ServiceState::Stopping);
     gateway.shutdown().await;
     Ok(0)
@@ -453,7 +448,7 @@ async fn run_gateway(
 fn reload(gateway: &Gateway) {
     match gateway.reload() {
         Ok(()) => {
-            reports::send(Level::INFO, || info!("reloaded"));
+            reports::send(Level::INFO, || info!(target: "zkcells::serve", "reloaded"));
         }
         Err(err) => log_problem("reload failed; the old settings of that file stay", &err),
     }
@@ -461,7 +456,7 @@ fn reload(gateway: &Gateway) {
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
 fn notify_systemd(state: ServiceState) {
-    if let Err(err) = process::notify_systemd(state) {
+    if let Err(err) = systemd::notify(state) {
         let err = Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err);
         log_problem("systemd was not notified", &err);
     }
@@ -470,7 +465,7 @@ fn notify_systemd(state: ServiceState) {
 /// Logs an error that does not stop the server.
 fn log_problem(what: &'static str, err: &Error) {
     let error = with_causes(err);
-    reports::send(Level::WARN, move || warn!(error, "{what}"));
+    reports::send(Level::WARN, move || warn!(target: "zkcells::serve", error, "{what}"));
 }
 
 async fn run_memory(

@@ -3,15 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::search::{SubtreeSearch, Visit};
-use crate::cli::term::describe::time;
-use crate::cli::term::names::{cell_depth, display_name};
-use crate::cli::term::output::Colour;
-use crate::inspect::item::{Item, session};
-use crate::model::ZkPath;
+use zkcells::ZkPath;
+use zkcells_data::inspect::item::{Item, session};
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::search::{SubtreeSearch, Visit};
+use crate::term::describe::time;
+use crate::term::names::{cell_depth, display_name};
+use crate::term::output::Colour;
 
 /// The arguments of `zk sessions`.
 #[derive(Debug, clap::Args)]

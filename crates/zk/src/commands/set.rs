@@ -1,13 +1,13 @@
 //! `zk set`: writes data to an existing node.
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::endpoint::Endpoint;
-use crate::cli::input::target;
-use crate::cli::term::names::shell_quoted;
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{ErrorKind, Version};
+use zkcells::{ConnExt as _, ErrorKind, Version};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::endpoint::Endpoint;
+use crate::input::target;
+use crate::term::names::shell_quoted;
 
 /// The arguments of `zk set`.
 #[derive(Debug, clap::Args)]

@@ -1,16 +1,16 @@
 //! `zk stat`: prints the metadata and ACLs of nodes.
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::{Acl, ConnExt as _, Stat, ZkPath};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target;
-use crate::cli::term::describe::time;
-use crate::cli::term::names::display_name;
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{Acl, Stat, ZkPath};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::target;
+use crate::term::describe::time;
+use crate::term::names::display_name;
 
 /// How many ACLs are read at the same time. ZooKeeper cannot batch these reads.
 const MAX_CONCURRENT_READS: usize = 1024;

@@ -6,28 +6,23 @@ use std::time::SystemTime;
 
 use futures::future::join_all;
 use futures::stream::StreamExt as _;
+use zkcells::conn::plumbing::Rebase;
+use zkcells::tree::{Aspects, Origin, Place, ScanOptions, Scope, Source as _, SyncOptions};
+use zkcells::unstable::tree::{Reserved, common_scope, compared_scope, some_of};
+use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_data::archive::SnapshotOptions;
 
-use crate::archive::SnapshotOptions;
-use crate::cells::{Address, Cells};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::location::{Check, FilterArgs, Location, not_a_node, place_of, places_of};
-use crate::cli::input::side::Side;
-use crate::cli::input::{address, target};
-use crate::cli::options::SideOptions;
-use crate::cli::term::describe::{printable, time};
-use crate::cli::term::names::{display_name, is_node};
-use crate::cli::term::output::print_message;
-use crate::cli::term::snapshot_report;
-use crate::cli::term::sync_report::{self, GuardArgs};
-use crate::conn::ConnExt as _;
-use crate::model::{CellName, Error, ErrorKind, Rebase, ZkPath};
-use crate::tree::cut::some_of;
-use crate::tree::origin::Reserved;
-use crate::tree::{
-    Aspects, Origin, Place, ScanOptions, Scope, Source as _, SyncOptions, common_scope,
-    compared_scope,
-};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::location::{Check, FilterArgs, Location, not_a_node, place_of, places_of};
+use crate::input::side::Side;
+use crate::input::{address, target};
+use crate::options::SideOptions;
+use crate::term::describe::{printable, time};
+use crate::term::names::{display_name, is_node};
+use crate::term::output::print_message;
+use crate::term::sync_report::GuardArgs;
+use crate::term::{snapshot_report, sync_report};
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]
@@ -316,7 +311,7 @@ fn selected_places(source: &Location) -> Vec<Place> {
                 let rebase =
                     place.server_path.clone().map(|to| Rebase::new(place.path.clone(), to));
                 let server_path = rebase.and_then(|rebase| rebase.apply(root));
-                selected.push(Place { path: root.clone(), server_path, ..place.clone() });
+                selected.push(Place::new(root.clone(), &place.servers, server_path));
             }
         }
     }
@@ -452,15 +447,13 @@ async fn apply(
     aspects: Aspects,
     flags: SyncFlags,
 ) -> Result<(), Stop> {
-    let options = SyncOptions {
-        aspects,
-        keep_extra: flags.keep,
-        dry_run: !flags.yes,
-        containers: flags.container,
-        versions_of: flags.version_of,
-        open_temporarily: flags.open_temporarily,
-        ..SyncOptions::default()
-    };
+    let mut options = SyncOptions::default();
+    options.aspects = aspects;
+    options.keep_extra = flags.keep;
+    options.dry_run = !flags.yes;
+    options.containers = flags.container;
+    options.versions_of = flags.version_of;
+    options.open_temporarily = flags.open_temporarily;
     if sync_report::run(context, &source, &target, &options, flags.guards).await? > 0 && !flags.yes
     {
         print_message("nothing was changed; add --yes to apply the plan");

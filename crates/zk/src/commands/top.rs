@@ -9,15 +9,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum as _;
 use hyper_util::rt::TokioIo;
+use zkcells::unstable::servers::connect_to_host;
+use zkcells::{CellName, Error, ErrorKind, Secret, Tls};
+use zkcells_data::inspect::item::Item;
+use zkcells_server::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::term::describe::{printable, short_text};
-use crate::cli::term::output::{Output, print_error, table};
-use crate::conn::zk::servers::connect_to_host;
-use crate::inspect::item::Item;
-use crate::inspect::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
-use crate::model::{CellName, Error, ErrorKind, Secret, Tls};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::term::describe::{printable, short_text};
+use crate::term::output::{Output, print_error, table};
 
 /// The size limit of a report.
 const MAX_REPLY: usize = 4 << 20;

@@ -2,14 +2,13 @@
 
 use std::collections::HashMap;
 
-use crate::cli::context::{Context, Missing};
-use crate::cli::exit::Stop;
-use crate::cli::input::target;
-use crate::cli::term::names::with_parent_hint;
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, Mode, Stat, Version, ZkPath};
-use crate::tree;
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Stat, Version, ZkPath, tree};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::{Context, Missing};
+use crate::exit::Stop;
+use crate::input::target;
+use crate::term::names::with_parent_hint;
 
 /// The arguments of `zk touch`.
 #[derive(Debug, clap::Args)]
@@ -89,10 +88,11 @@ async fn create(conn: &dyn Conn, path: &ZkPath, parents: bool) -> Result<Stat, E
 
 #[cfg(test)]
 mod tests {
+    use zkcells::MemoryConn;
+    use zkcells::conn::plumbing::Op;
+    use zkcells::unstable::Spy;
+
     use super::*;
-    use crate::conn::MemoryConn;
-    use crate::model::Op;
-    use crate::spy::Spy;
 
     fn args(parents: bool) -> TouchArgs {
         TouchArgs { parents, only_existing: false, paths: Vec::new() }

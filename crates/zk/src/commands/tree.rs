@@ -1,14 +1,15 @@
 //! `zk tree`: prints subtrees as a tree.
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::search::{SubtreeSearch, Visit};
-use crate::cli::term::describe::{coloured, preview};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::Colour;
-use crate::inspect::item::Item;
-use crate::tree::Entry;
+use zkcells::tree::Entry;
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::search::{SubtreeSearch, Visit};
+use crate::term::describe::{coloured, preview};
+use crate::term::names::display_name;
+use crate::term::output::Colour;
 
 /// The arguments of `zk tree`.
 #[derive(Debug, clap::Args)]

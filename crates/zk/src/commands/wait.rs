@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::with_timeout;
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, EventKind, Node, ZkPath, if_exists};
-use crate::recipes::wait_for;
+use zkcells::recipes::wait_for;
+use zkcells::unstable::if_exists;
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, EventKind, Node, ZkPath};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::with_timeout;
+use crate::input::target;
+use crate::term::names::display_name;
 
 /// The arguments of `zk wait`.
 #[derive(Debug, clap::Args)]
@@ -83,8 +84,6 @@ async fn next_change(
         EventKind::Deleted => Ok("deleted"),
         EventKind::DataChanged => Ok("updated"),
         EventKind::ChildrenChanged => Ok("children"),
-        EventKind::SessionEnded => {
-            Err(failed(ErrorKind::SessionExpired, "the node may have changed; read it again"))
-        }
+        _ => Err(failed(ErrorKind::SessionExpired, "the node may have changed; read it again")),
     }
 }

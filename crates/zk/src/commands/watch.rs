@@ -13,18 +13,18 @@ use futures::stream::{BoxStream, StreamExt as _, select_all};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout_at};
+use zkcells::view::{Change, State, ViewOptions};
+use zkcells::{Error, Node, ZkPath, view};
+use zkcells_data::inspect::item::Item;
 
-use crate::cli::child::supervisor::report_spawn_error;
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::target;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::print_message;
-use crate::inspect::item::Item;
-use crate::model::{Error, Node, ZkPath};
+use crate::child::supervisor::report_spawn_error;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::target;
 use crate::sys::command::resolve;
 use crate::sys::terminal::reader_gone;
-use crate::view::{self, Change, State, ViewOptions};
+use crate::term::names::display_name;
+use crate::term::output::print_message;
 
 /// If changes do not stop, the command runs after this many times `--debounce`.
 const MAX_DEBOUNCE_FACTOR: u32 = 10;
@@ -135,7 +135,7 @@ fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<C
             ("live", None, subtrees.insert(root, false) != Some(false))
         }
         Change::State(_, State::Away(_)) => ("away", None, false),
-        Change::State(_, State::Reading | State::Ended(_)) => return None,
+        _ => return None,
     };
     Some(Ok(ChangeLine { change, path, node, triggers_command }))
 }
@@ -177,7 +177,7 @@ async fn print(
                 context.out.item(|| line.item())?;
                 context.out.line(line.text())?;
                 if let Some(node) = line.node.filter(|_| args.data) {
-                    for text in crate::decode::text(&line.path, &node.data).lines() {
+                    for text in zkcells_data::decode::text(&line.path, &node.data).lines() {
                         context.out.line(format_args!("  {text}"))?;
                     }
                 }
@@ -255,8 +255,9 @@ async fn run_after_changes(
 
 #[cfg(test)]
 mod tests {
+    use zkcells::{ConnExt as _, MemoryConn};
+
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn};
 
     #[tokio::test]
     async fn the_command_does_not_run_for_a_partial_initial_state() {

@@ -1,24 +1,25 @@
 //! `zk who`: shows the holders and waiters of locks and elections, and the members of barriers.
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::ZkPath;
+use zkcells::recipes::inspect::{
+    BarrierState, CyclicSnapshot, PartyInfo, SemaphoreState, member_id,
+};
+use zkcells::recipes::{Contender, LockMode, Owner};
+use zkcells_data::inspect::item::{Item, session};
+use zkcells_data::inspect::who::{
+    self, ContenderList, Finding, Foreign, Holder, WhoReport, WorkQueue, state_of,
+};
 
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target;
-use crate::cli::term::describe::{
-    counted, owner_columns, owner_text, printable, short_text, since,
-};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::{Output, print_message, table_with_header};
-use crate::cli::term::progress::Progress;
-use crate::inspect::item::{Item, session};
-use crate::inspect::who::{
-    BarrierState, ContenderList, Finding, Foreign, Holder, SemaphoreState, WhoReport, WorkQueue,
-    member_id, state_of,
-};
-use crate::model::ZkPath;
-use crate::recipes::{Contender, CyclicSnapshot, LockMode, Owner, PartyInfo};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::target;
+use crate::term::describe::{counted, owner_columns, owner_text, printable, short_text, since};
+use crate::term::names::display_name;
+use crate::term::output::{Output, print_message, table_with_header};
+use crate::term::progress::Progress;
 
 /// How many paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 128;
@@ -100,7 +101,12 @@ pub(super) async fn run(context: &mut Context, args: WhoArgs) -> Result<(), Stop
     Ok(())
 }
 
-impl Finding {
+/// Prints what was found at a path.
+trait Show {
+    fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop>;
+}
+
+impl Show for Finding {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         match self {
             Finding::Queue(queue) => queue.show(path, out),
@@ -121,7 +127,7 @@ impl Finding {
     }
 }
 
-impl ContenderList {
+impl Show for ContenderList {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         for contender in &self.contenders {
             out.item(|| self.item(path, contender))?;
@@ -129,7 +135,7 @@ impl ContenderList {
         if self.is_election {
             out.line("an election with these candidates")?;
         }
-        let rows: Vec<_> = self.contenders.iter().map(|contender| self.row(contender)).collect();
+        let rows: Vec<_> = self.contenders.iter().map(|contender| row(self, contender)).collect();
         let header = ["STATE", "HOST", "PID", "SINCE", "TOKEN", "LIBRARY", "NODE"];
         table_with_header(out, &header, &rows)?;
         for one in self.contenders.iter().filter(|one| one.data.is_empty()) {
@@ -150,41 +156,41 @@ impl ContenderList {
         }
         Ok(())
     }
-
-    fn row(&self, contender: &Contender) -> Vec<String> {
-        let state = match (contender.holds, self.is_election) {
-            (true, true) => "leads",
-            (true, false) => "holds",
-            (false, _) => "waits",
-        };
-        let mode = if contender.mode == LockMode::Shared { " shared" } else { "" };
-        let is_ephemeral = contender.stat.is_ephemeral();
-        let [mut host, pid] = owner_columns(contender.owner.as_ref());
-        if contender.owner.is_none() {
-            host = if contender.data.is_empty() && is_ephemeral {
-                format!("session {}", session(&contender.stat))
-            } else {
-                short_text(&String::from_utf8_lossy(&contender.data))
-            };
-        }
-        let mut row = vec![
-            format!("{state}{mode}"),
-            host,
-            pid,
-            since(&contender.stat),
-            if contender.holds { contender.token.to_string() } else { "-".into() },
-            contender.names.name().to_owned(),
-            display_name(contender.path.name()),
-        ];
-        // A persistent contender, such as one created by hand, blocks the queue until it is deleted.
-        row.extend((!is_ephemeral).then(|| "no session".to_owned()));
-        row
-    }
 }
 
-impl SemaphoreState {
+fn row(list: &ContenderList, contender: &Contender) -> Vec<String> {
+    let state = match (contender.holds, list.is_election) {
+        (true, true) => "leads",
+        (true, false) => "holds",
+        (false, _) => "waits",
+    };
+    let mode = if contender.mode == LockMode::Shared { " shared" } else { "" };
+    let is_ephemeral = contender.stat.is_ephemeral();
+    let [mut host, pid] = owner_columns(contender.owner.as_ref());
+    if contender.owner.is_none() {
+        host = if contender.data.is_empty() && is_ephemeral {
+            format!("session {}", session(&contender.stat))
+        } else {
+            short_text(&String::from_utf8_lossy(&contender.data))
+        };
+    }
+    let mut row = vec![
+        format!("{state}{mode}"),
+        host,
+        pid,
+        since(&contender.stat),
+        if contender.holds { contender.token.to_string() } else { "-".into() },
+        contender.names.name().to_owned(),
+        display_name(contender.path.name()),
+    ];
+    // A persistent contender, such as one created by hand, blocks the queue until it is deleted.
+    row.extend((!is_ephemeral).then(|| "no session".to_owned()));
+    row
+}
+
+impl Show for SemaphoreState {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
-        out.item(|| self.item(path))?;
+        out.item(|| who::semaphore_item(path, self))?;
         let limit = self.limit.map_or_else(|| "unknown".into(), |limit| limit.to_string());
         let (layout, held, waiting) = (self.layout, self.held(), self.waiting());
         out.line(format_args!(
@@ -205,53 +211,52 @@ impl SemaphoreState {
     }
 }
 
-impl BarrierState {
+impl Show for BarrierState {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
-        out.item(|| self.item(path))?;
-        out.line(self.headline())?;
+        out.item(|| who::barrier_item(path, self))?;
+        out.line(headline(self))?;
         let expected = if let BarrierState::Double(double) = self { double.parties } else { None };
         let rows: Vec<_> = self.members().iter().map(|one| party_row(one, expected)).collect();
         table_with_header(out, &["STATE", "HOST", "PID", "SINCE", "ID"], &rows)
     }
+}
 
-    fn headline(&self) -> String {
-        let mut waiting = format!("{} waiting", self.waiting());
-        if let Some(missing) = self.missing() {
-            waiting.push_str(&format!(", {missing} missing"));
+fn headline(barrier: &BarrierState) -> String {
+    let mut waiting = format!("{} waiting", barrier.waiting());
+    if let Some(missing) = barrier.missing() {
+        waiting.push_str(&format!(", {missing} missing"));
+    }
+    match barrier {
+        BarrierState::Closed(owner, stat) => {
+            let (host, since) = (short_text(&owner.hostname), since(stat));
+            let until = if stat.is_ephemeral() {
+                format!("; it opens when session {} ends", session(stat))
+            } else {
+                String::new()
+            };
+            format!("a closed barrier, by {host} pid {} since {since}{until}", owner.pid)
         }
-        match self {
-            BarrierState::Closed(owner, stat) => {
-                let (host, since) = (short_text(&owner.hostname), since(stat));
-                let until = if stat.is_ephemeral() {
-                    format!("; it opens when session {} ends", session(stat))
-                } else {
-                    String::new()
-                };
-                format!("a closed barrier, by {host} pid {} since {since}{until}", owner.pid)
-            }
-            BarrierState::Double(double) => {
-                let parties = double.parties.map(|parties| parties.to_string());
-                let parties = parties.unwrap_or_else(|| "an unknown number".into());
-                let state = match &double.ready {
-                    Some(ready) => {
-                        let inside = double.members.iter().filter(|one| one.inside).count();
-                        format!("opened {}, {inside} inside", since(ready))
-                    }
-                    None => waiting,
-                };
-                format!("a double barrier for {parties}: {state}")
-            }
-            BarrierState::Cyclic(CyclicSnapshot {
-                generation, parties, tolerant, broken, ..
-            }) => {
-                let dead = if *tolerant { " (dead ones count)" } else { "" };
-                let state = match broken {
-                    Some(why) => format!("broken, {}", printable(why)),
-                    None => waiting,
-                };
-                format!("a cyclic barrier for {parties}{dead}, generation {generation}: {state}")
-            }
+        BarrierState::Double(double) => {
+            let parties = double.parties.map(|parties| parties.to_string());
+            let parties = parties.unwrap_or_else(|| "an unknown number".into());
+            let state = match &double.ready {
+                Some(ready) => {
+                    let inside = double.members.iter().filter(|one| one.inside).count();
+                    format!("opened {}, {inside} inside", since(ready))
+                }
+                None => waiting,
+            };
+            format!("a double barrier for {parties}: {state}")
         }
+        BarrierState::Cyclic(CyclicSnapshot { generation, parties, tolerant, broken, .. }) => {
+            let dead = if *tolerant { " (dead ones count)" } else { "" };
+            let state = match broken {
+                Some(why) => format!("broken, {}", printable(why)),
+                None => waiting,
+            };
+            format!("a cyclic barrier for {parties}{dead}, generation {generation}: {state}")
+        }
+        _ => format!("a barrier: {waiting}"),
     }
 }
 
@@ -276,7 +281,7 @@ fn show_group(members: &[Holder], out: &mut Output) -> Result<(), Stop> {
     table_with_header(out, &["ID", "SINCE", "SESSION", "DATA"], &rows)
 }
 
-impl WorkQueue {
+impl Show for WorkQueue {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         out.item(|| self.item(path))?;
         let mut counts = counted(self.items, "item");
@@ -297,7 +302,7 @@ impl WorkQueue {
     }
 }
 
-impl Foreign {
+impl Show for Foreign {
     fn show(&self, top: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         for item in self.items(top) {
             out.item(|| item)?;

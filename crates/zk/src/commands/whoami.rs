@@ -1,14 +1,12 @@
 //! `zk whoami`: shows the identities that the servers of each cell give to this client.
 
 use futures::future::join_all;
+use zkcells::{CellName, Cells, ConnExt as _, ZkPath};
+use zkcells_data::inspect::item::Item;
 
-use crate::cells::Cells;
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::term::output::table_with_header;
-use crate::conn::ConnExt as _;
-use crate::inspect::item::Item;
-use crate::model::{CellName, ZkPath};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::term::output::table_with_header;
 
 /// The arguments of `zk whoami`.
 #[derive(Debug, clap::Args)]

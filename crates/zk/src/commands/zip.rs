@@ -1,31 +1,31 @@
 //! `zk zip` and `zk unzip`: Vitess-compatible archives, with one file per node, named by its path.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
+use std::io;
+use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::path::PathBuf;
 
 use futures::future::join_all;
 use futures::stream::StreamExt as _;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
-
-use crate::cli::context::Context;
-use crate::cli::exit::{FAILED, Stop};
-use crate::cli::input::args::{AlwaysRecursive, PathArgs};
-use crate::cli::input::location::Location;
-use crate::cli::input::new_file::{NewFile, file_error};
-use crate::cli::input::{address, target};
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::print_message;
-use crate::cli::term::progress::Progress;
-use crate::cli::term::sync_report::{RERUN, advice_after};
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, Mode, ZkPath};
-use crate::tree::openness::is_open;
-use crate::tree::{
-    self, Entry, ScanOptions, Scope, Source as _, check_root_identity, root_identity,
-    scope_without_reserved,
+use zkcells::tree::{Entry, ScanOptions, Scope, Source as _};
+use zkcells::unstable::tree::{
+    check_root_identity, is_open, root_identity, scope_without_reserved,
 };
+use zkcells::{Error, ErrorKind, Mode, ZkPath, tree};
+use zkcells_data::inspect::item::Item;
+
+use crate::context::Context;
+use crate::exit::{FAILED, Stop};
+use crate::input::args::{AlwaysRecursive, PathArgs};
+use crate::input::location::Location;
+use crate::input::new_file::{NewFile, file_error};
+use crate::input::{address, target};
+use crate::term::names::display_name;
+use crate::term::output::print_message;
+use crate::term::progress::Progress;
+use crate::term::sync_report::{RERUN, advice_after};
 
 /// The batch size of `unzip`, in bytes of paths and data.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -95,7 +95,9 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
     let source = Location::nodes(context, found.into_iter().map(|target| target.path).collect());
     let Scope { roots, excluded } = scope_without_reserved(&source).await?;
     let identities = join_all(roots.iter().map(|root| root_identity(&source, root))).await;
-    let options = ScanOptions { acl: true, excluded, ..ScanOptions::default() };
+    let mut options = ScanOptions::default();
+    options.acl = true;
+    options.excluded = excluded;
     let mut entries = source.entries(roots.clone(), options);
     let output = NewFile::create(&args.file)?;
     let progress = Progress::new("nodes saved");

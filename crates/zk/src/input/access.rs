@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::serve::GatewayOptions;
+use zkcells_server::GatewayOptions;
 
 const HEADING: &str = "Access";
 

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use crate::cli::exit::Stop;
-use crate::cli::term::prompt;
-use crate::model::{Acl, Error, ErrorKind, Secret};
+use zkcells::{Acl, Error, ErrorKind, Secret};
+
+use crate::exit::Stop;
+use crate::term::prompt;
 
 /// Splits `entries` at each comma before a scheme. Other commas are part of an id, as in X.509 names.
 pub(crate) fn split_entries(entries: &str) -> Vec<String> {

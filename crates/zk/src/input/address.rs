@@ -6,8 +6,8 @@
 use std::convert::Infallible;
 
 use clap::{ArgMatches, Command};
-
-use crate::model::{Error, ErrorKind, Hosts, without_credentials};
+use zkcells::unstable::without_credentials;
+use zkcells::{Error, ErrorKind, Hosts};
 
 /// The ids of the PATH arguments of all subcommands.
 const PATH_IDS: [&str; 2] = ["path", "paths"];

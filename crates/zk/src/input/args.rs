@@ -3,10 +3,8 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::ValueEnum;
-use clap::builder::PossibleValue;
-
-use crate::recipes::{LockNames, Wait};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use zkcells::recipes::{LockNames, Wait};
 
 /// The nodes that a subcommand reads or deletes.
 #[derive(Debug, clap::Args)]
@@ -44,15 +42,12 @@ pub(crate) struct RunArgs {
     pub(crate) command: Vec<OsString>,
 }
 
-impl ValueEnum for LockNames {
-    fn value_variants<'a>() -> &'a [Self] {
-        use LockNames::{Curator, CuratorLatch, Kazoo, Vitess, Zksync};
-        &[Vitess, Curator, CuratorLatch, Kazoo, Zksync]
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        Some(PossibleValue::new(self.name()))
-    }
+/// Returns the parser of `--names`.
+pub(crate) fn lock_names() -> impl TypedValueParser<Value = LockNames> {
+    use LockNames::{Curator, CuratorLatch, Kazoo, Vitess, Zksync};
+    const ALL: [LockNames; 5] = [Vitess, Curator, CuratorLatch, Kazoo, Zksync];
+    PossibleValuesParser::new(ALL.map(LockNames::name))
+        .try_map(|name| ALL.into_iter().find(|names| names.name() == name).ok_or("unknown names"))
 }
 
 /// Parses a duration; a plain `0` is allowed.

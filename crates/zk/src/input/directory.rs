@@ -4,19 +4,23 @@
 //! `zknode.data`. Symbolic links below the top are never followed, and `.git` is never read or written.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
+use zkcells::unstable::tree::depth_first;
+use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
-use super::new_file::{self, Readers, file_error};
-use crate::model::{Error, ErrorKind, Stat, ZkPath};
+use super::new_file;
+use super::new_file::{Readers, file_error};
 use crate::sys::directory::{
     IGNORES_CASE, OpenDirectory, folded, is_in_the_way, is_plain_name, open_plain,
 };
-use crate::tree::{Entries, Entry, ScanOptions, Scope, Source, depth_first};
 
 /// The file with the data of the node that its directory stands for.
 const DATA_FILE: &str = "zknode.data";

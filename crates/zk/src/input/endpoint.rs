@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use zkcells::{Error, ErrorKind, ZkPath};
 
 use super::{address, target};
-use crate::cli::term::names::{display_name, is_node};
-use crate::model::{Error, ErrorKind, ZkPath};
 use crate::sys::directory::is_plain_name;
+use crate::term::names::{display_name, is_node};
 
 /// A source or destination of data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -133,7 +133,7 @@ fn io_error(name: &str, err: io::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::term::names::is_node;
+    use crate::term::names::is_node;
 
     #[test]
     fn paths_below_zk_are_nodes() {

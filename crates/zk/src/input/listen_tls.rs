@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::model::{StorePassword, Tls};
+use zkcells::{StorePassword, Tls};
 
 /// The certificates of the server's own ports.
 #[derive(Debug, clap::Args)]
@@ -30,13 +30,12 @@ pub(crate) struct ListenTlsArgs {
 impl ListenTlsArgs {
     /// Returns the settings, or `None` if the ports are not encrypted.
     pub(crate) fn tls(&self) -> Option<Tls> {
-        Some(Tls {
-            cert: Some(self.listen_cert.clone()?),
-            key: self.listen_key.clone(),
-            password: self.listen_password_file.clone().map(StorePassword::File),
-            ca: self.client_ca.clone(),
-            ca_password: self.client_ca_password_file.clone().map(StorePassword::File),
-            ..Tls::default()
-        })
+        let mut tls = Tls::default();
+        tls.cert = Some(self.listen_cert.clone()?);
+        tls.key = self.listen_key.clone();
+        tls.password = self.listen_password_file.clone().map(StorePassword::File);
+        tls.ca = self.client_ca.clone();
+        tls.ca_password = self.client_ca_password_file.clone().map(StorePassword::File);
+        Some(tls)
     }
 }

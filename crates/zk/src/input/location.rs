@@ -6,23 +6,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
+use zkcells::conn::plumbing::Rebase;
+use zkcells::tree::{
+    Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
+};
+use zkcells::unstable::tree::scan_all;
+use zkcells::{Address, CellName, Cells, Conn, Error, ErrorKind, ZkPath};
+use zkcells_data::archive::Archive;
+use zkcells_data::offline;
+use zkcells_data::offline::{OfflineConn, OfflineOptions};
+use zkcells_os::files;
 
 use super::args::AlwaysRecursive;
 use super::directory::Directory;
 use super::{address, saved, target};
-use crate::archive::Archive;
-use crate::cells::{Address, Cells};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::term::names;
-use crate::conn::Conn;
-use crate::model::{CellName, Error, ErrorKind, Rebase, ZkPath};
-use crate::offline::{self, OfflineConn, OfflineOptions};
-use crate::sys::files;
-use crate::tree::{
-    Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
-    scan_all,
-};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::term::names;
 
 /// The options that exclude subtrees or properties from a comparison.
 #[derive(Debug, clap::Args)]
@@ -193,7 +193,7 @@ impl Location {
         let (Some(source), Some(target)) = (self.subtree(), target.subtree()) else {
             return Ok(());
         };
-        let inside = crate::tree::target_inside(&source, &target).await?;
+        let inside = zkcells::unstable::tree::target_inside(&source, &target).await?;
         self.scope.excluded.extend(inside);
         Ok(())
     }
@@ -275,8 +275,12 @@ impl Source for Location {
     }
 
     fn origin(&self) -> Origin {
-        let live = || Origin { places: self.places.clone(), ..Origin::default() };
-        self.stored().map_or_else(live, Source::origin)
+        if let Some(stored) = self.stored() {
+            return stored.origin();
+        }
+        let mut origin = Origin::default();
+        origin.places = self.places.clone();
+        origin
     }
 
     fn missing(&self) -> &[ZkPath] {
@@ -313,7 +317,7 @@ pub(crate) fn place_of(context: &Context, path: &ZkPath) -> Option<Place> {
         Address::Zk(hosts) => (hosts.without_chroot().to_string(), hosts.on_servers(&mounted)),
         other => (other.to_string(), mounted),
     };
-    Some(Place { path: path.clone(), servers, server_path: Some(server_path) })
+    Some(Place::new(path.clone(), servers, Some(server_path)))
 }
 
 /// Returns the saved subtrees of `conn` that are descendants of `path`.

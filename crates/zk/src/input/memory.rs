@@ -4,13 +4,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::cli::input::saved;
-use crate::cli::term::output::print_message;
-use crate::conn::LocalSessions;
-use crate::model::{Error, ErrorKind, Secret, Tls};
-use crate::offline::{self, OfflineOptions};
-use crate::serve::{Server, ServerOptions};
-use crate::tree::{Consistency, Source as _};
+use zkcells::tree::{Consistency, Source as _};
+use zkcells::{Error, ErrorKind, LocalSessions, Secret, Tls};
+use zkcells_data::offline;
+use zkcells_data::offline::OfflineOptions;
+use zkcells_server::{Server, ServerOptions};
+
+use crate::input::saved;
+use crate::term::output::print_message;
 
 /// The heading of these options in `zk serve --help`.
 pub(crate) const MEMORY_HEADING: &str = "In-memory server";

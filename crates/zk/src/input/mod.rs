@@ -1,16 +1,13 @@
 //! The input of subcommands: shared arguments, paths and patterns, and the nodes and files that they name.
 
-#[cfg(feature = "serve")]
 pub(crate) mod access;
 pub(crate) mod acl;
 pub(crate) mod address;
 pub(crate) mod args;
 pub(crate) mod directory;
 pub(crate) mod endpoint;
-#[cfg(feature = "serve")]
 pub(crate) mod listen_tls;
 pub(crate) mod location;
-#[cfg(feature = "serve")]
 pub(crate) mod memory;
 pub(crate) mod new_file;
 pub(crate) mod new_node;
@@ -19,5 +16,4 @@ pub(crate) mod saved;
 pub(crate) mod search;
 pub(crate) mod side;
 pub(crate) mod target;
-#[cfg(feature = "serve")]
 pub(crate) mod traffic;

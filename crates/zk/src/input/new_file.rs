@@ -1,15 +1,17 @@
 //! Output files: `NewFile` replaces a file only when the output is complete, and `overwrite` writes in place.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use tempfile::TempPath;
+use zkcells::{Error, ErrorKind};
+use zkcells_os::files;
+use zkcells_os::files::STDOUT;
 
 use super::address;
-use crate::cli::term::output::print_message;
-use crate::model::{Error, ErrorKind};
-use crate::sys::files::{self, STDOUT};
+use crate::term::output::print_message;
 
 /// Who may read a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

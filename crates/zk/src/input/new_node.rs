@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells::{CreateOptions, Error, Mode, ZkPath};
 
 use super::acl::parse_acl;
 use super::endpoint::Endpoint;
 use super::target;
-use crate::cli::exit::Stop;
-use crate::model::{CreateOptions, Error, Mode, ZkPath};
+use crate::exit::Stop;
 
 /// The path, mode, ACL and data of a new node.
 #[derive(Debug, clap::Args)]

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::task::JoinHandle;
-
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, Node, Read, ReadReply, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, Node, Read, ReadReply, ZkPath};
 
 /// The maximum number of nodes that one request reads.
 const MAX_NODES_PER_REQUEST: usize = 32;
@@ -143,11 +141,10 @@ fn read(conn: &dyn Conn, paths: Vec<ZkPath>) -> impl Future<Output = Replies> + 
 
 #[cfg(test)]
 mod tests {
+    use zkcells::unstable::Spy;
+    use zkcells::{MemoryConn, Mode, tree};
+
     use super::*;
-    use crate::conn::MemoryConn;
-    use crate::model::Mode;
-    use crate::spy::Spy;
-    use crate::tree;
 
     async fn nodes(sizes: impl Iterator<Item = usize>) -> (MemoryConn, Vec<ZkPath>) {
         let conn = MemoryConn::new();

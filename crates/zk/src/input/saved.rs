@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use jiff::tz::TimeZone;
+use zkcells::Error;
+use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
 
-use crate::cli::term::output::print_error_as_typed;
-use crate::model::Error;
-use crate::offline::{OfflineConn, OfflineOptions, Point};
+use crate::term::output::print_error_as_typed;
 
 /// The options for reading files.
 #[derive(Debug, clap::Args)]

@@ -2,20 +2,20 @@
 //!
 //! `SubtreeSearch` scans the subtrees named on the command line and yields one `Visit` per node.
 
-use futures::FutureExt as _;
 use futures::future::join_all;
-use futures::stream::{self, StreamExt as _};
+use futures::stream::StreamExt as _;
+use futures::{FutureExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
+use zkcells::tree::{Entries, Entry, ScanOptions, scan};
+use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells_data::offline::OfflineConn;
 
 use super::args::PathArgs;
-use super::target::{self, NodeTarget};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::term::progress::Progress;
-use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::offline::OfflineConn;
-use crate::tree::{Entries, Entry, ScanOptions, scan};
+use super::target;
+use super::target::NodeTarget;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::term::progress::Progress;
 
 /// How many subtrees are started together. Several dead cells then cost one timeout.
 const MAX_CONCURRENT_SCANS: usize = 16;
@@ -48,10 +48,12 @@ impl<'a> SubtreeSearch<'a> {
         nodes: &PathArgs,
         max_depth: Option<usize>,
     ) -> Self {
+        let mut options = ScanOptions::default();
+        options.max_depth = max_depth;
         SubtreeSearch {
             conn,
             offline: context.offline.clone(),
-            options: ScanOptions { max_depth, ..ScanOptions::default() },
+            options,
             waiting: target::resolve(context, nodes).await.into_iter(),
             started: Vec::new(),
             progress: Progress::new("nodes read"),

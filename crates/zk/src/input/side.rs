@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use zkcells::tree::{Scope, Subtree};
+use zkcells::{Conn, Error, ErrorKind, ZkPath};
+
 use super::location::Location;
 use super::{address, target};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::options::SideSecurity;
-use crate::cli::term::names::is_node;
-use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::{Scope, Subtree};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::options::SideSecurity;
+use crate::term::names::is_node;
 
 /// The connection to the nodes of one side.
 pub(crate) struct Side {

@@ -2,14 +2,14 @@
 
 use std::collections::HashSet;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::wildcard::{Failed, IntoPattern as _, Pattern};
+use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
 
 use super::args::PathArgs;
-use crate::cli::context::{Context, Missing};
-use crate::cli::term::names;
-use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::wildcard::{self, Failed, IntoPattern as _, Pattern};
+use crate::context::{Context, Missing};
+use crate::term::names;
 
 /// How many patterns are resolved at the same time.
 const MAX_CONCURRENT_PATTERNS: usize = 16;

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::serve::GatewayOptions;
+use zkcells_server::GatewayOptions;
 
 /// The options for the audit log, slow requests, `zk top` and the rate limit.
 #[derive(Debug, clap::Args)]

@@ -2,13 +2,13 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use zkcells::recipes::Owner;
+use zkcells::tree::{Aspects, Pair};
+use zkcells::{Stat, ZkPath};
+use zkcells_data::decode::Decoded;
+use zkcells_data::inspect::item::Item;
 
 use super::output::{Colour, Output};
-use crate::decode::Decoded;
-use crate::inspect::item::Item;
-use crate::model::{Stat, ZkPath};
-use crate::recipes::Owner;
-use crate::tree::{Aspects, Pair};
 
 /// How many characters of text from another client are printed.
 const MAX_TEXT_CHARS: usize = 60;

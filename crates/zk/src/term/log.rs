@@ -4,10 +4,11 @@
 //!
 //! Events of other crates are never logged: they may contain credentials or node data.
 
-use std::fmt::{self, Write as _};
-use std::io::{self, Write as _};
+use std::fmt::Write as _;
+use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
+use std::{fmt, io};
 
 use serde_json::Value;
 use tracing::field::{Field, Visit};
@@ -15,11 +16,10 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+use zkcells::unstable::wall_clock;
 
 use super::names::display_name;
 use super::progress;
-use crate::cells;
-use crate::model::wall_clock;
 
 /// The start of the targets of this crate's events.
 const TARGET: &str = "zkcells";
@@ -142,7 +142,9 @@ impl<S: Subscriber> Layer<S> for Log {
         let is_warning = *metadata.level() <= Level::WARN;
         let is_wanted = match (&self.levels, self.default) {
             (Some(levels), _) => levels.would_enable(metadata.target(), metadata.level()),
-            (None, DefaultEvents::Off) => is_warning && metadata.target() == cells::LOG_TARGET,
+            (None, DefaultEvents::Off) => {
+                is_warning && metadata.target() == zkcells::unstable::LOG_TARGET
+            }
             (None, DefaultEvents::Early) => is_warning && is_early(metadata),
             (None, _) => is_warning || has_field(metadata, "away_ms"),
         };

@@ -5,9 +5,7 @@
 
 use std::sync::OnceLock;
 
-use crate::cells::Cells;
-use crate::model::{Error, ErrorKind, Hosts, ZkPath};
-use crate::wildcard;
+use zkcells::{Cells, Error, ErrorKind, Hosts, ZkPath, wildcard};
 
 /// The style of this process.
 static STYLE: OnceLock<NameStyle> = OnceLock::new();

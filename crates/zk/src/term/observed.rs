@@ -5,9 +5,10 @@
 use std::fmt;
 use std::sync::Arc;
 
+use zkcells::conn::plumbing::{Reply, Request};
+use zkcells::{Conn, Pending, ReadReply};
+
 use super::progress::Progress;
-use crate::conn::{Conn, Pending};
-use crate::model::{ReadReply, Reply, Request};
 
 /// Calls `count` with each successful reply of `inner`.
 #[derive(Debug)]

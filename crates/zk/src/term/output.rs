@@ -3,18 +3,18 @@
 //! Subcommands print through `Output`, which selects text or JSON.
 
 use std::fmt::Display;
-use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::io;
+use std::io::{BufWriter, IsTerminal as _, Write};
 
 use clap::builder::styling::AnsiColor;
 use tracing::Level;
+use zkcells::{Error, ErrorKind};
+use zkcells_data::inspect::item::Item;
+use zkcells_os::files;
 
-use super::log;
 use super::names::{display_name, is_node};
-use super::progress;
-use crate::cli::exit::Stop;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind};
-use crate::sys::files;
+use super::{log, progress};
+use crate::exit::Stop;
 
 /// The format of standard output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

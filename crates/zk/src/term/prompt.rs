@@ -1,9 +1,11 @@
 //! Terminal prompts: the confirmation before many deletes, and passwords.
 
-use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Write as _};
+use std::io;
+use std::io::{BufRead as _, BufReader, IsTerminal as _, Write as _};
+
+use zkcells::{Error, ErrorKind, Secret};
 
 use super::progress;
-use crate::model::{Error, ErrorKind, Secret};
 use crate::sys::terminal;
 
 /// How many nodes may be deleted without confirmation.

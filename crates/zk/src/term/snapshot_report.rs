@@ -3,17 +3,18 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use zkcells::tree::Source as _;
+use zkcells::{Cells, Error, ErrorKind, ZkPath};
+use zkcells_data::archive;
+use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};
+use zkcells_data::inspect::item::Item;
+
 use super::names::display_name;
 use super::output::print_message;
 use super::progress::Progress;
-use crate::archive::{self, SnapshotOptions, WrittenSnapshot};
-use crate::cells::Cells;
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::location::Location;
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::Source as _;
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::location::Location;
 
 /// ZooKeeper's default for `jute.maxbuffer`.
 const DEFAULT_MAXBUFFER: usize = 0xf_ffff;

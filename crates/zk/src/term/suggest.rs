@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::names::{self, display_name, is_cell_list};
+use zkcells::{ConnExt as _, ZkPath};
+
+use super::names;
+use super::names::{display_name, is_cell_list};
 use super::output::print_message;
-use crate::cli::context::Context;
-use crate::conn::ConnExt as _;
-use crate::model::ZkPath;
+use crate::context::Context;
 
 /// How long the search may delay the end of the command.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,19 +4,17 @@ use std::time::Duration;
 
 use futures::stream::StreamExt as _;
 use indicatif::DecimalBytes;
+use zkcells::tree::{Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions};
+use zkcells::{Error, ErrorKind, ZkPath, tree};
+use zkcells_data::archive::{Cut, CutOptions};
+use zkcells_data::inspect::item::Item;
 
 use super::names::display_name;
 use super::output::print_message;
 use super::progress::Progress;
-use crate::archive::{Cut, CutOptions};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::location::{Location, no_versions, not_a_node};
-use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::tree::{
-    self, Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions,
-};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::location::{Location, no_versions, not_a_node};
 
 /// The most steps of counters and versions that a copy writes, unless the user allows more.
 pub(crate) const DEFAULT_MAX_STEPS: u64 = 1_000_000;
@@ -94,7 +92,9 @@ impl GuardArgs {
         if most <= self.max_steps {
             return Ok(());
         }
-        let (plan, mut steps) = (SyncOptions { dry_run: true, ..options.clone() }, 0);
+        let mut plan = options.clone();
+        plan.dry_run = true;
+        let mut steps = 0;
         tree::sync(source, target, &plan, |step| steps += u64::from(steps_of(&step).unwrap_or(0)))
             .await?;
         if steps <= self.max_steps {
@@ -185,6 +185,7 @@ pub(crate) async fn run(
                 context.print(err.clone());
                 return summary.counts.skipped += 1;
             }
+            _ => return,
         };
         *count += 1;
         let by = steps_of(&step);

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use zkcells_wire::rules::{digest_id, in_network, parse_network};
+
 use crate::model::{Acl, Error, ErrorKind, Perms};
-use crate::wire::rules::{digest_id, in_network, parse_network};
 
 /// An identity of a session in one scheme. Passwords are only kept as hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]

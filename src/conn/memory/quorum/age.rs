@@ -124,11 +124,9 @@ impl MemoryQuorum {
     pub fn restore(&self, snapshot: &MemorySnapshot) {
         let mut state = self.state();
         // No client may see the deletion of its nodes, so all connections close first.
-        #[cfg(any(test, feature = "serve"))]
         for session in state.served.sessions_where(|_| true) {
-            state.served.disconnect(session, crate::wire::server::outbox::ConnectionEnd::Now);
+            state.served.disconnect(session, zkcells_wire::server::outbox::ConnectionEnd::Now);
         }
-        #[cfg(any(test, feature = "serve"))]
         for session in state.served.sessions_where(|_| true) {
             state.end_network_session(session);
         }

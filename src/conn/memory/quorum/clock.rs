@@ -25,7 +25,6 @@ impl Clock {
     }
 
     /// Undoes all advances. Returns by how many milliseconds the clock went back.
-    #[cfg(any(test, feature = "serve"))]
     pub(super) fn rewind(&mut self) -> i64 {
         let before = self.now();
         *self = Clock::new();

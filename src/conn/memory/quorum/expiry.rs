@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use zkcells_wire::rules::MAX_TTL_MILLIS;
+
 use super::state::QuorumState;
 use crate::model::{Mode, SessionState, ZkPath};
-use crate::wire::rules::MAX_TTL_MILLIS;
 
 /// The lifetime of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -171,10 +172,7 @@ impl QuorumState {
 
     /// Only a served ensemble can lose its quorum.
     fn has_quorum(&self) -> bool {
-        #[cfg(any(test, feature = "serve"))]
         return self.served.leader().is_some();
-        #[cfg(not(any(test, feature = "serve")))]
-        return true;
     }
 
     /// The time until `expire_due` may have something to do; `None` if nothing can expire.

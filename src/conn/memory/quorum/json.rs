@@ -52,7 +52,6 @@ impl QuorumState {
     }
 
     /// Creates the persistent nodes of `saved`, parents first, and gives them their stats, ACLs and modes.
-    #[cfg(any(test, feature = "serve"))]
     pub(crate) fn restore(&mut self, saved: &[crate::tree::Entry]) -> Result<(), Error> {
         let saved = || saved.iter().filter(|entry| !entry.stat.is_ephemeral());
         for entry in saved() {

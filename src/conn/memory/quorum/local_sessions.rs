@@ -38,6 +38,8 @@ impl MemoryQuorum {
         self
     }
 
+    /// Whether members have local sessions.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn has_local_sessions(&self) -> bool {
         self.state().local_sessions != LocalSessions::Disabled
     }

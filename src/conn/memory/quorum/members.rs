@@ -2,11 +2,12 @@
 //!
 //! All members share one tree, so a follower never lags, and an election takes no time.
 
+use zkcells_wire::server::outbox::ConnectionEnd;
+use zkcells_wire::server::status::MemberMode;
+
 use super::network_clients::{NetworkClient, NetworkClients};
 use super::state::QuorumState;
 use crate::model::ZkPath;
-use crate::wire::server::outbox::ConnectionEnd;
-use crate::wire::server::status::MemberMode;
 
 /// One server of the ensemble.
 #[derive(Clone, Copy, Debug)]

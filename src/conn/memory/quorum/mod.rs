@@ -12,9 +12,7 @@ pub(super) mod events;
 pub(super) mod expiry;
 pub(super) mod json;
 pub(super) mod local_sessions;
-#[cfg(any(test, feature = "serve"))]
 pub(super) mod members;
-#[cfg(any(test, feature = "serve"))]
 pub(super) mod network_clients;
 mod quotas;
 pub(super) mod session_params;

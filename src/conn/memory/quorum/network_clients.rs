@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells_wire::server::outbox::Outbox;
+use zkcells_wire::server::status::ConnectionStatus;
+use zkcells_wire::server::watch_table::WatchTable;
+use zkcells_wire::{OpCode, WatchEvent};
 
 use super::access::{self, ClientIdentity};
 use super::members::ServedMember;
 use super::transaction::NodeChange;
 use crate::model::{Perms, Secret};
-use crate::wire::server::outbox::Outbox;
-use crate::wire::server::status::ConnectionStatus;
-use crate::wire::server::watch_table::WatchTable;
-use crate::wire::{OpCode, WatchEvent};
 
 /// The sessions and watches of all network clients, and the settings of the server.
 pub(crate) struct NetworkClients {
@@ -36,7 +36,7 @@ pub(crate) struct NetworkClients {
 
 /// What happens to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestFault {
+pub enum RequestFault {
     /// It is executed, and its connection closes before the reply.
     LoseReply,
     /// It is not executed, and gets `ThrottledOp`.
@@ -53,22 +53,23 @@ pub(crate) struct PlannedFault {
 
 /// The configuration of the in-memory server.
 #[derive(Clone, Debug)]
-pub(crate) struct ServedSettings {
+pub struct ServedSettings {
     /// ZooKeeper's `tickTime`. Sessions expire on a tick.
-    pub(crate) tick: Duration,
+    pub tick: Duration,
     /// The limits of session timeouts; by default 2 and 20 ticks.
-    pub(crate) min_session_timeout: Option<Duration>,
-    pub(crate) max_session_timeout: Option<Duration>,
+    pub min_session_timeout: Option<Duration>,
+    /// The longest session timeout that is granted.
+    pub max_session_timeout: Option<Duration>,
     /// Whether members without a quorum serve reads.
-    pub(crate) has_read_only_mode: bool,
+    pub has_read_only_mode: bool,
     /// The `digest` id of the superuser, in the format of an ACL.
-    pub(crate) super_digest: Option<String>,
+    pub super_digest: Option<String>,
     /// The SASL users, as `user:password`. If there are none, SASL is disabled.
-    pub(crate) sasl_users: Vec<Secret>,
+    pub sasl_users: Vec<Secret>,
     /// The maximum number of watched paths per client.
-    pub(crate) max_watches: usize,
+    pub max_watches: usize,
     /// The maximum total size of all paths and data, in bytes.
-    pub(crate) max_bytes: usize,
+    pub max_bytes: usize,
 }
 
 impl ServedSettings {
@@ -80,8 +81,7 @@ impl ServedSettings {
     }
 
     /// Returns why the settings make no sense.
-    #[cfg(feature = "serve")]
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), String> {
         let (min, max) = self.session_timeouts();
         if self.tick.as_millis() == 0 {
             Err("the tick time is too short; expected at least 1ms".into())
@@ -146,7 +146,7 @@ pub(crate) struct NetworkLink {
 
 /// The ids of a network connection and of the session that it has opened or resumed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Attached {
+pub struct Attached {
     pub(crate) session: i64,
     pub(crate) connection: u64,
 }

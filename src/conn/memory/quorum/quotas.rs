@@ -3,10 +3,11 @@
 //! As in ZooKeeper, only the nearest quota at or above a node applies to it. Usage changes when a transaction
 //! commits. That changes neither the version nor the zxid of the stats node, and fires no watch.
 
+use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
+
 use super::transaction::NodeChange;
 use super::tree::DataTree;
 use crate::model::{Error, ErrorKind, EventKind, ZkPath};
-use crate::wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
 
 const QUOTA_ROOT: &str = "/zookeeper/quota";
 

@@ -11,7 +11,6 @@ use super::clock::Clock;
 use super::events::EventDelivery;
 use super::expiry::CONTAINER_CHECK_INTERVAL;
 use super::local_sessions::LocalSessions;
-#[cfg(any(test, feature = "serve"))]
 use super::network_clients::NetworkClients;
 use super::transaction::Transaction;
 use super::tree::{DataNode, DataTree, TxnStamp};
@@ -50,7 +49,6 @@ pub(crate) struct QuorumState {
     pub(super) age: Option<u64>,
     pub(crate) local_sessions: LocalSessions,
     /// Clients that speak ZooKeeper's protocol.
-    #[cfg(any(test, feature = "serve"))]
     pub(crate) served: NetworkClients,
     /// The version of ZooKeeper that the ensemble follows.
     pub(crate) version: [u32; 3],
@@ -76,7 +74,6 @@ impl QuorumState {
             first_server_id: 1,
             age: None,
             local_sessions: LocalSessions::Disabled,
-            #[cfg(any(test, feature = "serve"))]
             served: NetworkClients::default(),
             version: [3, 8, 0],
             enforces_quotas: false,
@@ -94,10 +91,8 @@ impl QuorumState {
 
     /// Advances the clock, and ends everything that expires by then.
     pub(super) fn advance(&mut self, by: Duration) {
-        #[cfg(any(test, feature = "serve"))]
         let before = self.clock.now();
         self.clock.advance(by);
-        #[cfg(any(test, feature = "serve"))]
         {
             let millis = self.clock.now() - before;
             self.advance_network_sessions(millis);
@@ -327,13 +322,11 @@ impl QuorumState {
         // An initial tree is loaded without a session, and may exceed its quotas.
         transaction.enforces_quotas = self.enforces_quotas && session != 0;
         transaction.refuses_ephemerals = self.local_sessions == LocalSessions::NotUpgrading;
-        #[cfg(any(test, feature = "serve"))]
         (transaction.has_sasl = self.served.has_sasl());
         let done = work(&mut transaction)?;
         let clients = &self.clients;
         for change in transaction.commit() {
             self.watches.notify(&change, |session| identities(clients, session));
-            #[cfg(any(test, feature = "serve"))]
             self.served.notify(&change, stamp.zxid);
         }
         Ok(done)

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use zkcells_wire::rules::or_root;
 
 use super::access::{self, ClientIdentity};
 use super::expiry::Lifetime;
@@ -15,7 +16,6 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Stat,
     Version, ZkPath, null,
 };
-use crate::wire::rules::or_root;
 
 /// An event, and the ACL that decides which sessions may see it.
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use zkcells_wire::quota::Fields;
 
 use super::expiry::{ExpiryIndex, Lifetime};
 use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
-use crate::wire::quota::Fields;
 
 /// The zxid and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]
@@ -130,7 +130,6 @@ pub(crate) struct DataTree {
 
 impl DataTree {
     /// Becomes a new tree. The root keeps its `pzxid`, so that a client that reconnects learns of deleted children.
-    #[cfg(any(test, feature = "serve"))]
     pub(crate) fn restart(&mut self) {
         let old = std::mem::replace(self, DataTree::new());
         if let (Some(old), Some(root)) =
@@ -233,7 +232,6 @@ impl DataTree {
     }
 
     /// Gives a new, persistent node the metadata of `saved`.
-    #[cfg(any(test, feature = "serve"))]
     pub(super) fn restore(&mut self, saved: &crate::tree::Entry) {
         let Some(node) = self.nodes.get_mut(&saved.path) else { return };
         let stat = saved.stat;

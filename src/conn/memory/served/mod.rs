@@ -14,24 +14,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
+use zkcells_wire::server::status::{ConnectionStatus, MemberMode};
+use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden};
 
 use super::LocalSessions;
 use super::quorum::access::ClientIdentity;
 use super::quorum::members::ServedMember;
-pub(crate) use super::quorum::network_clients::{Attached, RequestFault, ServedSettings};
+pub use super::quorum::network_clients::{Attached, RequestFault, ServedSettings};
 use super::quorum::network_clients::{NetworkClient, NetworkLink};
 use super::quorum::transaction::is_system_node;
 use super::quorum::{MemoryQuorum, json};
 use crate::model::{Error, ZkPath};
 use crate::tree::Entry;
-use crate::wire::server::outbox::{ConnectionEnd, Outbox};
-use crate::wire::server::status::{ConnectionStatus, MemberMode};
-use crate::wire::{ConnectRequest, ConnectResponse, Hidden};
 
 /// The nodes with which a server starts, and which a reset restores.
 #[derive(Clone, Debug)]
-#[cfg_attr(not(feature = "serve"), allow(dead_code, reason = "only a server has one"))]
-pub(crate) enum InitialTree {
+pub enum InitialTree {
     /// Paths and data, in the format of [`MemoryQuorum::from_json`].
     Json(Arc<str>),
     /// Nodes with their stats and ACLs, parents first.
@@ -40,12 +39,12 @@ pub(crate) enum InitialTree {
 
 impl MemoryQuorum {
     /// Returns the server id of the member with the index `member`.
-    pub(crate) fn server_id(&self, member: usize) -> usize {
+    pub fn server_id(&self, member: usize) -> usize {
         self.state().first_server_id as usize + member
     }
 
     /// Sets how network clients are served, and starts that many `members`.
-    pub(crate) fn start_serving(&self, settings: ServedSettings, members: usize) {
+    pub fn start_serving(&self, settings: ServedSettings, members: usize) {
         let mut state = self.state();
         let member = ServedMember { mode: MemberMode::Looking, ..ServedMember::default() };
         let served = &mut state.served;
@@ -56,7 +55,7 @@ impl MemoryQuorum {
 
     /// Opens or resumes the session of a connection to `member`, and adds the reply to `out`. Returns `None` if the
     /// session has ended, or if the member cannot serve it and sends no reply.
-    pub(crate) fn attach(
+    pub fn attach(
         &self,
         request: &ConnectRequest,
         (member, address): (usize, SocketAddr),
@@ -133,7 +132,7 @@ impl MemoryQuorum {
     }
 
     /// Forgets a connection with its watches. The session survives until its timeout.
-    pub(crate) fn detach(&self, attached: Attached) {
+    pub fn detach(&self, attached: Attached) {
         let served = &mut self.state().served;
         if served.client(attached).is_some() {
             served.disconnect(attached.session, ConnectionEnd::Now);
@@ -141,7 +140,7 @@ impl MemoryQuorum {
     }
 
     /// Ends the sessions and nodes that are due. Returns when to call it again.
-    pub(crate) fn expire_served(&self) -> Duration {
+    pub fn expire_served(&self) -> Duration {
         let mut state = self.state();
         let (now, tick) = (state.clock.now(), state.served.tick());
         state.expire_network_sessions(tick);
@@ -151,7 +150,7 @@ impl MemoryQuorum {
     }
 
     /// Deletes all nodes, and loads `tree`. Sessions survive, and their watches fire.
-    pub(crate) fn reset(&self, tree: &InitialTree) -> Result<(), Error> {
+    pub fn reset(&self, tree: &InitialTree) -> Result<(), Error> {
         let (nodes, saved) = match tree {
             InitialTree::Json(text) => (json::parse(text, "JSON text")?, &[][..]),
             InitialTree::Saved(saved) => (Default::default(), &saved[..]),

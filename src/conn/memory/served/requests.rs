@@ -6,6 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells_wire::rules::create_flags::{self, CONTAINER, TTL, TTL_SEQUENTIAL, has_ttl};
+use zkcells_wire::rules::{MAX_TTL_MILLIS, or_root};
+use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
+use zkcells_wire::server::status::MemberMode;
+use zkcells_wire::server::watch_table::{Kinds, WatchLists};
+use zkcells_wire::{
+    Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
+    WatchEvent, raw, xid,
+};
 
 use super::{Attached, RequestFault, sasl};
 use crate::conn::memory::LocalSessions;
@@ -16,15 +25,6 @@ use crate::conn::memory::quorum::state::QuorumState;
 use crate::conn::memory::quorum::transaction::Transaction;
 use crate::conn::memory::quorum::tree::DataNode;
 use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
-use crate::wire::rules::create_flags::{self, CONTAINER, TTL, TTL_SEQUENTIAL, has_ttl};
-use crate::wire::rules::{MAX_TTL_MILLIS, or_root};
-use crate::wire::server::outbox::{ConnectionEnd, Outbox};
-use crate::wire::server::status::MemberMode;
-use crate::wire::server::watch_table::{Kinds, WatchLists};
-use crate::wire::{
-    Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
-    WatchEvent, raw, xid,
-};
 
 /// The session and the identities of the client that sent a request.
 struct Caller {
@@ -36,7 +36,7 @@ struct Caller {
 
 impl MemoryQuorum {
     /// Executes the request in `payload`. The reply is in `out` when this returns.
-    pub(crate) fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
+    pub fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
         let Ok((xid, op, payload)) = raw::split_request(payload) else {
             return out.end(ConnectionEnd::Now);
         };

@@ -1,28 +1,31 @@
 //! What one member of a served ensemble knows about its clients, for four-letter commands.
 
+use zkcells_wire::server::status::{
+    ConnectionStatus, MemberMode, ServerStatus, SessionStatus, TreeStatus,
+};
+use zkcells_wire::server::watch_table::Kinds;
+
 use crate::conn::memory::quorum::MemoryQuorum;
 use crate::conn::memory::quorum::expiry::Lifetime;
 use crate::conn::memory::quorum::network_clients::NetworkClient;
-use crate::wire::server::status::{
-    ConnectionStatus, MemberMode, ServerStatus, SessionStatus, TreeStatus,
-};
-use crate::wire::server::watch_table::Kinds;
 
 fn is_at(client: &NetworkClient, member: usize) -> bool {
     client.link.as_ref().is_some_and(|link| link.member == member)
 }
 
 impl MemoryQuorum {
-    pub(crate) fn member_mode(&self, member: usize) -> MemberMode {
+    /// Returns the role of `member`.
+    pub fn member_mode(&self, member: usize) -> MemberMode {
         self.state().served.mode(member)
     }
 
     /// Returns the sessions that are connected to `member`, or all sessions of network clients.
-    pub(crate) fn served_sessions(&self, member: Option<usize>) -> Vec<i64> {
+    pub fn served_sessions(&self, member: Option<usize>) -> Vec<i64> {
         self.state().served.sessions_where(|client| member.is_none_or(|it| is_at(client, it)))
     }
 
-    pub(crate) fn status(&self, member: usize) -> ServerStatus {
+    /// Returns what `member` reports to four-letter words.
+    pub fn status(&self, member: usize) -> ServerStatus {
         let state = self.state();
         let served = &state.served;
         let links = served.clients.values().filter_map(|client| client.link.as_ref());
@@ -49,7 +52,7 @@ impl MemoryQuorum {
     }
 
     /// Returns all sessions, with the watches that they have at `member`.
-    pub(crate) fn session_status(&self, member: usize) -> Vec<SessionStatus> {
+    pub fn session_status(&self, member: usize) -> Vec<SessionStatus> {
         let state = self.state();
         let status = |(id, client): (&i64, &NetworkClient)| {
             let link = client.link.as_ref().filter(|link| link.member == member);
@@ -73,14 +76,14 @@ impl MemoryQuorum {
     }
 
     /// Resets the statistics of `member`, as `srst` does.
-    pub(crate) fn reset_member_status(&self, member: usize) {
+    pub fn reset_member_status(&self, member: usize) {
         if let Some(member) = self.state().served.members.get_mut(member) {
             (member.received, member.sent) = (0, 0);
         }
     }
 
     /// Resets the statistics of the connections of `member`, as `crst` does.
-    pub(crate) fn reset_connection_status(&self, member: usize) {
+    pub fn reset_connection_status(&self, member: usize) {
         let mut state = self.state();
         let links = state.served.clients.values_mut().filter_map(|client| client.link.as_mut());
         for link in links.filter(|link| link.member == member) {

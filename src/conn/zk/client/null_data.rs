@@ -9,11 +9,11 @@ use std::sync::{Arc, LazyLock};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use zkcells_wire::{ClientFrame, Dialogue, Response, ServerFrame, WireError, frame};
 
 use super::traffic::Traffic;
 use super::tunnel::BUFFER_SIZE;
 use crate::model::{MultiOp, Op, Request, null};
-use crate::wire::{self, ClientFrame, Dialogue, Response, ServerFrame, WireError, frame};
 
 /// Random bytes, which no node contains.
 static PLACEHOLDER: LazyLock<Bytes> =
@@ -98,8 +98,8 @@ async fn forward(
 }
 
 /// Replaces placeholders with null, and returns their number.
-fn restore_null(request: &mut wire::Request) -> usize {
-    use wire::Request::{Create, Create2, CreateContainer, CreateTtl, Multi, SetData};
+fn restore_null(request: &mut zkcells_wire::Request) -> usize {
+    use zkcells_wire::Request::{Create, Create2, CreateContainer, CreateTtl, Multi, SetData};
     match request {
         Create { data, .. }
         | Create2 { data, .. }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
+use zkcells_os::net::NextSocket;
 use zookeeper_client as zk;
 
 use super::adapter::{ClientHandle, ResumeToken, commit};
@@ -26,7 +27,6 @@ use super::tunnel::Tunnel;
 use crate::conn::options::SessionOptions;
 use crate::runtime::background::mute;
 use crate::runtime::backoff::Backoff;
-use crate::sys::net::NextSocket;
 
 /// A connection of a session. Dropping it breaks the connection but does not end the session.
 pub(crate) struct Transport {
@@ -249,11 +249,11 @@ where
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use zkcells_os::next_socket::socket_to;
+    use zkcells_testkit::cells::LocalCells;
+    use zkcells_testkit::proxy::FaultProxy;
 
     use super::*;
-    use crate::sys::next_socket::socket_to;
-    use crate::testing::cells::LocalCells;
-    use crate::testing::proxy::FaultProxy;
 
     #[tokio::test]
     async fn the_socket_of_the_client_crate_gets_nodelay() {

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
+use zkcells_os::net::is_own_socket;
 
 use super::convert::{ConnectError, local_error};
 use super::null_data;
 use super::traffic::Traffic;
-use crate::sys::net::is_own_socket;
 
 /// The size of the buffers of a tunnel, in each direction.
 pub(super) const BUFFER_SIZE: usize = 64 * 1024;

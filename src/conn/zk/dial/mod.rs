@@ -7,11 +7,10 @@
 mod key_store;
 pub(super) mod probe;
 pub(super) mod resolve;
-#[cfg(feature = "serve")]
 pub(crate) mod servers;
 #[cfg_attr(not(feature = "dns-srv"), path = "no_srv.rs")]
 mod srv;
-pub(super) mod stream;
+pub(crate) mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 pub(crate) mod tls;
 #[cfg(feature = "tls")]

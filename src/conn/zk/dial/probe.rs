@@ -215,7 +215,6 @@ pub(super) struct ProbeSummary {
     /// Whether a server confirmed that it has a quorum.
     pub(super) is_serving: bool,
     /// The hosts that closed the probe's connection without a reply.
-    #[cfg_attr(not(feature = "serve"), expect(dead_code))]
     pub(super) hung_up: Vec<String>,
     /// The versions that the servers report, separated by commas.
     pub(super) version: Option<String>,

@@ -10,10 +10,10 @@ use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use zkcells_os::net::is_temporary_lookup_error;
 
 use super::srv;
 use crate::model::{Hosts, SrvName};
-use crate::sys::net::is_temporary_lookup_error;
 
 /// How long to wait for a lookup before using the previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);

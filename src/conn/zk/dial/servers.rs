@@ -25,7 +25,7 @@ const BURST: usize = 24;
 const BURST_TIME: Duration = Duration::from_millis(20);
 
 /// The servers of one ensemble.
-pub(crate) struct Servers {
+pub struct Servers {
     resolver: Arc<HostResolver>,
     tls: Option<Box<Tls>>,
     /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
@@ -33,27 +33,29 @@ pub(crate) struct Servers {
 }
 
 /// The result of probing all servers.
-pub(crate) struct ProbedEnsemble {
+pub struct ProbedEnsemble {
     finished: Deadline,
     /// The servers worth connecting to.
-    pub(crate) servers: Vec<ProbedServer>,
+    pub servers: Vec<ProbedServer>,
     /// The hosts that close connections at once, as they do when `maxClientCnxns` is reached.
-    pub(crate) full: Vec<String>,
+    pub full: Vec<String>,
     /// Why the other hosts cannot be used.
-    pub(crate) failures: String,
+    pub failures: String,
     /// The versions that the servers report, separated by commas.
-    pub(crate) version: Option<String>,
+    pub version: Option<String>,
 }
 
 /// One address of one host.
-pub(crate) struct ProbedServer {
+pub struct ProbedServer {
     candidate: Candidate,
     encryption: Option<Encryption>,
-    pub(crate) pace: DialPace,
+    /// Limits how fast connections to this server are opened.
+    pub pace: DialPace,
 }
 
 impl Servers {
-    pub(crate) fn new(hosts: &Hosts, tls: Option<Tls>) -> Self {
+    /// Returns the servers of `hosts`, which are not probed yet.
+    pub fn new(hosts: &Hosts, tls: Option<Tls>) -> Self {
         Servers {
             resolver: HostResolver::new(hosts, resolve::system()),
             tls: tls.map(Box::new),
@@ -62,7 +64,7 @@ impl Servers {
     }
 
     /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.
-    pub(crate) async fn survey(&self, since: Deadline, wait: Duration) -> Arc<ProbedEnsemble> {
+    pub async fn survey(&self, since: Deadline, wait: Duration) -> Arc<ProbedEnsemble> {
         let mut last = self.last.lock().await;
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
@@ -81,13 +83,13 @@ impl Servers {
     }
 
     /// Resolves all hosts, and leaves out those without an address. It has no deadline of its own.
-    pub(crate) async fn addresses(&self) -> Vec<SocketAddr> {
+    pub async fn addresses(&self) -> Vec<SocketAddr> {
         let found = futures::future::join_all(self.resolver.addresses().await).await;
         found.into_iter().flat_map(|(_, addresses)| addresses.unwrap_or_default()).collect()
     }
 
     /// Returns each address of each host without probing it, or why a host has none. Takes up to `wait`.
-    pub(crate) async fn list(
+    pub async fn list(
         &self,
         wait: Duration,
     ) -> Result<Vec<(String, Result<ProbedServer, String>)>, String> {
@@ -140,36 +142,34 @@ impl Servers {
 }
 
 impl ProbedServer {
-    pub(crate) fn host(&self) -> &str {
+    /// Returns the host as it is configured.
+    pub fn host(&self) -> &str {
         &self.candidate.host
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    /// Returns the resolved address.
+    pub fn address(&self) -> SocketAddr {
         self.candidate.address
     }
 
     /// Returns how long the probe took.
-    pub(crate) fn latency(&self) -> Duration {
+    pub fn latency(&self) -> Duration {
         self.candidate.took
     }
 
     /// Returns the reason for an error of [`connect`](Self::connect).
-    pub(crate) fn explain(&self, err: &io::Error) -> String {
+    pub fn explain(&self, err: &io::Error) -> String {
         self.encryption.as_ref().map_or_else(|| resolve::error_text(err), |tls| tls.explain(err))
     }
 
     /// Opens a connection. It has no deadline of its own.
-    pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+    pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         stream::connect(self.candidate.clone(), self.encryption.clone()).await
     }
 }
 
 /// Connects to `host`, which has a port and may speak any protocol. It has no deadline of its own.
-#[cfg(feature = "cli")]
-pub(crate) async fn connect_to_host(
-    host: &str,
-    tls: Option<Tls>,
-) -> Result<Box<dyn Stream>, String> {
+pub async fn connect_to_host(host: &str, tls: Option<Tls>) -> Result<Box<dyn Stream>, String> {
     let stream = tokio::net::TcpStream::connect(host).await;
     let stream = stream.map_err(|err| resolve::error_text(&err))?;
     let Some(tls) = tls else { return Ok(Box::new(stream)) };
@@ -179,7 +179,7 @@ pub(crate) async fn connect_to_host(
 }
 
 /// Spreads a burst of connections to one server over time.
-pub(crate) struct DialPace(Semaphore);
+pub struct DialPace(Semaphore);
 
 impl DialPace {
     fn new() -> Self {
@@ -187,7 +187,7 @@ impl DialPace {
     }
 
     /// Runs `attempt`, which connects and does the handshake, when its turn has come.
-    pub(crate) async fn run<T>(&self, attempt: impl Future<Output = T>) -> T {
+    pub async fn run<T>(&self, attempt: impl Future<Output = T>) -> T {
         let (permit, mut attempt) = (self.0.acquire().await, pin!(attempt));
         if let Ok(done) = timeout(BURST_TIME, &mut attempt).await {
             return done;

@@ -9,7 +9,7 @@ use super::probe::Candidate;
 use super::tls::Encryption;
 
 /// A connection to a server, encrypted or not.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 

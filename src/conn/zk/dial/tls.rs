@@ -15,17 +15,18 @@ use tokio_rustls::rustls::{
 };
 
 use super::key_store::read_trusted;
-pub(crate) use super::key_store::{Unlock, read_identity};
+pub use super::key_store::{Unlock, read_identity};
 use super::verifier::TrustStore;
-#[cfg(feature = "serve")]
-pub(crate) use super::verifier::check_own_certificate;
-pub(crate) use super::verifier::explain_certificate;
+pub use super::verifier::check_own_certificate;
+pub use super::verifier::explain_certificate;
 use crate::model::Tls;
 
-pub(crate) const INCOMPATIBLE: &str = "it has no TLS version or cipher suite in common with this side, which needs TLS 1.3, \
+/// The message about a peer without a common algorithm.
+pub const INCOMPATIBLE: &str = "it has no TLS version or cipher suite in common with this side, which needs TLS 1.3, \
     or TLS 1.2 with ECDHE and either GCM or ChaCha20";
 
-pub(crate) const NO_ALGORITHMS: &str = "none of the configured protocols and cipher suites is supported; expected TLSv1.3, \
+/// The message about settings that leave no algorithm.
+pub const NO_ALGORITHMS: &str = "none of the configured protocols and cipher suites is supported; expected TLSv1.3, \
     or TLSv1.2 with ECDHE and either GCM or ChaCha20";
 
 /// Makes encrypted connections to the servers of one ensemble.
@@ -107,7 +108,7 @@ impl Encryption {
 }
 
 /// Returns the name of an alert in words, such as "unknown ca".
-pub(crate) fn describe_alert(alert: AlertDescription) -> String {
+pub fn describe_alert(alert: AlertDescription) -> String {
     let Some(name) = alert.as_str() else { return format!("number {}", u8::from(alert)) };
     let (mut words, mut is_in_word) = (String::new(), false);
     for letter in name.chars() {
@@ -126,9 +127,7 @@ fn without_port(host: &str) -> &str {
 }
 
 /// Returns the cipher suites and protocol versions that `settings` allow.
-pub(crate) fn algorithms(
-    settings: &Tls,
-) -> (Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>) {
+pub fn algorithms(settings: &Tls) -> (Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>) {
     let allows = |list: &[String], name: &str| list.is_empty() || list.iter().any(|it| it == name);
     #[expect(
         deprecated,
@@ -149,7 +148,7 @@ pub(crate) fn algorithms(
 }
 
 /// Returns a verifier that trusts the certificates in `file`.
-pub(crate) fn read_trust_store(
+pub fn read_trust_store(
     file: &Path,
     unlock: Unlock<'_>,
     provider: &CryptoProvider,

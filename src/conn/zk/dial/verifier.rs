@@ -60,7 +60,7 @@ enum PeerRole {
 
 /// The content of a trust store, as a verifier for either side.
 #[derive(Debug)]
-pub(crate) struct TrustStore {
+pub struct TrustStore {
     certificates: Vec<CertificateDer<'static>>,
     /// The certificates that may sign others.
     authorities: Vec<TrustAnchor<'static>>,
@@ -383,8 +383,7 @@ fn check_validity_and_purpose(certificate: &Certificate, role: PeerRole, now: Un
 
 /// Fails if no client would accept the certificate of a server now. Returns its expiry in seconds since 1970, or 0
 /// if it cannot be parsed.
-#[cfg(feature = "serve")]
-pub(crate) fn check_own_certificate(der: &CertificateDer<'_>) -> Verdict<u64> {
+pub fn check_own_certificate(der: &CertificateDer<'_>) -> Verdict<u64> {
     let Ok(leaf) = Certificate::from_der(der) else { return Ok(0) };
     check_validity_and_purpose(&leaf, PeerRole::Server, UnixTime::now())?;
     Ok(leaf.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
@@ -452,7 +451,7 @@ fn convert(err: webpki::Error) -> CertificateError {
 }
 
 /// Explains why a peer's certificate was refused. `authorities` names the trusted CAs.
-pub(crate) fn explain_certificate(why: &CertificateError, authorities: &str) -> String {
+pub fn explain_certificate(why: &CertificateError, authorities: &str) -> String {
     use CertificateError as Found;
     let problem = match why {
         Found::UnknownIssuer => &format!("is not signed by a CA {authorities}"),

@@ -18,11 +18,10 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::conn::bound::BoundConn;
-use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
+use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryQuorum};
 use crate::model::{ErrorKind, Loss, Mode, Multi, Perms, Version};
 use crate::recipes::common::Released;
 use crate::spy::Spy;
-use crate::testing::Intercept;
 
 const WAIT: Duration = Duration::from_millis(20);
 const BASE: &str = "/sys";

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use zkcells::recipes::Inside;
-use zkcells::testing::proxy::OpKind;
 use zkcells::{ConnExt as _, Mode, Version};
+use zkcells_testkit::proxy::OpKind;
 
 use super::rig::{BarrierRig, FAULTY, Kind, PARTIES, exit_all, passed};
-
 use crate::support::matrix::RequestFault;
 use crate::support::until;
 

@@ -1,12 +1,11 @@
 //! Faults of parties that are inside a double barrier, or leave it.
 
 use zkcells::recipes::Inside;
-use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy, LogEntry, OpKind};
-use zkcells::wire::OpCode;
 use zkcells::{ConnExt as _, Error, ErrorKind, Loss, Version};
+use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, LogEntry, OpKind};
+use zkcells_wire::OpCode;
 
 use super::rig::{BarrierRig, FAULTY, exit_all};
-
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::matrix::RequestFault;
 use crate::support::{all_answered, soon, until, within};

@@ -18,14 +18,13 @@ mod waiting;
 use std::time::Duration;
 
 use zkcells::Perms;
-use zkcells::testing::proxy::{Direction, OpKind};
+use zkcells_testkit::proxy::{Direction, OpKind};
 
 use self::arriving::arrive;
 use self::leaving::{exit, lose, wait_to_exit};
 use self::rig::{BarrierRig, FAULTY, KINDS, Kind};
 use self::simple::SimpleRig;
 use self::waiting::{cut_before_the_opening, event_fault, keep_waiting};
-
 use crate::support::clients::{PATIENT, TIMEOUT};
 use crate::support::matrix::{Case, Entry, REPLY_LOST, REQUEST_LOST, entries};
 

@@ -1,10 +1,9 @@
 //! Changes that operators make to the nodes of parties.
 
-use zkcells::testing::proxy::OpKind;
 use zkcells::{ConnExt as _, ErrorKind, Mode, Perms, Version, tree};
+use zkcells_testkit::proxy::OpKind;
 
 use super::rig::{BarrierRig, FAULTY, Kind, PARTIES, Passed, error_of, failed, passed_all};
-
 use crate::support::soon;
 
 /// A party's node is deleted: either the node of the party behind the proxy, or another party's.

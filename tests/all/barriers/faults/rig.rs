@@ -8,9 +8,9 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::task::JoinHandle;
 use zkcells::recipes::{CyclicBarrier, DoubleBarrier, Inside};
-use zkcells::testing::proxy::{Direction, Fate, LogEntry, OpKind};
-use zkcells::wire::OpCode;
 use zkcells::{ConnExt as _, Error, ErrorKind, Mode, ZkConn};
+use zkcells_testkit::proxy::{Direction, Fate, LogEntry, OpKind};
+use zkcells_wire::OpCode;
 
 use crate::support::clients::Clients;
 use crate::support::{all_answered, soon, until, within};

@@ -7,8 +7,8 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::sleep;
 use zkcells::recipes::Inside;
-use zkcells::testing::servers::Ensemble;
 use zkcells::{ConnExt as _, ErrorKind};
+use zkcells_testkit::servers::Ensemble;
 
 use super::leaving::lose_to_server_fault;
 use super::rig::{
@@ -16,7 +16,6 @@ use super::rig::{
 };
 use super::simple::{SimpleRig, Waiter, passes};
 use super::waiting::{fail_without_party, pass_with_two_more};
-
 use crate::support::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
 use crate::support::random::rounds;
 use crate::support::shared::{ensemble, heal};

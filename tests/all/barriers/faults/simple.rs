@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use zkcells::recipes::Barrier;
-use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
-use zkcells::wire::OpCode;
 use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Perms, Version, tree};
+use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
+use zkcells_wire::OpCode;
 
 use super::rig::error_of;
-
 use crate::support::clients::{Clients, GRACE, PATIENT, TIMEOUT};
 use crate::support::matrix::{Case, REPLY_LOST, REQUEST_LOST, RequestFault};
 use crate::support::{all_answered, soon, until, within};

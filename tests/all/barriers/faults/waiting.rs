@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy};
 use zkcells::{ConnExt as _, ErrorKind};
+use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy};
 
 use super::rig::{BarrierRig, Kind, Party, Passed, failed, passed, passed_all, passed_within};
-
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::soon;
 

@@ -14,14 +14,13 @@ use fastrand::Rng;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{CyclicBarrier, DoubleBarrier};
-use zkcells::testing::cells::fresh_root;
-use zkcells::testing::proxy::{Direction, FaultProxy};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use self::check::{Call, End, History, Stay, Verdict};
 use self::flawed::{Flaw, Flawed};
 use super::connect as remember;
-
 use crate::support::clients::connect;
 use crate::support::random::{random, rounds};
 use crate::support::shared::ensemble;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use zkcells::Stat;
-use zkcells::wire::{ErrorCode, Request, Response, WatchEvent};
+use zkcells_wire::{ErrorCode, Request, Response, WatchEvent};
 
 use super::{CLOCK, DIR, SECRET};
 use crate::gateway_twin::client::Call;

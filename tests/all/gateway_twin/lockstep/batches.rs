@@ -5,7 +5,7 @@
 //! watch only the parent.
 
 use fastrand::Rng;
-use zkcells::wire::{Acl, Request};
+use zkcells_wire::{Acl, Request};
 
 use crate::gateway_twin::paths::paths_of;
 use crate::support::raw::{ALICE_ID, acl, sync};

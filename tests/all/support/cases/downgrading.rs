@@ -2,8 +2,8 @@
 
 use tokio::task::JoinHandle;
 use zkcells::recipes::{Guard, LockMode, Released, RwLock, Token, WriteGuard};
-use zkcells::testing::proxy::{Direction, OpKind};
 use zkcells::{ConnExt as _, Error, ErrorKind, Perms, Version, ZkPath};
+use zkcells_testkit::proxy::{Direction, OpKind};
 
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::matrix::{REPLY_LOST, RequestFault};

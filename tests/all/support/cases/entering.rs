@@ -1,7 +1,7 @@
 //! Faults of contenders that have no node yet.
 
-use zkcells::testing::proxy::{Fate, OpKind};
 use zkcells::tree;
+use zkcells_testkit::proxy::{Fate, OpKind};
 
 use crate::support::matrix::RequestFault;
 use crate::support::rig::{Rig, acquired};

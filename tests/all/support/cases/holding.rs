@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::Released;
-use zkcells::testing::proxy::{Direction, FaultCounts};
 use zkcells::{Deadline, Loss};
+use zkcells_testkit::proxy::{Direction, FaultCounts};
 
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::matrix::RequestFault;

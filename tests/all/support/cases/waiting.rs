@@ -3,7 +3,7 @@
 use tokio::time::sleep;
 use zkcells::ConnExt as _;
 use zkcells::recipes::Released;
-use zkcells::testing::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
+use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
 
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::matrix::RequestFault;

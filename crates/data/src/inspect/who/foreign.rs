@@ -1,23 +1,23 @@
 //! The fallback of `zk who`: describes a path that has no known recipe.
 
+use zkcells::recipes::Owner;
+use zkcells::recipes::inspect::{NodeData, is_group, member_id};
+use zkcells::unstable::tree::stats;
+use zkcells::{Children, Conn, ConnExt as _, Error, Read, ReadReply, Stat, ZkPath};
+
 use super::{Holder, systems};
-use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
-use crate::model::{Children, Error, Read, ReadReply, Stat, ZkPath};
-use crate::recipes::{GROUP_MARKER, GrantRecord, GroupLayout, Json as _, Owner};
-use crate::tree::stats::stats;
 
 /// The node in which HDFS and YARN keep their last leader.
 const LAST_LEADER: &str = "ActiveBreadCrumb";
 
 /// The child of a lock in which `zk lock --once-per` keeps the last run. It sorts after the names of Vitess's
 /// contenders, which treat every child as one.
-pub(crate) const LAST_RUN: &str = "once-per";
+pub const LAST_RUN: &str = "once-per";
 
 /// The findings at a path that has no known recipe.
 #[derive(Debug)]
-#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command prints the texts"))]
-pub(crate) enum Foreign {
+pub enum Foreign {
     /// The nodes of the leaders or lock holders of a known system, or the path itself if it is ephemeral.
     Held(Vec<Holder>),
     /// Ephemeral children whose purpose is unknown, such as Kafka's brokers.
@@ -37,13 +37,9 @@ impl Foreign {
         path: &ZkPath,
         children: Children,
     ) -> Result<Self, Error> {
-        let Children { names, stat } = children;
-        let is_party = |name: &String| GroupLayout::of(name) == Ok(GroupLayout::Kazoo);
-        let may_be_marked = usize::try_from(stat.data_length) == Ok(GROUP_MARKER.len());
-        if (!names.is_empty() && names.iter().all(is_party))
-            || (may_be_marked && conn.get(path).await?.data == GROUP_MARKER)
-        {
-            return ephemeral_children(conn, path, &names).await.map(Foreign::Group);
+        let names = &children.names[..];
+        if is_group(conn, path, &children).await? {
+            return ephemeral_children(conn, path, names).await.map(Foreign::Group);
         }
         if names == [LAST_RUN] {
             let text = format!("no holders and no queue; its child {LAST_RUN} has the last run");
@@ -52,7 +48,8 @@ impl Foreign {
         if names.is_empty() {
             let node = conn.get(path).await?;
             // A free lock with a delay stores its last holder.
-            let is_blank = node.data.is_empty() || GrantRecord::from_json(&node.data).is_some();
+            let is_blank =
+                node.data.is_empty() || NodeData::parse(&node.data) == Some(NodeData::LastHolder);
             return Ok(if node.stat.is_ephemeral() || systems::is_hive_lock(path) {
                 Foreign::Held(vec![Holder::new(path.clone(), node)])
             } else if is_blank {
@@ -63,7 +60,7 @@ impl Foreign {
                 )
             });
         }
-        let leaders = systems::leaders(conn, path, &names).await?;
+        let leaders = systems::leaders(conn, path, names).await?;
         if !leaders.is_empty() {
             return Ok(Foreign::Held(leaders));
         }
@@ -72,7 +69,7 @@ impl Foreign {
             let last = systems::describe(&path, &conn.get(&path).await?.data);
             return Ok(Foreign::Free(format!("no leader; the last one was {last}")));
         }
-        let members = ephemeral_children(conn, path, &names).await?;
+        let members = ephemeral_children(conn, path, names).await?;
         if members.is_empty() {
             return Ok(Foreign::Unknown(
                 "no known lock, election or barrier found; some tools hold locks with persistent \
@@ -83,7 +80,7 @@ impl Foreign {
     }
 
     /// The ephemeral nodes that were found.
-    pub(crate) fn nodes(&self) -> &[Holder] {
+    pub fn nodes(&self) -> &[Holder] {
         match self {
             Foreign::Held(nodes) | Foreign::Members(nodes) | Foreign::Group(nodes) => nodes,
             Foreign::Free(_) | Foreign::Unknown(_) => &[],
@@ -91,7 +88,7 @@ impl Foreign {
     }
 
     /// Returns an item for each ephemeral node, or one that marks the layout at `path` as unknown.
-    pub(crate) fn items(&self, path: &ZkPath) -> Vec<Item> {
+    pub fn items(&self, path: &ZkPath) -> Vec<Item> {
         let kind = match self {
             Foreign::Unknown(_) => return vec![Item::new(path).with("kind", "unknown")],
             Foreign::Members(_) | Foreign::Group(_) => "member",
@@ -107,14 +104,6 @@ impl Foreign {
                 .with_origin(&node.stat)
         };
         self.nodes().iter().map(item).collect()
-    }
-}
-
-/// Returns the id of the member of a group that has this node.
-pub(crate) fn member_id(path: &ZkPath, data: &[u8]) -> String {
-    match GroupLayout::of(path.name()) {
-        Ok(GroupLayout::Kazoo) => String::from_utf8_lossy(data).into_owned(),
-        _ => path.name().to_owned(),
     }
 }
 

@@ -2,9 +2,8 @@
 //!
 //! `zk who` and the gateway's `/v1/who` both format a `WhoReport`, which has a `Finding` for each path in use.
 
-mod barriers;
 mod foreign;
-mod semaphores;
+mod items;
 mod subtree;
 mod systems;
 mod work_queue;
@@ -12,25 +11,18 @@ mod work_queue;
 use std::collections::HashMap;
 
 use futures::future::try_join_all;
-
-use super::item::Item;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::recipes::contenders;
-use crate::recipes::{
-    Contender, LockMode, LockNames, ShardContender, mixed_names_warning, shard_contenders,
+use zkcells::recipes::inspect::{BarrierState, SemaphoreState};
+use zkcells::recipes::{
+    Contender, LockNames, ShardContender, contenders, inspect, shard_contenders,
 };
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
-pub(crate) use self::barriers::BarrierState;
-#[cfg(feature = "cli")]
-pub(crate) use self::barriers::state_of;
-pub(crate) use self::foreign::Foreign;
-#[cfg(feature = "cli")]
-pub(crate) use self::foreign::{LAST_RUN, member_id};
-pub(crate) use self::semaphores::SemaphoreState;
-pub(crate) use self::subtree::WhoReport;
-pub(crate) use self::systems::Holder;
-pub(crate) use self::work_queue::WorkQueue;
+pub use self::foreign::{Foreign, LAST_RUN};
+pub use self::items::{barrier_item, semaphore_item, state_of};
+pub use self::subtree::WhoReport;
+pub use self::systems::Holder;
+pub use self::work_queue::WorkQueue;
+use super::item::Item;
 
 /// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
 const CANDIDATE_DIRS: [&str; 5] =
@@ -38,12 +30,16 @@ const CANDIDATE_DIRS: [&str; 5] =
 
 /// The recipe found at a path, with its participants.
 #[derive(Debug)]
-pub(crate) enum Finding {
+pub enum Finding {
+    /// The contenders of a lock or an election.
     Queue(ContenderList),
     /// The workers of a shard lock.
     Shards(Vec<ShardContender>),
+    /// A barrier of any kind.
     Barrier(BarrierState),
+    /// A semaphore.
     Semaphore(SemaphoreState),
+    /// A work queue.
     Work(WorkQueue),
     /// None of these, but perhaps another library's nodes.
     Other(Foreign),
@@ -51,11 +47,13 @@ pub(crate) enum Finding {
 
 /// The contenders of a lock or an election.
 #[derive(Debug)]
-pub(crate) struct ContenderList {
-    pub(crate) is_election: bool,
-    pub(crate) contenders: Vec<Contender>,
+pub struct ContenderList {
+    /// Whether the holder is a leader.
+    pub is_election: bool,
+    /// Holders first, then waiters.
+    pub contenders: Vec<Contender>,
     /// Set if some contenders cannot see each other, so that `holds` may be wrong.
-    pub(crate) warning: Option<String>,
+    pub warning: Option<String>,
     /// Descriptions of processes by session id, for contenders whose nodes have no data (Flink, Zuul).
     processes: HashMap<i64, String>,
 }
@@ -66,8 +64,7 @@ impl ContenderList {
             let is_candidate = one.path.parent().is_some_and(|dir| dir.name() == "candidates");
             is_candidate || one.names == LockNames::CuratorLatch
         });
-        let warning = mixed_names_warning(contenders.iter().map(|one| one.path.name()));
-        let warning = warning.or_else(|| kazoo_reader_warning(&contenders));
+        let warning = inspect::unseen_contenders(&contenders);
         let processes = match contenders.iter().find(|one| one.data.is_empty()) {
             Some(unnamed) => systems::processes(conn, &unnamed.path).await,
             None => HashMap::new(),
@@ -81,11 +78,12 @@ impl ContenderList {
     }
 
     /// Describes the process of `contender` by another node of its session.
-    pub(crate) fn process(&self, contender: &Contender) -> Option<&String> {
+    pub fn process(&self, contender: &Contender) -> Option<&String> {
         self.processes.get(&contender.stat.ephemeral_owner)
     }
 
-    pub(crate) fn item(&self, path: &ZkPath, contender: &Contender) -> Item {
+    /// Describes `contender` of the recipe at `path`.
+    pub fn item(&self, path: &ZkPath, contender: &Contender) -> Item {
         Item::new(path)
             .with("node", contender.path.name())
             .with("kind", if self.is_election { "election" } else { "lock" })
@@ -100,18 +98,8 @@ impl ContenderList {
     }
 }
 
-/// Returns a warning if an exclusive Kazoo contender is behind readers only. Its name does not show whether
-/// it waits for them.
-fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
-    let next = contenders.iter().position(|one| one.mode == LockMode::Exclusive)?;
-    (next > 0 && contenders.get(next)?.names == LockNames::Kazoo).then(|| {
-        "Kazoo's Lock ignores readers, so the first waiter holds, too, unless it uses WriteLock"
-            .into()
-    })
-}
-
 /// Describes the ranges of the shard lock at `path`, and its workers.
-pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
+pub fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
     let item = |one: &ShardContender| {
         Item::default()
             .with("group", one.group.name())
@@ -135,7 +123,7 @@ pub(crate) fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
 /// # Errors
 ///
 /// The same as for [`contenders`].
-pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
+pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
     find_with(conn, path, &CANDIDATE_DIRS).await
 }
 

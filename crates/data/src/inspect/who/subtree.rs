@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use futures::stream::{self, StreamExt as _};
+use futures::stream;
+use futures::stream::StreamExt as _;
+use zkcells::recipes::inspect::{NodeData, is_contender, recipe_of};
+use zkcells::unstable::tree::stats;
+use zkcells::{
+    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
+};
 
 use super::foreign::read_members;
 use super::{Finding, Foreign, WorkQueue, find, find_exactly, systems};
-use crate::cells::Cells;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
-use crate::recipes::{ContenderName, curator_lease_number, is_shard_group, parse_barrier_owner};
-use crate::tree::stats::stats;
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -24,11 +25,11 @@ const MAX_BARRIER_BYTES: i32 = 1024;
 
 /// The participants at and below a path.
 #[derive(Debug, Default)]
-pub(crate) struct WhoReport {
+pub struct WhoReport {
     /// The findings, parents first. Never empty.
-    pub(crate) places: Vec<(ZkPath, Finding)>,
+    pub places: Vec<(ZkPath, Finding)>,
     /// The errors of subtrees that were not searched.
-    pub(crate) failed: Vec<Error>,
+    pub failed: Vec<Error>,
 }
 
 impl WhoReport {
@@ -37,7 +38,7 @@ impl WhoReport {
     /// # Errors
     ///
     /// The same as for [`find`].
-    pub(crate) async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<WhoReport, Error> {
+    pub async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<WhoReport, Error> {
         Ok(WhoReport { places: vec![(top.clone(), find(conn, top).await?)], failed: Vec::new() })
     }
 
@@ -49,7 +50,7 @@ impl WhoReport {
     /// # Errors
     ///
     /// The same as for [`find`], for `top` itself.
-    pub(crate) async fn below(
+    pub async fn below(
         conn: &dyn Conn,
         top: &ZkPath,
         max_nodes: usize,
@@ -248,7 +249,9 @@ impl Search {
         let mut parents = Vec::new();
         for (path, reply) in self.read(conn, requests).await {
             match reply {
-                ReadReply::Node(node) if parse_barrier_owner(&node.data).is_some() => {
+                ReadReply::Node(node)
+                    if NodeData::parse(&node.data) == Some(NodeData::ClosedBarrier) =>
+                {
                     self.paths.insert(path);
                 }
                 ReadReply::Node(node) => self.note(&path, &node.stat),
@@ -321,27 +324,14 @@ impl Search {
     }
 }
 
-fn is_contender(path: &ZkPath) -> bool {
-    ContenderName::parse(path.name()).is_some()
-}
-
-/// Returns the path of the recipe that the node of a participant belongs to.
-fn recipe_of(participant: &ZkPath) -> Option<ZkPath> {
-    let parent = participant.parent()?;
-    let is_nested =
-        is_shard_group(parent.name()) || curator_lease_number(participant.name()).is_some();
-    if is_nested { parent.parent() } else { Some(parent) }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use zkcells::conn::plumbing::Op;
+    use zkcells::{Acl, Intercept, MemoryConn, Mode, Perms, Version, tree};
+
     use super::*;
-    use crate::conn::MemoryConn;
-    use crate::model::{Acl, Mode, Op, Perms, Version};
-    use crate::testing::Intercept;
-    use crate::tree;
 
     #[tokio::test]
     async fn a_lock_is_found_beside_large_and_unreadable_nodes_whose_data_is_not_read() {
@@ -386,7 +376,7 @@ mod tests {
         let nodes = (0..1000).map(|n| (format!("/a/{}/{n}/state", n % 20), "x"));
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         conn.create("/a/7/987/lock-", "", Mode::EphemeralSequential).await.unwrap();
-        let spy = crate::spy::Spy::new(conn);
+        let spy = zkcells::unstable::Spy::new(conn);
         assert!(matches!(search(&spy, "/a").await.places[..], [(_, Finding::Queue(_))]));
         let requests = spy.take().len();
         assert!(requests < 50, "{requests}");

@@ -7,11 +7,10 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
+use zkcells::wildcard::Pattern;
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, ReadReply, ZkPath, wildcard};
 
-use crate::conn::{Conn, ConnExt as _};
 use crate::decode::Decoded;
-use crate::model::{Error, ErrorKind, Node, Read, ReadReply, ZkPath};
-use crate::wildcard::{self, Pattern};
 
 /// Which of the ephemeral nodes that match a pattern are holders.
 enum LeaderRule {
@@ -93,11 +92,13 @@ const MAX_DESCRIPTION_CHARS: usize = 160;
 
 /// An ephemeral node that its session holds, or a lock of Hive.
 #[derive(Debug)]
-pub(crate) struct Holder {
-    pub(crate) path: ZkPath,
-    pub(crate) node: Node,
+pub struct Holder {
+    /// The path of the node.
+    pub path: ZkPath,
+    /// Its data and stat.
+    pub node: Node,
     /// The process in one line without control characters; `None` if the node has no data.
-    pub(crate) who: Option<String>,
+    pub who: Option<String>,
 }
 
 impl Holder {

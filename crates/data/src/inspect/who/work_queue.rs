@@ -3,28 +3,28 @@
 //! Counts come from the stats of directories, so their cost does not grow with the queue. The exception is
 //! Curator's layout, whose items are the children of the queue itself.
 
+use zkcells::recipes::Owner;
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ZkPath};
+
 use super::Holder;
-use crate::conn::{Conn, ConnExt as _};
 use crate::inspect::item::Item;
-use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
-use crate::recipes::Owner;
 
 /// How many claims are read.
 const MAX_CLAIMS: usize = 1000;
 
 /// The state of a work queue.
 #[derive(Debug, Default)]
-pub(crate) struct WorkQueue {
+pub struct WorkQueue {
     /// `native`, `kazoo` or `curator`.
-    pub(crate) layout: &'static str,
+    pub layout: &'static str,
     /// All items, except those that are set aside.
-    pub(crate) items: usize,
+    pub items: usize,
     /// `None` in Curator's layout, whose queue does not name its lock path.
-    pub(crate) claimed: Option<usize>,
+    pub claimed: Option<usize>,
     /// `None` in Curator's layout, too.
-    pub(crate) set_aside: Option<usize>,
+    pub set_aside: Option<usize>,
     /// The first `MAX_CLAIMS` claims by name.
-    pub(crate) claims: Vec<Holder>,
+    pub claims: Vec<Holder>,
 }
 
 impl WorkQueue {
@@ -91,7 +91,8 @@ impl WorkQueue {
         Ok(Some(WorkQueue { layout: "curator", items: names.len(), ..WorkQueue::default() }))
     }
 
-    pub(crate) fn item(&self, path: &ZkPath) -> Item {
+    /// Describes the queue at `path`.
+    pub fn item(&self, path: &ZkPath) -> Item {
         let claim = |Holder { path, node, .. }: &Holder| {
             Item::default()
                 .with("node", path.name())
@@ -142,13 +143,12 @@ async fn count_children(conn: &dyn Conn, dirs: Vec<ZkPath>) -> Result<usize, Err
 mod tests {
     use std::sync::Arc;
 
+    use zkcells::conn::plumbing::Op;
+    use zkcells::recipes::Queue;
+    use zkcells::{Intercept, MemoryConn, Mode, tree};
+
     use super::super::{Finding, WhoReport};
     use super::*;
-    use crate::conn::MemoryConn;
-    use crate::model::{Mode, Op};
-    use crate::recipes::Queue;
-    use crate::testing::Intercept;
-    use crate::tree;
 
     #[tokio::test]
     async fn items_are_counted_without_listing_or_reading_them() {

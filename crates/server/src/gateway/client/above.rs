@@ -3,16 +3,15 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use zkcells::{Acl, Cells, EventKind, Perms, Stat};
+use zkcells_wire::server::watch_table::{Kinds, List};
+use zkcells_wire::{
+    ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, WatchEvent, raw,
+};
 
 use super::route::WatchChange;
 use super::{ClientStop, MainPortClient};
-use crate::cells::Cells;
-use crate::model::{Acl, EventKind, Perms, Stat};
-use crate::serve::gateway::paths::CONFIG;
-use crate::wire::server::watch_table::{Kinds, List};
-use crate::wire::{
-    ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, WatchEvent, raw,
-};
+use crate::gateway::paths::CONFIG;
 
 /// The longest path outside the cells that may be watched. No node can ever appear there.
 const MAX_WATCHED_PATH: usize = 4096;

@@ -1,18 +1,18 @@
 //! The requests that belong to no single cell, which the gateway answers itself.
 
 use bytes::Bytes;
+use zkcells::CellName;
+use zkcells_wire::server::watch_table::{List, WatchLists};
+use zkcells_wire::{
+    ClientInfo, ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, raw,
+};
 
 use super::dispatch::{Need, QueuedStep, StepAction, TOO_MANY_WATCHES, need_of, only_checks};
 use super::route::SessionPurpose;
 use super::{ClientStop, MainPortClient};
-use crate::model::CellName;
-use crate::serve::gateway::auditor::Auditor;
-use crate::serve::gateway::link::MAX_REPLY;
-use crate::serve::gateway::record::ClientPosition;
-use crate::wire::server::watch_table::{List, WatchLists};
-use crate::wire::{
-    ClientInfo, ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, raw,
-};
+use crate::gateway::auditor::Auditor;
+use crate::gateway::link::MAX_REPLY;
+use crate::gateway::record::ClientPosition;
 
 /// The limits on one client's credentials: their number, and the size of each in bytes.
 const MAX_CREDENTIALS: (usize, usize) = (64, 16 << 10);

@@ -6,16 +6,16 @@
 use std::sync::atomic::Ordering;
 
 use bytes::{BufMut as _, Bytes};
+use zkcells::Deadline;
+use zkcells_wire::server::watch_table::{Kinds, List, WatchLists};
+use zkcells_wire::{ErrorCode, OpCode, Request, Response, raw};
 
 use super::route::{SessionPurpose, WatchChange};
 use super::{ClientStop, MainPortClient};
-use crate::model::Deadline;
-use crate::serve::gateway::cache::{CacheReader, Part, ReadResult, WantedWatch};
-use crate::serve::gateway::options::GatewayRule;
-use crate::serve::gateway::record::ClientPosition;
-use crate::serve::gateway::shared_link::{SharedOutcome, SharedReply};
-use crate::wire::server::watch_table::{Kinds, List, WatchLists};
-use crate::wire::{ErrorCode, OpCode, Request, Response, raw};
+use crate::gateway::cache::{CacheReader, Part, ReadResult, WantedWatch};
+use crate::gateway::options::GatewayRule;
+use crate::gateway::record::ClientPosition;
+use crate::gateway::shared_link::{SharedOutcome, SharedReply};
 
 /// A longer request moves its client to a dedicated session, so that it does not delay other clients.
 const MAX_SHARED_REQUEST: usize = 4096;

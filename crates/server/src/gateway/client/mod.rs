@@ -20,6 +20,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, Sleep, sleep};
+use zkcells::{CellName, Deadline};
+use zkcells_wire::server::watch_table::WatchTable;
+use zkcells_wire::{
+    ConnectRequest, ConnectResponse, ErrorCode, Hidden, OpCode, Request, Response, WatchEvent, raw,
+    xid,
+};
 
 use self::dispatch::{QueuedStep, StepAction};
 use self::route::{ClientRoute, SessionPurpose};
@@ -31,14 +37,8 @@ use super::record::{ClientPosition, Password};
 use super::relay::{Incoming, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
 use super::state::Core;
 use super::stream::ClientStream;
-use crate::model::{CellName, Deadline};
-use crate::serve::four_letter_words::Health;
-use crate::serve::socket::Socket;
-use crate::wire::server::watch_table::WatchTable;
-use crate::wire::{
-    ConnectRequest, ConnectResponse, ErrorCode, Hidden, OpCode, Request, Response, WatchEvent, raw,
-    xid,
-};
+use crate::four_letter_words::Health;
+use crate::socket::Socket;
 
 /// How many bytes of requests are read before the handshake is answered.
 const EARLY_INPUT: usize = 64 << 10;

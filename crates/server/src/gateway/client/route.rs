@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use zkcells::Deadline;
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::server::watch_table::{Kinds, WatchLists, WatchTable};
+use zkcells_wire::{ErrorCode, OpCode, Request, WatchEvent, raw};
 
 use super::{ClientStop, MainPortClient};
-use crate::model::Deadline;
-use crate::serve::gateway::cell::{Subscription, Upstream};
-use crate::serve::gateway::paths::{Mount, Translation};
-use crate::serve::gateway::record::SessionRecord;
-use crate::serve::gateway::relay::Relay;
-use crate::wire::raw::{self, RawReply};
-use crate::wire::server::watch_table::{Kinds, WatchLists, WatchTable};
-use crate::wire::{ErrorCode, OpCode, Request, WatchEvent};
+use crate::gateway::cell::{Subscription, Upstream};
+use crate::gateway::paths::{Mount, Translation};
+use crate::gateway::record::SessionRecord;
+use crate::gateway::relay::Relay;
 
 /// How one client reaches one cell.
 pub(super) struct ClientRoute {

@@ -10,25 +10,25 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{sleep, timeout};
 use tracing::{Level, info};
+use zkcells::unstable::Backoff;
+use zkcells::{Acl, Deadline, Perms};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::rules::create_flags;
+use zkcells_wire::server::watch_table::WatchTable;
+use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
 use super::dispatch::Need;
 use super::route::{DedicatedSession, SessionPurpose};
 use super::{ClientStop, MainPortClient};
-use crate::model::{Acl, Deadline, Perms};
-use crate::runtime::backoff::Backoff;
-use crate::serve::gateway::auditor::Auditor;
-use crate::serve::gateway::cell::{LinkPermit, RootState, Unavailable, Upstream};
-use crate::serve::gateway::link::{ServerLink, handshake};
-use crate::serve::gateway::options::GatewayRule;
-use crate::serve::gateway::peer::SessionKind;
-use crate::serve::gateway::record::{ClientPosition, Password, SessionRecord, Tag};
-use crate::serve::gateway::relay::Relay;
-use crate::serve::gateway::shared_link::Phase;
-use crate::serve::gateway::stream::has_left;
-use crate::wire::raw::RawReply;
-use crate::wire::rules::create_flags;
-use crate::wire::server::watch_table::WatchTable;
-use crate::wire::{ErrorCode, OpCode, Request, Response};
+use crate::gateway::auditor::Auditor;
+use crate::gateway::cell::{LinkPermit, RootState, Unavailable, Upstream};
+use crate::gateway::link::{ServerLink, handshake};
+use crate::gateway::options::GatewayRule;
+use crate::gateway::peer::SessionKind;
+use crate::gateway::record::{ClientPosition, Password, SessionRecord, Tag};
+use crate::gateway::relay::Relay;
+use crate::gateway::shared_link::Phase;
+use crate::gateway::stream::has_left;
 
 /// The pause between two attempts to open a session.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -195,8 +195,8 @@ impl MainPortClient {
         route.set_watches(spelled.collect(), zxid, now);
         // The audit log of a cell has only the gateway's address and this id.
         let (client, session) = (self.peer.address, granted.session_id);
-        crate::runtime::reports::send(Level::INFO, move || {
-            info!(cell = upstream.name(), session = %format_args!("{session:#x}"), %client, "dedicated session");
+        zkcells::unstable::reports::send(Level::INFO, move || {
+            info!(target: "zkcells::serve::gateway", cell = upstream.name(), session = %format_args!("{session:#x}"), %client, "dedicated session");
         });
         Ok(())
     }

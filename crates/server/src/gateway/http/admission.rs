@@ -10,8 +10,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 
-use crate::serve::allowed_hosts::name_of;
-use crate::serve::gateway::state::Core;
+use crate::allowed_hosts::name_of;
+use crate::gateway::state::Core;
 
 /// Who sent a request. [`check`] puts it into the extensions of each request that it admits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +67,8 @@ pub(super) async fn check(
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, Permissions};
+    use std::fs;
+    use std::fs::Permissions;
     use std::os::unix::fs::PermissionsExt as _;
     use std::path::{Path, PathBuf};
 
@@ -77,11 +78,11 @@ mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     use tower::ServiceExt as _;
+    use zkcells::Cells;
 
     use super::super::{monitoring, routes};
     use super::*;
-    use crate::cells::Cells;
-    use crate::serve::{Gateway, GatewayOptions};
+    use crate::{Gateway, GatewayOptions};
 
     const PROXY: &str = "10.0.0.1";
     const CLIENT: &str = "10.0.0.2";

@@ -5,14 +5,14 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use serde_json::{Value, json};
+use zkcells::ErrorKind;
+use zkcells::replication::Role;
 
 use super::AppState;
-use crate::conn::global::Role;
-use crate::model::ErrorKind;
-use crate::serve::gateway::cell::RootState;
-use crate::serve::gateway::monitor::CellState;
-use crate::serve::gateway::running_cell::MonitoredCell;
-use crate::serve::gateway::state::Core;
+use crate::gateway::cell::RootState;
+use crate::gateway::monitor::CellState;
+use crate::gateway::running_cell::MonitoredCell;
+use crate::gateway::state::Core;
 
 /// How long a request waits for the first poll of all cells.
 const FIRST_POLL: Duration = Duration::from_secs(2);

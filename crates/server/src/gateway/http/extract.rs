@@ -8,12 +8,11 @@ use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
+use zkcells::{Auth, Cells, ZkPath};
 
 use super::admission::HttpUser;
 use super::{AppState, Failure, error_reply, failure};
-use crate::cells::Cells;
-use crate::model::{Auth, ZkPath};
-use crate::serve::gateway::http_source::{HttpClient, HttpSource};
+use crate::gateway::http_source::{HttpClient, HttpSource};
 
 /// The header with a user's digest credentials: `user:password` in base64. `Authorization` has the gateway's login.
 const DIGEST_HEADER: &str = "zookeeper-digest";

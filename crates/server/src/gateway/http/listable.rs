@@ -5,8 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{ErrorKind, Read, ZkPath};
+use zkcells::{Conn, ConnExt as _, ErrorKind, Read, ZkPath};
 
 /// The ancestors that could not be listed, each with the reason.
 pub(super) struct Unlistable(BTreeMap<ZkPath, ErrorKind>);

@@ -12,9 +12,9 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::serve::gateway::cell::GatewaySettings;
-use crate::serve::gateway::stream::{ClientStream, Service};
-use crate::serve::socket;
+use crate::gateway::cell::GatewaySettings;
+use crate::gateway::stream::{ClientStream, Service};
+use crate::socket;
 
 /// How long a connection may go without output: longer than the usual scrape interval. Event
 /// streams send a comment every 15 s.

@@ -31,15 +31,16 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
+use zkcells::{Error, ErrorKind};
 
 use self::slots::Slots;
 use super::state::{Core, PortKind};
 use super::stream::Service;
 use super::{metrics, top};
-use crate::inspect::top::{TopOrder, TopReport};
-use crate::model::{Error, ErrorKind};
-use crate::serve::allowed_hosts::{self, AllowedHosts};
-use crate::serve::four_letter_words::Health;
+use crate::allowed_hosts;
+use crate::allowed_hosts::AllowedHosts;
+use crate::four_letter_words::Health;
+use crate::top::{TopOrder, TopReport};
 
 /// The maximum number of paths in one request, of results in one cell, and of nodes that `/v1/who` searches.
 const MAX_PATHS: usize = 1000;
@@ -76,7 +77,7 @@ const PAGE_FILES: &[(&str, &str)] = page_files![
 ];
 
 /// Returns the metrics of this process in Prometheus format.
-pub(in crate::serve) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
+pub(crate) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The state shared by the HTTP handlers.
 #[derive(Clone)]

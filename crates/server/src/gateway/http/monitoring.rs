@@ -10,10 +10,10 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 
 use super::{AppState, Metrics, metrics_of, readiness};
-use crate::serve::gateway::state::Core;
+use crate::gateway::state::Core;
 
 /// Returns the routes of the metrics port. From then on, the HTTP port has no `/metrics`.
-pub(in crate::serve::gateway) fn routes(core: Arc<Core>, metrics: Metrics) -> Router {
+pub(in crate::gateway) fn routes(core: Arc<Core>, metrics: Metrics) -> Router {
     core.has_metrics_port.store(true, Ordering::Relaxed);
     probes().route("/metrics", get(metrics_of)).with_state(AppState::new(core, metrics))
 }
@@ -32,14 +32,13 @@ pub(super) async fn metrics_unless_moved(app: State<AppState>) -> Response {
 }
 
 #[cfg(test)]
-#[cfg(feature = "cli")]
 mod tests {
     use regex::Regex;
     use serde_json::Value;
+    use zkcells::Cells;
 
     use super::*;
-    use crate::cells::Cells;
-    use crate::serve::Gateway;
+    use crate::Gateway;
 
     /// Returns the metrics that a PromQL `query` names and `page` lacks.
     fn unknown_names(query: &str, page: &str) -> Vec<String> {

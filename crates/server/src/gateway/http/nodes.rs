@@ -8,15 +8,13 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
+use zkcells::{Acl, Cells, ConnExt as _, Read, ReadReply, ZkPath};
+use zkcells_data::decode::Decoded;
+use zkcells_data::inspect::item::Item;
+use zkcells_data::inspect::who::{self, Finding, WhoReport, shards_item};
 
 use super::extract::{NodePath, Params, Source};
 use super::{AppState, MAX_PATHS, Reply, describe, error_reply, failure, reads};
-use crate::cells::Cells;
-use crate::conn::ConnExt as _;
-use crate::decode::Decoded;
-use crate::inspect::item::Item;
-use crate::inspect::who::{Finding, WhoReport, shards_item};
-use crate::model::{Acl, Read, ReadReply, ZkPath};
 
 /// The maximum number of characters of decoded data in a reply.
 const MAX_TEXT: usize = 2 << 20;
@@ -145,8 +143,8 @@ pub(super) fn who_items(report: &WhoReport) -> Vec<Item> {
     let items = report.places.iter().flat_map(|(path, found)| match found {
         Finding::Queue(queue) => queue.contenders.iter().map(|one| queue.item(path, one)).collect(),
         Finding::Shards(workers) => vec![shards_item(path, workers)],
-        Finding::Barrier(barrier) => vec![barrier.item(path)],
-        Finding::Semaphore(semaphore) => vec![semaphore.item(path)],
+        Finding::Barrier(barrier) => vec![who::barrier_item(path, barrier)],
+        Finding::Semaphore(semaphore) => vec![who::semaphore_item(path, semaphore)],
         Finding::Work(queue) => vec![queue.item(path)],
         Finding::Other(foreign) => foreign.items(path),
     });

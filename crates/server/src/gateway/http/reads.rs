@@ -9,11 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
+use zkcells::{CachedConn, CachedReply, Cells, Error, Node, Read, ReadReply, ZkPath};
 
 use super::{data, describe};
-use crate::cells::Cells;
-use crate::conn::cached::{CachedConn, CachedReply};
-use crate::model::{Error, Node, Read, ReadReply, ZkPath};
 
 /// The maximum size of a reply to `POST /v1/get`.
 pub(super) const MAX_REPLY_BYTES: usize = 16 << 20;
@@ -37,7 +35,7 @@ impl NodeWithChildren {
         node: CachedReply,
         children: Option<CachedReply>,
     ) -> Result<NodeWithChildren, Error> {
-        let CachedReply { reply, is_cached, age, is_reachable } = node;
+        let CachedReply { reply, is_cached, age, is_reachable, .. } = node;
         let (node, children) = match (reply, children.map(|children| children.reply)) {
             (ReadReply::Node(node), Some(ReadReply::Children(children))) => (node, Some(children)),
             (ReadReply::Node(node), None) => (node, None),

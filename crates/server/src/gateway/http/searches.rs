@@ -16,16 +16,16 @@ use futures::{FutureExt as _, SinkExt as _, StreamExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use zkcells::tree::{Entry, ScanOptions};
+use zkcells::unstable::tree::{get_all, scan_all};
+use zkcells::wildcard::Pattern;
+use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
+use zkcells_data::inspect::who::WhoReport;
 
 use super::extract::{Params, Source};
 use super::streams::{cells_of, respond};
 use super::{AppState, MAX_PATHS, Reply, describe, error_reply, nodes};
-use crate::conn::Conn;
-use crate::inspect::who::WhoReport;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::serve::gateway::http_source::HttpClient;
-use crate::tree::{self, Entry, ScanOptions};
-use crate::wildcard::{self, Pattern};
+use crate::gateway::http_source::HttpClient;
 
 /// How often a scan reports the number of nodes that it has read.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -181,7 +181,7 @@ pub(super) async fn matching(
 
 async fn send_matching(search: &mut CellSearch) {
     for paths in search.first_roots().await.chunks(NODES_PER_READ) {
-        for found in tree::get_all(&*search.conn, paths).await {
+        for found in get_all(&*search.conn, paths).await {
             let is_down = found.as_ref().is_err_and(Error::is_unavailable);
             if let Some(Entry { path, data, stat, .. }) = search.count(found).await {
                 let hash = ring::digest::digest(&ring::digest::SHA256, &data);
@@ -253,8 +253,7 @@ pub(super) async fn search(
 
 async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
     let (conn, mut count) = (search.conn.clone(), 0);
-    let mut entries =
-        tree::scan_all(&*conn, std::mem::take(&mut search.roots), ScanOptions::default());
+    let mut entries = scan_all(&*conn, std::mem::take(&mut search.roots), ScanOptions::default());
     while let Some(found) = entries.next().await {
         let Some(Entry { path, data, stat, .. }) = search.count(found).await else { continue };
         if name.is_match(path.name().as_bytes())
@@ -303,7 +302,7 @@ async fn send_usage(search: &mut CellSearch) {
     let depth =
         roots.first().map_or(0, |it| it.components().count()) + usize::from(search.is_literal);
     let (mut parts, mut total) = (Vec::<Part>::new(), 0);
-    let mut entries = tree::scan_all(&*conn, roots, ScanOptions::default());
+    let mut entries = scan_all(&*conn, roots, ScanOptions::default());
     while let Some(found) = entries.next().await {
         let Some(Entry { path, data, .. }) = search.count(found).await else { continue };
         let size = data.len() as u64;

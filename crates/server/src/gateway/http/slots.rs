@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use parking_lot::Mutex;
 
 use super::{Reply, failure};
-use crate::serve::gateway::http_source::HttpClient;
+use crate::gateway::http_source::HttpClient;
 
 pub(super) struct Slots {
     what: &'static str,

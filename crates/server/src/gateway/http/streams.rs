@@ -11,26 +11,22 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
-use futures::FutureExt as _;
 use futures::future::{join_all, ready};
-use futures::stream::{self, Stream, StreamExt as _};
+use futures::stream::{Stream, StreamExt as _};
+use futures::{FutureExt as _, stream};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::time::{sleep, timeout};
+use zkcells::view::{Change, ViewOptions};
+use zkcells::{CellName, Cells, Conn, ErrorKind, ZkPath, view, wildcard};
 
 use super::extract::{Params, Source};
 use super::listable::Unlistable;
 use super::slots::Slot;
 use super::{AppState, MAX_PATHS, Reply, cells, data, error_reply, failure};
-use crate::cells::Cells;
-use crate::conn::Conn;
-use crate::model::{CellName, ErrorKind, ZkPath};
-use crate::serve::gateway::http_source::HttpClient;
-use crate::serve::gateway::http_source::HttpSource;
-use crate::view::{self, Change, ViewOptions};
-use crate::wildcard;
+use crate::gateway::http_source::{HttpClient, HttpSource};
 
 /// Changed paths are sent together if they come within this time.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
@@ -168,8 +164,10 @@ pub(super) async fn watch(
                 (name, json!({ "path": path, key: text, "stat": node.stat }))
             }
             Change::Deleted(_) => ("deleted", json!({ "path": path })),
-            Change::Reset(_) => ("reset", json!({ "path": path })),
+
             Change::State(_, state) => ("state", json!({ "path": path, "state": state.name() })),
+            // `Reset`. It makes the client read again, which is right for any other change, too.
+            _ => ("reset", json!({ "path": path })),
         };
         Event::default().event(event).data(body.to_string())
     });

@@ -7,16 +7,15 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use zkcells::unstable::tree::write_in_batches;
+use zkcells::{ConnExt as _, Error, ErrorKind, Mode, MultiOp, Version, ZkPath, tree};
+use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
 use super::extract::{NodePath, Params, Source};
 use super::{AppState, Reply, error_reply};
-use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Mode, MultiOp, Version, ZkPath};
-use crate::serve::gateway::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
-use crate::serve::gateway::http_source::HttpSource;
-use crate::tree;
-use crate::wire::OpCode;
+use crate::gateway::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
+use crate::gateway::http_source::HttpSource;
 
 /// How many nodes of a subtree are deleted, and audited, in one step.
 const NODES_PER_DELETE: usize = 500;
@@ -156,7 +155,7 @@ impl Writer<'_> {
                 |path: &ZkPath| MultiOp::Delete { path: path.clone(), version: Version::Any };
             let write = async {
                 let skipped =
-                    tree::batch::write(conn, paths.iter().map(delete).collect(), "delete").await?;
+                    write_in_batches(conn, paths.iter().map(delete).collect(), "delete").await?;
                 match skipped.iter().find(|it| it.kind == ErrorKind::NotEmpty) {
                     Some(it) => Err(Error::new("delete", &it.path, ErrorKind::NotEmpty)),
                     None => Ok(paths.len() - skipped.len()),

@@ -1,19 +1,19 @@
 //! `zk cells add`: finds out where the nodes of an ensemble are, and adds it to the configuration file.
 
-use std::fs::{self, File};
-use std::io::{self, Seek as _, SeekFrom, Write as _};
+use std::fs::File;
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde_json::{Map, Value, json};
+use zkcells::unstable::{TopLevel, if_exists};
+use zkcells::{CellName, Cells, CellsBuilder, Conn, ConnExt as _, Error, ErrorKind, Hosts, ZkPath};
+use zkcells_data::inspect::item::Item;
 
-use crate::cells::{Cells, CellsBuilder, TopLevel};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::new_file::file_error;
-use crate::cli::term::output::print_message;
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{CellName, Error, ErrorKind, Hosts, ZkPath, if_exists};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::new_file::file_error;
+use crate::term::output::print_message;
 
 /// The arguments of `zk cells add`.
 #[derive(Debug, clap::Args)]

@@ -5,15 +5,15 @@ mod add;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use zkcells::{
+    Address, CellConfig, CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Session,
+};
+use zkcells_data::inspect::item::Item;
 
-use crate::cells::{Address, CellConfig, Cells};
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::options::CommonOptions;
-use crate::cli::term::output::{print_error, table_with_header, with_causes};
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
-use crate::model::{CellName, Error, ErrorKind, Session};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::options::CommonOptions;
+use crate::term::output::{print_error, table_with_header, with_causes};
 
 /// The result of probing a reachable cell.
 struct Probe {

@@ -5,11 +5,9 @@ use std::time::Duration;
 
 use futures::channel::mpsc;
 use futures::{SinkExt as _, Stream, StreamExt as _, future, stream};
-
-use crate::conn::Conn;
-use crate::model::{Error, TreeWatch, ZkPath};
-use crate::runtime::backoff::Backoff;
-use crate::tree::{self, Rewatch, WatchConsumer};
+use zkcells::unstable::Backoff;
+use zkcells::unstable::tree::{Rewatch, WatchConsumer};
+use zkcells::{Conn, Error, TreeWatch, ZkPath};
 
 /// The backoff before an unavailable cell is watched again.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
@@ -22,8 +20,9 @@ pub(super) fn changes(
     path: ZkPath,
 ) -> impl Stream<Item = Result<(), Error>> + Send {
     let (sender, changes) = mpsc::channel(0);
-    let follow =
-        async move { tree::follow(&*conn, &path, RETRY_BACKOFF, ChangeSender(sender)).await };
+    let follow = async move {
+        zkcells::unstable::tree::follow(&*conn, &path, RETRY_BACKOFF, ChangeSender(sender)).await
+    };
     // The second stream has no items. Polling it runs the loop that feeds the first.
     stream::select(changes, stream::once(follow).filter_map(|()| future::ready(None)))
 }
@@ -59,10 +58,11 @@ impl WatchConsumer for ChangeSender {
 
 #[cfg(test)]
 mod tests {
+    use zkcells::conn::plumbing::Op;
+    use zkcells::unstable::Spy;
+    use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode};
+
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::model::{ErrorKind, Mode, Op};
-    use crate::spy::Spy;
 
     /// Returns the changes of a cell whose first watch fails with `kind`.
     fn changes_after(kind: ErrorKind) -> (Arc<Spy>, impl Stream<Item = Result<(), Error>> + Send) {

@@ -7,21 +7,21 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, select_all};
+use zkcells::recipes::{ShardContender, shard_contenders};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_data::inspect::who::shards_item;
 
 use self::bar::bar;
 use self::changes::changes;
-use crate::cli::context::Context;
-use crate::cli::exit::Stop;
-use crate::cli::input::args::PathArgs;
-use crate::cli::input::target::{self, NodeTarget};
-use crate::cli::term::describe::owner_columns;
-use crate::cli::term::names::display_name;
-use crate::cli::term::output::table_with_header;
-use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::who::shards_item;
-use crate::model::{Error, ErrorKind, ZkPath};
-use crate::recipes::{ShardContender, shard_contenders};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::args::PathArgs;
+use crate::input::target;
+use crate::input::target::NodeTarget;
 use crate::sys::terminal::reader_gone;
+use crate::term::describe::owner_columns;
+use crate::term::names::display_name;
+use crate::term::output::table_with_header;
 
 /// Changes within this time are shown together.
 const REDRAW_DEBOUNCE: Duration = Duration::from_millis(50);

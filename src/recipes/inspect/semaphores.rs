@@ -1,35 +1,44 @@
-//! Reads the limit, the holders and the waiters of a semaphore in any layout, for `zk who` and `/v1/who`.
+//! Reads the limit, the holders and the waiters of a semaphore in any layout.
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::inspect::item::Item;
+
 use crate::model::{Error, ErrorKind, Node, Read, ReadReply, ZkPath, if_exists};
-use crate::recipes::{
-    CURATOR_LEASES, Directory, Owner, PermitName, PermitRecord, SemaphoreLayout, contenders,
-    curator_lease_number,
+use crate::recipes::common::contenders;
+use crate::recipes::common::permits::PermitName;
+use crate::recipes::semaphore::PermitRecord;
+use crate::recipes::semaphore_layout::{
+    CURATOR_LEASES, Directory, SemaphoreLayout, curator_lease_number,
 };
 
 /// The state of a semaphore.
 #[derive(Debug)]
-pub(crate) struct SemaphoreState {
-    pub(crate) layout: SemaphoreLayout,
+#[non_exhaustive]
+pub struct SemaphoreState {
+    /// The library whose nodes it has.
+    pub layout: SemaphoreLayout,
     /// The stored limit. Curator stores none.
-    pub(crate) limit: Option<u32>,
+    pub limit: Option<u32>,
     /// In the order of arrival.
-    pub(crate) contenders: Vec<PermitContender>,
+    pub contenders: Vec<PermitContender>,
 }
 
 /// A holder of permits, or a waiter.
 #[derive(Debug)]
-pub(crate) struct PermitContender {
-    pub(crate) path: ZkPath,
-    pub(crate) node: Node,
-    pub(crate) permits: u32,
-    pub(crate) holds: bool,
+#[non_exhaustive]
+pub struct PermitContender {
+    /// The path of its node.
+    pub path: ZkPath,
+    /// The data and stat of its node.
+    pub node: Node,
+    /// How many permits it holds or wants.
+    pub permits: u32,
+    /// Whether it holds them.
+    pub holds: bool,
 }
 
 impl SemaphoreState {
     /// Reads the state of the semaphore at `path`; `None` if there is no semaphore, or it cannot be read.
-    pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>, Error> {
+    pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>, Error> {
         match SemaphoreState::read(conn, path).await {
             // Directly below /zk are only cells.
             Err(err)
@@ -105,31 +114,13 @@ impl SemaphoreState {
     }
 
     /// How many permits are held.
-    pub(crate) fn held(&self) -> u64 {
+    pub fn held(&self) -> u64 {
         self.contenders.iter().filter(|one| one.holds).map(|one| u64::from(one.permits)).sum()
     }
 
     /// How many contenders wait.
-    pub(crate) fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         self.contenders.iter().filter(|one| !one.holds).count()
-    }
-
-    pub(crate) fn item(&self, path: &ZkPath) -> Item {
-        let item = |one: &PermitContender| {
-            Item::default()
-                .with("node", one.path.name())
-                .with("holds", one.holds)
-                .with("permits", one.permits)
-                .with_owner_or_data(Owner::parse(&one.node.data).as_ref(), &one.node.data)
-                .with_origin(&one.node.stat)
-        };
-        Item::new(path)
-            .with("kind", "semaphore")
-            .with("layout", self.layout.to_string())
-            .with("limit", self.limit)
-            .with("held", self.held())
-            .with("waiting", self.waiting())
-            .with_list("contenders", self.contenders.iter().map(item))
     }
 }
 

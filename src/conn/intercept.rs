@@ -15,7 +15,7 @@ type Handler = Box<dyn FnMut(&Request) -> Option<Pending<Reply>> + Send>;
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {
 /// use std::sync::Arc;
-/// use zkcells::testing::Intercept;
+/// use zkcells::Intercept;
 /// use zkcells::conn::plumbing::Op;
 /// use zkcells::{ConnExt, ErrorKind, MemoryConn, Pending};
 ///

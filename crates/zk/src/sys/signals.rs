@@ -3,7 +3,11 @@
 use std::io;
 
 #[cfg(unix)]
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::signal::unix;
+#[cfg(unix)]
+use tokio::signal::unix::SignalKind;
+#[cfg(unix)]
+use tokio::signal::unix::signal;
 #[cfg(windows)]
 use tokio::signal::windows;
 

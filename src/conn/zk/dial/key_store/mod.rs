@@ -2,26 +2,26 @@
 //!
 //! All errors are one line of text that names the file.
 
+#[cfg(feature = "key-stores")]
+mod encrypted;
+
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use p12_keystore::Pkcs12Archive;
-use p12_keystore::error::Error as Pkcs12Error;
+use pkcs8::PrivateKeyInfoRef;
 use pkcs8::der::{Any, AnyRef, Decode as _, Encode as _, Tag, TagNumber};
-use pkcs8::{EncryptedPrivateKeyInfoRef, PrivateKeyInfoRef};
-use sha1::{Digest as _, Sha1};
+
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_cert::Certificate;
+use zkcells_os::files::others_may_write;
 
+use self::encrypted::{decrypt_pem_key, read_jks, read_pkcs12};
 use super::verifier::public_key;
-use crate::model::{Secret, StorePassword};
-use crate::sys::files::others_may_write;
+use crate::model::StorePassword;
 
 /// A larger file is not a key store.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -31,6 +31,7 @@ const JCEKS_MAGIC: [u8; 4] = [0xce; 4];
 /// The first byte of a certificate in DER, and of a PKCS12 file.
 const SEQUENCE: u8 = 0x30;
 
+const DAMAGED: &str = "its PEM is damaged or incomplete";
 const CONVERT_STORE: &str = "convert it with keytool -importkeystore -deststoretype pkcs12";
 const CONVERT_KEY: &str = "convert it with openssl pkcs8 -topk8 -v2 aes256";
 
@@ -53,26 +54,11 @@ struct StoreContent {
 
 /// A password, and the setting that error messages name for it.
 #[derive(Clone, Copy)]
-pub(crate) struct Unlock<'a> {
-    pub(crate) password: Option<&'a StorePassword>,
-    pub(crate) setting: &'a str,
-}
-
-impl Unlock<'_> {
-    fn read(self) -> Result<Secret, String> {
-        match self.password {
-            None => Ok(Secret::new("")),
-            Some(StorePassword::Text(secret)) => Ok(secret.clone()),
-            Some(StorePassword::File(file)) => Secret::from_file(file),
-        }
-    }
-
-    fn failure(self) -> String {
-        match self.password {
-            None => format!("it needs a password; set {}", self.setting),
-            Some(_) => "the password is wrong, or the file is damaged".into(),
-        }
-    }
+pub struct Unlock<'a> {
+    /// The password, if one is configured.
+    pub password: Option<&'a StorePassword>,
+    /// The name of its setting.
+    pub setting: &'a str,
 }
 
 /// Returns the certificates of a trust store. As in Java, they include the certificates of its private keys.
@@ -81,7 +67,7 @@ pub(crate) fn read_trusted(file: &Path, unlock: Unlock<'_>) -> Result<Certificat
 }
 
 /// Returns the certificate chain in `cert` with its private key, which is in `key` or else in `cert`.
-pub(crate) fn read_identity(
+pub fn read_identity(
     cert: &Path,
     key: Option<&Path>,
     unlock: Unlock<'_>,
@@ -176,7 +162,6 @@ fn read(file: &Path, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent
 }
 
 fn read_pem(text: &str, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent, String> {
-    const DAMAGED: &str = "its PEM is damaged or incomplete";
     if text.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(format!("its key has OpenSSL's traditional encryption; {CONVERT_KEY}"));
     }
@@ -189,76 +174,33 @@ fn read_pem(text: &str, part: StorePart, unlock: Unlock<'_>) -> Result<StoreCont
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes());
         return Ok(StoreContent { certificates, keys: key.into_iter().collect() });
     };
-    let base64: String = rest.split('-').take(1).flat_map(str::split_whitespace).collect();
-    let der = STANDARD.decode(base64).map_err(|_| DAMAGED)?;
-    let encrypted = EncryptedPrivateKeyInfoRef::from_der(&der)
-        .ok()
-        .filter(|key| key.encryption_algorithm.pbes2().is_some())
-        .ok_or_else(|| format!("the encryption of its key is not supported; {CONVERT_KEY}"))?;
-    let key = encrypted.decrypt(unlock.read()?.expose()).map_err(|_| unlock.failure())?;
-    let keys = vec![PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into())];
-    Ok(StoreContent { certificates, keys })
+    Ok(StoreContent { certificates, keys: vec![decrypt_pem_key(rest, unlock)?] })
 }
 
-fn read_pkcs12(bytes: &[u8], part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent, String> {
-    let archive = Pkcs12Archive::from_pkcs12(bytes, unlock.read()?.expose());
-    let Pkcs12Archive { keys, certs, .. } = archive.map_err(|err| match err {
-        Pkcs12Error::MacError(_) | Pkcs12Error::UnpadError | Pkcs12Error::Pkcs5Error(_) => {
-            unlock.failure()
-        }
-        Pkcs12Error::DerError(_) => "it is damaged, or not a PEM, PKCS12 or JKS file".into(),
-        _ => format!("this kind of PKCS12 is not supported; {CONVERT_STORE}"),
-    })?;
-    let mut chosen = Vec::new();
-    if part == StorePart::Trusted {
-        // OpenSSL does not mark certificates as trusted.
-        let trusted =
-            certs.iter().filter(|bag| bag.trusted || bag.local_key_id.is_some() || keys.is_empty());
-        chosen.extend(trusted.map(|bag| &bag.cert));
-    } else {
-        let leaf = certs.iter().find(|bag| bag.local_key_id.is_some()).or(certs.first());
-        let mut next = leaf.map(|bag| &bag.cert);
-        while let Some(cert) = next {
-            chosen.push(cert);
-            let mut all = certs.iter().map(|bag| &bag.cert);
-            next = all.find(|it| it.subject() == cert.issuer() && !chosen.contains(it));
-        }
-    }
-    let keys = keys.iter().map(|bag| PrivateKeyDer::Pkcs8(bag.key.as_der().to_vec().into()));
-    let certificates = chosen.iter().map(|cert| cert.as_der().to_vec().into()).collect();
-    Ok(StoreContent { certificates, keys: keys.collect() })
-}
+#[cfg(not(feature = "key-stores"))]
+mod encrypted {
+    use super::{PrivateKeyDer, StoreContent, StorePart, Unlock};
 
-fn read_jks(bytes: &[u8], part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent, String> {
-    // The crate takes one byte for each character.
-    let password: Result<Vec<u8>, _> = unlock.read()?.expose().chars().map(u8::try_from).collect();
-    let password = password.map_err(|_| {
-        format!("a JKS password must have only Latin-1 characters; {CONVERT_STORE}")
-    })?;
-    // The checksum comes first, so that only intact files are parsed.
-    let (body, checksum) = bytes.split_last_chunk::<20>().ok_or_else(|| unlock.failure())?;
-    let salted = [&jks::common::password_bytes(&password), jks::common::WHITENER_MESSAGE, body];
-    if Sha1::digest(salted.concat())[..] != checksum[..] {
-        return Err(unlock.failure());
+    fn unsupported<T>(what: &str) -> Result<T, String> {
+        Err(format!("this build cannot read {what}; enable the feature key-stores of zkcells"))
     }
-    let options = jks::KeyStoreOptions { case_exact_aliases: true, ..Default::default() };
-    let mut store = jks::KeyStore::with_options(options);
-    let loaded = store.load(bytes, &password);
-    loaded.map_err(|_| format!("this kind of JKS is not supported; {CONVERT_STORE}"))?;
-    let mut content = StoreContent::default();
-    for alias in store.aliases() {
-        let mut chain = store.get_private_key_entry_certificate_chain(&alias).unwrap_or_default();
-        if part == StorePart::Trusted {
-            chain.truncate(1);
-            chain.extend(store.get_trusted_certificate_entry(&alias).map(|it| it.certificate));
-        }
-        content.certificates.extend(chain.into_iter().map(|it| it.content.into()));
-        if part == StorePart::ChainAndKey && store.is_private_key_entry(&alias) {
-            let entry = store.get_private_key_entry(&alias, &password).map_err(|_| {
-                "its key has another password than the store; change it with keytool -keypasswd"
-            })?;
-            content.keys.push(PrivateKeyDer::Pkcs8(entry.private_key.into()));
-        }
+
+    pub(super) fn decrypt_pem_key(
+        _: &str,
+        _: Unlock<'_>,
+    ) -> Result<PrivateKeyDer<'static>, String> {
+        unsupported("encrypted keys")
     }
-    Ok(content)
+
+    pub(super) fn read_pkcs12(
+        _: &[u8],
+        _: StorePart,
+        _: Unlock<'_>,
+    ) -> Result<StoreContent, String> {
+        unsupported("PKCS12")
+    }
+
+    pub(super) fn read_jks(_: &[u8], _: StorePart, _: Unlock<'_>) -> Result<StoreContent, String> {
+        unsupported("JKS")
+    }
 }

@@ -6,9 +6,17 @@ use std::io;
 #[cfg(unix)]
 use parking_lot::Mutex;
 #[cfg(unix)]
-use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
-};
+use rustix::termios::LocalModes;
+#[cfg(unix)]
+use rustix::termios::OptionalActions;
+#[cfg(unix)]
+use rustix::termios::SpecialCodeIndex;
+#[cfg(unix)]
+use rustix::termios::Termios;
+#[cfg(unix)]
+use rustix::termios::tcgetattr;
+#[cfg(unix)]
+use rustix::termios::tcsetattr;
 
 /// The terminal whose echo is off, and its previous settings.
 #[cfg(unix)]
@@ -52,8 +60,8 @@ pub(crate) async fn reader_gone() {
     #[cfg(target_os = "linux")]
     {
         // Nothing is written through this copy, so it may stay in blocking mode.
-        let watched =
-            super::files::stdout().and_then(tokio::net::unix::pipe::Sender::from_file_unchecked);
+        let watched = zkcells_os::files::stdout()
+            .and_then(tokio::net::unix::pipe::Sender::from_file_unchecked);
         if let Ok(watched) = watched
             && watched.ready(tokio::io::Interest::ERROR).await.is_ok()
         {

@@ -14,7 +14,8 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IsTerminal as _, PipeReader};
+use std::io;
+use std::io::{IsTerminal as _, PipeReader};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -26,10 +27,12 @@ use rustix::process::{
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::net::unix::pipe;
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::signal::unix;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
+use zkcells_os::since_boot;
 
-use super::{signals, since_boot};
+use super::signals;
 
 /// Whether [`adopt_orphans`] has an effect. If not, only the process group shows what a command has started.
 pub(super) const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");

@@ -17,12 +17,13 @@ use rustix::process::{
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::net::unix::pipe;
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::signal::unix;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
+use zkcells_os::{process, since_boot};
 
 use super::group::{ADOPTS_ORPHANS, KillScope, adopt_orphans, children, exit_code, feed_file};
 use super::signals::Listener;
-use super::{process, since_boot};
 
 /// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
 const MAX_TICK: Duration = Duration::from_millis(250);

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use super::Intercept;
+use crate::conn::Intercept;
 use crate::conn::{Conn, MemoryConn, Pending};
-use crate::model::{Error, ErrorKind, Op, Reply, Request};
+use crate::model::{Error, Op, Reply, Request};
 
 /// A session on a `MemoryQuorum` that records its requests.
 #[derive(Debug)]
-pub(crate) struct Spy {
+pub struct Spy {
     conn: Arc<Intercept<MemoryConn>>,
     log: Arc<Mutex<Vec<Request>>>,
     in_flight: Arc<PendingCount>,
@@ -27,13 +27,13 @@ struct PendingCount {
 
 impl Spy {
     /// Records the requests to `inner`.
-    pub(crate) fn new(inner: MemoryConn) -> Self {
+    pub fn new(inner: MemoryConn) -> Self {
         Spy::meddling(inner, |_, _| None)
     }
 
     /// Calls `meddler` before each request, with another connection to the same tree. It may
     /// return an error instead.
-    pub(crate) fn meddling(
+    pub fn meddling(
         inner: MemoryConn,
         mut meddler: impl FnMut(&Request, &MemoryConn) -> Option<Error> + Send + 'static,
     ) -> Self {
@@ -44,7 +44,7 @@ impl Spy {
     }
 
     /// Delays each reply until all other tasks had a turn.
-    pub(crate) fn slow(inner: MemoryConn) -> Self {
+    pub fn slow(inner: MemoryConn) -> Self {
         Spy::with(inner, |request, inner, in_flight| {
             let (answer, in_flight) = (inner.call(request.clone()), in_flight.clone());
             let now = in_flight.now.fetch_add(1, Ordering::SeqCst) + 1;
@@ -73,17 +73,17 @@ impl Spy {
     }
 
     /// The most requests that were pending at once, if replies are slow.
-    pub(crate) fn most_in_flight(&self) -> usize {
+    pub fn most_in_flight(&self) -> usize {
         self.in_flight.most.load(Ordering::SeqCst)
     }
 
     /// Returns and clears the recorded requests, for example `get /a`, `read_many(3) /a`.
-    pub(crate) fn take(&self) -> Vec<String> {
+    pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut *self.log.lock()).iter().map(line).collect()
     }
 
     /// Counts the requests of one operation, including those in a `read_many` or `multi`.
-    pub(crate) fn count(&self, op: &str) -> usize {
+    pub fn count(&self, op: &str) -> usize {
         let log = self.log.lock();
         log.iter()
             .map(|request| match &request.op {
@@ -104,7 +104,8 @@ fn line(request: &Request) -> String {
 }
 
 /// The reply to a request that was never sent.
-pub(crate) fn refuse(request: &Request, kind: ErrorKind) -> Option<Error> {
+#[cfg(test)]
+pub(crate) fn refuse(request: &Request, kind: crate::ErrorKind) -> Option<Error> {
     Some(request.error(kind))
 }
 
@@ -122,4 +123,10 @@ impl fmt::Display for Spy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.conn.fmt(f)
     }
+}
+
+/// Returns an in-memory ensemble with the next age. The testkit's own function returns a type of another build.
+#[cfg(test)]
+pub(crate) fn aged_quorum() -> crate::MemoryQuorum {
+    crate::MemoryQuorum::new().with_age(zkcells_testkit::cells::next_age())
 }

@@ -2,14 +2,17 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
+use std::io;
+use std::io::{Seek as _, Write as _};
 #[cfg(unix)]
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
 #[cfg(unix)]
-use rustix::fs::{Access, access};
+use rustix::fs::Access;
+#[cfg(unix)]
+use rustix::fs::access;
 
 use super::signals::Signal;
 

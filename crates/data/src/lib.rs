@@ -1,0 +1,16 @@
+//! ZooKeeper's data outside a live connection: backups, the files of servers, and descriptions of nodes.
+//!
+//! This crate belongs to the command `zk`. Its API may change in any release.
+
+pub mod archive;
+pub mod decode;
+pub mod inspect;
+pub mod offline;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../etc/docs/backups.md")]
+mod backups_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../etc/docs/data-directories.md")]
+mod data_directories_guide {}

@@ -1,7 +1,0 @@
-//! The `zk` binary.
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    zkcells::cli::main()
-}

@@ -1,0 +1,65 @@
+//! Building blocks for servers and tools. **Any release may change them**, so depend on an exact version.
+//!
+//! The feature `unstable` also makes some methods of stable types public. Services need none of this.
+
+pub use crate::cells::LOG_TARGET;
+pub use crate::cells::missing_root::TopLevel;
+#[cfg(feature = "cache")]
+pub use crate::conn::cached::subtree::Notification;
+pub use crate::conn::global::relayed::Primary;
+pub use crate::conn::reorderable::Reorderable;
+pub use crate::model::limits::largest_request;
+pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};
+pub use crate::runtime::background::sleep;
+pub use crate::runtime::backoff::Backoff;
+pub use crate::spy::Spy;
+
+/// Connections to the ensembles of a cell, without a `MetaConn`.
+pub mod dialer {
+    pub use crate::conn::meta::dialer::{
+        defaults, ensemble, memory_quorum, replicated, whole_quorum,
+    };
+}
+
+/// Log events that never block their sender.
+pub mod reports {
+    pub use crate::runtime::reports::{flush, send};
+}
+
+/// Network clients of an in-memory ensemble.
+pub mod served {
+    pub use crate::conn::memory::served::{Attached, InitialTree, RequestFault, ServedSettings};
+}
+
+/// Finds the servers of an ensemble, and opens plain or encrypted streams to them.
+pub mod servers {
+    pub use crate::conn::zk::dial::servers::{ProbedServer, Servers, connect_to_host};
+    pub use crate::conn::zk::dial::stream::Stream;
+}
+
+/// Key stores and certificate checks, for both sides of a connection.
+#[cfg(feature = "tls")]
+pub mod tls {
+    pub use crate::conn::zk::dial::tls::{
+        INCOMPATIBLE, NO_ALGORITHMS, Unlock, algorithms, check_own_certificate, describe_alert,
+        explain_certificate, read_identity, read_trust_store,
+    };
+}
+
+/// The steps of the operations on subtrees.
+pub mod tree {
+    pub use crate::tree::batch::write as write_in_batches;
+    pub use crate::tree::cut::{Tracker, Value, some_of};
+    pub use crate::tree::diff::{common_scope, compared_scope, no_acls, pairs};
+    pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
+    pub use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
+    pub use crate::tree::origin::{
+        CellList, Reserved, is_above_cells, is_mount, looks_virtual, scope_without_reserved,
+    };
+    pub use crate::tree::scan::{NODES_PER_REQUEST, get_all, scan_all};
+    pub use crate::tree::stats::{is_large, stats, stats_by_size};
+    pub use crate::tree::sync::overlap::target_inside;
+    pub use crate::tree::sync::writer::create_large;
+    pub use crate::tree::sync::{check_root_identity, hidden_acl, matches_any, root_identity};
+    pub use crate::tree::walk::depth_first;
+}
