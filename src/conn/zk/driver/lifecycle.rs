@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
 
 use super::ephemerals::Ephemerals;
+use super::state::tasks::Tasks;
 use super::{Driver, Signal, callback};
 use crate::conn::zk::client::{BreakCause, ClientHandle, ResumeToken, Transport};
 use crate::conn::zk::dial::probe::{Avoided, Candidate};
@@ -273,7 +273,7 @@ impl Driver {
     fn disconnected(&mut self) {
         self.drain();
         // Polling the client crate's watchers after its task has ended would panic.
-        self.running = FuturesUnordered::new();
+        self.running = Tasks::default();
         self.link = DriverLink::Idle;
         self.is_move_pending = false;
         self.needs_reconnect = false;
@@ -305,9 +305,9 @@ impl Driver {
         self.link = DriverLink::Idle;
         self.watches.clear();
         self.ephemerals = Ephemerals::default();
-        let leases = std::mem::take(&mut self.leases);
+        let held = self.leases.end_all();
         if let Some(live) = self.live_session.take() {
-            self.report.expired(&live.session, leases.into_paths());
+            self.report.expired(&live.session, held);
             live.sender.set(SessionState::Expired);
         }
     }

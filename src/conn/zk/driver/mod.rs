@@ -16,6 +16,7 @@ mod read_only;
 mod replies;
 mod shutdown;
 mod silence;
+mod state;
 mod throttle;
 mod unresolved;
 mod watching;
@@ -27,17 +28,17 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use futures::task::noop_waker_ref;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use self::ephemerals::Ephemerals;
-use self::leases::Leases;
 use self::lifecycle::{DriverLink, LiveSession};
 use self::shutdown::Closing;
 use self::silence::Silence;
+use self::state::leases::Leases;
+use self::state::tasks::Tasks;
 use self::throttle::Throttle;
 use super::client::{ClientHandle, ServerReply, Transport};
 use super::dial::DialError;
@@ -97,7 +98,7 @@ pub(super) struct Driver {
     throttle: Throttle,
     next_seq: u64,
     /// Pending replies and active watches.
-    running: FuturesUnordered<BoxFuture<'static, Signal>>,
+    running: Tasks<Signal>,
     link: DriverLink,
     /// The features of the last server, if it is ClickHouse Keeper.
     keeper: Option<Keeper>,
@@ -153,7 +154,7 @@ impl Driver {
             zxids: Arc::default(),
             throttle: Throttle::new(),
             next_seq: 0,
-            running: FuturesUnordered::new(),
+            running: Tasks::default(),
             link: DriverLink::Idle,
             keeper: None,
             is_move_pending: false,
@@ -192,7 +193,7 @@ impl Driver {
             let wake_at = wake_at.map(|at| Instant::now() + at.remaining().min(MAX_SLEEP));
             tokio::select! {
                 biased;
-                Some(signal) = self.running.next(), if !self.running.is_empty() => {
+                signal = self.running.next() => {
                     self.handle_signal(signal);
                     self.drain();
                 }
@@ -203,9 +204,7 @@ impl Driver {
                         self.start_closing();
                     }
                 },
-                (path, id, outcome) = self.leases.next_outcome() => {
-                    self.on_lease_watch(path, id, outcome);
-                }
+                event = self.leases.next_event() => self.on_lease_event(event),
                 signal = self.link.next() => self.handle_signal(signal),
                 () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {
                     self.on_timer();
@@ -216,7 +215,7 @@ impl Driver {
 
     /// Handles all signals that are available now.
     fn drain(&mut self) {
-        while let Some(Some(signal)) = self.running.next().now_or_never() {
+        while let Some(signal) = self.running.next_ready() {
             self.handle_signal(signal);
         }
     }
@@ -452,8 +451,8 @@ impl Driver {
             }
         }
         let closing = self.closing.as_ref().map(|closing| closing.deadline);
-        let leases = self.check_leases();
-        for deadline in next.into_iter().chain(closing).chain(leases) {
+        self.check_leases();
+        for deadline in next.into_iter().chain(closing) {
             self.schedule_timer(deadline);
         }
         self.keep_alive();

@@ -65,7 +65,7 @@ impl Driver {
                             Reply::Stat(stat) => Some(stat.czxid),
                             _ => None,
                         };
-                        self.lease(&path, czxid.or(seen), sent)
+                        self.lease(&path, czxid.or(seen), Some(sent))
                     }
                     _ => self.with_watch(&job, result, fed, raced),
                 };

@@ -7,8 +7,9 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::Driver;
-use super::leases::Leases;
 use super::lifecycle::{DriverLink, LiveSession};
+use super::state::leases::Leases;
+use super::state::tasks::Tasks;
 use crate::conn::zk::queue::Job;
 use crate::conn::{CLOSE_TIMEOUT, Responder};
 use crate::model::{Deadline, ErrorKind, SessionState};
@@ -78,7 +79,7 @@ impl Driver {
             _ => None,
         };
         // Watches are dropped before the session, so that they report its end.
-        self.running.clear();
+        self.running = Tasks::default();
         self.watches.clear();
         self.leases = Leases::default();
         let Some(deadline) = self.closing.as_ref().map(|closing| closing.deadline) else { return };

@@ -112,7 +112,7 @@ impl Driver {
     /// Whether a pending request has waited long enough, and no large call may still be on its way.
     fn needs_second_attempt(&self, silent_for: Duration, session_timeout: Duration) -> bool {
         let is_lease_at_risk =
-            self.leases.is_renewing && silent_for >= session_timeout / RENEWAL_DIVISOR;
+            self.leases.is_renewing() && silent_for >= session_timeout / RENEWAL_DIVISOR;
         let mut calls = self.sent.values().chain(self.unresolved.values());
         let is_call_at_risk = silent_for >= MIN_PATIENCE
             && calls.any(|job| job.request.deadline().remaining() <= silent_for);

@@ -111,7 +111,7 @@ impl Driver {
             let Some(to_restore) = &mut self.to_restore else { return };
             let Some(id) = to_restore.pop() else {
                 // A watch may still be throttled, and no call may overtake it.
-                if self.internal_in_flight > usize::from(self.leases.is_renewing) {
+                if self.internal_in_flight > usize::from(self.leases.is_renewing()) {
                     return;
                 }
                 self.to_restore = None;

@@ -1,0 +1,476 @@
+//! `Leases`: the leases of a session. A lease proves that a node and its session are alive until a deadline.
+//!
+//! In every twelfth of the session timeout, one committed write renews all leases. It checks the leased nodes, in
+//! rotation if there are many. Each node is also watched, so a deletion ends its lease at once. A lease that is
+//! released soon needs neither a check nor a watch.
+//!
+//! A session may have 100,000 leases, and all sessions share one thread. Work that is repeated by the clock can take
+//! all the time that a busy machine gives that thread, so only `renewed` and `sweep` visit every lease regularly.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use tokio::sync::oneshot;
+
+use super::tasks::Tasks;
+use crate::conn::Pending;
+use crate::model::{
+    Deadline, ErrorKind, EventKind, Lease, LeaseSender, Loss, Reply, Request, Session, ZkPath,
+};
+
+/// How often leases are renewed within one session timeout.
+const RENEWALS_PER_TIMEOUT: u32 = 12;
+/// How long after its start a lease gets a watch.
+const WATCH_DELAY: Duration = Duration::from_millis(50);
+/// The longest time between two checks of deadlines. Timers stop while the machine is suspended;
+/// the clock of `Deadline` does not.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The maximum number of nodes that one renewal checks.
+const MAX_CHECKS_PER_WRITE: usize = 1000;
+/// The limit for the total length of their paths, far below the largest request.
+const MAX_CHECKED_BYTES: usize = 128 * 1024;
+/// The time between two sweeps, for each leased node. A sweep visits all of them.
+const SWEEP_INTERVAL_PER_NODE: Duration = Duration::from_micros(25);
+
+/// The paths of leases, ordered by a time and then by the id of the lease.
+type Schedule = BTreeMap<(Deadline, u64), ZkPath>;
+
+/// All leases of a session, and the schedule of their renewal. Dropping it ends them with `SessionEnded`.
+#[derive(Default)]
+pub(crate) struct Leases {
+    by_path: HashMap<ZkPath, Vec<LeaseEntry>>,
+    last_id: u64,
+    /// The entries of `by_path` that are renewed, ordered by their last check.
+    rotation: Schedule,
+    /// When the next renewal is due.
+    due: Option<Deadline>,
+    is_renewing: bool,
+    /// When to look for expired and released leases. No lease expires earlier.
+    next_sweep: Option<Deadline>,
+    /// The leases that have no watch, ordered by when their watch is due. Some may have ended.
+    to_watch: Schedule,
+    watching: Tasks<LeaseEvent>,
+}
+
+/// One lease on a node.
+struct LeaseEntry {
+    id: u64,
+    /// The transaction that created the node, if known.
+    czxid: Option<i64>,
+    /// When the last committed check was sent; `None` if the lease is never renewed.
+    checked: Option<Deadline>,
+    sender: LeaseSender,
+    /// The requested or active watch that detects the deletion of the node. Dropping it removes the watch.
+    watch: Option<oneshot::Sender<()>>,
+}
+
+impl LeaseEntry {
+    /// Whether the lease is renewed and not released.
+    fn is_held(&self) -> bool {
+        self.checked.is_some() && !self.sender.is_released()
+    }
+
+    /// Ends the lease. Calls `report` first, unless nobody relies on the lease.
+    fn lose(&self, why: Loss, report: impl FnOnce()) {
+        if self.is_held() {
+            report();
+        }
+        self.sender.lose(why);
+    }
+}
+
+/// The end of the watch on a leased node.
+pub(crate) struct LeaseEvent {
+    path: ZkPath,
+    id: u64,
+    outcome: WatchOutcome,
+}
+
+enum WatchOutcome {
+    Gone,
+    /// The node has changed. The number is its `czxid`.
+    Changed(i64),
+    Failed,
+    Withdrawn,
+}
+
+/// The time between two renewals.
+pub(crate) fn renewal_interval(session: &Session) -> Duration {
+    session.timeout() / RENEWALS_PER_TIMEOUT
+}
+
+impl Leases {
+    /// Creates a lease on the node at `path`.
+    ///
+    /// `checked` is when the committed write was sent that proves it. Without one, the lease is never renewed.
+    pub(crate) fn grant(
+        &mut self,
+        session: &Session,
+        path: &ZkPath,
+        czxid: Option<i64>,
+        checked: Option<Deadline>,
+    ) -> Lease {
+        self.last_id += 1;
+        let id = self.last_id;
+        let (sender, lease) = match checked {
+            None => Lease::unrenewed(path.clone(), session.clone()),
+            Some(checked) => {
+                let until = session.valid_until();
+                let due = checked.plus(renewal_interval(session));
+                self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
+                self.rotation.insert((checked, id), path.clone());
+                self.sweep_by(until);
+                Lease::channel(path.clone(), session.clone(), Some(until))
+            }
+        };
+        self.sweep_by(Deadline::after(self.sweep_interval()));
+        self.to_watch.insert((Deadline::after(WATCH_DELAY), id), path.clone());
+        let entries = self.by_path.entry(path.clone()).or_default();
+        retain(entries, &mut self.rotation, |entry| !entry.sender.is_released());
+        entries.push(LeaseEntry { id, czxid, checked, sender, watch: None });
+        lease
+    }
+
+    /// When a sweep or a new watch is due next; `None` without leases.
+    pub(crate) fn next_upkeep(&self, now: Deadline) -> Option<Deadline> {
+        if self.by_path.is_empty() {
+            return None;
+        }
+        let next_watch = self.to_watch.keys().next().map(|(at, _)| *at);
+        [self.next_sweep, next_watch, Some(now.plus(CHECK_INTERVAL))].into_iter().flatten().min()
+    }
+
+    // --- renewals -----------------------------------------------------------------------------
+
+    /// When the next renewal is due.
+    pub(crate) fn renewal_due(&self) -> Option<Deadline> {
+        self.due
+    }
+
+    /// Whether a renewal is in flight.
+    pub(crate) fn is_renewing(&self) -> bool {
+        self.is_renewing
+    }
+
+    /// Starts a renewal, and returns the nodes to check. Returns `None` if one is in flight, or all leases are new.
+    pub(crate) fn start_renewal(
+        &mut self,
+        session: &Session,
+        now: Deadline,
+    ) -> Option<Vec<ZkPath>> {
+        if self.is_renewing {
+            return None;
+        }
+        let interval = renewal_interval(session);
+        let mut paths = Vec::new();
+        let mut bytes = 0;
+        self.due = Some(now.plus(interval));
+        for (&(checked, id), path) in &self.rotation {
+            let mut entries = self.by_path.get(path).into_iter().flatten();
+            if !entries.any(|entry| entry.id == id && entry.is_held()) {
+                continue;
+            }
+            // A new lease needs no renewal yet, and may be released before it does. All later ones are newer.
+            if checked.plus(interval / 2) > now {
+                self.due = Some(checked.plus(interval));
+                break;
+            }
+            bytes += path.as_str().len();
+            if paths.len() == MAX_CHECKS_PER_WRITE || bytes > MAX_CHECKED_BYTES && !paths.is_empty()
+            {
+                break;
+            }
+            paths.push(path.clone());
+        }
+        self.is_renewing = !paths.is_empty();
+        self.is_renewing.then_some(paths)
+    }
+
+    /// Extends all leases to `until`, because the check of `paths` that was sent at `sent` is committed.
+    pub(crate) fn renewed(&mut self, paths: &[ZkPath], sent: Deadline, until: Deadline) {
+        self.is_renewing = false;
+        for entry in self.by_path.values().flatten() {
+            entry.sender.renew(until);
+        }
+        for path in paths {
+            for entry in self.by_path.get_mut(path).into_iter().flatten() {
+                if let Some(checked) = entry.checked
+                    && checked < sent
+                {
+                    self.rotation.remove(&(checked, entry.id));
+                    self.rotation.insert((sent, entry.id), path.clone());
+                    entry.checked = Some(sent);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn renewal_failed(&mut self) {
+        self.is_renewing = false;
+    }
+
+    /// Forgets the renewal in flight. The next connection renews at once.
+    pub(crate) fn disconnected(&mut self) {
+        self.is_renewing = false;
+        self.due = None;
+    }
+
+    /// Makes all leases end at `until` or earlier, unless they are renewed.
+    pub(crate) fn shorten(&mut self, until: Deadline) {
+        for entry in self.by_path.values().flatten() {
+            entry.sender.shorten(until);
+        }
+        self.sweep_by(until);
+    }
+
+    // --- ends ---------------------------------------------------------------------------------
+
+    /// Ends the leases on the node at `path`. Calls `report` for each that was still held.
+    pub(crate) fn end(&mut self, path: &ZkPath, why: Loss, report: impl Fn()) {
+        let Some(mut entries) = self.by_path.remove(path) else { return };
+        retain(&mut entries, &mut self.rotation, |entry| {
+            entry.lose(why, &report);
+            false
+        });
+    }
+
+    /// Ends the leases on the nodes that `request` of this session has deleted. That is no reason for a warning.
+    pub(crate) fn deleted_by(&mut self, request: &Request) {
+        for path in request.deleted_paths() {
+            self.end(path, Loss::Deleted, || {});
+        }
+    }
+
+    /// Ends the leases at and below `region`, as at the end of their session.
+    pub(crate) fn end_in(&mut self, region: &ZkPath) {
+        self.by_path.retain(|path, _| !path.is_in(region));
+        self.rotation.retain(|_, path| !path.is_in(region));
+    }
+
+    /// Ends all leases with their session. Returns the paths of those that were still held.
+    pub(crate) fn end_all(&mut self) -> Vec<ZkPath> {
+        let mut held = Vec::new();
+        for (path, entries) in std::mem::take(self).by_path {
+            held.extend(entries.iter().filter(|entry| entry.is_held()).map(|_| path.clone()));
+        }
+        held
+    }
+
+    /// Ends expired leases and forgets released ones, if that is due. Calls `report` for each held lease that ends.
+    pub(crate) fn sweep(&mut self, now: Deadline, report: impl Fn(&ZkPath)) {
+        if self.next_sweep.is_some_and(|at| at <= now) {
+            let mut next_sweep = now.plus(self.sweep_interval());
+            self.by_path.retain(|path, entries| {
+                retain(entries, &mut self.rotation, |entry| {
+                    if let Some(until) = entry.sender.valid_until() {
+                        if until <= now {
+                            entry.lose(Loss::Unproven, || report(path));
+                            return false;
+                        }
+                        next_sweep = next_sweep.min(until);
+                    }
+                    !entry.sender.is_released()
+                });
+                !entries.is_empty()
+            });
+            self.next_sweep = Some(next_sweep);
+        }
+        if self.by_path.is_empty() {
+            self.due = None;
+            self.to_watch.clear();
+        }
+    }
+
+    fn sweep_by(&mut self, at: Deadline) {
+        self.next_sweep = Some(self.next_sweep.map_or(at, |next| next.min(at)));
+    }
+
+    fn sweep_interval(&self) -> Duration {
+        let nodes = u32::try_from(self.by_path.len()).unwrap_or(u32::MAX);
+        CHECK_INTERVAL.max(SWEEP_INTERVAL_PER_NODE * nodes)
+    }
+
+    // --- watches ------------------------------------------------------------------------------
+
+    /// Sets the watches that are due. `exists_watch` sends the request for one node.
+    pub(crate) fn set_watches(
+        &mut self,
+        now: Deadline,
+        mut exists_watch: impl FnMut(&ZkPath) -> Pending<Reply>,
+    ) {
+        while let Some(first) = self.to_watch.first_entry().filter(|it| it.key().0 <= now) {
+            let ((_, id), path) = first.remove_entry();
+            let Some(entries) = self.by_path.get_mut(&path) else { continue };
+            retain(entries, &mut self.rotation, |entry| !entry.sender.is_released());
+            let is_watched = entries.iter().any(|entry| entry.watch.is_some());
+            let Some(entry) = entries.iter_mut().find(|entry| entry.id == id) else { continue };
+            // One watch serves all leases on a node. This lease takes over when the other one is released.
+            if is_watched {
+                self.to_watch.insert((now.plus(CHECK_INTERVAL), id), path);
+                continue;
+            }
+            let (keep, withdrawn) = oneshot::channel();
+            entry.watch = Some(keep);
+            let czxid = entry.czxid;
+            let reply = exists_watch(&path);
+            let watching = async move {
+                let outcome = tokio::select! {
+                    biased;
+                    _ = withdrawn => WatchOutcome::Withdrawn,
+                    outcome = await_change(reply, czxid) => outcome,
+                };
+                LeaseEvent { path, id, outcome }
+            };
+            self.watching.push(watching.boxed());
+        }
+    }
+
+    /// Waits until the watch on a leased node ends. Cancel-safe.
+    pub(crate) async fn next_event(&mut self) -> LeaseEvent {
+        self.watching.next().await
+    }
+
+    /// Returns the path of the node if it is gone; the caller must then `end` its leases. Otherwise schedules the
+    /// next watch.
+    pub(crate) fn on_event(&mut self, session: &Session, event: LeaseEvent) -> Option<ZkPath> {
+        let LeaseEvent { path, id, outcome } = event;
+        let entry = self.by_path.get_mut(&path)?.iter_mut().find(|entry| entry.id == id)?;
+        let next = match outcome {
+            WatchOutcome::Gone => return Some(path),
+            WatchOutcome::Changed(czxid) => {
+                entry.czxid = Some(czxid);
+                Deadline::now()
+            }
+            WatchOutcome::Failed => Deadline::after(session.timeout() / 6),
+            WatchOutcome::Withdrawn => return None,
+        };
+        entry.watch = None;
+        self.to_watch.insert((next, id), path);
+        None
+    }
+}
+
+/// Removes the entries that `keep` rejects, from `rotation` too.
+fn retain(
+    entries: &mut Vec<LeaseEntry>,
+    rotation: &mut Schedule,
+    mut keep: impl FnMut(&LeaseEntry) -> bool,
+) {
+    for entry in entries.extract_if(.., |entry| !keep(entry)) {
+        if let Some(checked) = entry.checked {
+            rotation.remove(&(checked, entry.id));
+        }
+    }
+}
+
+/// Waits for the watch in `result` to fire. A node with another `czxid` counts as gone.
+async fn await_change(result: Pending<Reply>, czxid: Option<i64>) -> WatchOutcome {
+    match result.await {
+        Ok(Reply::Exists(Some(stat), Some(watch)))
+            if czxid.is_none_or(|czxid| czxid == stat.czxid) =>
+        {
+            match watch.await.kind {
+                EventKind::Deleted => WatchOutcome::Gone,
+                // The end of the session ends all leases.
+                EventKind::SessionEnded => WatchOutcome::Withdrawn,
+                _ => WatchOutcome::Changed(stat.czxid),
+            }
+        }
+        Ok(_) => WatchOutcome::Gone,
+        Err(err) if matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::Closed) => {
+            WatchOutcome::Withdrawn
+        }
+        // Without a watch (no `READ`, or too many watches), renewals detect the deletion of the node.
+        Err(_) => WatchOutcome::Failed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(600);
+
+    /// Returns a session with `count` leases, which were checked at `start`.
+    fn granted(count: usize, start: Deadline) -> (Session, Leases, Vec<Lease>) {
+        let (_, session) = Session::channel("nyc", 1, INTERVAL * RENEWALS_PER_TIMEOUT, 1, start);
+        let mut leases = Leases::default();
+        let paths = (0..count).map(|number| ZkPath::new(format!("/{number}")).unwrap());
+        let held = paths.map(|path| leases.grant(&session, &path, None, Some(start))).collect();
+        (session, leases, held)
+    }
+
+    #[test]
+    fn new_and_released_leases_are_not_checked() {
+        let start = Deadline::now();
+        let (session, mut leases, mut held) = granted(2, start);
+        assert_eq!(leases.start_renewal(&session, start.plus(INTERVAL / 4)), None);
+        assert_eq!(leases.renewal_due(), Some(start.plus(INTERVAL)));
+        drop(held.remove(0));
+        assert_eq!(
+            leases.start_renewal(&session, start.plus(INTERVAL)),
+            Some(vec![held[0].path().clone()])
+        );
+        assert_eq!(
+            leases.start_renewal(&session, start.plus(INTERVAL * 2)),
+            None,
+            "one is in flight"
+        );
+    }
+
+    #[test]
+    fn a_renewal_extends_all_leases_and_checks_their_nodes_in_rotation() {
+        let start = Deadline::now();
+        let (session, mut leases, held) = granted(2 * MAX_CHECKS_PER_WRITE, start);
+        for (round, expected) in (1..=3).zip(held.chunks(MAX_CHECKS_PER_WRITE).cycle()) {
+            let now = start.plus(INTERVAL * round);
+            let until = now.plus(session.timeout());
+            let paths = leases.start_renewal(&session, now).unwrap();
+            assert!(paths.iter().eq(expected.iter().map(Lease::path)));
+            leases.renewed(&paths, now, until);
+            assert!(held.iter().all(|lease| lease.valid_until() == until));
+        }
+    }
+
+    #[test]
+    fn a_new_lease_at_the_end_of_a_long_rotation_does_not_hasten_renewals() {
+        let start = Deadline::now();
+        let (session, mut leases, _held) = granted(2 * MAX_CHECKS_PER_WRITE, start);
+        let _new =
+            leases.grant(&session, &ZkPath::root(), None, Some(start.plus(INTERVAL * 3 / 4)));
+        leases.start_renewal(&session, start.plus(INTERVAL));
+        assert_eq!(leases.renewal_due(), Some(start.plus(INTERVAL * 2)));
+    }
+
+    #[test]
+    fn ended_leases_know_why_and_leave_nothing_behind() {
+        let (session, mut leases, mut held) = granted(4, Deadline::now());
+        let reports = Cell::new(0);
+        drop(held.pop());
+        leases.end(held[0].path(), Loss::Deleted, || reports.set(reports.get() + 1));
+        leases.end_in(held[1].path());
+        leases.sweep(session.valid_until(), |_| reports.set(reports.get() + 1));
+        let losses: Vec<_> = held.iter().filter_map(Lease::loss).collect();
+        assert_eq!(losses, [Loss::Deleted, Loss::SessionEnded, Loss::Unproven]);
+        assert_eq!(reports.get(), 2);
+        assert!(leases.rotation.is_empty() && leases.to_watch.is_empty());
+        assert_eq!(leases.next_upkeep(Deadline::now()), None);
+    }
+
+    #[tokio::test]
+    async fn one_watch_finds_a_deletion_for_all_leases_on_a_node() {
+        let (session, mut leases, held) = granted(1, Deadline::now());
+        let second = leases.grant(&session, held[0].path(), None, None);
+        let mut requests = 0;
+        leases.set_watches(Deadline::after(WATCH_DELAY), |_| {
+            requests += 1;
+            Pending::ready(Ok(Reply::Exists(None, None)))
+        });
+        assert_eq!(requests, 1);
+        let event = leases.next_event().await;
+        assert_eq!(leases.on_event(&session, event).as_ref(), Some(second.path()));
+    }
+}
