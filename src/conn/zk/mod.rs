@@ -101,11 +101,10 @@ impl ZkConn {
         let cell = options.label.clone().unwrap_or_else(|| shown.clone());
         let meters = Arc::new(Meters::new(&cell));
         let (queue, commands) = CallQueue::new(meters.clone());
-        let report = SessionReporter::new(cell, meters.clone());
-        let driver =
-            Driver::new(hosts.clone(), lookup, Arc::new(options), commands, report, meters);
+        let report = SessionReporter::new(cell, meters);
+        let driver = Driver::new(hosts.clone(), lookup, options, report);
         SESSION_IO
-            .spawn(driver.run())
+            .spawn(driver.run(commands))
             .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?;
         let hosts = Arc::new(Mutex::new(hosts));
         Ok(ZkConn { hosts, chroot, max_request, acl, queue, member: None })

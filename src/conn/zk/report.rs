@@ -78,6 +78,10 @@ impl SessionReporter {
         &self.cell
     }
 
+    pub(super) fn meters(&self) -> &Arc<Meters> {
+        &self.meters
+    }
+
     pub(super) fn dialling(&self, hosts: &Hosts) {
         report!(self, DEBUG, "dialling", hosts = display(hosts.clone()));
     }

@@ -15,11 +15,7 @@ impl Driver {
     /// The reply to a request for a lease, if no server is needed.
     pub(super) fn local_lease(&mut self, request: &Request) -> Option<Reply> {
         let Op::Lease { from, czxid } = request.op else { return None };
-        let session = self
-            .live_session
-            .as_ref()
-            .map(|live| &live.session)
-            .filter(|session| !session.is_read_only())?;
+        let session = self.sessions.current().filter(|session| !session.is_read_only())?;
         let sent = session.last_commit();
         let checked = match from {
             LeaseFrom::Nothing => None,
@@ -36,12 +32,12 @@ impl Driver {
         czxid: Option<i64>,
         checked: Option<Deadline>,
     ) -> Reply {
-        let Some(session) = self.live_session.as_ref().map(|live| &live.session) else {
+        let Some(session) = self.sessions.current() else {
             return Reply::Done;
         };
         let lease = self.leases.grant(session, path, czxid, checked);
         if let Some(checked) = checked {
-            self.schedule_timer(checked.plus(renewal_interval(session)));
+            self.timer.schedule(checked.plus(renewal_interval(session)));
         }
         self.schedule_leases(Deadline::now());
         Reply::Lease(lease)
@@ -49,7 +45,7 @@ impl Driver {
 
     /// Ends expired leases, renews the others when due, and watches new ones.
     pub(super) fn check_leases(&mut self) {
-        let Some(session) = self.live_session.as_ref().map(|live| &live.session).cloned() else {
+        let Some(session) = self.sessions.current().cloned() else {
             return;
         };
         let now = Deadline::now();
@@ -62,9 +58,8 @@ impl Driver {
             let mut request = Request::new(Op::Exists(LeaveWatch::Yes), path.clone());
             request.session = Some(session.id());
             let (mut job, reply) = Job::new(request, None);
-            job.meter = Some((self.meters.clone(), Instant::now()));
-            self.next_seq += 1;
-            self.queue.insert(self.next_seq, job);
+            job.meter = Some((self.report.meters().clone(), Instant::now()));
+            self.calls.push(job);
             reply
         });
         self.schedule_leases(now);
@@ -74,10 +69,10 @@ impl Driver {
     fn schedule_leases(&mut self, now: Deadline) {
         // An overdue renewal waits for a reply or a connection. It is tried again with each upkeep.
         if let Some(due) = self.leases.renewal_due().filter(|due| *due > now) {
-            self.schedule_timer(due);
+            self.timer.schedule(due);
         }
         if let Some(upkeep) = self.leases.next_upkeep(now) {
-            self.schedule_timer(upkeep);
+            self.timer.schedule(upkeep);
         }
     }
 
@@ -85,7 +80,7 @@ impl Driver {
     ///
     /// It bypasses the queue, so no number of calls can delay it by more than the calls in flight.
     pub(super) fn renew(&mut self) {
-        let Some(session) = self.live_session.as_ref().map(|live| &live.session) else { return };
+        let Some(session) = self.sessions.current() else { return };
         if self.link.client().is_none() {
             return;
         }
@@ -101,10 +96,10 @@ impl Driver {
     }
 
     fn renewed(&mut self, sent: Deadline, paths: &[ZkPath], result: Result<ServerReply, Error>) {
-        let Some(live) = &self.live_session else { return };
+        let Some(session) = self.sessions.current() else { return };
         let Err(err) = result else {
-            live.sender.committed(sent);
-            return self.leases.renewed(paths, sent, live.session.valid_until());
+            self.sessions.committed(sent);
+            return self.leases.renewed(paths, sent, session.valid_until());
         };
         self.leases.renewal_failed();
         // A broken connection proves nothing. The next connection renews at once.
@@ -123,19 +118,15 @@ impl Driver {
     pub(super) fn end_leases(&mut self, path: &ZkPath, why: Loss) {
         self.leases.end(path, why, || {
             // The event of this session's own deletion comes before its reply, and is no reason for a warning.
-            let mut pending = self.sent.values().chain(self.unresolved.values());
+            let mut pending = self.calls.pending();
             if !pending.any(|job| job.request.deleted_paths().any(|deleted| deleted == path)) {
-                self.report.lease_lost(
-                    self.live_session.as_ref().map(|live| &live.session),
-                    path,
-                    why,
-                );
+                self.report.lease_lost(self.sessions.current(), path, why);
             }
         });
     }
 
     pub(super) fn on_lease_event(&mut self, event: LeaseEvent) {
-        let Some(session) = self.live_session.as_ref().map(|live| &live.session) else { return };
+        let Some(session) = self.sessions.current() else { return };
         match self.leases.on_event(session, event) {
             Some(gone) => self.end_leases(&gone, Loss::Deleted),
             None => self.schedule_leases(Deadline::now()),

@@ -1,7 +1,7 @@
 //! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
 
-use super::{Driver, Signal};
-
+use super::Driver;
+use super::watching::WatchFeed;
 use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
 use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
@@ -10,88 +10,92 @@ use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, St
 const MAX_REREADS: u32 = 3;
 
 impl Driver {
-    pub(super) fn handle_signal(&mut self, signal: Signal) {
-        match signal {
-            Signal::Replied { seq, sent, result } => self.on_reply(seq, sent, result),
-            Signal::Callback(handler) => handler(self),
-        }
-    }
-
-    fn on_reply(&mut self, seq: u64, sent: Deadline, result: Result<ServerReply, Error>) {
-        let Some(mut job) = self.sent.remove(&seq) else { return };
-        self.replies += 1;
+    /// Answers the call `seq`, which was sent at `sent`, or queues it again.
+    pub(super) fn on_reply(
+        &mut self,
+        seq: u64,
+        sent: Deadline,
+        result: Result<ServerReply, Error>,
+    ) {
+        let Some(mut job) = self.calls.replied(seq) else { return };
+        self.silence.replied();
+        self.closing.replied();
         self.ephemerals.unreserve(&job.request);
-        if let Some(closing) = &mut self.closing {
-            closing.extend_deadline();
-        }
-        let path = job.request.path.clone();
-        let watch_kind = job.request.op.watch_kind();
-        // A "fed" watch has no server-side watch: it fires from the recursive watch on `path`.
-        let fed = !job.state.watched && watch_kind.is_some();
-        // An event came during the read, or the recursive watch has ended.
-        let raced = fed && self.watches.feed_replied(&path, seq);
-        if job.state.watched
-            && !matches!(&result, Ok(ServerReply { watcher: Some(_), .. }))
-            && let Some(watch_kind) = watch_kind
-        {
-            self.watches.release(&path, watch_kind);
-        }
-        let is_behind_throttled = self.throttle.is_repeating_before(seq);
+        let feed = self.settle_watch(seq, &job, &result);
         match result {
-            Ok(result) if is_behind_throttled && !job.request.op.is_write() => {
+            // The read has overtaken a throttled call, so it may lack the effect of that call.
+            Ok(result) if self.calls.is_behind_throttled(seq) && !job.request.op.is_write() => {
                 // Its watch is removed like any other that a caller drops.
-                drop(self.with_watch(&job, result, fed, raced));
+                drop(self.with_watch(&job, result, feed));
                 self.repeat_in_order(seq, job);
             }
-            Ok(_) if raced && job.state.rereads < MAX_REREADS => {
+            Ok(_) if feed == WatchFeed::Raced && job.state.rereads < MAX_REREADS => {
                 job.state.rereads += 1;
                 self.requeue(seq, job);
             }
             Ok(result) => {
-                self.throttle.admitted();
-                self.fail_overtaken(seq, &job.request);
-                self.zxids.lock().observe(&job.request, &result.reply);
-                self.leases.deleted_by(&job.request);
-                self.ephemerals.applied(&job.request, &result.reply);
-                if is_committed(&job.request.op)
-                    && let Some(live) = &self.live_session
-                {
-                    live.sender.committed(sent);
-                }
+                self.calls.succeeded(seq, &job.request, &result.reply);
+                let reply = self.on_success(&job, sent, result, feed);
                 // If the caller is gone, the reply is dropped, and a watch in it is removed.
-                let mut reply = match job.request.op {
-                    Op::Lease { czxid, .. } => {
-                        let seen = match result.reply {
-                            Reply::Stat(stat) => Some(stat.czxid),
-                            _ => None,
-                        };
-                        self.lease(&path, czxid.or(seen), Some(sent))
-                    }
-                    _ => self.with_watch(&job, result, fed, raced),
-                };
-                if let Reply::Many(found) = &mut reply {
-                    self.explain_denials(found);
-                }
                 job.answer(Ok(reply));
             }
             Err(err) => {
-                self.needs_reconnect |= err.kind() == ErrorKind::ConnectionLoss;
-                if matches!(job.request.op, Op::WatchTree) {
-                    self.watches.tree_failed(&path);
+                if err.kind() == ErrorKind::ConnectionLoss {
+                    self.link.mark_unhealthy();
                 }
-                if is_throttled(&err)
-                    || is_behind_throttled && err.kind() != ErrorKind::ConnectionLoss
-                {
+                // The call may have failed only because a throttled call before it was not executed.
+                let is_premature =
+                    self.calls.is_behind_throttled(seq) && err.kind() != ErrorKind::ConnectionLoss;
+                if is_throttled(&err) || is_premature {
                     return self.repeat_in_order(seq, job);
                 }
-                self.throttle.admitted();
+                self.calls.failed();
                 self.on_failure(seq, job, err);
             }
         }
     }
 
+    /// Records what a successful call has changed or proved. Returns the reply for its caller.
+    fn on_success(
+        &mut self,
+        job: &Job,
+        sent: Deadline,
+        result: ServerReply,
+        feed: WatchFeed,
+    ) -> Reply {
+        self.leases.deleted_by(&job.request);
+        self.ephemerals.applied(&job.request, &result.reply);
+        if is_committed(&job.request.op) {
+            self.sessions.committed(sent);
+        }
+        if let Op::Lease { czxid, .. } = job.request.op {
+            let seen = match result.reply {
+                Reply::Stat(stat) => Some(stat.czxid),
+                _ => None,
+            };
+            return self.lease(&job.request.path, czxid.or(seen), Some(sent));
+        }
+        let mut reply = self.with_watch(job, result, feed);
+        if let Reply::Many(found) = &mut reply {
+            self.explain_denials(found);
+        }
+        reply
+    }
+
+    fn repeat_in_order(&mut self, seq: u64, job: Job) {
+        self.report.retried(&job.request);
+        self.calls.repeat_in_order(seq, job, Deadline::now());
+    }
+
+    /// Handles the calls in flight when their connection ends.
+    pub(super) fn lose_replies(&mut self) {
+        for (seq, job) in self.calls.disconnected() {
+            self.on_failure(seq, job, ErrorKind::ConnectionLoss.into());
+        }
+    }
+
     /// Handles the failure of a sent call. `err` has no operation and path yet.
-    pub(super) fn on_failure(&mut self, seq: u64, mut job: Job, err: Error) {
+    fn on_failure(&mut self, seq: u64, mut job: Job, err: Error) {
         let request = &job.request;
         if err.kind() == ErrorKind::ConnectionLoss {
             return if request.op.is_write() {

@@ -4,15 +4,15 @@
 
 use std::time::Duration;
 
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::Driver;
-use super::lifecycle::{DriverLink, LiveSession};
-use super::state::leases::Leases;
 use super::state::tasks::Tasks;
-use crate::conn::zk::queue::Job;
-use crate::conn::{CLOSE_TIMEOUT, Responder};
-use crate::model::{Deadline, ErrorKind, SessionState};
+use crate::conn::Responder;
+use crate::conn::zk::client::Transport;
+use crate::conn::zk::queue::Command;
+use crate::model::{Deadline, SessionState};
 use crate::runtime::reports;
 
 /// The minimum time that a server gets to confirm the end of the session.
@@ -20,31 +20,9 @@ const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long to try to end the session after all callers have been answered.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The state of a connection that is being closed.
-pub(super) struct Closing {
-    pub(super) deadline: Deadline,
-    waiting: Vec<Responder<()>>,
-}
-
-impl Closing {
-    /// Gives the remaining calls more time. Called for each reply, because the server is still responding.
-    pub(super) fn extend_deadline(&mut self) {
-        self.deadline = Deadline::after(CLOSE_TIMEOUT);
-    }
-
-    pub(super) fn add_waiter(&mut self, responder: Responder<()>) {
-        self.waiting.push(responder);
-    }
-}
-
 impl Driver {
-    pub(super) fn start_closing(&mut self) {
-        if self.closing.is_some() {
-            return;
-        }
-        let deadline = Deadline::after(CLOSE_TIMEOUT);
-        self.closing = Some(Closing { deadline, waiting: Vec::new() });
-        self.schedule_timer(deadline);
+    pub(super) fn start_closing(&mut self, caller: Option<Responder<()>>) {
+        self.closing.start(caller, Deadline::now());
         // Earlier calls are still sent, if there is a connection.
         if self.link.client().is_none() {
             self.refuse_queued();
@@ -54,38 +32,30 @@ impl Driver {
     /// Whether the session can be ended now. Requests whose callers are gone need not be answered
     /// first.
     pub(super) fn may_end(&self) -> bool {
-        let Some(closing) = &self.closing else { return false };
-        let is_done = self.queue.is_empty()
-            && self.unresolved.is_empty()
-            && self.sent.values().all(Job::is_withdrawn);
-        is_done || closing.deadline.is_past() || self.link.client().is_none()
+        let Some(deadline) = self.closing.deadline() else { return false };
+        self.calls.are_done() || deadline.is_past() || self.link.client().is_none()
     }
 
     fn refuse_queued(&mut self) {
-        while let Some((_, mut job)) = self.queue.pop() {
+        while let Some((_, mut job)) = self.calls.pop_unsent() {
             job.refuse();
         }
     }
 
-    pub(super) async fn end(mut self) {
+    /// Fails all remaining calls, and closes the session on the server.
+    pub(super) async fn end(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
         self.refuse_queued();
         self.drain();
-        for (seq, job) in std::mem::take(&mut self.sent) {
-            self.on_failure(seq, job, ErrorKind::ConnectionLoss.into());
-        }
+        self.lose_replies();
         self.give_up_unresolved();
-        let closed = match std::mem::take(&mut self.link) {
-            DriverLink::Up(transport) => Some(transport.close()),
-            _ => None,
-        };
+        let closed = self.link.take().map(Transport::close);
         // Watches are dropped before the session, so that they report its end.
-        self.running = Tasks::default();
+        self.tasks = Tasks::default();
         self.watches.clear();
-        self.leases = Leases::default();
-        let Some(deadline) = self.closing.as_ref().map(|closing| closing.deadline) else { return };
-        let mut live = self.live_session.take();
-        let session = live.as_ref().map(|live| live.session.clone());
-        let has_session = live.is_some();
+        self.leases.end_all();
+        let Some(deadline) = self.closing.deadline() else { return };
+        let session = self.sessions.current().cloned();
+        let has_session = session.is_some();
         let end = async move {
             match closed {
                 Some(closed) => timeout(END_TIMEOUT, closed).await.unwrap_or(false),
@@ -100,10 +70,10 @@ impl Driver {
             tokio::select! {
                 confirmed = &mut end => break confirmed,
                 () = &mut late, if !is_late => is_late = true,
-                Some(command) = self.commands.recv() => self.handle_command(command),
+                Some(command) = commands.recv() => self.handle_command(command),
             }
             if is_late {
-                self.finish_close(live.take());
+                self.finish_close();
             }
         };
         if let Some(session) = session {
@@ -111,20 +81,17 @@ impl Driver {
             // A process that exits after `close` still logs its last lines.
             reports::flush().await;
         }
-        self.finish_close(live);
-        self.commands.close();
-        while let Ok(command) = self.commands.try_recv() {
+        self.finish_close();
+        commands.close();
+        while let Ok(command) = commands.try_recv() {
             self.handle_command(command);
         }
-        self.finish_close(None);
+        self.finish_close();
     }
 
     /// Marks the session as closed and answers all callers of `close`, even if the server has not confirmed it.
-    fn finish_close(&mut self, live: Option<LiveSession>) {
-        if let Some(live) = live {
-            live.sender.set(SessionState::Closed);
-        }
-        let waiting = self.closing.iter_mut().flat_map(|closing| closing.waiting.drain(..));
-        waiting.for_each(|responder| responder.send(Ok(())));
+    fn finish_close(&mut self) {
+        self.sessions.end(SessionState::Closed);
+        self.closing.answer();
     }
 }

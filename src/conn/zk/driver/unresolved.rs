@@ -7,7 +7,6 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 
-use super::lifecycle::DriverLink;
 use super::{Driver, callback};
 use crate::conn::engine::late_copy::LateCopy;
 use crate::conn::engine::outcome::{self, WriteOutcome};
@@ -23,26 +22,24 @@ const UNKNOWN: &str = "unknown";
 impl Driver {
     /// Keeps a write whose reply was lost.
     pub(super) fn keep_unresolved(&mut self, seq: u64, mut job: Job) {
-        self.fail_overtaken(seq, &job.request);
-        if let Some(live) = &mut self.live_session {
-            live.avoid_server();
-            job.origin = self.ephemerals.origin(live.session.id(), &job.request);
+        self.dials.avoid_server();
+        if let Some(session) = self.sessions.current() {
+            job.origin = self.ephemerals.origin(session.id(), &job.request);
         }
-        if job.is_needed() {
-            self.schedule_timer(job.request.deadline());
-            self.unresolved.insert(seq, job);
-        }
+        self.timer.schedule(job.request.deadline());
+        self.calls.keep_unresolved(seq, job);
     }
 
     /// Checks on the current server which unresolved writes were applied.
     pub(super) fn resolve_outcomes(&mut self) {
-        self.unresolved.retain(|_, job| job.is_needed());
-        let DriverLink::Up(Transport { client, .. }) = &self.link else { return };
-        let Some(live) = &self.live_session else { return };
+        let Some(Transport { client, .. }) = self.link.transport() else { return };
+        let Some(session) = self.sessions.current() else { return };
+        let Some(server) = self.dials.server() else { return };
+        let zxids = self.calls.zxids();
         let mut tasks = Vec::new();
-        for (&seq, job) in &self.unresolved {
-            let reader = reader(client.clone(), self.zxids.clone());
-            let late_copy = job.origin.late_copy(&job.request, live.session.id(), live.server.kind);
+        for (&seq, job) in self.calls.prune_unresolved() {
+            let reader = reader(client.clone(), zxids.clone());
+            let late_copy = job.origin.late_copy(&job.request, session.id(), server.kind);
             let resolving = resolve(reader, job.request.clone(), job.zxid_before, late_copy);
             tasks.push(
                 resolving.map(move |outcome| callback(move |driver| driver.resolved(seq, outcome))),
@@ -57,11 +54,10 @@ impl Driver {
     fn resolved(&mut self, seq: u64, outcome: Result<WriteOutcome, Error>) {
         // The outcome is resolved after the next reconnect. A gateway reports this without a break.
         if outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::ConnectionLoss) {
-            self.needs_reconnect = true;
-            return;
+            return self.link.mark_unhealthy();
         }
-        let Some(job) = self.unresolved.remove(&seq) else { return };
-        self.replies += 1;
+        let Some(job) = self.calls.resolved(seq) else { return };
+        self.silence.replied();
         let name = match &outcome {
             Ok(WriteOutcome::Applied(_)) => "applied",
             Ok(WriteOutcome::NotApplied) => "not applied",
@@ -80,7 +76,7 @@ impl Driver {
 
     /// Fails all unresolved writes with `OutcomeUnknown`, when the connection ends.
     pub(super) fn give_up_unresolved(&mut self) {
-        for (_, mut job) in std::mem::take(&mut self.unresolved) {
+        for (_, mut job) in self.calls.take_unresolved() {
             self.report.resolved(&job.request, UNKNOWN);
             job.fail(ErrorKind::OutcomeUnknown, "the connection broke and was closed");
         }

@@ -7,7 +7,8 @@ use futures::FutureExt as _;
 use tokio::sync::oneshot;
 
 use super::replies::stat_in;
-use super::{Driver, MAX_IN_FLIGHT, callback};
+use super::state::own_requests::RestoreStep;
+use super::{Driver, callback};
 use crate::conn::zk::client::{NodeEvent, OneShotWatcher, ServerReply, ServerWatch, TreeWatcher};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::watches::OneShotId;
@@ -33,18 +34,40 @@ impl Follower {
     }
 }
 
+/// Whether a recursive watch can feed the one-shot watch of a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WatchFeed {
+    /// It can, or the read does not need that.
+    Sound,
+    /// An event came during the read, or the recursive watch has ended. The node may have changed since the read.
+    Raced,
+}
+
 impl Driver {
-    /// Adds the watch to the reply of a read that asked for one.
-    ///
-    /// `fed` says that a recursive watch feeds the new watch. `raced` says that the node may have changed since
-    /// the read.
-    pub(super) fn with_watch(
+    /// Frees what `reserve_watch` has reserved for the call `seq`, unless the server has set the watch.
+    pub(super) fn settle_watch(
         &mut self,
+        seq: u64,
         job: &Job,
-        result: ServerReply,
-        fed: bool,
-        raced: bool,
-    ) -> Reply {
+        result: &Result<ServerReply, Error>,
+    ) -> WatchFeed {
+        let path = &job.request.path;
+        if matches!(job.request.op, Op::WatchTree) && result.is_err() {
+            self.watches.tree_failed(path);
+        }
+        let Some(watch_kind) = job.request.op.watch_kind() else { return WatchFeed::Sound };
+        if job.state.watched {
+            if !matches!(result, Ok(ServerReply { watcher: Some(_), .. })) {
+                self.watches.release(path, watch_kind);
+            }
+        } else if self.watches.feed_replied(path, seq) {
+            return WatchFeed::Raced;
+        }
+        WatchFeed::Sound
+    }
+
+    /// Adds the watch to the reply of a read that asked for one.
+    pub(super) fn with_watch(&mut self, job: &Job, result: ServerReply, feed: WatchFeed) -> Reply {
         let ServerReply { reply, watcher } = result;
         let path = job.request.path.clone();
         if let Some(ServerWatch::Tree(watcher)) = watcher {
@@ -66,7 +89,7 @@ impl Driver {
                 }
             }
             // The node changes faster than it can be read, so firing the watch is correct.
-            _ if fed && raced => self.fire(&id, watch_kind.any_change()),
+            _ if feed == WatchFeed::Raced => self.fire(&id, watch_kind.any_change()),
             _ => self.follow_fed(id),
         }
         match reply {
@@ -100,22 +123,17 @@ impl Driver {
         for id in fed {
             self.follow_fed(id);
         }
-        self.to_restore = Some(unfed);
+        self.own_requests.start_restoring(unfed);
     }
 
-    /// Requests the next one-shot watches of `to_restore`. After the last watch, lost replies are resolved.
-    ///
-    /// Only some requests are in flight at a time, so that renewals do not queue behind all of them.
+    /// Requests the next one-shot watches after a reconnect. After the last watch, lost replies are resolved.
     pub(super) fn restore_one_shots(&mut self) {
-        while self.internal_in_flight < MAX_IN_FLIGHT && self.link.client().is_some() {
-            let Some(to_restore) = &mut self.to_restore else { return };
-            let Some(id) = to_restore.pop() else {
-                // A watch may still be throttled, and no call may overtake it.
-                if self.internal_in_flight > usize::from(self.leases.is_renewing()) {
-                    return;
-                }
-                self.to_restore = None;
-                return self.resolve_outcomes();
+        while self.own_requests.is_restoring() && self.link.client().is_some() {
+            let renewals = usize::from(self.leases.is_renewing());
+            let id = match self.own_requests.next_restore_step(renewals) {
+                Some(RestoreStep::Request(id)) => id,
+                Some(RestoreStep::Finish) => return self.resolve_outcomes(),
+                None => return,
             };
             // Cannot fail: the same paths were within the limit before the reconnect.
             self.watches.reserve(&id.path, id.watch_kind);
@@ -168,7 +186,8 @@ impl Driver {
 
     /// Waits until a one-shot watch fires or is dropped.
     fn follow_once(&mut self, id: OneShotId, watcher: OneShotWatcher) {
-        let (withdrawal, can_remove) = (self.watches.withdrawal(&id), self.can_remove_watches());
+        let withdrawal = self.watches.withdrawal(&id);
+        let can_remove = self.sessions.can_remove_watches();
         let waiting = async move {
             let mut pending_event = watcher.event();
             tokio::select! {

@@ -1,0 +1,242 @@
+//! Takes a call from its caller to the client crate, or fails it on the way. Also sends the driver's own requests.
+
+use futures::FutureExt as _;
+
+use super::state::calls::SendTurn;
+use super::state::ephemerals::EphemeralRoom;
+use super::{Driver, Signal, callback};
+use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
+use crate::conn::zk::queue::Job;
+use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES};
+use crate::model::{
+    Deadline, Error, ErrorKind, Hosts, LeaveWatch, Op, Reply, Request, ZkPath, largest_request,
+};
+
+impl Driver {
+    /// Queues a new call, unless it can be answered without a connection.
+    pub(super) fn accept(&mut self, mut job: Job) {
+        if self.closing.has_started() {
+            job.refuse();
+        } else if let Err(err) = self.sessions.check_id(&job.request) {
+            job.answer(Err(err));
+        } else if matches!(job.request.op, Op::EndSession) {
+            self.end_session();
+            job.answer(Ok(Reply::Done));
+        } else if let Some(lease) = self.local_lease(&job.request) {
+            job.answer(Ok(lease));
+        } else {
+            self.calls.push(job);
+        }
+    }
+
+    /// Sends queued calls. Dials if they need a connection.
+    pub(super) fn send(&mut self) {
+        if self.link.is_moving() && !self.try_switch_servers() {
+            return;
+        }
+        // Only a server can resolve lost replies, and everything else waits for that.
+        if self.calls.has_unresolved() && self.link.is_idle() {
+            return self.dial();
+        }
+        self.restore_one_shots();
+        while !self.own_requests.is_restoring()
+            && !self.ephemerals.is_listing()
+            && !self.link.is_unhealthy()
+        {
+            let now = Deadline::now();
+            match self.calls.next_turn(now) {
+                SendTurn::Now if self.link.is_idle() => return self.dial(),
+                SendTurn::Now => {}
+                SendTurn::At(later) => return self.timer.schedule(later),
+                SendTurn::NotYet => return,
+            }
+            let Some(client) = self.link.client().cloned() else { return };
+            if let Some((seq, job)) = self.calls.pop_unsent() {
+                self.start(&client, seq, job, now);
+            }
+        }
+    }
+
+    /// Sends the call `seq`, whose turn has come, if it still needs the server and is within the session's limits.
+    fn start(&mut self, client: &ClientHandle, seq: u64, mut job: Job, now: Deadline) {
+        job.state.slot = None;
+        if job.is_withdrawn() {
+            return;
+        }
+        if job.request.deadline() <= now {
+            return self.fail_unsent(job);
+        }
+        let request = job.request.clone();
+        if let Some(result) = self.local_reply(&request) {
+            return job.answer(result);
+        }
+        let Some(mut job) = self.reserve_ephemerals(seq, job) else { return };
+        job.state.watched = match self.reserve_watch(seq, &request) {
+            Ok(watched) => watched,
+            Err(err) => return job.answer(Err(err)),
+        };
+
+        self.timer.schedule(request.deadline());
+        self.postpone_keep_alive(now);
+        let on_reply = move |result| Signal::Replied { seq, sent: now, result };
+        let reply = client.send(request, job.state.watched, on_reply);
+        // The reply may be ready at once, so the call must be in flight before its task starts.
+        self.calls.sent(seq, job);
+        self.expect_reply();
+        self.start_task(reply);
+    }
+
+    /// The reply to a request that needs no server.
+    fn local_reply(&mut self, request: &Request) -> Option<Result<Reply, Error>> {
+        if let Err(err) = self.sessions.check(request) {
+            return Some(Err(err));
+        }
+        match request.op {
+            Op::Session => Some(Ok(Reply::Session(self.sessions.current()?.clone()))),
+            _ => self.local_lease(request).map(Ok),
+        }
+    }
+
+    /// Reserves space for the ephemeral nodes of `job`, and returns it if it may be sent now.
+    ///
+    /// Otherwise the call fails, or waits until the server has listed the nodes that still exist.
+    fn reserve_ephemerals(&mut self, seq: u64, mut job: Job) -> Option<Job> {
+        let limit = largest_request(self.options.max_request);
+        match self.ephemerals.reserve(seq, &job.request, limit) {
+            EphemeralRoom::Reserved => return Some(job),
+            EphemeralRoom::Full => {
+                let why = format!(
+                    "the paths of a session's ephemeral nodes are limited to {limit} bytes; use more \
+                     sessions, or raise jute.maxbuffer on all servers and max_request here"
+                );
+                job.fail(ErrorKind::TooLarge, why);
+            }
+            EphemeralRoom::Unknown => {
+                self.ephemerals.start_listing(self.calls.last_seq());
+                self.calls.put_back(seq, job);
+                self.send_internal(Op::Ephemerals, ZkPath::root(), |driver, result| {
+                    match result.map(|result| result.reply) {
+                        Ok(Reply::Paths(paths)) => driver.ephemerals.listed(Some(paths)),
+                        _ => driver.ephemerals.listed(None),
+                    }
+                });
+            }
+        }
+        None
+    }
+
+    /// Reserves space for the watch of `request`. Returns whether the server must set the watch.
+    fn reserve_watch(&mut self, seq: u64, request: &Request) -> Result<bool, Error> {
+        let path = &request.path;
+        if matches!(request.op, Op::WatchTree) {
+            self.watches.tree_requested(path);
+        }
+        let Some(watch_kind) = request.op.watch_kind() else { return Ok(false) };
+        // A one-shot watch would break a recursive watch on the same path, so it is fed from that watch's events.
+        if self.watches.has_tree(path) {
+            self.watches.feed_requested(path, watch_kind, seq);
+            return Ok(false);
+        }
+        if self.watches.reserve(path, watch_kind) {
+            return Ok(true);
+        }
+        Err(request.error(ErrorKind::TooManyWatches).with_detail(format!(
+            "a session is limited to {MAX_WATCHES} watches and {} MiB of watched paths; use a tree watch",
+            MAX_WATCHED_BYTES >> 20
+        )))
+    }
+
+    /// Sends a request of the driver itself, and passes the reply or the error to `handler`.
+    ///
+    /// `handler` is not called if the link is not up, or if `disconnected` drops the pending request first.
+    pub(super) fn send_internal(
+        &mut self,
+        op: Op,
+        path: ZkPath,
+        handler: impl FnOnce(&mut Driver, Result<ServerReply, Error>) + Send + 'static,
+    ) {
+        // `Link::client` is not used here: a client that has just lost its connection must give `handler`
+        // an error.
+        let Some(Transport { client, .. }) = self.link.transport() else { return };
+
+        let on_reply = move |result| {
+            callback(move |driver| {
+                driver.own_requests.replied();
+                driver.silence.replied();
+                handler(driver, result);
+            })
+        };
+        let task = client.clone().send_until_admitted(Request::new(op, path)).map(on_reply).boxed();
+        self.own_requests.sent();
+        self.expect_reply();
+        self.start_task(task);
+    }
+
+    /// Puts a call back into the queue, at its old position.
+    pub(super) fn requeue(&mut self, seq: u64, mut job: Job) {
+        if job.is_withdrawn() {
+            return;
+        }
+        if self.closing.has_started() {
+            return job.refuse();
+        }
+        self.report.retried(&job.request);
+        self.calls.put_back(seq, job);
+    }
+
+    /// Sends a request at least four times per session timeout while replies are pending.
+    ///
+    /// The client crate sends no ping while a ping is unanswered. While a large reply arrives
+    /// over a slow link, that can take longer than the session timeout.
+    pub(super) fn keep_alive(&mut self) {
+        let Some(due) = self.own_requests.keep_alive_due() else { return };
+        if self.calls.first_in_flight().is_none() {
+            return;
+        }
+        if !due.is_past() {
+            return self.timer.schedule(due);
+        }
+        self.postpone_keep_alive(Deadline::now());
+        self.send_internal(Op::Exists(LeaveWatch::No), ZkPath::root(), |_, _| {});
+    }
+
+    fn postpone_keep_alive(&mut self, now: Deadline) {
+        if let Some(session) = self.sessions.current() {
+            let due = self.own_requests.postpone_keep_alive(now, session.timeout());
+            self.timer.schedule(due);
+        }
+    }
+
+    /// Fails the calls whose deadlines have passed.
+    pub(super) fn fail_overdue(&mut self) {
+        while let Some(job) = self.calls.pop_overdue() {
+            self.fail_unsent(job);
+        }
+        if let Some(next) =
+            self.calls.time_out_pending(Deadline::now(), || no_reply(self.dials.hosts()))
+        {
+            self.timer.schedule(next);
+        }
+    }
+
+    /// Fails a call that waits to be sent, with the reason for the wait.
+    pub(super) fn fail_unsent(&self, mut job: Job) {
+        let hosts = self.dials.hosts();
+        if job.state.was_ignored {
+            return job.unanswered(no_reply(hosts));
+        }
+        if let Some((kind, why)) = self.dials.explain_failure() {
+            return job.fail(kind, why);
+        }
+        let why = if self.calls.is_throttled() {
+            "throttled requests until the deadline; reduce its load, or try again later"
+        } else {
+            "did not accept the request by the deadline; check that the servers are up"
+        };
+        job.fail(ErrorKind::NotSent, format!("{hosts} {why}"));
+    }
+}
+
+fn no_reply(hosts: &Hosts) -> String {
+    format!("{hosts} did not reply by the deadline")
+}

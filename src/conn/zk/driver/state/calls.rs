@@ -1,0 +1,354 @@
+//! `Calls`: the calls of a `ZkConn` that have not finished, and the order in which they are sent.
+//!
+//! ```text
+//!  push ──▶ unsent ─────── sent ──────▶ in flight ──── replied ────▶ answered
+//!            ▲ ▲                          │   │                         ▲
+//!            │ └─ throttled, or a read's ─┘   │ a write's reply         │ applied,
+//!            │    reply was lost              ▼ was lost                │ or unknown
+//!            └──────── not applied ─────── unresolved ──────────────────┘
+//! ```
+//!
+//! Each call has a sequence number, `seq`, and keeps it when it goes back. So it is sent before all later calls.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::throttle::{Throttle, must_precede};
+use crate::conn::engine::zxids::SeenZxids;
+use crate::conn::zk::queue::{Job, UnsentCalls};
+use crate::model::{Deadline, ErrorKind, Reply, Request};
+
+/// All unfinished calls. A call is *pending* while it is in flight or unresolved.
+#[derive(Default)]
+pub(crate) struct Calls {
+    unsent: UnsentCalls,
+    in_flight: BTreeMap<u64, Job>,
+    /// Writes whose replies were lost, until their outcomes are resolved.
+    unresolved: BTreeMap<u64, Job>,
+    last_seq: u64,
+    throttle: Throttle,
+    /// Shared with the tasks that resolve outcomes.
+    zxids: Arc<Mutex<SeenZxids>>,
+}
+
+/// When the first unsent call may be sent.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum SendTurn {
+    Now,
+    At(Deadline),
+    /// There is no such call, or it waits for pending calls.
+    NotYet,
+}
+
+impl Calls {
+    // --- unsent -------------------------------------------------------------------------------
+
+    /// Queues a new call.
+    pub(crate) fn push(&mut self, job: Job) {
+        self.last_seq += 1;
+        self.unsent.insert(self.last_seq, job);
+    }
+
+    /// Puts a call back into the queue, at its old position.
+    pub(crate) fn put_back(&mut self, seq: u64, job: Job) {
+        self.unsent.insert(seq, job);
+    }
+
+    /// The sequence number of the newest call.
+    pub(crate) fn last_seq(&self) -> u64 {
+        self.last_seq
+    }
+
+    pub(crate) fn next_turn(&mut self, now: Deadline) -> SendTurn {
+        // An unresolved write may have to be sent again, and no call may overtake it.
+        if !self.throttle.has_room(self.in_flight.len()) || self.has_unresolved() {
+            return SendTurn::NotYet;
+        }
+        let Some(first) = self.unsent.first() else { return SendTurn::NotYet };
+        if let Some(until) = self.throttle.paused_until(now) {
+            return SendTurn::At(until);
+        }
+        let may_overtake = self.throttle.is_cautious(now)
+            && first.request.op.is_write()
+            && self.in_flight.values().any(|job| !job.request.is_reorderable);
+        if may_overtake { SendTurn::NotYet } else { SendTurn::Now }
+    }
+
+    pub(crate) fn pop_unsent(&mut self) -> Option<(u64, Job)> {
+        self.unsent.pop()
+    }
+
+    /// Removes an unsent call whose deadline has passed.
+    pub(crate) fn pop_overdue(&mut self) -> Option<Job> {
+        self.unsent.pop_overdue()
+    }
+
+    /// The earliest deadline of an unsent call.
+    pub(crate) fn unsent_deadline(&self) -> Option<Deadline> {
+        self.unsent.deadline()
+    }
+
+    // --- in flight ----------------------------------------------------------------------------
+
+    pub(crate) fn sent(&mut self, seq: u64, mut job: Job) {
+        if job.request.op.is_write() {
+            job.zxid_before = self.zxids.lock().bound(&job.request.path);
+        }
+        self.in_flight.insert(seq, job);
+    }
+
+    /// Removes a call in flight. The caller answers it, or gives it back.
+    pub(crate) fn replied(&mut self, seq: u64) -> Option<Job> {
+        self.in_flight.remove(&seq)
+    }
+
+    /// Records that the call `seq` has succeeded.
+    pub(crate) fn succeeded(&mut self, seq: u64, request: &Request, reply: &Reply) {
+        self.throttle.admitted();
+        self.fail_overtaken(seq, request);
+        self.zxids.lock().observe(request, reply);
+    }
+
+    /// Records that a call has failed for another reason than throttling.
+    pub(crate) fn failed(&mut self) {
+        self.throttle.admitted();
+    }
+
+    /// The oldest call in flight.
+    pub(crate) fn first_in_flight(&self) -> Option<&Job> {
+        self.in_flight.values().next()
+    }
+
+    /// Notes that the server ignores the reads in flight. If they are never sent again, they fail with `Timeout`.
+    pub(crate) fn mark_ignored(&mut self) {
+        for job in self.in_flight.values_mut() {
+            job.state.was_ignored = !job.request.op.is_write();
+        }
+    }
+
+    /// Removes the calls in flight, whose replies are lost. Forgets all zxids: the next server may have another history.
+    pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Job> {
+        self.zxids = Arc::default();
+        std::mem::take(&mut self.in_flight)
+    }
+
+    // --- throttled ----------------------------------------------------------------------------
+
+    /// Queues a call again that was throttled, or was behind such a call.
+    pub(crate) fn repeat_in_order(&mut self, seq: u64, job: Job, now: Deadline) {
+        self.throttle.repeat(seq, now);
+        self.unsent.insert(seq, job);
+    }
+
+    /// Whether a call before the call `seq` waits to be sent again.
+    pub(crate) fn is_behind_throttled(&self, seq: u64) -> bool {
+        self.throttle.repeated_before(seq).next().is_some()
+    }
+
+    /// Whether calls wait because the server is throttling.
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.throttle.is_recent()
+    }
+
+    /// Fails the repeated calls that had to precede `write`, the call `seq`, which may have been applied.
+    fn fail_overtaken(&mut self, seq: u64, write: &Request) {
+        for earlier in self.throttle.repeated_before(seq) {
+            if let Some(mut job) =
+                self.unsent.remove_if(earlier, |request| must_precede(request, write))
+            {
+                let why = "the server is throttling requests, and a later write has overtaken this one; send it again";
+                job.fail(ErrorKind::NotSent, why);
+            }
+        }
+    }
+
+    // --- unresolved ---------------------------------------------------------------------------
+
+    /// Keeps a write whose reply was lost, if anybody needs its outcome.
+    pub(crate) fn keep_unresolved(&mut self, seq: u64, job: Job) {
+        self.fail_overtaken(seq, &job.request);
+        if job.is_needed() {
+            self.unresolved.insert(seq, job);
+        }
+    }
+
+    pub(crate) fn has_unresolved(&self) -> bool {
+        !self.unresolved.is_empty()
+    }
+
+    /// Returns the unresolved writes whose outcome is still needed, and forgets the others.
+    pub(crate) fn prune_unresolved(&mut self) -> &BTreeMap<u64, Job> {
+        self.unresolved.retain(|_, job| job.is_needed());
+        &self.unresolved
+    }
+
+    /// The zxids of this network connection, for reads that bypass the queue.
+    pub(crate) fn zxids(&self) -> Arc<Mutex<SeenZxids>> {
+        self.zxids.clone()
+    }
+
+    /// Removes an unresolved write. The caller answers it, or gives it back.
+    pub(crate) fn resolved(&mut self, seq: u64) -> Option<Job> {
+        self.unresolved.remove(&seq)
+    }
+
+    pub(crate) fn take_unresolved(&mut self) -> BTreeMap<u64, Job> {
+        std::mem::take(&mut self.unresolved)
+    }
+
+    // --- pending ------------------------------------------------------------------------------
+
+    pub(crate) fn pending(&self) -> impl Iterator<Item = &Job> {
+        self.in_flight.values().chain(self.unresolved.values())
+    }
+
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.in_flight.is_empty() || self.has_unresolved()
+    }
+
+    /// Fails the pending calls whose deadlines have passed, with the detail `why`. Returns the next deadline.
+    ///
+    /// They stay pending, so that a late reply or a broken connection still finds them.
+    pub(crate) fn time_out_pending(
+        &mut self,
+        now: Deadline,
+        why: impl Fn() -> String,
+    ) -> Option<Deadline> {
+        for job in self.in_flight.values_mut().chain(self.unresolved.values_mut()) {
+            if !job.is_withdrawn() && job.request.deadline() <= now {
+                job.unanswered(why());
+            }
+        }
+        self.pending().filter(|job| !job.is_withdrawn()).map(|job| job.request.deadline()).min()
+    }
+
+    /// Whether nothing is left to send or resolve, and no caller waits for a reply.
+    pub(crate) fn are_done(&self) -> bool {
+        self.unsent.is_empty()
+            && !self.has_unresolved()
+            && self.in_flight.values().all(Job::is_withdrawn)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt as _;
+
+    use super::super::MAX_IN_FLIGHT;
+    use super::*;
+    use crate::conn::Pending;
+    use crate::model::{LeaveWatch, Op, Version, ZkPath};
+
+    const READ: Op = Op::Get(LeaveWatch::No);
+    const WRITE: Op = Op::Delete { version: Version::Any };
+
+    fn push(calls: &mut Calls, op: Op, path: &str) -> Pending<Reply> {
+        let (job, reply) = Job::new(Request::new(op, ZkPath::new(path).unwrap()), None);
+        calls.push(job);
+        reply
+    }
+
+    /// Sends all calls that may be sent at `now`, and returns their numbers.
+    fn send(calls: &mut Calls, now: Deadline) -> Vec<u64> {
+        let mut sent = Vec::new();
+        while calls.next_turn(now) == SendTurn::Now {
+            let (seq, job) = calls.pop_unsent().unwrap();
+            calls.sent(seq, job);
+            sent.push(seq);
+        }
+        sent
+    }
+
+    fn succeed(calls: &mut Calls, seq: u64) {
+        let job = calls.replied(seq).unwrap();
+        calls.succeeded(seq, &job.request, &Reply::Done);
+    }
+
+    fn throttle(calls: &mut Calls, seq: u64, now: Deadline) {
+        let job = calls.replied(seq).unwrap();
+        calls.repeat_in_order(seq, job, now);
+    }
+
+    fn failure(reply: Pending<Reply>) -> Option<ErrorKind> {
+        reply.now_or_never().map(|result| result.unwrap_err().kind())
+    }
+
+    #[test]
+    fn the_calls_in_flight_are_limited() {
+        let mut calls = Calls::default();
+        let _replies: Vec<_> =
+            (0..MAX_IN_FLIGHT + 2).map(|_| push(&mut calls, READ, "/")).collect();
+        assert_eq!(send(&mut calls, Deadline::now()).len(), MAX_IN_FLIGHT);
+        succeed(&mut calls, 1);
+        assert_eq!(send(&mut calls, Deadline::now()).len(), 1);
+    }
+
+    #[test]
+    fn no_call_overtakes_an_unresolved_write() {
+        let mut calls = Calls::default();
+        let now = Deadline::now();
+        let _write = push(&mut calls, WRITE, "/a");
+        send(&mut calls, now);
+        let _read = push(&mut calls, READ, "/b");
+        for (seq, job) in calls.disconnected() {
+            calls.keep_unresolved(seq, job);
+        }
+        assert_eq!(calls.next_turn(now), SendTurn::NotYet);
+        let job = calls.resolved(1).unwrap();
+        calls.put_back(1, job);
+        assert_eq!(send(&mut calls, now), [1, 2]);
+    }
+
+    #[test]
+    fn throttled_calls_are_repeated_after_a_pause_and_a_write_waits_for_them() {
+        let mut calls = Calls::default();
+        let now = Deadline::now();
+        let _replies = [READ, READ, WRITE].map(|op| push(&mut calls, op, "/a"));
+        for seq in send(&mut calls, now) {
+            assert_eq!(calls.next_turn(now), SendTurn::NotYet);
+            assert_eq!(calls.is_behind_throttled(seq), seq > 1);
+            throttle(&mut calls, seq, now);
+        }
+        let SendTurn::At(later) = calls.next_turn(now) else { panic!("no pause") };
+        assert_eq!(send(&mut calls, later), [1]);
+        succeed(&mut calls, 1);
+        assert_eq!(send(&mut calls, later), [2]);
+        assert_eq!(send(&mut calls, later.plus(Duration::from_secs(60))), [3]);
+    }
+
+    #[test]
+    fn a_write_fails_only_the_throttled_calls_that_had_to_precede_it() {
+        let mut calls = Calls::default();
+        let now = Deadline::now();
+        let other_write = push(&mut calls, WRITE, "/x");
+        let parent_read = push(&mut calls, READ, "/a");
+        let other_read = push(&mut calls, READ, "/y");
+        let _write = push(&mut calls, WRITE, "/a/b");
+        send(&mut calls, now);
+        for seq in 1..=3 {
+            throttle(&mut calls, seq, now);
+        }
+        succeed(&mut calls, 4);
+        assert_eq!(failure(other_write), Some(ErrorKind::NotSent));
+        assert_eq!(failure(parent_read), Some(ErrorKind::NotSent));
+        assert_eq!(failure(other_read), None);
+    }
+
+    #[test]
+    fn a_call_that_has_timed_out_is_kept_for_its_late_reply() {
+        let mut calls = Calls::default();
+        let start = Deadline::now();
+        let write = push(&mut calls, WRITE, "/a");
+        send(&mut calls, start);
+        let deadline = calls.time_out_pending(start, String::new).unwrap();
+        assert!(!calls.are_done());
+        assert_eq!(calls.time_out_pending(deadline, String::new), None);
+        assert_eq!(failure(write), Some(ErrorKind::OutcomeUnknown));
+        assert!(calls.are_done());
+        assert!(calls.replied(1).is_some());
+    }
+}

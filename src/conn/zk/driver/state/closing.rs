@@ -1,0 +1,60 @@
+//! `Closing`: the callers of `close`, and how long they wait for earlier calls.
+
+use crate::conn::{CLOSE_TIMEOUT, Responder};
+use crate::model::Deadline;
+
+/// The progress of `close`.
+#[derive(Default)]
+pub(crate) struct Closing {
+    deadline: Option<Deadline>,
+    waiting: Vec<Responder<()>>,
+}
+
+impl Closing {
+    /// Starts to close, unless that has begun. There is no `caller` if the last clone of the connection was dropped.
+    pub(crate) fn start(&mut self, caller: Option<Responder<()>>, now: Deadline) {
+        self.deadline.get_or_insert(now.plus(CLOSE_TIMEOUT));
+        self.waiting.extend(caller);
+    }
+
+    pub(crate) fn has_started(&self) -> bool {
+        self.deadline.is_some()
+    }
+
+    /// When to stop waiting for replies; `None` while the connection is open.
+    pub(crate) fn deadline(&self) -> Option<Deadline> {
+        self.deadline
+    }
+
+    /// Gives the remaining calls more time, because the server is still responding.
+    pub(crate) fn replied(&mut self) {
+        if let Some(deadline) = &mut self.deadline {
+            *deadline = Deadline::after(CLOSE_TIMEOUT);
+        }
+    }
+
+    /// Answers all callers so far.
+    pub(crate) fn answer(&mut self) {
+        for caller in self.waiting.drain(..) {
+            caller.send(Ok(()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_extends_the_wait_but_a_second_close_does_not() {
+        let mut closing = Closing::default();
+        closing.replied();
+        assert!(!closing.has_started());
+        let now = Deadline::now();
+        closing.start(None, now.minus(CLOSE_TIMEOUT));
+        closing.start(None, now);
+        assert_eq!(closing.deadline(), Some(now));
+        closing.replied();
+        assert!(closing.deadline() >= Some(now.plus(CLOSE_TIMEOUT)));
+    }
+}

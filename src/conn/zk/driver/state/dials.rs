@@ -1,0 +1,210 @@
+//! `Dials`: the servers of a driver, and what its earlier dials mean for the next one and for waiting calls.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+
+use crate::conn::options::SessionOptions;
+use crate::conn::zk::client::ResumeToken;
+use crate::conn::zk::dial::probe::{Avoided, Candidate};
+use crate::conn::zk::dial::resolve::{HostResolver, Lookup};
+use crate::conn::zk::dial::{DialError, Dialled, WantedSession, dial};
+use crate::model::{Deadline, ErrorKind, Hosts, Session};
+use crate::runtime::backoff::Backoff;
+
+/// The pauses between dials. The longest one limits how long a restarted server waits for clients.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
+
+/// Where and when to dial.
+pub(crate) struct Dials {
+    hosts: Arc<Hosts>,
+    resolver: Arc<HostResolver>,
+    pauses: Backoff,
+    /// Why the last dial has failed; `None` after a success.
+    failure: Option<DialError>,
+    reach: Reachability,
+    /// The current or last connection of the session; `None` without a session.
+    attachment: Option<(ResumeToken, Candidate)>,
+    avoided: Avoided,
+}
+
+/// Whether the ensemble has ever responded. Until then, its address may have a typo.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reachability {
+    Untried,
+    FailingSince(Deadline),
+    Reached,
+}
+
+impl Dials {
+    pub(crate) fn new(hosts: Arc<Hosts>, lookup: Lookup) -> Self {
+        Dials {
+            resolver: HostResolver::new(&hosts, lookup),
+            hosts,
+            pauses: PAUSES,
+            failure: None,
+            reach: Reachability::Untried,
+            attachment: None,
+            avoided: Avoided::default(),
+        }
+    }
+
+    pub(crate) fn hosts(&self) -> &Hosts {
+        &self.hosts
+    }
+
+    pub(crate) fn resolver(&self) -> Arc<HostResolver> {
+        self.resolver.clone()
+    }
+
+    /// Replaces the server list. Failures of the old servers do not count against the new ones.
+    pub(crate) fn move_to(&mut self, hosts: Arc<Hosts>) {
+        self.resolver = self.resolver.with_hosts(&hosts);
+        self.hosts = hosts;
+        self.pauses.reset();
+        if self.reach != Reachability::Reached {
+            self.reach = Reachability::Untried;
+        }
+    }
+
+    /// Returns a dial that resumes `session`, or else opens a new session.
+    pub(crate) fn next(
+        &self,
+        session: Option<&Session>,
+        options: Arc<SessionOptions>,
+    ) -> BoxFuture<'static, Result<Dialled, DialError>> {
+        let wanted = match (session, &self.attachment) {
+            (Some(session), Some((token, _))) => {
+                WantedSession::Resume(token.clone(), session.timeout())
+            }
+            _ if self.reach == Reachability::Reached => WantedSession::Next,
+            _ => WantedSession::First,
+        };
+        let resolver = self.resolver();
+        let avoided = self.avoided.clone();
+        async move { dial(&resolver, &options, wanted, &avoided).await }.boxed()
+    }
+
+    /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
+    pub(crate) fn next_pause(&mut self) -> Duration {
+        self.pauses.next_delay()
+    }
+
+    pub(crate) fn succeeded(&mut self) {
+        self.pauses.reset();
+        self.failure = None;
+        self.reach = Reachability::Reached;
+    }
+
+    /// Whether `err` is the first sign that the ensemble cannot be reached at all.
+    pub(crate) fn is_first_miss(&self, err: &DialError) -> bool {
+        self.reach == Reachability::Untried && err.kind == ErrorKind::NotSent
+    }
+
+    pub(crate) fn failed(&mut self, err: DialError, now: Deadline) {
+        if self.is_first_miss(&err) {
+            self.reach = Reachability::FailingSince(now);
+        }
+        self.failure = Some(err);
+    }
+
+    /// Whether queued calls should fail now, instead of waiting until their deadlines.
+    ///
+    /// That is so if authentication has failed, or if an ensemble that has never responded has refused connections
+    /// for `give_up_after`.
+    pub(crate) fn is_hopeless(&self, give_up_after: Option<Duration>, now: Deadline) -> bool {
+        match (&self.failure, self.reach) {
+            (Some(err), _) if err.kind == ErrorKind::AuthFailed => true,
+            (Some(err), Reachability::FailingSince(since)) if err.is_refusal => {
+                give_up_after.is_some_and(|wait| since.plus(wait) <= now)
+            }
+            _ => false,
+        }
+    }
+
+    /// The kind and the detail of the error for an unsent call, if the last dial has failed.
+    pub(crate) fn explain_failure(&self) -> Option<(ErrorKind, String)> {
+        let DialError { kind, why, advice, .. } = self.failure.as_ref()?;
+        Some(match kind {
+            ErrorKind::AuthFailed => (*kind, why.clone()),
+            _ => (ErrorKind::NotSent, format!("no server reached ({why}); {advice}")),
+        })
+    }
+
+    /// Notes that the session is on `server` now.
+    pub(crate) fn attached(&mut self, token: ResumeToken, server: Candidate) {
+        self.attachment = Some((token, server));
+    }
+
+    /// The server of the session's current or last connection.
+    pub(crate) fn server(&self) -> Option<&Candidate> {
+        self.attachment.as_ref().map(|(_, server)| server)
+    }
+
+    /// Prefers other servers to the current one, which is silent or may still hold a write.
+    pub(crate) fn avoid_server(&mut self) {
+        if let Some((_, server)) = &self.attachment {
+            self.avoided.add(server);
+        }
+    }
+
+    pub(crate) fn session_ended(&mut self) {
+        self.attachment = None;
+        self.avoided = Avoided::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::zk::dial::resolve::system;
+
+    const WAIT: Duration = Duration::from_secs(3);
+
+    fn hosts() -> Arc<Hosts> {
+        Arc::new("zk.test".parse().unwrap())
+    }
+
+    fn refusal() -> DialError {
+        DialError {
+            kind: ErrorKind::NotSent,
+            why: String::new(),
+            advice: "",
+            is_refusal: true,
+            has_read_only: false,
+        }
+    }
+
+    #[test]
+    fn calls_give_up_on_servers_that_have_only_ever_refused() {
+        let mut dials = Dials::new(hosts(), system());
+        let start = Deadline::now();
+        let later = start.plus(WAIT);
+        dials.failed(refusal(), start);
+        assert!(!dials.is_hopeless(Some(WAIT), start));
+        dials.failed(DialError { is_refusal: false, ..refusal() }, later);
+        assert!(!dials.is_hopeless(Some(WAIT), later));
+        dials.failed(refusal(), later);
+        assert!(dials.is_hopeless(Some(WAIT), later));
+        assert!(!dials.is_hopeless(None, later));
+
+        dials.move_to(hosts());
+        dials.failed(refusal(), later);
+        assert!(!dials.is_hopeless(Some(WAIT), later));
+    }
+
+    #[test]
+    fn after_a_success_calls_give_up_only_on_rejected_credentials() {
+        let mut dials = Dials::new(hosts(), system());
+        let now = Deadline::now();
+        dials.succeeded();
+        dials.move_to(hosts());
+        dials.failed(refusal(), now);
+        assert!(!dials.is_hopeless(Some(WAIT), now.plus(WAIT)));
+        dials.failed(DialError { kind: ErrorKind::AuthFailed, ..refusal() }, now);
+        assert!(dials.is_hopeless(None, now));
+        assert_eq!(dials.explain_failure().unwrap().0, ErrorKind::AuthFailed);
+    }
+}

@@ -1,0 +1,117 @@
+//! `Throttle`: slows down after a server has answered a call with `ThrottledOp`, and so has not executed it.
+//!
+//! A server throttles single requests, and executes the ones behind them. To keep the order of the calls, the driver
+//! stops sending until all replies have arrived, and treats the later calls as follows:
+//!
+//! | later call | action |
+//! |---|---|
+//! | a read, or a write that has failed | its reply is discarded, and it is sent again after the throttled call |
+//! | a write that was applied | it stands; the throttled calls that had to precede it fail with `NotSent` |
+//!
+//! Then it pauses, and starts again with one request at a time. For a while it sends no write that could overtake.
+
+use std::time::Duration;
+
+use super::MAX_IN_FLIGHT;
+use crate::model::{Deadline, Request};
+use crate::runtime::backoff::Backoff;
+
+/// How long after a throttled call a write waits for the replies to earlier calls.
+const CAUTIOUS_FOR: Duration = Duration::from_secs(30);
+
+/// The first pauses are short, because all calls wait meanwhile, and one request at a time is little load already.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
+
+/// How fast a driver may send.
+pub(super) struct Throttle {
+    /// The calls that were put back into the queue since the driver has stopped sending.
+    repeated: Vec<u64>,
+    /// The end of the pause after the last throttled call.
+    resume_at: Option<Deadline>,
+    pauses: Backoff,
+    /// How many calls may be in flight. It grows with each reply.
+    window: usize,
+}
+
+impl Default for Throttle {
+    fn default() -> Self {
+        Throttle { repeated: Vec::new(), resume_at: None, pauses: PAUSES, window: MAX_IN_FLIGHT }
+    }
+}
+
+impl Throttle {
+    /// Records that the call `seq` must be sent again.
+    pub(super) fn repeat(&mut self, seq: u64, now: Deadline) {
+        if self.repeated.is_empty() {
+            self.resume_at = Some(now.plus(self.pauses.next_delay()));
+            self.window = 1;
+        }
+        self.repeated.push(seq);
+    }
+
+    /// The calls before the call `seq` that wait to be sent again.
+    pub(super) fn repeated_before(&self, seq: u64) -> impl Iterator<Item = u64> {
+        self.repeated.iter().copied().filter(move |repeated| *repeated < seq)
+    }
+
+    /// Records that the server has executed a call.
+    pub(super) fn admitted(&mut self) {
+        self.pauses.reset();
+        self.window = (self.window + 1).min(MAX_IN_FLIGHT);
+    }
+
+    /// Whether a call may join `in_flight` others. Once all replies have arrived, repeated calls are ordinary again.
+    pub(super) fn has_room(&mut self, in_flight: usize) -> bool {
+        if in_flight == 0 {
+            self.repeated.clear();
+        }
+        in_flight < self.window && self.repeated.is_empty()
+    }
+
+    /// The end of the current pause.
+    pub(super) fn paused_until(&self, now: Deadline) -> Option<Deadline> {
+        self.resume_at.filter(|at| *at > now)
+    }
+
+    /// Whether a write must wait for the replies to earlier calls.
+    pub(super) fn is_cautious(&self, now: Deadline) -> bool {
+        self.resume_at.is_some_and(|at| now <= at.plus(CAUTIOUS_FOR))
+    }
+
+    /// Whether the server has throttled a call in the last second.
+    pub(super) fn is_recent(&self) -> bool {
+        self.resume_at.is_some_and(|at| at.elapsed() < Duration::from_secs(1))
+    }
+}
+
+/// Whether `earlier` must not be executed after `write`. A read may, unless it would show that write.
+pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
+    if earlier.is_reorderable {
+        return false;
+    }
+    let read = earlier.paths();
+    earlier.op.is_write()
+        || write.paths().into_iter().any(|written| {
+            read.contains(&written)
+                || written.parent().is_some_and(|parent| read.contains(&&parent))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_starts_again_at_one_and_grows_with_each_reply() {
+        let mut throttle = Throttle::default();
+        throttle.repeat(1, Deadline::now());
+        assert!(throttle.has_room(0));
+        assert!(!throttle.has_room(1));
+        throttle.admitted();
+        assert!(throttle.has_room(1));
+        for _ in 0..2 * MAX_IN_FLIGHT {
+            throttle.admitted();
+        }
+        assert!(!throttle.has_room(MAX_IN_FLIGHT));
+    }
+}
