@@ -37,6 +37,7 @@ mod request;
 mod response;
 pub mod rules;
 pub mod server;
+mod srvr;
 mod stat;
 
 pub use code::{ErrorCode, OpCode, xid};
@@ -49,6 +50,7 @@ pub use multi::{MultiRequest, MultiResult};
 pub use records::{Acl, ClientInfo};
 pub use request::Request;
 pub use response::Response;
+pub use srvr::{SrvrReply, parse_version};
 pub use stat::Stat;
 
 #[cfg(test)]

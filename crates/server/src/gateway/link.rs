@@ -10,7 +10,9 @@ use tokio::time::timeout;
 use zkcells::Deadline;
 use zkcells::unstable::servers::{ProbedServer, Servers, Stream};
 use zkcells_wire::raw::RawReply;
-use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, raw, xid};
+use zkcells_wire::{
+    ConnectRequest, ConnectResponse, Hidden, OpCode, Request, parse_version, raw, xid,
+};
 
 use crate::connection;
 use crate::connection::ServerState;
@@ -170,8 +172,7 @@ impl LinkDialer {
 
 /// Whether all `versions`, which are separated by commas, are 3.7 or later.
 fn all_have_who_am_i(versions: &str) -> bool {
-    let numbers = |version: &str| version.split('.').map_while(|it| it.parse().ok()).collect();
-    versions.split(',').map(numbers).all(|version: Vec<u32>| version >= vec![3, 7])
+    versions.split(',').all(|version| parse_version(version) >= Some([3, 7, 0]))
 }
 
 /// Tries the servers of a recent survey, then surveys again, and keeps trying while servers are silent.

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zkcells::unstable::servers::{ProbedServer, Servers};
 use zkcells::unstable::{dialer, wall_clock};
 use zkcells::{Address, CellConfig, MemoryQuorum};
+use zkcells_wire::SrvrReply;
 
 use crate::four_letter_words;
 use crate::four_letter_words::ServerConfig;
@@ -61,20 +62,17 @@ pub(super) struct ServerReport {
 
 impl ServerReport {
     fn parse(srvr: &str) -> ServerReport {
-        let field = |name| srvr.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let number = |name| field(name)?.parse().ok();
-        let other = if srvr.contains("not currently serving") { NO_QUORUM } else { UNKNOWN_ROLE };
-        let version = field("Zookeeper version:").or(field("ClickHouse Keeper version:"));
-        let latency = field("Latency min/avg/max:").and_then(|all| all.split('/').nth(1));
+        let srvr = SrvrReply::parse(srvr);
+        let other = if srvr.is_not_serving { NO_QUORUM } else { UNKNOWN_ROLE };
         ServerReport {
-            role: field("Mode:").unwrap_or(other).into(),
-            version: version.and_then(|text| text.split(['-', ',']).next()).map(String::from),
-            latency_ms: latency.and_then(|text| text.parse().ok()),
-            nodes: number("Node count:"),
-            connections: number("Connections:"),
-            outstanding: number("Outstanding:"),
-            zxid: field("Zxid:").map(String::from),
-            received: number("Received:"),
+            role: srvr.mode.unwrap_or(other).into(),
+            version: srvr.version.map(String::from),
+            latency_ms: srvr.latency_ms,
+            nodes: srvr.nodes,
+            connections: srvr.connections,
+            outstanding: srvr.outstanding,
+            zxid: srvr.zxid.map(|zxid| format!("{zxid:#x}")),
+            received: srvr.received,
         }
     }
 }

@@ -32,8 +32,7 @@ async fn open_for(b: &Bench, path: &str, perms: Perms) {
 /// The version of the server. Connections that do not report one follow 3.8.0.
 async fn version(b: &Bench) -> [u32; 3] {
     let version = b.session().await.server_version().await.unwrap_or_else(|| "3.8.0".into());
-    let mut numbers = version.split(['.', ',']).map(|number| number.parse().expect("a number"));
-    [(); 3].map(|()| numbers.next().expect("three numbers"))
+    version.split(',').next().and_then(zkcells_wire::parse_version).expect("three numbers")
 }
 
 /// Whether `exists` needs `READ`, as it does since 3.8.4 and 3.9.2.

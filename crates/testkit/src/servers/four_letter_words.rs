@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use zkcells_wire::SrvrReply;
 
 /// How long a server may take to reply.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,18 +54,14 @@ pub async fn ask(addr: &str, word: &str) -> io::Result<String> {
 
 /// Parses the reply to `srvr`. Returns `None` if the server does not serve.
 pub(super) fn info(srvr: &str) -> Option<ServerInfo> {
-    let field = |name: &str| srvr.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let mode = match field("Mode:")? {
+    let srvr = SrvrReply::parse(srvr);
+    let mode = match srvr.mode? {
         "leader" => Mode::Leader,
         "follower" => Mode::Follower,
         "standalone" => Mode::Standalone,
         _ => return None,
     };
-    Some(ServerInfo {
-        mode,
-        zxid: hex(field("Zxid:")?)?,
-        connections: field("Connections:")?.parse().ok()?,
-    })
+    Some(ServerInfo { mode, zxid: srvr.zxid?, connections: srvr.connections?.try_into().ok()? })
 }
 
 fn hex(text: &str) -> Option<i64> {

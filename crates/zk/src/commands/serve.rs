@@ -234,8 +234,7 @@ fn parse_host_name(text: &str) -> Result<String, String> {
 }
 
 fn parse_version(text: &str) -> Result<[u32; 3], String> {
-    let numbers: Option<Vec<u32>> = text.split('.').map(|number| number.parse().ok()).collect();
-    let numbers = numbers.and_then(|numbers| numbers.try_into().ok());
+    let numbers = zkcells_wire::parse_version(text).filter(|_| text.split('.').count() == 3);
     numbers.ok_or_else(|| "expected three numbers, such as 3.8.0".into())
 }
 

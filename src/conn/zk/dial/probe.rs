@@ -15,6 +15,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use zkcells_wire::SrvrReply;
 
 use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
@@ -376,11 +377,14 @@ pub(super) async fn probe_once(
             Err(err) => return tls_failure(encryption, &err),
         },
     };
-    if reply.contains("Mode: read-only") {
+    let srvr = SrvrReply::parse(&reply);
+    if srvr.mode == Some("read-only") {
         ProbeResult::ReadOnly
-    } else if reply.contains("Mode:") {
-        ProbeResult::Serves(version(&reply), server_kind(&reply))
-    } else if reply.contains("not currently serving") {
+    } else if srvr.mode.is_some() {
+        // Callers conclude from the version which features of ZooKeeper the server has.
+        let version = srvr.version.filter(|_| !srvr.is_keeper);
+        ProbeResult::Serves(version.map(String::from), server_kind(&srvr))
+    } else if srvr.is_not_serving {
         ProbeResult::NoQuorum
     } else if let Some(what) = protocol(reply.as_bytes()) {
         ProbeResult::Foreign(what)
@@ -460,20 +464,12 @@ fn client_hello() -> Vec<u8> {
     [&start[..], &[0; 32], &[0, 0, 2, 0xc0, 0x2f, 1, 0]].concat()
 }
 
-/// The version at the start of a reply to `srvr`, without the build.
-fn version(reply: &str) -> Option<String> {
-    let text = reply.lines().find_map(|line| line.strip_prefix("Zookeeper version: "))?;
-    let version = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.').next()?;
-    (!version.is_empty()).then(|| version.to_string())
-}
-
 /// The kind of server that has sent this reply to `srvr`.
-fn server_kind(reply: &str) -> ServerKind {
-    let has_line = |wanted| reply.lines().any(|line| line == wanted);
+fn server_kind(srvr: &SrvrReply<'_>) -> ServerKind {
     // A gateway calls itself standalone, but has no nodes of its own.
-    if has_line("Node count: 0") {
+    if srvr.nodes == Some(0) {
         ServerKind::Other
-    } else if has_line("Mode: standalone") {
+    } else if srvr.mode == Some("standalone") {
         ServerKind::Standalone
     } else {
         ServerKind::Member
