@@ -33,7 +33,9 @@ pub mod served {
 
 /// Finds the servers of an ensemble, and opens plain or encrypted streams to them.
 pub mod servers {
-    pub use crate::conn::zk::dial::servers::{ProbedServer, Servers, connect_to_host};
+    pub use crate::conn::zk::dial::servers::{
+        ProbedEnsemble, ProbedServer, Servers, connect_to_host,
+    };
     pub use crate::conn::zk::dial::stream::Stream;
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use zkcells::Deadline;
-use zkcells::unstable::servers::{ProbedServer, Servers, Stream};
+use zkcells::unstable::servers::{ProbedEnsemble, Servers, Stream};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
     ConnectRequest, ConnectResponse, Hidden, OpCode, Request, parse_version, raw, xid,
@@ -21,11 +21,8 @@ use crate::socket::{HANDSHAKE_BYTES, Socket};
 /// The size limit of a reply. A larger reply breaks a client's own link, and is an error on a shared link.
 pub(super) const MAX_REPLY: usize = 64 << 20;
 
-/// How old a survey of the servers may be for the first attempt to connect.
-const SURVEY_AGE: Duration = Duration::from_secs(3);
-
-/// How long a server may take for a handshake at first. The time doubles after each round of silence.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
+/// How long to look for a better server than that of a silent link.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The buffer size of a link to a cell in memory.
 const PIPE_BYTES: usize = 64 << 10;
@@ -153,7 +150,7 @@ impl LinkDialer {
     /// Whether `server` does not answer a probe that another server answers.
     pub(super) async fn has_better_than(&self, server: Option<SocketAddr>) -> bool {
         let (LinkDialer::Servers(all), Some(server)) = (self, server) else { return false };
-        let survey = all.survey(Deadline::now(), FIRST_WAIT).await;
+        let survey = all.survey(Deadline::now(), PROBE_TIMEOUT).await;
         // A full server closes probes, and still serves its links.
         let is_absent =
             survey.full.is_empty() && survey.servers.iter().all(|it| it.address() != server);
@@ -175,45 +172,23 @@ fn all_have_who_am_i(versions: &str) -> bool {
     versions.split(',').all(|version| parse_version(version) >= Some([3, 7, 0]))
 }
 
-/// Tries the servers of a recent survey, then surveys again, and keeps trying while servers are silent.
+/// Opens a link to any of `servers`. It keeps trying while servers are silent.
 async fn open_any(
     servers: &Servers,
     request: &ConnectRequest,
     on_full: impl Fn(String),
 ) -> Result<ServerLink, Refusal> {
-    let start = Deadline::now();
-    let (mut since, mut wait) = (start.minus(SURVEY_AGE), FIRST_WAIT);
-    loop {
-        let survey = servers.survey(since, wait * 2).await;
-        if !survey.full.is_empty() {
+    let mut is_full = false;
+    let mut has_who_am_i = false;
+    let on_survey = |survey: &ProbedEnsemble| {
+        has_who_am_i = survey.version.as_deref().is_some_and(all_have_who_am_i);
+        is_full = !survey.full.is_empty();
+        if is_full {
             on_full(explain_full(&survey.full));
         }
-        let mut order: Vec<&ProbedServer> = survey.servers.iter().collect();
-        fastrand::shuffle(&mut order);
-        // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
-        if let [only] = order[..] {
-            order.push(only);
-        }
-        let (mut failures, mut is_silent) = (vec![survey.failures.clone()], false);
-        let tried = Deadline::now();
-        for server in order {
-            let opening = async { ServerLink::open(server.connect().await?, request).await };
-            // The time limit starts with the attempt, not with the wait for its turn.
-            let attempt = async { timeout(wait + server.latency() * 4, opening).await };
-            match server.pace.run(attempt).await {
-                Ok(Ok(link)) => {
-                    let has_who_am_i = survey.version.as_deref().is_some_and(all_have_who_am_i);
-                    return Ok(ServerLink { server: Some(server.address()), has_who_am_i, ..link });
-                }
-                Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host())),
-                Err(_) => is_silent = true,
-            }
-        }
-        if !is_silent && since >= start {
-            failures.retain(|failure| !failure.is_empty());
-            failures.dedup();
-            return Err(Refusal { why: failures.join("; "), is_full: !survey.full.is_empty() });
-        }
-        (since, wait) = (tried, wait * 2);
+    };
+    match servers.dial(|stream| ServerLink::open(stream, request), on_survey).await {
+        Ok((link, address)) => Ok(ServerLink { server: Some(address), has_who_am_i, ..link }),
+        Err(why) => Err(Refusal { why, is_full }),
     }
 }

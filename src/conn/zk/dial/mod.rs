@@ -7,6 +7,7 @@
 mod key_store;
 pub(super) mod probe;
 pub(super) mod resolve;
+mod rounds;
 pub(crate) mod servers;
 #[cfg_attr(not(feature = "dns-srv"), path = "no_srv.rs")]
 mod srv;
@@ -36,19 +37,11 @@ use probe::{
     Avoided, Candidate, HostFailures, PROBE_INTERVAL, ProbeResult, ProbeSummary, probe_once, survey,
 };
 use resolve::HostResolver;
+use rounds::{DialEffort, DialStep, Rounds};
 use tls::Encryption;
 
 /// The longest time for one dial. Callers have their own, usually earlier, deadlines.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an address may take to resume a session in each round, in addition to its round trips.
-const RESUME_TIMEOUTS: [Duration; 4] = [
-    Duration::from_secs(1),
-    Duration::from_secs(1),
-    Duration::from_secs(2),
-    Duration::from_secs(4),
-];
-/// The number of rounds in which an avoided server is skipped while a better one is silent.
-const AVOIDING_ROUNDS: usize = 2;
 /// How many attempts to open a session overlap at one address, which may be a load balancer with a silent server.
 ///
 /// At a server that is only slow, each further attempt leaves an unused session, which expires.
@@ -180,90 +173,78 @@ async fn dial_untimed(
     if let Ok(Some(dialled)) = timeout(PROBE_INTERVAL, &mut unprobed).await {
         return Ok(dialled);
     }
-    let ProbeSummary { mut candidates, mut failures, mut is_serving, .. } = tokio::select! {
+    let ProbeSummary { candidates, mut failures, mut is_serving, .. } = tokio::select! {
         Some(dialled) = unprobed => return Ok(dialled),
         survey = survey(resolver, encryption, avoided) => survey,
     };
-    for (round, wait) in RESUME_TIMEOUTS.into_iter().enumerate() {
-        // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
-        let is_second_attempt = round % 2 == 1 && candidates.len() == 1;
-        if round > 0 && !is_second_attempt {
-            // The silent server may be a replaced leader, and the others may serve by now.
-            let tried = candidates;
-            ProbeSummary { candidates, failures, is_serving, .. } =
-                survey(resolver, encryption, avoided).await;
-            candidates.sort_by_key(|found| {
-                (avoided.rank(found), tried.iter().any(|it| it.address == found.address))
-            });
-        }
-        let (mut is_silent, mut may_find_better) = (false, false);
-        for server @ Candidate { host, took, .. } in &candidates {
-            if may_find_better && avoided.contains(server) {
+    let mut rounds = Rounds::new(DialEffort::Brief, avoided.clone(), candidates);
+    while let Some(step) = rounds.next_step() {
+        let DialStep::Attempt { server, wait } = step else {
+            let found = survey(resolver, encryption, avoided).await;
+            failures = found.failures;
+            is_serving = found.is_serving;
+            rounds.surveyed(found.candidates);
+            continue;
+        };
+        let host = &server.host;
+        let sasl = match Sasl::prepare(&options.auth, host).await {
+            Ok(sasl) => sasl,
+            Err(Unprepared::Failed(why)) => {
+                failures.add(host, ProbeResult::Unauthenticated(why));
                 continue;
             }
-            let sasl = match Sasl::prepare(&options.auth, host).await {
-                Ok(sasl) => sasl,
-                Err(Unprepared::Failed(why)) => {
-                    failures.add(host, ProbeResult::Unauthenticated(why));
-                    continue;
+            Err(Unprepared::TimedOut(why)) => {
+                let err = DialError::of_session(ErrorKind::NotSent, why);
+                return Err(DialError { advice: "check that the KDC and DNS respond", ..err });
+            }
+        };
+        let interval = wait + server.round_trips();
+        // Two attempts to resume a session would take it from each other.
+        let attempts = match wanted {
+            WantedSession::Resume(..) => 1,
+            WantedSession::First | WantedSession::Next => NEW_SESSION_ATTEMPTS,
+        };
+        // The client crate would give up later than this, without a reason.
+        let wait = (wait * attempts + server.round_trips()).min(wanted.timeout(options) / 3);
+        let opening = first_of(attempts, interval, || {
+            open(&server, encryption, sasl.as_ref(), options, &wanted)
+        });
+        let result = match timeout(wait, opening).await {
+            Ok(Ok(mut dialled)) => {
+                // The server may have started just after its probe. Its kind decides which writes are sent again.
+                if !is_serving
+                    && !dialled.is_shortened
+                    && !matches!(wanted, WantedSession::First)
+                    && let Ok(ProbeResult::Serves(_, kind)) =
+                        timeout(DIAGNOSIS_TIMEOUT, probe_once(server.address, host, encryption))
+                            .await
+                {
+                    dialled.server.kind = kind;
                 }
-                Err(Unprepared::TimedOut(why)) => {
-                    let err = DialError::of_session(ErrorKind::NotSent, why);
-                    return Err(DialError { advice: "check that the KDC and DNS respond", ..err });
-                }
-            };
-            let interval = wait + *took * 4;
-            // Two attempts to resume a session would take it from each other.
-            let attempts = match wanted {
-                WantedSession::Resume(..) => 1,
-                WantedSession::First | WantedSession::Next => NEW_SESSION_ATTEMPTS,
-            };
-            // The client crate would give up later than this, without a reason.
-            let wait = (wait * attempts + *took * 4).min(wanted.timeout(options) / 3);
-            let opening = first_of(attempts, interval, || {
-                open(server, encryption, sasl.as_ref(), options, &wanted)
-            });
-            let result = match timeout(wait, opening).await {
-                Ok(Ok(mut dialled)) => {
-                    // The server may have started just after its probe. Its kind decides which writes are sent again.
-                    if !is_serving
-                        && !dialled.is_shortened
-                        && !matches!(wanted, WantedSession::First)
-                        && let Ok(ProbeResult::Serves(_, kind)) =
-                            timeout(DIAGNOSIS_TIMEOUT, probe_once(server.address, host, encryption))
-                                .await
-                    {
-                        dialled.server.kind = kind;
-                    }
-                    return Ok(dialled);
-                }
-                Ok(Err(ConnectError::AuthFailed)) => {
-                    let why = explain_rejection(host, sasl.as_ref(), options);
-                    return Err(DialError::of_session(ErrorKind::AuthFailed, why));
-                }
-                Ok(Err(ConnectError::SessionEnded(why))) => {
-                    let why = format!("{host}: {why}");
-                    return Err(DialError::of_session(ErrorKind::SessionExpired, why));
-                }
-                Ok(Err(ConnectError::Anonymous)) => ProbeResult::Unauthenticated(
-                    "SASL left the session anonymous: the server has no SASL, or it rejected the \
-                     credentials and has allowSaslFailedClients; check its JAAS file and its log"
-                        .into(),
-                ),
-                Ok(Err(ConnectError::HungUp)) if server.is_read_only => ProbeResult::ReadOnly,
-                Ok(Err(ConnectError::HungUp)) => ProbeResult::HungUp,
-                Ok(Err(ConnectError::Other(why))) => ProbeResult::Failed(why),
-                Err(_) => {
-                    is_silent = true;
-                    may_find_better |= round < AVOIDING_ROUNDS && !avoided.contains(server);
-                    ProbeResult::Silent
-                }
-            };
-            failures.add(host, result);
-        }
-        if !is_silent {
-            break;
-        }
+                return Ok(dialled);
+            }
+            Ok(Err(ConnectError::AuthFailed)) => {
+                let why = explain_rejection(host, sasl.as_ref(), options);
+                return Err(DialError::of_session(ErrorKind::AuthFailed, why));
+            }
+            Ok(Err(ConnectError::SessionEnded(why))) => {
+                let why = format!("{host}: {why}");
+                return Err(DialError::of_session(ErrorKind::SessionExpired, why));
+            }
+            Ok(Err(ConnectError::Anonymous)) => ProbeResult::Unauthenticated(
+                "SASL left the session anonymous: the server has no SASL, or it rejected the \
+                 credentials and has allowSaslFailedClients; check its JAAS file and its log"
+                    .into(),
+            ),
+            Ok(Err(ConnectError::HungUp)) if server.is_read_only => ProbeResult::ReadOnly,
+            Ok(Err(ConnectError::HungUp)) => ProbeResult::HungUp,
+            Ok(Err(ConnectError::Other(why))) => ProbeResult::Failed(why),
+            Err(_) => {
+                rounds.timed_out(&server);
+                ProbeResult::Silent
+            }
+        };
+        failures.add(host, result);
     }
     let mut err = DialError::not_sent(&failures).transient_unless_first(&wanted);
     if failures.has_unauthenticated() {
@@ -357,7 +338,7 @@ pub(super) async fn diagnose(
         }
         let found = survey(resolver, encryption.as_ref(), &Avoided::default()).await;
         let other = found.candidates.iter().find(|other| other.address != server.address)?;
-        sleep(grace + other.took * 4).await;
+        sleep(grace + other.round_trips()).await;
         Some(())
     };
     tokio::select! {

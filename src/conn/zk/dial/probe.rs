@@ -167,6 +167,11 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
+    /// The time that the round trips of a handshake with this server may take.
+    pub(super) fn round_trips(&self) -> Duration {
+        self.took * 4
+    }
+
     /// Returns an address about which nothing is known.
     pub(super) fn new(host: String, address: SocketAddr) -> Self {
         Candidate {

@@ -1,6 +1,6 @@
 //! `Servers`: plain connections to the servers of an ensemble, for callers that speak the protocol themselves.
 //!
-//! It shares name lookup, probing and TLS with `ZkConn`.
+//! It shares name lookup, probing, the dial loop and TLS with `ZkConn`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::probe::{Avoided, Candidate, HostFailures, ProbeResult, survey};
 use super::resolve::{self, HostResolver};
+use super::rounds::{DialEffort, DialStep, Rounds};
 use super::stream::{self, Stream};
 use super::tls::Encryption;
 use crate::model::{Deadline, Hosts, Tls};
@@ -23,6 +24,12 @@ const BURST: usize = 24;
 
 /// How long a connection counts towards [`BURST`] at most. So a distant or frozen server still gets 1,200 a second.
 const BURST_TIME: Duration = Duration::from_millis(20);
+
+/// How old a survey may be for the first round of a dial.
+const SURVEY_AGE: Duration = Duration::from_secs(3);
+
+/// How long the first survey of a dial may take. Each further one gets twice as long.
+const FIRST_SURVEY_WAIT: Duration = Duration::from_secs(2);
 
 /// The servers of one ensemble.
 pub struct Servers {
@@ -50,7 +57,7 @@ pub struct ProbedServer {
     candidate: Candidate,
     encryption: Option<Encryption>,
     /// Limits how fast connections to this server are opened.
-    pub pace: DialPace,
+    pace: DialPace,
 }
 
 impl Servers {
@@ -80,6 +87,52 @@ impl Servers {
             version: None,
         });
         last.insert(Arc::new(surveyed)).clone()
+    }
+
+    /// Connects to one server after the other until `handshake` succeeds, and returns its result with the address.
+    ///
+    /// `on_survey` sees each survey that is used. It keeps trying while a server is silent, so it needs a deadline.
+    ///
+    /// # Errors
+    ///
+    /// The failures of all hosts, in one line.
+    pub async fn dial<T, F>(
+        &self,
+        handshake: impl Fn(Box<dyn Stream>) -> F,
+        mut on_survey: impl FnMut(&ProbedEnsemble),
+    ) -> Result<(T, SocketAddr), String>
+    where
+        F: Future<Output = io::Result<T>>,
+    {
+        let mut survey_wait = FIRST_SURVEY_WAIT;
+        let mut survey = self.survey(Deadline::now().minus(SURVEY_AGE), survey_wait).await;
+        let mut in_use_since = Deadline::now();
+        let mut failures = vec![survey.failures.clone()];
+        on_survey(&survey);
+        let mut rounds = Rounds::new(DialEffort::Thorough, Avoided::default(), survey.shuffled());
+        while let Some(step) = rounds.next_step() {
+            let DialStep::Attempt { server, wait } = step else {
+                survey_wait = survey_wait.saturating_mul(2);
+                survey = self.survey(in_use_since, survey_wait).await;
+                in_use_since = Deadline::now();
+                failures = vec![survey.failures.clone()];
+                on_survey(&survey);
+                rounds.surveyed(survey.shuffled());
+                continue;
+            };
+            let Some(probed) = survey.find(&server) else { continue };
+            let opening = async { handshake(probed.connect().await?).await };
+            // The time limit starts with the attempt, not with the wait for its turn.
+            let attempt = async { timeout(wait + server.round_trips(), opening).await };
+            match probed.pace.run(attempt).await {
+                Ok(Ok(opened)) => return Ok((opened, server.address)),
+                Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host)),
+                Err(_) => rounds.timed_out(&server),
+            }
+        }
+        failures.retain(|failure| !failure.is_empty());
+        failures.dedup();
+        Err(failures.join("; "))
     }
 
     /// Resolves all hosts, and leaves out those without an address. It has no deadline of its own.
@@ -141,6 +194,21 @@ impl Servers {
     }
 }
 
+impl ProbedEnsemble {
+    /// Returns the servers in a new random order, which spreads the callers that share this survey.
+    fn shuffled(&self) -> Vec<Candidate> {
+        let mut all: Vec<_> = self.servers.iter().map(|server| server.candidate.clone()).collect();
+        fastrand::shuffle(&mut all);
+        all
+    }
+
+    fn find(&self, wanted: &Candidate) -> Option<&ProbedServer> {
+        self.servers
+            .iter()
+            .find(|server| server.address() == wanted.address && server.host() == wanted.host)
+    }
+}
+
 impl ProbedServer {
     /// Returns the host as it is configured.
     pub fn host(&self) -> &str {
@@ -150,11 +218,6 @@ impl ProbedServer {
     /// Returns the resolved address.
     pub fn address(&self) -> SocketAddr {
         self.candidate.address
-    }
-
-    /// Returns how long the probe took.
-    pub fn latency(&self) -> Duration {
-        self.candidate.took
     }
 
     /// Returns the reason for an error of [`connect`](Self::connect).
@@ -179,7 +242,7 @@ pub async fn connect_to_host(host: &str, tls: Option<Tls>) -> Result<Box<dyn Str
 }
 
 /// Spreads a burst of connections to one server over time.
-pub struct DialPace(Semaphore);
+struct DialPace(Semaphore);
 
 impl DialPace {
     fn new() -> Self {
@@ -187,7 +250,7 @@ impl DialPace {
     }
 
     /// Runs `attempt`, which connects and does the handshake, when its turn has come.
-    pub async fn run<T>(&self, attempt: impl Future<Output = T>) -> T {
+    async fn run<T>(&self, attempt: impl Future<Output = T>) -> T {
         let (permit, mut attempt) = (self.0.acquire().await, pin!(attempt));
         if let Ok(done) = timeout(BURST_TIME, &mut attempt).await {
             return done;

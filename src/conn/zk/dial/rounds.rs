@@ -1,0 +1,165 @@
+//! `Rounds`: the dial loop of `ZkConn` and of the gateway's links, without I/O.
+//!
+//! A round tries the servers of a survey one by one. If one was silent, another round follows with a new survey: the
+//! silent server may be a replaced leader, and the others may serve by now. Attempts get 1, 1, 2, 4, … seconds.
+
+use std::time::Duration;
+
+use super::probe::{Avoided, Candidate};
+
+/// How long an attempt may take in the first two rounds, in addition to its round trips.
+const FIRST_WAIT: Duration = Duration::from_secs(1);
+/// The number of rounds of a dial that is repeated anyway.
+const BRIEF_ROUNDS: u32 = 4;
+/// The number of rounds in which an avoided server is skipped while a better one is silent.
+const AVOIDING_ROUNDS: u32 = 2;
+
+/// How long a dial keeps trying.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DialEffort {
+    /// The caller dials again after a failure. So the dial ends after a round without silence, or after four rounds.
+    Brief,
+    /// The caller has a deadline, and reports a failure to its client. Its first survey may be an old one. So the dial
+    /// uses at least two surveys, and goes on while a server is silent.
+    Thorough,
+}
+
+/// What a dial does next.
+pub(super) enum DialStep {
+    /// Probe the servers, and pass the result to `surveyed`.
+    Survey,
+    /// Connect to `server`. Call `timed_out` if it is silent for `wait` and its round trips.
+    Attempt { server: Candidate, wait: Duration },
+}
+
+/// The progress of one dial.
+pub(super) struct Rounds {
+    effort: DialEffort,
+    avoided: Avoided,
+    candidates: Vec<Candidate>,
+    surveys: u32,
+    /// The current round, from 0.
+    round: u32,
+    /// The index of the next candidate.
+    position: usize,
+    /// Whether an attempt of this round has timed out.
+    has_silent: bool,
+    /// Whether the rest of this round skips avoided servers.
+    is_avoiding: bool,
+}
+
+impl Rounds {
+    /// Starts with the `candidates` of a first survey, in the order in which to try them.
+    pub(super) fn new(effort: DialEffort, avoided: Avoided, candidates: Vec<Candidate>) -> Self {
+        Rounds {
+            effort,
+            avoided,
+            candidates,
+            surveys: 1,
+            round: 0,
+            position: 0,
+            has_silent: false,
+            is_avoiding: false,
+        }
+    }
+
+    /// Returns the next step, given that all attempts so far have failed; `None` to give up.
+    pub(super) fn next_step(&mut self) -> Option<DialStep> {
+        while let Some(server) = self.candidates.get(self.position) {
+            self.position += 1;
+            if !(self.is_avoiding && self.avoided.contains(server)) {
+                let wait = FIRST_WAIT * 2_u32.saturating_pow(self.round.saturating_sub(1));
+                return Some(DialStep::Attempt { server: server.clone(), wait });
+            }
+        }
+        // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
+        let keeps_survey = self.candidates.len() == 1 && self.round.is_multiple_of(2);
+        let goes_on = match self.effort {
+            DialEffort::Brief => self.has_silent && self.round + 1 < BRIEF_ROUNDS,
+            DialEffort::Thorough => self.has_silent || self.surveys < 2 || keeps_survey,
+        };
+        if !goes_on {
+            return None;
+        }
+        self.round += 1;
+        self.position = 0;
+        self.has_silent = false;
+        self.is_avoiding = false;
+        if keeps_survey { self.next_step() } else { Some(DialStep::Survey) }
+    }
+
+    /// Takes the result of a new survey. Servers that the last round did not have come first.
+    pub(super) fn surveyed(&mut self, mut candidates: Vec<Candidate>) {
+        candidates.sort_by_key(|found| {
+            let was_tried = self.candidates.iter().any(|tried| tried.address == found.address);
+            (self.avoided.rank(found), was_tried)
+        });
+        self.candidates = candidates;
+        self.surveys += 1;
+    }
+
+    pub(super) fn timed_out(&mut self, server: &Candidate) {
+        self.has_silent = true;
+        self.is_avoiding |= self.round < AVOIDING_ROUNDS && !self.avoided.contains(server);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DialEffort::{Brief, Thorough};
+    use super::*;
+
+    /// Returns one server for each letter.
+    fn servers(hosts: &str) -> Vec<Candidate> {
+        hosts
+            .bytes()
+            .map(|host| Candidate::new(char::from(host).into(), ([127, 0, 0, host], 1).into()))
+            .collect()
+    }
+
+    /// Returns up to ten steps, such as `a2` for an attempt of 2 s. The server `s` is silent, and the others refuse.
+    fn steps(mut rounds: Rounds, later_surveys: &str) -> String {
+        let mut steps = Vec::new();
+        while let Some(step) = rounds.next_step().filter(|_| steps.len() < 10) {
+            match step {
+                DialStep::Survey => {
+                    rounds.surveyed(servers(later_surveys));
+                    steps.push("survey".into());
+                }
+                DialStep::Attempt { server, wait } => {
+                    if server.host == "s" {
+                        rounds.timed_out(&server);
+                    }
+                    steps.push(format!("{}{}", server.host, wait.as_secs()));
+                }
+            }
+        }
+        steps.join(" ")
+    }
+
+    fn start(effort: DialEffort, hosts: &str) -> Rounds {
+        Rounds::new(effort, Avoided::default(), servers(hosts))
+    }
+
+    #[test]
+    fn refusals_end_a_thorough_dial_only_after_a_second_survey() {
+        assert_eq!(steps(start(Brief, "ab"), "abc"), "a1 b1");
+        assert_eq!(steps(start(Thorough, "ab"), "abc"), "a1 b1 survey c1 a1 b1");
+        assert_eq!(steps(start(Thorough, ""), ""), "survey");
+    }
+
+    #[test]
+    fn a_single_address_gets_two_attempts_between_probes() {
+        assert_eq!(steps(start(Brief, "s"), "s"), "s1 s1 survey s2 s4");
+        assert_eq!(steps(start(Thorough, "a"), "a"), "a1 a1 survey a2 a4");
+        assert!(steps(start(Thorough, "s"), "s").starts_with("s1 s1 survey s2 s4 survey s8"));
+    }
+
+    #[test]
+    fn an_avoided_server_waits_two_rounds_for_a_silent_one() {
+        let mut avoided = Avoided::default();
+        avoided.add(&servers("a")[0]);
+        let rounds = Rounds::new(Brief, avoided, servers("sa"));
+        assert_eq!(steps(rounds, "as"), "s1 survey s1 survey s2 a2 survey s4 a4");
+    }
+}
