@@ -22,6 +22,8 @@ use super::auth::Secret;
 #[non_exhaustive]
 pub struct Tls {
     /// The trusted CA certificates; `None` uses the operating system's trust store.
+    ///
+    /// Certificates that only Java accepts, such as version 1 or with the host only in the CN, need an explicit CA.
     pub ca: Option<PathBuf>,
     /// The client certificate, followed by its intermediate certificates, for servers that require client
     /// authentication.

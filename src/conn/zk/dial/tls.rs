@@ -7,11 +7,14 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::WebPkiServerVerifier;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::crypto::{self, CryptoProvider};
-use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{
-    AlertDescription, ClientConfig, Error as TlsError, SupportedProtocolVersion, version,
+    AlertDescription, CertificateError, ClientConfig, Error as TlsError, RootCertStore,
+    SupportedProtocolVersion, version,
 };
 
 use super::key_store::read_trusted;
@@ -78,7 +81,7 @@ impl Encryption {
             None => super::resolve::error_text(err),
             Some(TlsError::InvalidCertificate(why)) => match &self.settings.ca {
                 Some(ca) => explain_certificate(why, &format!("in {}", ca.display())),
-                None => explain_certificate(why, "of this system; set tls.ca"),
+                None => explain_with_system_roots(why),
             },
             Some(TlsError::AlertReceived(alert)) => match (alert, &self.settings.cert) {
                 (
@@ -157,17 +160,45 @@ pub fn read_trust_store(
     store.map(Arc::new).ok_or_else(|| format!("{}: its certificates are damaged", file.display()))
 }
 
+/// Returns the standard verifier for the system's `roots`.
+///
+/// Anybody can get a certificate from a public CA, so the lenient rules of `TrustStore` are only for a CA that the
+/// user has named.
+fn system_verifier(
+    roots: Vec<CertificateDer<'static>>,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ServerCertVerifier>, String> {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(roots);
+    let verifier = WebPkiServerVerifier::builder_with_provider(store.into(), provider.clone());
+    Ok(verifier.build().map_err(|_| "this system has no trusted certificates; set tls.ca")?)
+}
+
+/// Explains why `system_verifier` has refused a certificate.
+fn explain_with_system_roots(why: &CertificateError) -> String {
+    let problem = match why {
+        CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
+            "has no alternative names, and its CN counts only with an explicit CA"
+        }
+        // Either the handshake is forged, or a trusted CA only has the same name as the issuer.
+        CertificateError::BadSignature => "has a signature that cannot be verified",
+        CertificateError::Other(_) => {
+            "breaks a rule for public certificates, as version 1 and CA:TRUE do"
+        }
+        _ => return explain_certificate(why, "of this system; set tls.ca"),
+    };
+    format!("its certificate {problem}; set tls.ca")
+}
+
 fn client_config(settings: &Tls) -> Result<ClientConfig, String> {
     let (provider, versions) = algorithms(settings);
-    let verifier = match &settings.ca {
+    let verifier: Arc<dyn ServerCertVerifier> = match &settings.ca {
         Some(file) => {
             let setting = "tls.ca_password or --tls-ca-password-file";
             let unlock = Unlock { password: settings.ca_password.as_ref(), setting };
             read_trust_store(file, unlock, &provider)?
         }
-        None => TrustStore::new(rustls_native_certs::load_native_certs().certs, &provider)
-            .ok_or("this system has no trusted certificates; set tls.ca")?
-            .into(),
+        None => system_verifier(rustls_native_certs::load_native_certs().certs, &provider)?,
     };
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)
@@ -188,7 +219,61 @@ fn client_config(settings: &Tls) -> Result<ClientConfig, String> {
 
 #[cfg(test)]
 mod tests {
+    use rcgen::{
+        BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose,
+        IsCa, KeyPair,
+    };
+    use tokio_rustls::rustls::pki_types::UnixTime;
+
     use super::*;
+
+    /// Returns whether an explicit CA accepts an edited certificate, and why the same CA as a system root refuses it.
+    fn verdicts(edit: fn(&mut CertificateParams)) -> (bool, Option<String>) {
+        let mut ca = CertificateParams::default();
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
+        let mut leaf = CertificateParams::new(["zk.test".to_string()]).unwrap();
+        leaf.distinguished_name.push(DnType::CommonName, "zk.test");
+        edit(&mut leaf);
+        let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), &ca).unwrap();
+
+        let name = ServerName::try_from("zk.test").unwrap();
+        let verify = |verifier: &dyn ServerCertVerifier| {
+            verifier.verify_server_cert(leaf.der(), &[], &name, &[], UnixTime::now())
+        };
+        let (provider, _) = algorithms(&Tls::default());
+        let explicit = TrustStore::new(vec![ca.der().clone()], &provider).unwrap();
+        let system = system_verifier(vec![ca.der().clone()], &provider).unwrap();
+        let refusal = verify(&*system).err().map(|err| match err {
+            TlsError::InvalidCertificate(why) => explain_with_system_roots(&why),
+            other => other.to_string(),
+        });
+        (verify(&explicit).is_ok(), refusal)
+    }
+
+    #[test]
+    fn certificates_that_only_java_accepts_need_an_explicit_ca() {
+        let cn_only = verdicts(|leaf| leaf.subject_alt_names.clear());
+        let ca_true = verdicts(|leaf| leaf.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
+        let any_usage =
+            verdicts(|leaf| leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any]);
+        for ((is_accepted, refusal), reason) in
+            [(cn_only, "its CN"), (ca_true, "CA:TRUE"), (any_usage, "key usage")]
+        {
+            assert!(is_accepted, "{reason}");
+            assert!(
+                refusal.as_ref().is_some_and(|why| why.contains(reason)),
+                "{reason}: {refusal:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn system_roots_accept_an_ordinary_certificate_until_it_expires() {
+        assert_eq!(verdicts(|_| {}), (true, None));
+        let expired = verdicts(|leaf| leaf.not_after = rcgen::date_time_ymd(2001, 1, 1));
+        assert_eq!(expired, (false, Some("its certificate has expired".into())));
+    }
 
     #[test]
     fn ports_and_brackets_are_not_part_of_a_name() {

@@ -1,4 +1,4 @@
-//! Verifies the certificates of servers, and of the gateway's clients.
+//! Verifies the certificates of servers, and of the gateway's clients, against CAs that the user has named.
 //!
 //! `webpki` verifies ordinary certificates. It refuses some that Java accepts, and those are verified here:
 //!
@@ -456,9 +456,11 @@ pub fn explain_certificate(why: &CertificateError, authorities: &str) -> String 
     let problem = match why {
         Found::UnknownIssuer => &format!("is not signed by a CA {authorities}"),
         Found::BadSignature => "does not match its private key",
-        Found::Expired => "has expired",
-        Found::NotValidYet => "is not valid yet",
-        Found::InvalidPurpose => "has a key usage that forbids this use",
+        Found::Expired | Found::ExpiredContext { .. } => "has expired",
+        Found::NotValidYet | Found::NotValidYetContext { .. } => "is not valid yet",
+        Found::InvalidPurpose | Found::InvalidPurposeContext { .. } => {
+            "has a key usage that forbids this use"
+        }
         Found::UnhandledCriticalExtension => "has a critical extension that is not supported",
         Found::UnsupportedSignatureAlgorithmContext { .. }
         | Found::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
