@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use zkcells::recipes::{Counter, Group, LiveValue, Queue, Semaphore, TypedNode, with};
+use zkcells::recipes::{Counter, Group, LiveValue, NewItem, Queue, Semaphore, TypedNode, with};
 use zkcells::{Cells, Conn, Error, ErrorKind, MetaConn, MountedConn};
 
 #[derive(Serialize, Deserialize)]
@@ -38,14 +38,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let conn = Arc::new(MountedConn::new(cells.clone(), "/zk/local"));
 
     let config = TypedNode::<Config>::new(conn.clone(), "/thumbnails/config");
-    config.update(|old| Ok::<_, Error>(old.unwrap_or(Config { width: 320 }))).await?;
+    config.update(|old| Ok(old.unwrap_or(Config { width: 320 }))).await?;
     let config = config.follow().await?;
 
     let images = ["a.png", "b.png", "notes.txt", "c.png"];
     let ids =
         Counter::new(conn.clone(), "/thumbnails/last-id").reserve(images.len().try_into()?).await?;
-    let jobs =
-        ids.zip(images).map(|(id, image)| serde_json::to_vec(&Job { id, image: image.into() }));
+    let jobs = ids.zip(images).map(|(id, image)| NewItem::json(&Job { id, image: image.into() }));
     let queue =
         Queue::new(conn.clone(), "/thumbnails/jobs").with_max_len(1000).with_max_attempts(3);
     queue.put_all(jobs.collect::<Result<Vec<_>, _>>()?).await?;

@@ -120,10 +120,7 @@ impl Worker {
         let task = tokio::spawn(async move {
             let stopped = async { drop(stopped.await) };
             let work = |shard: Shard| work(name, shard, table.clone());
-            match shards.run::<(), _>(stopped, work).await {
-                Err(err) if err.kind() == zkcells::ErrorKind::Cancelled => Ok(()),
-                ended => ended,
-            }
+            shards.run::<(), _>(stopped, work).await.map(drop)
         });
         Ok(Worker { conn, stop: Some(stop), task })
     }

@@ -46,17 +46,17 @@ impl Change {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-/// use zkcells::{Error, MemoryConn, Mode, change};
+/// use zkcells::{MemoryConn, Mode, change};
 /// let conn = MemoryConn::new();
 /// for _ in 0..3 {
 ///     change::retry_change(&conn, "/visits", Mode::Persistent, |node| {
 ///         let visits = node.map_or(0, |node| node.data.len());
-///         Ok::<_, Error>(Some("x".repeat(visits + 1)))
+///         Ok(Some("x".repeat(visits + 1)))
 ///     })
 ///     .await?;
 /// }
 /// let left = change::retry_change(&conn, "/visits", Mode::Persistent, |_| {
-///     Ok::<Option<String>, Error>(None)
+///     Ok(None::<String>)
 /// });
 /// assert_eq!(left.await?.into_node().unwrap().data, "xxx");
 /// # Ok(()) }
@@ -64,7 +64,7 @@ impl Change {
 ///
 /// # Errors
 ///
-/// - Errors of `compute`. Nothing is written then.
+/// - Errors of `compute`. Nothing is written then. For your own error type, use [`retry_change_with_error`].
 /// - `Contended` if other clients change the node on every try for 10 s.
 /// - `BadArguments` for a sequential mode.
 /// - `NoNode` if the parent is missing, and all other errors of reads and writes.
@@ -74,17 +74,13 @@ impl Change {
 /// If the future is dropped, the data may or may not be written.
 #[doc(alias = "RetryChange")]
 #[doc(alias = "ChangeFunc")]
-pub fn retry_change<D, E>(
+pub fn retry_change<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
-    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, E>,
-) -> impl Future<Output = Result<Change, E>>
-where
-    D: Into<Bytes>,
-    E: From<Error>,
-{
-    change(conn, path, options, None, compute)
+    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, Error>,
+) -> impl Future<Output = Result<Change, Error>> {
+    retry_change_with_error(conn, path, options, None, compute)
 }
 
 /// Like [`retry_change`], with `deadline` instead of the limit of 10 s.
@@ -95,22 +91,40 @@ where
 ///
 /// # Cancel safety
 /// The same as for [`retry_change`].
-pub fn retry_change_by<D, E>(
+pub fn retry_change_by<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
     deadline: Deadline,
-    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, E>,
-) -> impl Future<Output = Result<Change, E>>
-where
-    D: Into<Bytes>,
-    E: From<Error>,
-{
-    change(conn, path, options, Some(deadline), compute)
+    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, Error>,
+) -> impl Future<Output = Result<Change, Error>> {
+    retry_change_with_error(conn, path, options, Some(deadline), compute)
 }
 
-/// Runs `retry_change`. Without a `limit`, each request has the timeout of the connection.
-fn change<D, E>(
+/// Like [`retry_change`], with the caller's error type. A `limit` is the deadline of [`retry_change_by`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() {
+/// use zkcells::{MemoryConn, Mode, change};
+/// let conn = MemoryConn::new();
+/// let changed: Result<_, Box<dyn std::error::Error>> =
+///     change::retry_change_with_error(&conn, "/stock", Mode::Persistent, None, |node| {
+///         let stock: u32 = str::from_utf8(&node.ok_or("not for sale")?.data)?.parse()?;
+///         Ok(Some(stock.checked_sub(1).ok_or("sold out")?.to_string()))
+///     })
+///     .await;
+/// assert_eq!(changed.unwrap_err().to_string(), "not for sale");
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// The errors of [`retry_change`], converted to `E`.
+///
+/// # Cancel safety
+///
+/// The same as for [`retry_change`].
+pub fn retry_change_with_error<D, E>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
@@ -249,7 +263,7 @@ mod tests {
         let change = retry_change(&conn, "/n", file(), |old| {
             // In Vitess, the stat was not nil here.
             assert_eq!(old, None);
-            Ok::<_, Error>(Some("new"))
+            Ok(Some("new"))
         })
         .await
         .unwrap();
@@ -266,7 +280,7 @@ mod tests {
         let change = retry_change(&conn, "/n", file(), |old| {
             let old = old.unwrap();
             assert_eq!((&old.data[..], old.stat.version), (&b"old"[..], 0));
-            Ok::<_, Error>(Some("new"))
+            Ok(Some("new"))
         })
         .await
         .unwrap();
@@ -281,8 +295,7 @@ mod tests {
         let conn = MemoryConn::new();
         conn.create("/n", "old", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
-        let change =
-            retry_change(&spy, "/n", file(), |_| Ok::<_, Error>(Some("old"))).await.unwrap();
+        let change = retry_change(&spy, "/n", file(), |_| Ok(Some("old"))).await.unwrap();
         assert!(!change.is_written());
         assert_eq!(change.into_node().unwrap().stat.version, 0);
         assert_eq!(spy.take(), ["get /n"]);
@@ -307,7 +320,7 @@ mod tests {
         });
         let change = retry_change(&spy, "/n", file(), |old| {
             let theirs = old.map_or(0, |node| node.data.len());
-            Ok::<_, Error>(Some(format!("after {theirs}")))
+            Ok(Some(format!("after {theirs}")))
         })
         .await
         .unwrap();
@@ -330,7 +343,7 @@ mod tests {
         let log = seen.clone();
         let change = retry_change(&spy, "/n", file(), move |old| {
             log.lock().push(old.unwrap().data.clone());
-            Ok::<_, Error>(Some("ours"))
+            Ok(Some("ours"))
         })
         .await
         .unwrap();
@@ -350,7 +363,7 @@ mod tests {
             None
         });
         let change = retry_change(&spy, "/n", file(), |old| {
-            Ok::<_, Error>(Some(if old.is_some() { "first" } else { "second" }))
+            Ok(Some(if old.is_some() { "first" } else { "second" }))
         })
         .await
         .unwrap();
@@ -374,11 +387,14 @@ mod tests {
     #[tokio::test]
     async fn an_error_of_the_callback_is_returned_and_nothing_is_written() {
         let spy = Spy::new(MemoryConn::new());
-        let refused = retry_change(&spy, "/n", file(), |_| Err::<Option<String>, _>(Mine::Refused));
+        let refused = retry_change_with_error(&spy, "/n", file(), None, |_| {
+            Err::<Option<String>, _>(Mine::Refused)
+        });
         assert_eq!(refused.await, Err(Mine::Refused));
         assert_eq!(spy.take(), ["get /n"]);
         spy.close().await.unwrap();
-        let closed = retry_change(&spy, "/n", file(), |_| Ok::<Option<String>, Mine>(None));
+        let closed =
+            retry_change_with_error(&spy, "/n", file(), None, |_| Ok::<Option<String>, Mine>(None));
         assert_eq!(closed.await, Err(Mine::Conn(ErrorKind::Closed)));
     }
 
@@ -478,7 +494,7 @@ mod tests {
                         let text = old
                             .map_or("0".into(), |n| String::from_utf8_lossy(&n.data).into_owned());
                         let count: u32 = text.parse().unwrap();
-                        Ok::<_, Error>(Some((count + 1).to_string()))
+                        Ok(Some((count + 1).to_string()))
                     })
                     .await
                     .unwrap();

@@ -40,7 +40,7 @@
 //! assert_eq!(found.paths, ["/zk/nyc/vt/tablets/1", "/zk/sjc/vt/tablets/2"]);
 //! change::retry_change(&conn, "/zk/nyc/count", Mode::Persistent, |node| {
 //!     let count = node.map_or(0, |node| node.data.len());
-//!     Ok::<_, zkcells::Error>(Some("x".repeat(count + 1)))
+//!     Ok(Some("x".repeat(count + 1)))
 //! })
 //! .await?;
 //! conn.close().await?;

@@ -58,10 +58,11 @@ pub mod tree {
     pub use crate::tree::origin::{
         CellList, Reserved, is_above_cells, is_mount, looks_virtual, scope_without_reserved,
     };
-    pub use crate::tree::scan::{NODES_PER_REQUEST, get_all, scan_all};
+    pub use crate::tree::read::{BatchReader, NODES_PER_REQUEST, ReadBatch, Window};
+    pub use crate::tree::scan::{get_all, scan_all};
     pub use crate::tree::stats::{is_large, stats, stats_by_size};
     pub use crate::tree::sync::overlap::target_inside;
     pub use crate::tree::sync::writer::create_large;
-    pub use crate::tree::sync::{check_root_identity, hidden_acl, matches_any, root_identity};
+    pub use crate::tree::sync::{check_root_identity, hidden_acl, root_identity};
     pub use crate::tree::walk::depth_first;
 }

@@ -326,9 +326,7 @@ pub trait ConnExt: Conn {
             loop {
                 match self.call(sync.clone()).await {
                     Ok(_) => return Ok(()),
-                    Err(err) if err.kind() == ErrorKind::AuthFailed || !err.is_unavailable() => {
-                        return Err(err);
-                    }
+                    Err(err) if !err.is_transient() => return Err(err),
                     Err(err) if deadline.is_past() => return Err(err),
                     Err(_) => sleep(pauses.next_delay().min(deadline.remaining())).await,
                 }

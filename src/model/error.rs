@@ -130,9 +130,15 @@ pub enum ErrorKind {
     /// Other clients changed the node during every attempt.
     #[error("keeps changing")]
     Contended,
-    /// Input of the caller, such as a file or a tree, cannot be read or written.
+    /// The data of a node or the content of a file is damaged, incomplete, or not in the expected format.
+    #[error("bad data")]
+    BadData,
+    /// A file, program or socket cannot be opened, read or written, for example because the disk is full.
     #[error("cannot be used")]
-    Input,
+    Io,
+    /// Another socket listens on the address.
+    #[error("address in use")]
+    AddressInUse,
     /// The server sent a reply that this crate does not know.
     #[error("unexpected reply")]
     Unexpected,
@@ -149,6 +155,18 @@ pub enum ErrorKind {
 /// let err = Error::new("get", "/zk/nyc/motd", ErrorKind::NoNode);
 /// assert_eq!(err.to_string(), "get /zk/nyc/motd: no such node");
 /// ```
+///
+/// # Retries
+///
+/// | kind | [`is_transient`](Self::is_transient) | [`may_have_applied`](Self::may_have_applied) |
+/// |---|---|---|
+/// | `NotSent`, `Timeout`, `ConnectionLoss`, `SessionExpired`, `Revoked`, `Contended` | yes | only after an earlier write of the call |
+/// | `OutcomeUnknown` | yes | yes |
+/// | `NotReplicated` | no | yes: the primary has the write |
+/// | all others | no | only after an earlier write of the call |
+///
+/// The kind describes the request that failed, whereas `may_have_applied` describes the whole call. For example,
+/// `remove_all` can delete half of a tree and then fail with `NotSent`.
 #[derive(Clone)]
 #[doc(alias = "GlobalZookeeperError")]
 pub struct Error(Arc<ErrorData>);
@@ -160,6 +178,8 @@ struct ErrorData {
     kind: ErrorKind,
     detail: Option<String>,
     index: Option<usize>,
+    /// Whether another request of the same call may have written something.
+    is_after_write: bool,
     cause: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -172,6 +192,7 @@ impl Error {
             kind,
             detail: None,
             index: None,
+            is_after_write: false,
             cause: None,
         }))
     }
@@ -231,9 +252,78 @@ impl Error {
         self
     }
 
-    /// Whether the servers did not reply, so that the request itself may be fine.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn is_unavailable(&self) -> bool {
+    /// Records that another request of the same call may have written something.
+    #[must_use]
+    pub(crate) fn after_write(mut self) -> Self {
+        Arc::make_mut(&mut self.0).is_after_write = true;
+        self
+    }
+
+    /// Calls [`after_write`](Self::after_write) if `has_written`.
+    #[must_use]
+    pub(crate) fn after_write_if(self, has_written: bool) -> Self {
+        if has_written { self.after_write() } else { self }
+    }
+
+    /// Whether a retry may succeed, and cannot apply a write twice.
+    ///
+    /// That is so if the error [is transient](Self::is_transient) and nothing
+    /// [may have been applied](Self::may_have_applied). Pause between retries, and limit their number.
+    ///
+    /// ```
+    /// use zkcells::{Error, ErrorKind};
+    /// let error = |kind| Error::new("create", "/jobs/job-", kind);
+    /// assert!(error(ErrorKind::NotSent).is_safe_to_retry());
+    /// assert!(!error(ErrorKind::OutcomeUnknown).is_safe_to_retry()); // There could be two jobs.
+    /// assert!(!error(ErrorKind::NoAuth).is_safe_to_retry()); // It would fail again.
+    /// ```
+    #[doc(alias = "is_retryable")]
+    pub fn is_safe_to_retry(&self) -> bool {
+        self.is_transient() && !self.may_have_applied()
+    }
+
+    /// Whether the cause can pass by itself: an outage, a lost session or lock, or contention.
+    ///
+    /// This is enough to retry a call that may be applied twice, such as `ensure_path`. For other calls, use
+    /// [`is_safe_to_retry`](Self::is_safe_to_retry). A lost guard stays lost: after `Revoked` or `SessionExpired`,
+    /// the retry must acquire a new one.
+    pub fn is_transient(&self) -> bool {
+        self.is_unanswered()
+            || matches!(
+                self.kind(),
+                ErrorKind::SessionExpired | ErrorKind::Revoked | ErrorKind::Contended
+            )
+    }
+
+    /// Whether all or part of what the call was to write may have been applied, or may still be.
+    ///
+    /// If this is `false`, none of it was. Missing ancestors that the call has created do not count, and neither
+    /// do the nodes with which a recipe waits. `true` proves nothing: calls of several requests, such as
+    /// [`tree::sync`](crate::tree::sync), may report it as soon as they have sent a write.
+    ///
+    /// After `NotReplicated`, the primary has the write, but the promotion of a replica can lose it. After
+    /// `Unexpected`, do not rely on `false`, because the reply was not understood.
+    pub fn may_have_applied(&self) -> bool {
+        self.0.is_after_write
+            || matches!(self.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotReplicated)
+    }
+
+    /// Whether no server has replied. After these transient errors, the session and its nodes may still exist.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        matches!(
+            self.kind(),
+            ErrorKind::NotSent
+                | ErrorKind::Timeout
+                | ErrorKind::ConnectionLoss
+                | ErrorKind::OutcomeUnknown
+        )
+    }
+
+    /// Whether the cell does not serve this client now, so that the error says nothing about the node.
+    ///
+    /// Use it to skip a cell and continue with others, not to decide about a retry. The kinds are `NotSent`,
+    /// `Timeout`, `ConnectionLoss`, `SessionExpired` and `AuthFailed`.
+    pub fn is_unavailable(&self) -> bool {
         matches!(
             self.kind(),
             ErrorKind::NotSent
@@ -324,6 +414,7 @@ impl fmt::Debug for Error {
             .field("kind", &self.0.kind)
             .field("detail", &self.0.detail)
             .field("index", &self.0.index)
+            .field("may_have_applied", &self.may_have_applied())
             .field("cause", &self.0.cause)
             .finish()
     }
@@ -379,5 +470,21 @@ mod tests {
         let err = Error::new("set", "/zk/nyc/x", ErrorKind::NotSent).with_cause(cause);
         assert_eq!(format!("{err:?}"), "set /zk/nyc/x: not sent: connection refused");
         assert!(format!("{err:#?}").contains("kind: NotSent"));
+    }
+
+    #[test]
+    fn a_retry_is_safe_only_after_a_transient_error_without_a_write() {
+        use ErrorKind::*;
+        for kind in [NotSent, Timeout, ConnectionLoss, SessionExpired, Revoked, Contended] {
+            assert!(Error::from(kind).is_safe_to_retry(), "{kind}");
+            let late = Error::from(kind).after_write().with_op("copy").at("/a");
+            assert!(late.is_transient() && !late.is_safe_to_retry(), "{kind}");
+        }
+        for err in [OutcomeUnknown, NotReplicated].map(Error::from) {
+            assert!(err.may_have_applied() && !err.is_safe_to_retry(), "{err}");
+        }
+        for err in [AuthFailed, Closed, BadVersion, WrongQuorum].map(Error::from) {
+            assert!(!err.may_have_applied() && !err.is_safe_to_retry(), "{err}");
+        }
     }
 }

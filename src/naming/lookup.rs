@@ -26,7 +26,7 @@ pub struct Target {
 ///
 /// # Errors
 ///
-/// The errors of `get`, and `Input` with each bad entry.
+/// The errors of `get`, and `BadData` with each bad entry.
 #[doc(alias = "ReadAddrs")]
 pub async fn read(conn: &dyn Conn, path: impl IntoPath) -> Result<(Service, Stat), Error> {
     let path = path.into_path().map_err(|err| err.with_op("name"))?;
@@ -39,7 +39,7 @@ fn parse(path: &ZkPath, node: &Node) -> Result<Service, Error> {
     if bad.is_empty() {
         Ok(service)
     } else {
-        Err(Error::new("name", path, ErrorKind::Input).with_detail(bad.join("; ")))
+        Err(Error::new("name", path, ErrorKind::BadData).with_detail(bad.join("; ")))
     }
 }
 
@@ -47,7 +47,7 @@ fn parse(path: &ZkPath, node: &Node) -> Result<Service, Error> {
 ///
 /// # Errors
 ///
-/// `Input` if an entry is bad; then nothing is written. `BadVersion` if another client has written meanwhile.
+/// `BadData` if an entry is bad; then nothing is written. `BadVersion` if another client has written meanwhile.
 /// Otherwise the errors of `set` and `create`.
 #[doc(alias = "WriteAddrs")]
 pub async fn write(
@@ -60,7 +60,7 @@ pub async fn write(
     let text = service.to_json();
     let (_, bad) = Service::parse(text.as_bytes());
     if !bad.is_empty() {
-        let error = Error::new("name", &path, ErrorKind::Input);
+        let error = Error::new("name", &path, ErrorKind::BadData);
         return Err(error.with_detail(bad.join("; ")));
     }
     let written = match conn.set(&path, text.clone(), version).await {
@@ -168,7 +168,7 @@ fn order_targets(mut remaining: Vec<Target>) -> Vec<Target> {
 ///
 /// # Errors
 ///
-/// `Input` if the entry is bad. Otherwise the errors of [`PidNode::hold`].
+/// `BadData` if the entry is bad. Otherwise the errors of [`PidNode::hold`].
 ///
 /// # Cancel safety
 ///
@@ -186,7 +186,7 @@ pub async fn register(
     let contents = Service::from([entry]).to_json();
     let (_, bad) = Service::parse(contents.as_bytes());
     if !bad.is_empty() || !is_label(&name) {
-        let error = Error::new("name", &path, ErrorKind::Input);
+        let error = Error::new("name", &path, ErrorKind::BadData);
         let why = if bad.is_empty() {
             format!("{name:?} is too long for a name")
         } else {

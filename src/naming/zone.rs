@@ -188,7 +188,7 @@ impl Zone {
     ///
     /// # Errors
     ///
-    /// `BadPath`, `UnknownCell`, or `Input` for a bad domain.
+    /// `BadPath`, `UnknownCell`, or `BadArguments` for a bad domain.
     ///
     /// # Panics
     ///
@@ -202,7 +202,7 @@ impl Zone {
     ) -> Result<Zone, Error> {
         let domain = domain.trim_matches('.').to_ascii_lowercase();
         if !domain.split('.').all(is_label) {
-            let error = Error::new("zone", &*domain, ErrorKind::Input);
+            let error = Error::new("zone", &*domain, ErrorKind::BadArguments);
             return Err(error.with_detail("expected a domain such as zk.example"));
         }
         let roots: Vec<ZkPath> = match root.strip_prefix("/zk/*") {

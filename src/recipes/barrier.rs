@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::{
-    Hint, Json, Owner, PrimaryAckConn, Wait, WaitLimit, may_be_applied, node_names,
-    pause_or_reopen, retry_pause, wait_for_session, watched_read,
+    Hint, Json, Owner, PrimaryAckConn, Wait, WaitLimit, node_names, pause_or_reopen, retry_pause,
+    wait_for_session, watched_read,
 };
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Stat, Version, ZkPath};
@@ -156,9 +156,10 @@ impl Barrier {
         }
         let mut attempt = SetAttempt::of(self);
         let closed = self.close(&path, &attempt).await.map_err(|err| err.with_op(OP));
-        attempt.settled = match closed.as_ref().map_err(Error::kind) {
-            Ok(()) | Err(ErrorKind::NodeExists) => true,
-            Err(kind) if may_be_applied(kind) => false,
+        attempt.settled = match &closed {
+            Ok(()) => true,
+            Err(err) if err.kind() == ErrorKind::NodeExists => true,
+            Err(err) if err.may_have_applied() => false,
             // This attempt failed. The outcome of an earlier one is still unknown.
             Err(_) => !attempt.is_retry,
         };
@@ -194,7 +195,9 @@ impl Barrier {
                 return Ok(());
             }
         }
-        let err = Error::new("set", path, ErrorKind::NodeExists);
+        // After a lost reply, other clients may have opened this barrier and closed it again.
+        let err =
+            Error::new("set", path, ErrorKind::NodeExists).after_write_if(err.may_have_applied());
         Err(match owner {
             Some(owner) => err.with_detail(format!("closed by {owner}")),
             None => err,
@@ -218,13 +221,12 @@ impl Barrier {
         let mut in_doubt = None;
         loop {
             // After a lost reply, an error must not say that nothing was done.
-            let describe = |err: Error| match err.kind() {
-                ErrorKind::NotSent | ErrorKind::ConnectionLoss | ErrorKind::Timeout
-                    if in_doubt.is_some() =>
-                {
+            let describe = |err: Error| match in_doubt {
+                Some(_) if err.is_unanswered() => {
                     Error::new(OP, &path, ErrorKind::OutcomeUnknown).with_cause(err)
                 }
-                _ => err.with_op(OP),
+                Some(_) => err.with_op(OP).after_write(),
+                None => err.with_op(OP),
             };
             // Earlier requests are applied before the read, and no server lags.
             let (synced, read) = (self.conn.sync(&path), self.conn.exists(&path));
@@ -239,7 +241,7 @@ impl Barrier {
             match self.conn.delete(&path, Version::Any).await {
                 Ok(()) => return Ok(()),
                 Err(err) if err.kind() == ErrorKind::NoNode && in_doubt.is_some() => return Ok(()),
-                Err(err) if may_be_applied(err.kind()) => in_doubt = Some(closed),
+                Err(err) if err.may_have_applied() => in_doubt = Some(closed),
                 Err(err) => return Err(describe(err)),
             }
         }
@@ -263,7 +265,7 @@ impl Barrier {
         Wait::new("wait", &self.path, async move |limit| {
             match wait_for_session(&self.conn, &limit).await {
                 // The address may be wrong. Later outages do not end the wait.
-                Err(err) if retry_pause(err.kind()).is_some() => Err(err),
+                Err(err) if retry_pause(&err).is_some() => Err(err),
                 // The first read reports any other error.
                 _ => self.wait_for_opening(&limit).await,
             }

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::common::may_be_applied;
 use super::common::receipt::{Receipt, sweep, write_once};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -126,7 +125,7 @@ impl Counter {
     ///
     /// # Errors
     ///
-    /// `BadArguments` if the data is not valid in the chosen encoding, and the errors of [`ConnExt::get`].
+    /// `BadData` if the data is not valid in the chosen encoding, and the errors of [`ConnExt::get`].
     pub async fn get(&self) -> Result<i64, Error> {
         let path = self.path.clone().map_err(|err| err.with_op("get"))?;
         let node = if_exists(self.conn.get(&path).await)?;
@@ -143,7 +142,7 @@ impl Counter {
     ///
     /// After all other errors it did not count:
     ///
-    /// - `BadArguments` if the data is not valid in the chosen encoding, or the sum does not fit.
+    /// - `BadData` if the data is not valid in the chosen encoding. `BadArguments` if the sum does not fit.
     /// - `Contended` if other clients were faster on every try for 10 s.
     ///
     /// # Cancel safety
@@ -241,7 +240,10 @@ impl Counter {
         let zero = self.encoding.encode(0).unwrap_or_default();
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
         match tree::create_all(&self.conn, path, zero, options).await {
-            Err(err) if err.kind() != ErrorKind::NodeExists && !may_be_applied(err.kind()) => {
+            Err(err)
+                if !matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::Contended)
+                    && !err.may_have_applied() =>
+            {
                 Err(err)
             }
             // The caller reads again.
@@ -251,7 +253,7 @@ impl Counter {
 
     fn value(&self, path: &ZkPath, node: &Node) -> Result<i64, Error> {
         self.encoding.decode(&node.data).ok_or_else(|| {
-            Error::new("get", path, ErrorKind::BadArguments).with_detail(format!(
+            Error::new("get", path, ErrorKind::BadData).with_detail(format!(
                 "its {} bytes are not an integer in the encoding {:?}; choose the encoding of its other clients",
                 node.data.len(),
                 self.encoding
@@ -291,7 +293,7 @@ mod tests {
         let counter =
             |encoding| Counter::new(conn.quorum().connect(), "/n").with_encoding(encoding);
         for encoding in [CounterEncoding::Text, CounterEncoding::Int32] {
-            assert_eq!(counter(encoding).add(1).await.unwrap_err().kind(), ErrorKind::BadArguments);
+            assert_eq!(counter(encoding).add(1).await.unwrap_err().kind(), ErrorKind::BadData);
         }
         let err = counter(CounterEncoding::Int64).add(i64::MAX).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadArguments);

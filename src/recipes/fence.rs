@@ -109,8 +109,9 @@ impl FencedRegister {
     /// # Errors
     ///
     /// `StaleToken`, with both tokens: the holder of `token` has lost the lock. `BadArguments` for a token of
-    /// another cell. `Input` if the node holds something else. `OutcomeUnknown` if the reply was lost and
-    /// another write came after it. `NotReplicated` if it was written, but not to enough replicas. `Contended`,
+    /// another cell. `BadData` if the node holds something else. `OutcomeUnknown` if the reply was lost and
+    /// another write came after it, or the node could not be read again.
+    /// `NotReplicated` if it was written, but not to enough replicas. `Contended`,
     /// and the errors of `get` and `set`.
     ///
     /// # Cancel safety
@@ -149,7 +150,13 @@ impl FencedRegister {
                 {
                     unknown_outcome = Some(err.with_op(OP));
                 }
-                Err(err) => return Err(err.with_op(OP)),
+                Err(err) => {
+                    return Err(match unknown_outcome {
+                        // This error says nothing about the write whose reply was lost.
+                        Some(unknown) if !err.may_have_applied() => unknown.with_cause(err),
+                        _ => err.with_op(OP),
+                    });
+                }
             }
         }
         Err(unknown_outcome.unwrap_or_else(|| Error::new(OP, &path, ErrorKind::Contended)))
@@ -159,7 +166,7 @@ impl FencedRegister {
     ///
     /// # Errors
     ///
-    /// `Input` if the node holds something else, and the errors of `get`.
+    /// `BadData` if the node holds something else, and the errors of `get`.
     pub async fn read(&self) -> Result<Option<FencedValue>, Error> {
         const OP: &str = "read";
         let path = self.path(OP)?;
@@ -187,7 +194,7 @@ impl FencedRegister {
         let changed = retry_change(&self.conn, &path, Mode::Persistent, |old| {
             let node = old.ok_or_else(|| Error::new(OP, &path, ErrorKind::NoNode))?;
             let data = decode(OP, &path, old).map_or_else(|_| node.data.clone(), |(_, data)| data);
-            Ok::<_, Error>(Some(encode(&Fence::default(), &data)))
+            Ok(Some(encode(&Fence::default(), &data)))
         });
         changed.await.map(drop).map_err(|err| err.with_op(OP))
     }
@@ -258,7 +265,7 @@ fn decode(op: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence
     let header = end.and_then(|end| FenceHeader::from_json(&node.data[..end]));
     match (header, end) {
         (Some(header), Some(end)) => Ok((header.fence, node.data.slice(end + 1..))),
-        _ => Err(Error::new(op, path, ErrorKind::Input)
+        _ => Err(Error::new(op, path, ErrorKind::BadData)
             .with_detail("it is not a fenced register; reset it to keep its data as the value")),
     }
 }
@@ -332,7 +339,7 @@ mod tests {
         let (conn, register) = (quorum.connect(), register(&quorum));
         tree::create_all(&conn, "/app/state", "theirs", Mode::Persistent).await.unwrap();
         let err = register.write(&token(LockMode::Exclusive, 1), "").await.unwrap_err();
-        assert_eq!(err.kind(), ErrorKind::Input);
+        assert_eq!(err.kind(), ErrorKind::BadData);
         assert_eq!(conn.get("/app/state").await.unwrap().data, "theirs");
         register.reset().await.unwrap();
         assert_eq!(register.read().await.unwrap().unwrap().data, "theirs");
@@ -382,5 +389,20 @@ mod tests {
             assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
             assert_eq!(other.read().await.unwrap().unwrap().data, "new");
         }
+    }
+
+    #[tokio::test]
+    async fn an_unknown_outcome_before_an_outage_stays_unknown() {
+        let mut is_down = false;
+        let spy = crate::spy::Spy::meddling(crate::MemoryConn::new(), move |request, _| {
+            if is_down {
+                return Some(request.error(ErrorKind::NotSent));
+            }
+            is_down = request.op.is_write();
+            is_down.then(|| request.error(ErrorKind::OutcomeUnknown))
+        });
+        let register = FencedRegister::new(spy, "/state");
+        let err = register.write(&token(LockMode::Exclusive, 5), "a").await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
     }
 }

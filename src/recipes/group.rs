@@ -18,7 +18,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use sha1::{Digest as _, Sha1};
+use tokio::sync::watch;
 
 pub(crate) use super::common::directory::GROUP_MARKER;
 use super::common::permits::PermitName;
@@ -27,7 +30,7 @@ use super::semaphore_layout::{Directory, SemaphoreLayout};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Stat, ZkPath, if_exists};
 use crate::recipes::common::{
-    ContenderName, PrimaryAckConn, Released, Token, Wait, directory, retry_after_expiry,
+    ContenderName, PrimaryAckConn, Released, Token, Wait, directory, json, retry_after_expiry,
 };
 use crate::tree;
 use crate::view::{Change, MergedViews, State, ViewOptions};
@@ -101,6 +104,17 @@ pub struct Member {
     pub path: ZkPath,
     /// The stat of its node.
     pub stat: Stat,
+}
+
+impl Member {
+    /// Parses the data as JSON. [`Group::join_json`] has an example.
+    ///
+    /// # Errors
+    ///
+    /// `BadData` if the data is not a valid `T`. The error has the position, and never the data.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        json::decode("members", self.path.as_str(), &self.data)
+    }
 }
 
 /// The known members of a [`Group`], and the parts of it that are not known.
@@ -240,6 +254,28 @@ impl Group {
         })
     }
 
+    /// Like [`join`](Self::join), with `value` as JSON.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// let group = zkcells::recipes::Group::new(zkcells::MemoryConn::new(), "/svc/web");
+    /// let me = group.join_json("web-7", &[80]).await?;
+    /// assert_eq!(group.members().await?[0].json::<Vec<u16>>()?, [80]);
+    /// me.set_json(&[80, 443]).await?;
+    /// assert_eq!(group.members().await?[0].json::<Vec<u16>>()?, [80, 443]);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `BadData` if `value` has no JSON form. The other errors and cancel safety are the same as for `join`.
+    pub fn join_json<T: Serialize + ?Sized>(&self, id: &str, value: &T) -> Wait<'_, Membership> {
+        match json::encode("join", self.dirs.as_ref().map_or("", Pattern::as_str), value) {
+            Ok(data) => self.join(id, data),
+            Err(err) => Wait::failed(err),
+        }
+    }
+
     /// Returns the path and the contents of a member's node.
     fn node_of(&self, id: &str, data: Bytes) -> Result<(ZkPath, Bytes), Error> {
         let dirs = self.dirs.as_ref().map_err(Error::clone)?;
@@ -332,10 +368,18 @@ impl Group {
     /// # Errors
     ///
     /// `BadPattern`. All other errors are in [`Members::failed`].
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
     pub fn follow(&self) -> Result<LiveMembers, Error> {
         let (conn, pattern) = (Arc::new(self.conn.clone()), self.member_pattern()?);
         let views = MergedViews::new(conn, pattern, ViewOptions::default());
-        Ok(LiveMembers { views, layout: self.layout, root_error: None, last: None })
+        let mut unread = Members::default();
+        unread.fail(ZkPath::root(), still_reading(&ZkPath::root()));
+        let (sender, latest) = watch::channel(Arc::new(unread));
+        tokio::spawn(MemberViews { views, layout: self.layout, root_error: None }.publish(sender));
+        Ok(LiveMembers { latest })
     }
 
     fn member_pattern(&self) -> Result<Pattern, Error> {
@@ -402,7 +446,26 @@ impl Membership {
             GroupLayout::Curator => Ok(self.path().clone()),
             GroupLayout::Kazoo => Err(no_data_error("set_data", self.path())),
         };
-        Wait::new("set_data", &path, async move |limit| self.guard.write(data, &limit).await)
+        Wait::with_end("set_data", &path, async move |limit, end| {
+            tokio::select! {
+                biased;
+                written = self.guard.write(data, &limit) => written,
+                // The task of the node may be sending the write.
+                err = end => Err(err.after_write()),
+            }
+        })
+    }
+
+    /// Like [`set_data`](Self::set_data), with `value` as JSON.
+    ///
+    /// # Errors
+    ///
+    /// `BadData` if `value` has no JSON form. The other errors and cancel safety are the same as for `set_data`.
+    pub fn set_json<T: Serialize + ?Sized>(&self, value: &T) -> Wait<'_, ()> {
+        match json::encode("set_data", self.path().as_str(), value) {
+            Ok(data) => self.set_data(data),
+            Err(err) => Wait::failed(err),
+        }
     }
 
     /// Waits for the next state. The same as [`PidGuard::changed`].
@@ -421,7 +484,7 @@ impl Membership {
     }
 }
 
-/// The changing list of the members of a [`Group`].
+/// The changing list of the members of a [`Group`]. It follows the servers until its last clone is dropped.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
@@ -430,22 +493,36 @@ impl Membership {
 /// assert!(lists.next().await.unwrap().complete()?.is_empty());
 /// let _me = group.join("web-7", "").await?;
 /// assert_eq!(lists.next().await.unwrap().complete()?[0].id, "web-7");
+///
+/// // A request handler needs only a shared reference, or a clone.
+/// assert_eq!(lists.get().found.len(), 1);
 /// # Ok(()) }
 /// ```
 ///
 /// A cell that is unreachable or still being read is in [`Members::failed`], and keeps its last known members.
 /// Like any [view](crate::view), the list lags behind the servers, and may miss members that it may not read.
-#[must_use = "members are followed only while `next` is called"]
+#[derive(Clone)]
+#[must_use = "members are followed only while this exists"]
 pub struct LiveMembers {
-    views: MergedViews,
-    layout: GroupLayout,
-    /// Why the cells are not known.
-    root_error: Option<Error>,
-    last: Option<Members>,
+    latest: watch::Receiver<Arc<Members>>,
 }
 
 impl LiveMembers {
-    /// Returns the current list, and on later calls waits for a different one.
+    /// Returns the current list. No I/O.
+    ///
+    /// Until [`next`](Self::next) has a first list, this one is empty, with a `Timeout` in [`Members::failed`].
+    pub fn get(&self) -> Arc<Members> {
+        let has_ended = self.latest.has_changed().is_err();
+        let mut members = self.latest.borrow().clone();
+        // The runtime of the task has shut down, so the list must not look current.
+        if has_ended && members.failed.is_empty() {
+            let closed = Error::new("members", "/", ErrorKind::Closed);
+            Arc::make_mut(&mut members).fail(ZkPath::root(), closed);
+        }
+        members
+    }
+
+    /// Returns the current list, and on later calls waits for a change. A clone continues where its original is.
     ///
     /// The first list comes when one cell has been read or has failed; while no cell matches, there is none.
     /// Returns `None` after the list with a final error, such as `Closed`.
@@ -453,21 +530,42 @@ impl LiveMembers {
     /// # Cancel safety
     ///
     /// Dropping the future loses no change.
-    ///
-    /// # Panics
-    ///
-    /// Outside of a Tokio runtime.
     pub async fn next(&mut self) -> Option<Members> {
+        self.latest.changed().await.ok()?;
+        let members = self.latest.borrow_and_update().clone();
+        Some(Arc::unwrap_or_clone(members))
+    }
+}
+
+fn still_reading(root: &ZkPath) -> Error {
+    Error::new("members", root, ErrorKind::Timeout).with_detail("it is still being read")
+}
+
+/// The task behind a `LiveMembers`, which turns the views of all cells into lists.
+struct MemberViews {
+    views: MergedViews,
+    layout: GroupLayout,
+    /// Why the cells are not known.
+    root_error: Option<Error>,
+}
+
+impl MemberViews {
+    /// Sends each new list to `latest`, until the views end or no `LiveMembers` is left.
+    async fn publish(mut self, latest: watch::Sender<Arc<Members>>) {
         loop {
-            let change = self.views.next().await?;
+            let change = tokio::select! {
+                change = self.views.next() => change,
+                () = latest.closed() => None,
+            };
+            let Some(change) = change else { return };
             self.note(change);
             for _ in 0..MAX_COMBINED_CHANGES {
                 let Some(change) = self.views.next().now_or_never().flatten() else { break };
                 self.note(change);
             }
             let Some(members) = self.current() else { continue };
-            if !self.last.as_ref().is_some_and(|last| last.is_same(&members)) {
-                return Some(self.last.insert(members).clone());
+            if !latest.borrow().is_same(&members) {
+                latest.send_replace(Arc::new(members));
             }
         }
     }
@@ -490,7 +588,7 @@ impl LiveMembers {
                 State::Live => None,
                 State::Reading => {
                     reading += 1;
-                    Some(error(root, ErrorKind::Timeout).with_detail("it is still being read"))
+                    Some(still_reading(root))
                 }
                 State::Away(None) => Some(error(root, ErrorKind::ConnectionLoss)),
                 State::Away(Some(err)) | State::Ended(err) => Some(err),
@@ -510,6 +608,8 @@ impl LiveMembers {
 
 impl fmt::Debug for LiveMembers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LiveMembers").field("layout", &self.layout).finish_non_exhaustive()
+        f.debug_struct("LiveMembers")
+            .field("members", &self.get().found.len())
+            .finish_non_exhaustive()
     }
 }

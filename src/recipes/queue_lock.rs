@@ -17,24 +17,22 @@
 //! Based on Vitess's `ObtainQueueLock`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use super::common::sequence_reset::used_up;
 use super::common::{
-    GrantRecord, Guard, Json, LockMode, PrimaryAckConn, Token, Wait, WaitLimit, Waiter, may_retry,
+    GrantRecord, Guard, Json, LockMode, PrimaryAckConn, Token, Wait, WaitLimit, Waiter,
     retry_after_expiry, wait_for_session,
 };
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, MultiReply, Node, Stat, ZkPath};
+use crate::recipes::common::LONG_PAUSE;
 use crate::runtime::background::{BACKGROUND, sleep};
 
 /// The operation name in error messages.
 const OP: &str = "queue_lock";
 /// How often an abandoned wait tries to find its node in order to delete it.
 const MAX_CLEANUP_ATTEMPTS: usize = 100;
-/// The pause between those attempts.
-const CLEANUP_PAUSE: Duration = Duration::from_secs(1);
 
 /// A lock for which an existing node queues among its siblings. The node's "turn" is its time as the holder.
 ///
@@ -141,7 +139,7 @@ impl QueueLock {
         cleanup.is_armed.store(true, Ordering::Relaxed);
         let found = self.look_up(limit).await;
         // A node that does not exist or cannot have a turn is not to be deleted later.
-        if !found.as_ref().is_err_and(|err| may_retry(err.kind())) {
+        if !found.as_ref().is_err_and(|err| err.is_transient()) {
             cleanup.is_armed.store(false, Ordering::Relaxed);
         }
         let (mut waiter, dir) = found?;
@@ -213,7 +211,7 @@ impl Drop for LookupCleanup<'_> {
                     // Dropping it deletes the node.
                     Ok(_) => return,
                     // A server may be reachable later.
-                    Err(err) if may_retry(err.kind()) => sleep(CLEANUP_PAUSE).await,
+                    Err(err) if err.is_transient() => sleep(LONG_PAUSE).await,
                     Err(_) => return,
                 }
             }
@@ -307,6 +305,8 @@ fn has_overflowed_number(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use std::sync::Arc;
 
     use futures::FutureExt as _;

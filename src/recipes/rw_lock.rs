@@ -27,8 +27,6 @@
 //! path with this lock under the names of [`LockNames`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
 //! `Lock` cannot: it waits for writers only, and ignores readers.
 
-use std::ops::Deref;
-
 use super::common::{
     Contender, ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, LockRole,
     NameChoice, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, Waiter, contenders,
@@ -36,7 +34,10 @@ use super::common::{
 };
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Version};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Version, ZkPath,
+};
+use crate::recipes::common::{Grant, grant_methods};
 
 /// A read-write lock at a path.
 ///
@@ -274,14 +275,18 @@ impl WriteGuard {
     pub async fn release(self) -> Released {
         self.guard.release().await
     }
-}
 
-impl Deref for WriteGuard {
-    type Target = Guard;
-
-    fn deref(&self) -> &Guard {
-        &self.guard
+    /// The lease and the fencing token, for code that works with any kind of guard.
+    pub fn grant(&self) -> &Grant {
+        self.guard.grant()
     }
+
+    /// This writer's node.
+    pub fn path(&self) -> &ZkPath {
+        self.grant().path()
+    }
+
+    grant_methods!();
 }
 
 impl From<WriteGuard> for Guard {

@@ -242,18 +242,20 @@ impl Semaphore {
         if let Some(why) = conflict.filter(|_| !is_in_use) {
             return Err(refusal(why));
         }
-        if found.is_none() {
+        // A new directory has the limit from the start.
+        let is_new = found.is_none();
+        if is_new {
             let made = directory::make(conn, &dir, &record, &self.queue.acl, Mode::Persistent);
             made.await.map_err(|err| err.with_op(OP))?;
         }
         // After a stale read, the write could be skipped as unchanged.
-        conn.sync(&dir).await.map_err(|err| err.with_op(OP))?;
+        conn.sync(&dir).await.map_err(|err| err.with_op(OP).after_write_if(is_new))?;
         let changed = retry_change(conn, &dir, Mode::Persistent, |node| {
             let node = node.filter(|_| !is_in_use);
             let conflict = node.and_then(|node| self.layout.data_conflict(&node.data));
             conflict.map_or_else(|| Ok(Some(record.clone())), |why| Err(refusal(why)))
         });
-        changed.await.map(drop).map_err(|err| err.with_op(OP))
+        changed.await.map(drop).map_err(|err| err.with_op(OP).after_write_if(is_new))
     }
 
     /// Returns the path of the directory, and its contents if it exists.

@@ -237,7 +237,7 @@ impl Semaphore {
         }
         let mutex = self.acquire_mutex(wait, layout, LockNames::Curator).await?;
         // A client of another layout that arrives from now on sees the mutex. An earlier one is seen here.
-        if let Err(err) = self.checked_directory(&mutex.conn, wait, layout).await {
+        if let Err(err) = self.checked_directory(&mutex.grant().conn, wait, layout).await {
             if err.kind() == ErrorKind::BadArguments {
                 // The empty directory would make that client refuse the path. If it stays, its error says so.
                 let _ = mutex.release().await;
@@ -293,7 +293,7 @@ impl Semaphore {
         let (layout, dir) = (SemaphoreLayout::Kazoo, &wait.path);
         self.kazoo_directory(&self.queue.conn, wait).await?;
         let mutex = self.acquire_mutex(wait, layout, LockNames::Kazoo).await?;
-        let (conn, session) = (mutex.conn.clone(), mutex.session().clone());
+        let (conn, session) = (mutex.grant().conn.clone(), mutex.session().clone());
         let mut is_watching = false;
         loop {
             if let Some(loss) = mutex.loss() {
@@ -333,7 +333,7 @@ impl Semaphore {
         mutex: &Guard,
         wait: &WaitLimit,
     ) -> Result<Option<Waiter>, Error> {
-        let (conn, session) = (&mutex.conn, mutex.session());
+        let (conn, session) = (&mutex.grant().conn, mutex.session());
         if !self.has_room(self.kazoo_directory(conn, wait).await?.names.len()) {
             return Ok(None);
         }

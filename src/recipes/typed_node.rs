@@ -6,14 +6,12 @@
 //!
 //! A conditional write is a [`retry_change`], and a `LiveValue` is a [`TreeView`] of one node.
 
-use std::any::type_name;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::error::Category;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -22,7 +20,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, Version, ZkPath,
 };
-use crate::recipes::common::{Wait, directory};
+use crate::recipes::common::{Wait, directory, json};
 use crate::view::{State, TreeView, ViewOptions};
 
 type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
@@ -33,7 +31,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::TypedNode;
-/// use zkcells::{ConnExt, Error, MemoryConn, Version};
+/// use zkcells::{ConnExt, MemoryConn, Version};
 ///
 /// #[derive(Default, serde::Serialize, serde::Deserialize)]
 /// struct Config {
@@ -43,7 +41,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
 /// let conn = Arc::new(MemoryConn::new());
 /// let config = TypedNode::<Config>::new(conn.clone(), "/app/config");
 /// let add_worker = |old: Option<Config>| Config { workers: old.unwrap_or_default().workers + 1 };
-/// config.update(|old| Ok::<_, Error>(add_worker(old))).await?;
+/// config.update(|old| Ok(add_worker(old))).await?;
 ///
 /// let mut live = config.follow().await?;
 /// conn.set("/app/config", r#"{"workers": "many"}"#, Version::Any).await?;
@@ -52,7 +50,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
 /// # Ok(()) }
 /// ```
 ///
-/// Data that is not a valid `T` is an error of the kind `Input`. The error has the position, and never the
+/// Data that is not a valid `T` is an error of the kind `BadData`. The error has the position, and never the
 /// data, which may be secret. A value that could not be read back is not written. JSON has `null` for NaN and
 /// infinity: such an `f64` is refused, but such an `Option<f64>` is written, and reads back as `None`.
 ///
@@ -110,7 +108,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// `Input` if the data is not a valid `T`. Otherwise the errors of `get`, such as `NoNode`.
+    /// `BadData` if the data is not a valid `T`. Otherwise the errors of `get`, such as `NoNode`.
     pub async fn get(&self) -> Result<Versioned<T>, Error> {
         let Node { data, stat } = self.conn.get(self.path("get")?).await?;
         Ok(Versioned { value: self.decode("get", &data)?, stat })
@@ -169,7 +167,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
                 // No caller would see a panic in this task.
                 let decoded = catch_unwind(AssertUnwindSafe(|| self.decode("follow", &node.data)));
                 let why = "the check or the deserializer panicked";
-                let value = decoded.map_err(|_| error(ErrorKind::Input).with_detail(why))??;
+                let value = decoded.map_err(|_| error(ErrorKind::BadData).with_detail(why))??;
                 Ok(Latest { value: Arc::new(value), mzxid: node.stat.mzxid, error: None })
             };
             match node.and_then(decode) {
@@ -187,8 +185,8 @@ impl<T: DeserializeOwned> TypedNode<T> {
 
     fn decode(&self, op: &'static str, data: &[u8]) -> Result<T, Error> {
         let path = self.path(op)?;
-        let error = |why| Error::new(op, path, ErrorKind::Input).with_detail(why);
-        let value = serde_json::from_slice(data).map_err(|err| error(describe::<T>(&err)))?;
+        let error = |why| Error::new(op, path, ErrorKind::BadData).with_detail(why);
+        let value = json::decode(op, path.as_str(), data)?;
         (self.check)(&value).map_err(error)?;
         Ok(value)
     }
@@ -199,7 +197,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// `Input` if `value` is not valid. Otherwise the errors of [`retry_change`]. After `OutcomeUnknown`,
+    /// `BadData` if `value` is not valid. Otherwise the errors of [`retry_change`]. After `OutcomeUnknown`,
     /// the value may or may not be written.
     ///
     /// # Cancel safety
@@ -248,13 +246,32 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// The errors of `compute`, and `Input` if the current data is bad. Nothing is written then. Otherwise the
+    /// The errors of `compute`, and `BadData` if the current data is bad. Nothing is written then. Otherwise the
     /// errors of [`set`](Self::set).
     ///
     /// # Cancel safety
     ///
     /// The same as for [`set`](Self::set).
-    pub async fn update<E: From<Error>>(
+    pub async fn update(
+        &self,
+        compute: impl FnMut(Option<T>) -> Result<T, Error>,
+    ) -> Result<Versioned<T>, Error> {
+        self.update_with_error(compute).await
+    }
+
+    /// Like [`update`](Self::update), with the caller's error type.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() {
+    /// let stock = zkcells::recipes::TypedNode::<u32>::new(zkcells::MemoryConn::new(), "/stock");
+    /// let sold: Result<_, Box<dyn std::error::Error>> =
+    ///     stock.update_with_error(|old| Ok(old.unwrap_or(0).checked_sub(1).ok_or("sold out")?)).await;
+    /// assert_eq!(sold.unwrap_err().to_string(), "sold out");
+    /// # }
+    /// ```
+    ///
+    /// Errors and cancel safety are the same as for [`update`](Self::update).
+    pub async fn update_with_error<E: From<Error>>(
         &self,
         mut compute: impl FnMut(Option<T>) -> Result<T, E>,
     ) -> Result<Versioned<T>, E> {
@@ -283,7 +300,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         loop {
             let mut failure = None;
             let change = retry_change(&*self.conn, path, options.clone(), |node| {
-                Ok::<_, Error>(compute(node).map_err(|err| failure = Some(err)).ok())
+                Ok(compute(node).map_err(|err| failure = Some(err)).ok())
             });
             let err = match change.await {
                 Ok(change) => {
@@ -303,32 +320,10 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// Returns `value` as JSON, if readers would accept that.
     fn encode(&self, op: &'static str, value: &T) -> Result<Vec<u8>, Error> {
         let path = self.path(op)?;
-        let data = serde_json::to_vec(value).map_err(|_| {
-            let why = format!("this {} has no JSON form; check its map keys", type_name::<T>());
-            Error::new(op, path, ErrorKind::Input).with_detail(why)
-        })?;
+        let data = json::encode(op, path.as_str(), value)?;
         self.decode(op, &data)?;
         Ok(data)
     }
-}
-
-/// Explains why data is not a `T`. Serde's messages quote the data, so only their parts about `T` are used.
-fn describe<T>(err: &serde_json::Error) -> String {
-    let position = format!(" at line {} column {}", err.line(), err.column());
-    if err.classify() != Category::Data {
-        return format!("the data is not valid JSON{position}");
-    }
-    let text = err.to_string();
-    let text = text.strip_suffix(&position).unwrap_or(&text);
-    let is_mismatch = text.starts_with("invalid type: ") || text.starts_with("invalid value: ");
-    let reason = match text.rsplit_once(", expected ") {
-        Some((_, expected)) if is_mismatch => format!(": expected {expected}"),
-        _ if text.starts_with("missing field `") => format!(": {text}"),
-        _ => String::new(),
-    };
-    // Serde has no position for errors in buffered data, such as that of a tagged enum.
-    let position = if err.line() == 0 { "" } else { &position };
-    format!("the data is not a valid {}{position}{reason}", type_name::<T>())
 }
 
 impl<T> Clone for TypedNode<T> {
@@ -366,7 +361,7 @@ impl<T> LiveValue<T> {
         self.latest.borrow().value.clone()
     }
 
-    /// Why the value may be out of date: `Input` for bad data, `NoNode`, `NoAuth`, or an error of the
+    /// Why the value may be out of date: `BadData` for bad data, `NoNode`, `NoAuth`, or an error of the
     /// connection. `None` while it is current. No I/O.
     pub fn error(&self) -> Option<Error> {
         let has_ended = self.latest.has_changed().is_err();
@@ -443,9 +438,9 @@ mod tests {
     async fn a_value_that_readers_would_reject_is_not_written() {
         let check = |ratio: &f64| if *ratio > 1.0 { Err("above 1".into()) } else { Ok(()) };
         let node = TypedNode::new(MemoryConn::new(), "/ratio").with_check(check);
-        assert_eq!(node.set(&f64::NAN).await.unwrap_err().kind(), ErrorKind::Input);
+        assert_eq!(node.set(&f64::NAN).await.unwrap_err().kind(), ErrorKind::BadData);
         let err = node.set(&2.0).await.unwrap_err();
-        assert_eq!(err.to_string(), "set /ratio: cannot be used: above 1");
+        assert_eq!(err.to_string(), "set /ratio: bad data: above 1");
         assert_eq!(node.get().await.unwrap_err().kind(), ErrorKind::NoNode);
     }
 }

@@ -1,4 +1,4 @@
-//! Random delays between retries: after conflicts with other clients, and after failures.
+//! All random delays: after conflicts with other clients, after failures, and between periodic reads.
 
 use std::time::Duration;
 
@@ -10,13 +10,28 @@ const CONFLICT_THRESHOLD: u32 = 3;
 /// The longest first delay after a conflict; it doubles up to 64 times this.
 const BASE_CONFLICT_DELAY: Duration = Duration::from_millis(2);
 
+/// Returns a random delay from `min` to `max`, so that clients that wait for the same thing do not act together.
+pub(crate) fn between(min: Duration, max: Duration) -> Duration {
+    min + max.saturating_sub(min).mul_f64(fastrand::f64())
+}
+
+/// Returns a random delay of at most `max`.
+pub(crate) fn up_to(max: Duration) -> Duration {
+    between(Duration::ZERO, max)
+}
+
+/// Returns `interval`, give or take a quarter.
+pub(crate) fn about(interval: Duration) -> Duration {
+    between(interval - interval / 4, interval + interval / 4)
+}
+
 /// Sleeps after the `conflicts`th conflict in a row, at most for `at_most`.
 ///
 /// The delay is random, so that contending clients do not collide again.
 pub(crate) async fn after_conflicts(conflicts: u32, at_most: Duration) {
     if conflicts >= CONFLICT_THRESHOLD {
         let max = BASE_CONFLICT_DELAY * (1 << (conflicts - CONFLICT_THRESHOLD).min(6));
-        sleep(max.mul_f64(fastrand::f64()).min(at_most)).await;
+        sleep(up_to(max).min(at_most)).await;
     }
 }
 
@@ -52,7 +67,7 @@ impl Backoff {
     pub fn next_delay(&mut self) -> Duration {
         let pause = self.next;
         self.next = (pause * 2).min(self.max);
-        pause.mul_f64(0.5 + fastrand::f64() / 2.0)
+        between(pause / 2, pause)
     }
 
     /// Starts again with short delays, after a success.
@@ -75,5 +90,12 @@ mod tests {
         }
         backoff.reset();
         assert!(backoff.next_delay() <= first);
+    }
+
+    #[test]
+    fn jitter_spreads_an_interval_in_both_directions() {
+        let millis: Vec<_> = (0..1000).map(|_| about(Duration::from_secs(1)).as_millis()).collect();
+        assert!((750..900).contains(millis.iter().min().unwrap()));
+        assert!((1100..=1250).contains(millis.iter().max().unwrap()));
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::READS_PER_REQUEST;
-use crate::conn::{Conn, ConnExt};
+use super::read::{BatchReader, Window};
+use crate::conn::Conn;
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, ZkPath,
 };
@@ -60,9 +60,13 @@ pub(super) async fn exist(
     operation: &'static str,
 ) -> Result<Vec<Result<bool, Error>>, Error> {
     let mut exists = Vec::with_capacity(paths.len());
-    for chunk in paths.chunks(READS_PER_REQUEST) {
-        let replies = conn.read_many(chunk.iter().cloned().map(Read::Exists)).await;
-        for (path, reply) in chunk.iter().zip(replies.map_err(|err| err.with_op(operation))?) {
+    let reads = paths.iter().cloned().map(Read::Exists).collect();
+    // Several batches of writes call this at the same time.
+    let mut reader = BatchReader::new(conn, reads, Window { batches: 1, ..Window::BULK });
+    while let Some(batch) = reader.next().await {
+        for (path, reply) in
+            batch.paths.iter().zip(batch.replies.map_err(|err| err.with_op(operation))?)
+        {
             exists.push(match reply {
                 Ok(ReadReply::Exists(stat)) => Ok(stat.is_some()),
                 Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),

@@ -159,11 +159,15 @@ pub async fn write(
         cells.entry(Cells::cell_of(op.path()).ok()).or_default().push(op);
     }
     let mut skipped = Vec::new();
+    let mut batches = 0;
     for wave in cells.into_values().flat_map(waves) {
+        batches += wave.len();
+        // One batch is atomic, but others may be applied although it fails.
+        let describe = |err: Error| err.after_write_if(batches > 1);
         let writes: Vec<_> =
             wave.into_iter().map(|batch| write_batch(conn, batch.ops, operation)).collect();
         let mut writes = futures::stream::iter(writes).buffer_unordered(MAX_IN_FLIGHT);
-        while let Some(more) = writes.try_next().await? {
+        while let Some(more) = writes.try_next().await.map_err(describe)? {
             skipped.extend(more);
         }
     }
@@ -230,7 +234,7 @@ async fn write_individually(
             Some(Err(err)) if is_skippable(op, err.kind()) => {
                 skipped.push(Skipped { path: op.path().clone(), kind: err.kind() });
             }
-            Some(Err(err)) => return Err(err.with_op(operation)),
+            Some(Err(err)) => return Err(err.with_op(operation).after_write_if(ops.len() > 1)),
             Some(Ok(_)) | None => {}
         }
     }

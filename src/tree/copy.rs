@@ -77,22 +77,34 @@ pub fn copy(
         let (source, target) = (Subtree::at(conn, from)?, Subtree::at(conn, to)?);
         let mut done = Copied::default();
         let mut tries = 0;
+        let mut has_written = false;
         loop {
             let mut skipped = None;
             done.ephemerals = 0;
-            let synced = sync(&source, &target, &options, |step| match step {
-                Step::Created(_) => done.created += 1,
-                Step::Set(_) => done.overwritten += 1,
-                Step::Ephemeral(_) => done.ephemerals += 1,
-                Step::Skipped(err) => skipped = skipped.take().or(Some(err)),
-                _ => {}
+            let synced = sync(&source, &target, &options, |step| {
+                has_written |=
+                    !matches!(step, Step::Compared | Step::Ephemeral(_) | Step::Skipped(_));
+                match step {
+                    Step::Created(_) => done.created += 1,
+                    Step::Set(_) => done.overwritten += 1,
+                    Step::Ephemeral(_) => done.ephemerals += 1,
+                    Step::Skipped(err) => skipped = skipped.take().or(Some(err)),
+                    _ => {}
+                }
             });
             tries += 1;
-            match synced.await {
-                Err(err) if is_conflict(err.kind()) && tries < super::MAX_ATTEMPTS => {}
-                Err(err) => return Err(err.with_op(OPERATION)),
-                Ok(()) => return skipped.map_or(Ok(done), |err| Err(err.with_op(OPERATION))),
-            }
+            let failure = match synced.await {
+                Err(err) if is_conflict(err.kind()) && tries < super::MAX_ATTEMPTS => {
+                    has_written |= err.may_have_applied();
+                    continue;
+                }
+                Err(err) => Some(err),
+                Ok(()) => skipped,
+            };
+            return match failure {
+                Some(err) => Err(err.with_op(OPERATION).after_write_if(has_written)),
+                None => Ok(done),
+            };
         }
     }
 }

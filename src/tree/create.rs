@@ -93,7 +93,11 @@ async fn create_with_ancestors(
         }
         ops.push(leaf);
         match conn.multi(ops.clone()).await {
-            Ok(replies) => return last_created(conn, replies, &path, operation).await,
+            Ok(replies) => {
+                return last_created(conn, replies, &path, operation)
+                    .await
+                    .map_err(Error::after_write);
+            }
             Err(err) if is_race(&err, &ops) => {}
             Err(err) => return Err(attribute_error(err, &ops, operation)),
         }

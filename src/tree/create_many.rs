@@ -177,9 +177,12 @@ async fn create_or_set(
         let (path, data) = (path.clone(), data.get(path)?.clone());
         Some(MultiOp::Set { path, data, version: Version::Any })
     });
-    for gone in batch::write(conn, sets.collect(), operation).await? {
+    let skipped = batch::write(conn, sets.collect(), operation).await;
+    for gone in skipped.map_err(|err| err.after_write_if(created.created > 0))? {
         if let Some(data) = data.get(&gone.path) {
-            put(conn, &gone.path, data, options).await.map_err(|err| err.with_op(operation))?;
+            put(conn, &gone.path, data, options)
+                .await
+                .map_err(|err| err.with_op(operation).after_write())?;
         }
     }
     Ok(created)

@@ -10,20 +10,36 @@
 //!    are read, too. Their zxids and events usually tell whether the old or the new value is the one at the cut.
 //! 3. If they do not, the path joins the multi-read of all later rounds.
 //!
+//! ```text
+//! requests   old values        plan        multi-read        late read
+//!          ──────┬──────────────┬──────────────┬─────────────────┬──────────▶ time
+//! events         └─ dirty paths ┴─ late paths ─┴─ more changes ──┘
+//!                                      ▲          of late paths
+//!                                   the cut
+//! ```
+//!
 //! A dirty set that is too large for one request is first shrunk by ordinary reads.
 //!
 //! A directory is *full* after 2^31 creates. A create then leaves no zxid in its stat, so only a list of its
 //! children in the multi-read tells which creates came before the cut.
+//!
+//! | part | what it knows | for how long |
+//! |---|---|---|
+//! | `Tracker` | the order of the requests, and their budget | all cuts |
+//! | `Events` | which paths have changed, and how often | until the next round is planned |
+//! | `KnownNodes`, `AclCache` | what was read, and what must still be read | one cut |
+//! | `HotPaths` | what the next multi-read must include | until a cut or a shrink |
+//! | `Round`, `LatePath` | which value each path had at the cut; they do no I/O | one round |
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use futures::future::join;
 use parking_lot::Mutex;
 
 use super::diff::Scope;
 use super::openness::is_same_acl_version;
-use super::scan::{Entry, NODES_PER_REQUEST, get_all};
+use super::read::{NODES_PER_REQUEST, nodes_that_fit};
+use super::scan::{Entry, get_all};
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Stat, TreeEvent, ZkPath,
@@ -110,7 +126,6 @@ impl Events {
 /// Collects the events of recursive watches in one session, and turns them into cuts.
 pub struct Tracker {
     scope: Arc<Scope>,
-    with_acl: bool,
     max_rounds: usize,
     /// How many more requests all cuts together may send.
     budget: usize,
@@ -118,20 +133,135 @@ pub struct Tracker {
     busy: Vec<ZkPath>,
     /// The full and nearly full directories, which every multi-read includes.
     full: BTreeSet<ZkPath>,
-    /// The ACLs that were read since the last cut. ZooKeeper cannot batch requests for them, so those would make
-    /// a round longer, and more paths late.
-    acls: HashMap<ZkPath, (Arc<[Acl]>, Stat)>,
-    /// The ACL that was remembered last, which the next node probably shares.
-    last_acl: Arc<[Acl]>,
     events: Arc<Mutex<Events>>,
-    /// The highest zxid that any reply has shown.
-    zxid: i64,
-    /// Paths that are dirty without an event.
-    marked: BTreeSet<ZkPath>,
-    /// The values that were read since the last cut. They replace the caller's as the old values.
-    nodes: BTreeMap<ZkPath, Value>,
-    /// The size of the data in `nodes`.
+    known: KnownNodes,
+}
+
+/// The ACLs that were read since the last cut.
+///
+/// ZooKeeper cannot batch requests for ACLs, so reading them again would make a round longer, and more paths late.
+#[derive(Default)]
+struct AclCache {
+    /// Whether values have ACLs at all.
+    is_enabled: bool,
+    by_path: HashMap<ZkPath, (Arc<[Acl]>, Stat)>,
+    /// The ACL that was remembered last, which the next node probably shares.
+    last: Arc<[Acl]>,
+}
+
+impl AclCache {
+    fn remember(&mut self, entry: &Entry) {
+        if !self.is_enabled {
+            return;
+        }
+        if *self.last != *entry.acl {
+            self.last = entry.acl.as_slice().into();
+        }
+        self.by_path.insert(entry.path.clone(), (self.last.clone(), entry.stat));
+    }
+
+    fn forget(&mut self, path: &ZkPath) {
+        self.by_path.remove(path);
+    }
+
+    /// Forgets the ACLs of the nodes that `events` may have replaced.
+    fn forget_replaced(&mut self, events: &BTreeMap<ZkPath, Counts>) {
+        for (path, _) in events.iter().filter(|(_, counts)| counts.created > 0) {
+            self.forget(path);
+        }
+    }
+
+    /// Returns how many requests [`get`](Self::get) sends for `paths`.
+    fn cost(&self, paths: &[ZkPath]) -> usize {
+        paths.iter().filter(|path| self.is_enabled && !self.by_path.contains_key(*path)).count()
+    }
+
+    /// Returns the ACLs of `paths`, and requests those that are not remembered.
+    fn get(&self, conn: &dyn Conn, paths: &[ZkPath]) -> Vec<AclReply> {
+        if !self.is_enabled {
+            return Vec::new();
+        }
+        let request = |path: &ZkPath| match self.by_path.get(path) {
+            Some((acl, stat)) => Pending::ready(Ok((acl.to_vec(), *stat))),
+            None => conn.acl(path),
+        };
+        paths.iter().map(request).collect()
+    }
+
+    /// Like [`get`](Self::get), but requests the ACLs of `replaced`, and has `NoNode` for the other `paths`.
+    fn get_fresh(
+        &self,
+        conn: &dyn Conn,
+        paths: &[ZkPath],
+        replaced: &BTreeSet<ZkPath>,
+    ) -> Vec<AclReply> {
+        if !self.is_enabled {
+            return Vec::new();
+        }
+        let request = |path: &ZkPath| {
+            if replaced.contains(path) {
+                conn.acl(path)
+            } else {
+                Pending::ready(Err(ErrorKind::NoNode.into()))
+            }
+        };
+        paths.iter().map(request).collect()
+    }
+}
+
+/// The values that were read since the last cut. They replace the caller's as the old values.
+#[derive(Default)]
+struct KnownNodes {
+    values: BTreeMap<ZkPath, Value>,
+    /// The size of the data in `values`.
     bytes: usize,
+    /// The highest zxid that any old value shows. The next cut is not older.
+    zxid: i64,
+    /// Paths that are dirty, whether or not `Events` has them.
+    marked: BTreeSet<ZkPath>,
+    acls: AclCache,
+}
+
+impl KnownNodes {
+    /// Makes `path` dirty. Its ACL is read again, too, because a new ACL has no event.
+    fn mark(&mut self, path: ZkPath) {
+        self.acls.forget(&path);
+        self.marked.insert(path);
+    }
+
+    /// Makes the paths of `events` dirty. They stay so until they are read, so that an error loses none.
+    fn mark_changed(&mut self, events: BTreeMap<ZkPath, Counts>) {
+        self.acls.forget_replaced(&events);
+        self.marked.extend(events.into_keys());
+    }
+
+    /// Moves the cut forward, so that it includes the transaction `zxid`.
+    fn include(&mut self, zxid: i64) {
+        self.zxid = self.zxid.max(zxid);
+    }
+
+    /// Makes `value` the old value of `path`. Without a value, the path stays dirty.
+    fn store(&mut self, path: &ZkPath, value: Option<Value>) {
+        let Some(value) = value else { return self.mark(path.clone()) };
+        if let Ok(Some(entry)) = &value {
+            self.include(last_change(&entry.stat));
+            self.acls.remember(entry);
+        }
+        self.marked.remove(path);
+        self.bytes += size(&value);
+        self.bytes -= self.values.insert(path.clone(), value).as_ref().map_or(0, size);
+    }
+
+    fn is_too_large(&self) -> bool {
+        self.bytes > MAX_CHANGED_BYTES || self.values.len() > MAX_CHANGED_PATHS
+    }
+
+    /// Returns the values as a cut, and begins the next one.
+    fn take_cut(&mut self) -> Changes {
+        self.acls.by_path = HashMap::new();
+        self.bytes = 0;
+        Changes { zxid: self.zxid, nodes: std::mem::take(&mut self.values) }
+    }
 }
 
 /// What the rounds of one cut have learned.
@@ -148,25 +278,33 @@ impl HotPaths {
     fn new(full: &BTreeSet<ZkPath>) -> Self {
         HotPaths { nodes: full.clone(), listed: full.clone(), replaced: BTreeSet::new() }
     }
+
+    /// Forgets a deleted node. Otherwise the short-lived nodes of a queue would fill the multi-read.
+    fn forget(&mut self, path: &ZkPath) {
+        self.nodes.remove(path);
+        self.listed.remove(path);
+        self.replaced.remove(path);
+    }
+
+    /// Makes later multi-reads include the node `directory` and its list of children.
+    fn list(&mut self, directory: ZkPath) {
+        self.listed.insert(directory.clone());
+        self.nodes.insert(directory);
+    }
 }
 
 impl Tracker {
     /// Returns a tracker of the nodes in `scope`. With `with_acl`, values have their ACLs.
     pub fn new(scope: Scope, with_acl: bool) -> Self {
+        let acls = AclCache { is_enabled: with_acl, ..AclCache::default() };
         Tracker {
             scope: Arc::new(scope),
-            with_acl,
             max_rounds: MAX_ROUNDS,
             budget: usize::MAX,
             busy: Vec::new(),
             full: BTreeSet::new(),
-            acls: HashMap::new(),
-            last_acl: Arc::default(),
             events: Arc::default(),
-            zxid: 0,
-            marked: BTreeSet::new(),
-            nodes: BTreeMap::new(),
-            bytes: 0,
+            known: KnownNodes { acls, ..KnownNodes::default() },
         }
     }
 
@@ -193,13 +331,12 @@ impl Tracker {
 
     /// Makes the next cut read `path`, because it has changed without an event.
     pub fn mark(&mut self, path: ZkPath) {
-        self.acls.remove(&path);
-        self.marked.insert(path);
+        self.known.mark(path);
     }
 
     /// Notes an old value that the caller has read.
     pub fn note_scanned(&mut self, entry: &Entry) {
-        self.note(&entry.stat);
+        self.known.include(last_change(&entry.stat));
         // A directory that became full later would cost another cut.
         const MARGIN: u32 = 1 << 20;
         if entry.stat.next_sequence() >= i32::MAX.unsigned_abs() - MARGIN {
@@ -209,17 +346,7 @@ impl Tracker {
 
     /// Keeps the ACL of `entry` until the next cut. It is used only for the same node with the same `aversion`.
     pub fn remember_acl(&mut self, entry: &Entry) {
-        if self.with_acl {
-            if *self.last_acl != *entry.acl {
-                self.last_acl = entry.acl.as_slice().into();
-            }
-            self.acls.insert(entry.path.clone(), (self.last_acl.clone(), entry.stat));
-        }
-    }
-
-    /// Notes the stat of an old value. The next cut is not older than it.
-    fn note(&mut self, stat: &Stat) {
-        self.zxid = self.zxid.max(stat.mzxid).max(stat.pzxid);
+        self.known.acls.remember(entry);
     }
 
     /// Whether a child of `path` was created or deleted without an event, between its stat `old` in the last
@@ -245,12 +372,12 @@ impl Tracker {
         let mut slow_shrinks = 0;
         for _ in 0..self.max_rounds {
             let events = std::mem::take(&mut self.events.lock().paths);
-            self.forget_acls(&events);
-            // They stay marked until they are read, so that an error loses none.
-            self.marked.extend(events.into_keys());
+            self.known.mark_changed(events);
             self.check_events()?;
-            let dirty: Vec<_> = self.marked.union(&hot.nodes).cloned().collect();
-            let is_shrinking = self.marked.len() > CHUNK_PATHS && dirty.len() < last_shrunk / 2;
+            let dirty: Vec<_> = self.known.marked.union(&hot.nodes).cloned().collect();
+            // A small multi-read is short, so few paths are late. Shrinking continues while it halves the set.
+            let is_shrinking =
+                self.known.marked.len() > CHUNK_PATHS && dirty.len() < last_shrunk / 2;
             if is_shrinking || !self.fits_one_request(conn, &dirty).await? {
                 last_shrunk = dirty.len();
                 hot = HotPaths::new(&self.full);
@@ -264,19 +391,18 @@ impl Tracker {
             }
             self.busy = self.round(conn, dirty, &mut hot).await?;
             if self.busy.is_empty() {
-                self.acls = HashMap::new();
-                self.bytes = 0;
-                return Ok(Changes { zxid: self.zxid, nodes: std::mem::take(&mut self.nodes) });
+                return Ok(self.known.take_cut());
             }
         }
         Err(self.too_fast(&self.busy))
     }
 
-    /// Forgets the ACLs of the nodes that `events` may have replaced.
-    fn forget_acls(&mut self, events: &BTreeMap<ZkPath, Counts>) {
-        for (path, _) in events.iter().filter(|(_, counts)| counts.created > 0) {
-            self.acls.remove(path);
+    /// Fails with `Contended` if the values need too much memory.
+    fn check_size(&self) -> Result<(), Error> {
+        if self.known.is_too_large() {
+            return Err(self.contended("too much data changed while the tree was read"));
         }
+        Ok(())
     }
 
     /// Takes `requests` requests for `paths` from the budget, or fails.
@@ -309,8 +435,8 @@ impl Tracker {
     /// Returns the last known data sizes of `paths` in any order, without a few unknown ones.
     async fn sizes(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<usize>, Error> {
         let mut sizes: Vec<_> =
-            paths.iter().filter_map(|path| self.nodes.get(path).map(size)).collect();
-        let unknown = paths.iter().filter(|path| !self.nodes.contains_key(*path));
+            paths.iter().filter_map(|path| self.known.values.get(path).map(size)).collect();
+        let unknown = paths.iter().filter(|path| !self.known.values.contains_key(*path));
         let reads: Vec<_> = unknown.cloned().map(Read::Exists).collect();
         if reads.len() <= MAX_UNKNOWN_SIZES {
             return Ok(sizes);
@@ -337,193 +463,128 @@ impl Tracker {
         self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;
         let values = get_all(conn, paths).await.into_iter().map(value).collect();
-        self.with_acls(values, acls).await
+        with_acls(values, acls).await
     }
 
     /// Reads the marked paths one chunk after another. Each is clean then, until its next event.
     async fn shrink(&mut self, conn: &dyn Conn) -> Result<(), Error> {
-        let paths: Vec<_> = self.marked.iter().cloned().collect();
+        let paths: Vec<_> = self.known.marked.iter().cloned().collect();
         for paths in paths.chunks(CHUNK_PATHS) {
             let largest = self.sizes(conn, paths).await?.into_iter().max().unwrap_or(0);
-            for chunk in paths.chunks((MAX_REPLY_BYTES / 2 / largest.max(1)).max(1)) {
+            for chunk in paths.chunks(nodes_that_fit(largest)) {
                 for (path, value) in chunk.iter().zip(self.read(conn, chunk).await?) {
-                    self.store(path, value)?;
+                    self.known.store(path, value);
+                    self.check_size()?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Makes `value` the old value of `path`. Without a value, the path stays dirty.
-    fn store(&mut self, path: &ZkPath, value: Option<Value>) -> Result<(), Error> {
-        let Some(value) = value else {
-            self.mark(path.clone());
-            return Ok(());
-        };
-        if let Ok(Some(entry)) = &value {
-            self.note(&entry.stat);
-            self.remember_acl(entry);
-        }
-        self.marked.remove(path);
-        self.bytes += size(&value);
-        self.bytes -= self.nodes.insert(path.clone(), value).as_ref().map_or(0, size);
-        if self.bytes > MAX_CHANGED_BYTES || self.nodes.len() > MAX_CHANGED_PATHS {
-            return Err(self.contended("too much data changed while the tree was read"));
-        }
-        Ok(())
-    }
-
-    /// Runs one round. Returns the paths whose values at the cut are unknown.
+    /// Runs one round for the sorted paths `dirty`. Returns the paths whose values at the cut are unknown.
     async fn round(
         &mut self,
         conn: &dyn Conn,
         dirty: Vec<ZkPath>,
         hot: &mut HotPaths,
     ) -> Result<Vec<ZkPath>, Error> {
-        // A large multi-read counts as several requests, because it costs the server as much.
-        let repeated_acls = if self.with_acl { hot.replaced.len() } else { 0 };
-        self.spend(dirty.len().div_ceil(CHUNK_PATHS) + repeated_acls, &dirty)?;
-        let acls = self.request_acls(conn, &dirty)?;
-        let request_again = async {
-            let not_requested = || Pending::ready(Err(ErrorKind::NoNode.into()));
-            let request =
-                |path| if hot.replaced.contains(path) { conn.acl(path) } else { not_requested() };
-            dirty.iter().filter(|_| self.with_acl).map(request).collect()
-        };
-        let (read, later_acls) =
-            join(read_atomically(conn, &dirty, &hot.listed), request_again).await;
-        let (values, lists) = read?;
-        let mut early = self.events.lock().paths.clone();
-        let is_dirty = |path: &ZkPath| dirty.binary_search(path).is_ok();
-        // A deletion leaves its zxid only in the parent. Without the parent, the cut might precede it.
-        let mut unknown = Vec::new();
-        for (path, _) in early.iter().filter(|(path, counts)| counts.deleted > 0 && is_dirty(path))
-        {
-            unknown.extend(path.parent().filter(|it| self.scope.contains(it) && !is_dirty(it)));
-        }
-        // A create in a full directory leaves its zxid only in the child. Without a list, the cut might precede it.
-        let read = values.iter().flatten().flatten();
-        let full: BTreeSet<_> =
-            read.filter(|it| is_full(&it.stat)).map(|it| it.path.clone()).collect();
-        for (path, _) in early.iter().filter(|(_, counts)| counts.created > 0) {
-            let unlisted = path.parent().filter(|it| full.contains(it) && !lists.contains_key(it));
-            hot.listed.extend(unlisted.clone());
-            unknown.extend(unlisted);
-        }
-        early.retain(|path, _| !is_dirty(path));
-        let late: Vec<_> = early.keys().cloned().collect();
-        self.forget_acls(&early);
-        let late_values = self.read(conn, &late).await?;
-        let counts: Vec<_> = {
-            let events = self.events.lock();
-            late.iter().map(|path| events.paths.get(path).copied().unwrap_or_default()).collect()
-        };
-
-        let mut verdicts = HashMap::new();
-        let later = self.with_acls(values.clone(), later_acls).await?;
-        let values = self.with_acls(values, acls).await?.into_iter().zip(later);
-        for (path, value) in dirty.iter().zip(values.map(|(value, later)| value.or(later))) {
-            let verdict = match &value {
-                Some(Ok(None)) => {
-                    hot.nodes.remove(path);
-                    hot.listed.remove(path);
-                    hot.replaced.remove(path);
-                    Verdict::Absent
-                }
-                Some(_) => Verdict::Read,
-                None => {
-                    hot.replaced.insert(path.clone());
-                    unknown.push(path.clone());
-                    Verdict::Unknown
-                }
-            };
-            verdicts.insert(path.clone(), verdict);
-            self.store(path, value)?;
-        }
+        let (atomic, acls) = self.read_dirty(conn, &dirty, hot).await?;
+        // Events precede replies, so these include all changes up to the multi-read. Nothing else is awaited before
+        // the late read: the longer that waits, the more paths change twice.
+        let events = self.events.lock().paths.clone();
+        let late = self.read_late(conn, &dirty, &events).await?;
+        let values = acls.add_to(&atomic.values).await?;
         self.check_events()?;
-        for (value, counts) in late_values.iter().zip(&counts) {
-            // This very node existed at the multi-read, even if no stat in it shows its creation.
-            if let Some(Ok(Some(entry))) = value
-                && counts.deleted == 0
-                && is_listed(&lists, &entry.path) == Some(true)
-            {
-                self.zxid = self.zxid.max(entry.stat.czxid);
-            }
+
+        let mut round = Round::new(&self.scope, &atomic, &mut self.known, hot);
+        round.find_hidden_zxids(&dirty, &events);
+        for (path, value) in dirty.into_iter().zip(values) {
+            round.accept_dirty(path, value);
         }
-        // Parents sort before their children.
-        for (((path, early), counts), value) in early.into_iter().zip(counts).zip(late_values) {
-            let parent = path.parent().unwrap_or_else(ZkPath::root);
-            let late = LatePath {
-                value: value.as_ref(),
-                counts,
-                was_deleted_before_read: early.deleted > 0 && early == counts,
-                parent: verdicts.get(&parent).copied(),
-                is_listed: is_listed(&lists, &path),
-            };
-            let verdict = late.verdict(self.zxid);
-            match verdict {
-                Verdict::New => self.store(&path, value)?,
-                Verdict::Absent => self.store(&path, Some(Ok(None)))?,
-                Verdict::Old | Verdict::Read => {}
-                Verdict::Unknown => {
-                    match &value {
-                        Some(Ok(Some(entry))) if is_full(&entry.stat) => {
-                            hot.listed.extend([path.clone()])
-                        }
-                        None => drop(self.acls.remove(&path)),
-                        _ => {}
-                    }
-                    if counts.created > 0 && counts.deleted > 0 {
-                        hot.replaced.insert(path.clone());
-                    }
-                    if counts.deleted > 0 && self.scope.contains(&parent) {
-                        hot.listed.insert(parent.clone());
-                        hot.nodes.insert(parent);
-                    }
-                    unknown.push(path.clone());
-                }
-            }
-            verdicts.insert(path, verdict);
-        }
-        hot.nodes.extend(unknown.iter().cloned());
+        let unknown = round.decide_late(late);
+        self.check_size()?;
         Ok(unknown)
     }
 
-    /// Returns the ACLs of `paths`, and requests those that are not remembered.
-    fn request_acls(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<AclReply>, Error> {
-        if !self.with_acl {
-            return Ok(Vec::new());
-        }
-        self.spend(paths.iter().filter(|path| !self.acls.contains_key(*path)).count(), paths)?;
-        let request = |path: &ZkPath| match self.acls.get(path) {
-            Some((acl, stat)) => Pending::ready(Ok((acl.to_vec(), *stat))),
-            None => conn.acl(path),
-        };
-        Ok(paths.iter().map(request).collect())
+    /// Step 1: sends the multi-read between two sets of requests for ACLs, and awaits only the multi-read.
+    async fn read_dirty(
+        &mut self,
+        conn: &dyn Conn,
+        dirty: &[ZkPath],
+        hot: &HotPaths,
+    ) -> Result<(AtomicRead, SurroundingAcls), Error> {
+        let repeated_acls = if self.known.acls.is_enabled { hot.replaced.len() } else { 0 };
+        // A large multi-read counts as several requests, because it costs the server as much.
+        self.spend(dirty.len().div_ceil(CHUNK_PATHS) + repeated_acls, dirty)?;
+        let before = self.request_acls(conn, dirty)?;
+        let atomic = AtomicRead::send(conn, dirty, &hot.listed);
+        let after = self.known.acls.get_fresh(conn, dirty, &hot.replaced);
+        Ok((atomic.await?, SurroundingAcls { before, after }))
     }
 
-    /// Adds the ACLs to `values`. A node becomes `None` if its ACL belongs to another time than its data.
-    async fn with_acls(
-        &self,
-        values: Vec<Value>,
-        acls: Vec<AclReply>,
-    ) -> Result<Vec<Option<Value>>, Error> {
-        let (mut acls, mut joined) = (acls.into_iter(), Vec::new());
-        for value in values {
-            let acl = match acls.next() {
-                Some(reply) => Some(reply.await),
-                None => None,
-            };
-            joined.push(match (value, acl) {
-                (Err(err), _) | (_, Some(Err(err))) if !is_about_node(&err) => return Err(err),
-                (Ok(Some(entry)), Some(Ok((acl, stat)))) => is_same_acl_version(&stat, &entry.stat)
-                    .then(|| Ok(Some(Entry { acl, ..entry }))),
-                (Ok(Some(_)), Some(Err(_))) => None,
-                (value, _) => Some(value),
-            });
+    /// Step 2: reads the paths of `events` that were not in the multi-read. The result is sorted.
+    async fn read_late(
+        &mut self,
+        conn: &dyn Conn,
+        dirty: &[ZkPath],
+        events: &BTreeMap<ZkPath, Counts>,
+    ) -> Result<Vec<LateRead>, Error> {
+        let mut before = events.clone();
+        before.retain(|path, _| dirty.binary_search(path).is_err());
+        self.known.acls.forget_replaced(&before);
+        let paths: Vec<_> = before.keys().cloned().collect();
+        let values = self.read(conn, &paths).await?;
+        let events = self.events.lock();
+        let mut late = Vec::new();
+        for ((path, before), value) in before.into_iter().zip(values) {
+            let counts = events.paths.get(&path).copied().unwrap_or_default();
+            let was_deleted_before_read = before.deleted > 0 && before == counts;
+            late.push(LateRead { path, value, counts, was_deleted_before_read });
         }
-        Ok(joined)
+        Ok(late)
     }
+
+    /// Returns the ACLs of `paths`, and pays for those that are not remembered.
+    fn request_acls(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<AclReply>, Error> {
+        self.spend(self.known.acls.cost(paths), paths)?;
+        Ok(self.known.acls.get(conn, paths))
+    }
+}
+
+/// The ACLs of the dirty paths from before and after the multi-read, which cannot read ACLs itself.
+struct SurroundingAcls {
+    before: Vec<AclReply>,
+    after: Vec<AclReply>,
+}
+
+impl SurroundingAcls {
+    /// Gives each of `values` the ACL that belongs to its stat. A node becomes `None` if neither does.
+    async fn add_to(self, values: &[Value]) -> Result<Vec<Option<Value>>, Error> {
+        let after = with_acls(values.to_vec(), self.after).await?;
+        let before = with_acls(values.to_vec(), self.before).await?;
+        Ok(before.into_iter().zip(after).map(|(before, after)| before.or(after)).collect())
+    }
+}
+
+/// Adds the ACLs to `values`. A node becomes `None` if its ACL belongs to another time than its data.
+async fn with_acls(values: Vec<Value>, acls: Vec<AclReply>) -> Result<Vec<Option<Value>>, Error> {
+    let mut acls = acls.into_iter();
+    let mut joined = Vec::new();
+    for value in values {
+        let acl = match acls.next() {
+            Some(reply) => Some(reply.await),
+            None => None,
+        };
+        joined.push(match (value, acl) {
+            (Err(err), _) | (_, Some(Err(err))) if !is_about_node(&err) => return Err(err),
+            (Ok(Some(entry)), Some(Ok((acl, stat)))) => {
+                is_same_acl_version(&stat, &entry.stat).then(|| Ok(Some(Entry { acl, ..entry })))
+            }
+            (Ok(Some(_)), Some(Err(_))) => None,
+            (value, _) => Some(value),
+        });
+    }
+    Ok(joined)
 }
 
 type AclReply = Pending<(Vec<Acl>, Stat)>;
@@ -533,9 +594,9 @@ fn is_full(stat: &Stat) -> bool {
     stat.sequences_left() == 0
 }
 
-/// Whether `lists` have `path` among the children of its parent, if they have that parent.
-fn is_listed(lists: &HashMap<ZkPath, BTreeSet<String>>, path: &ZkPath) -> Option<bool> {
-    Some(lists.get(&path.parent()?)?.contains(path.name()))
+/// The zxid of the last change of a node's data or children.
+fn last_change(stat: &Stat) -> i64 {
+    stat.mzxid.max(stat.pzxid)
 }
 
 fn is_about_node(err: &Error) -> bool {
@@ -559,35 +620,174 @@ pub fn some_of(paths: &[ZkPath]) -> String {
     }
 }
 
-/// Reads the nodes `paths` and the children of `listed` in one request.
-async fn read_atomically(
-    conn: &dyn Conn,
-    paths: &[ZkPath],
-    listed: &BTreeSet<ZkPath>,
-) -> Result<(Vec<Value>, HashMap<ZkPath, BTreeSet<String>>), Error> {
-    let (mut values, mut lists) = (Vec::new(), HashMap::new());
-    let Some(first) = paths.first() else { return Ok((values, lists)) };
-    let gets = paths.iter().cloned().map(Read::Get);
-    let reads: Vec<_> = gets.chain(listed.iter().cloned().map(Read::Children)).collect();
-    let request = Request::new(Op::ReadMany(reads.clone()), first.clone());
-    let replies = match conn.call(Request { is_atomic: true, ..request }).await? {
-        Reply::Many(replies) if replies.len() == reads.len() => replies,
-        _ => return Err(Error::unexpected_reply(OPERATION, first)),
-    };
-    for (read, reply) in reads.into_iter().zip(replies) {
-        match (read, reply) {
-            (Read::Get(path), Ok(ReadReply::Node(node))) => {
-                values.push(Ok(Some(Entry::without_acl(path, node))));
+/// The result of the multi-read: nodes and lists of one moment.
+#[derive(Default)]
+struct AtomicRead {
+    /// The values of the dirty paths, in their order, without ACLs.
+    values: Vec<Value>,
+    lists: HashMap<ZkPath, BTreeSet<String>>,
+}
+
+impl AtomicRead {
+    /// Sends one request for the nodes `paths` and the children of `listed`.
+    fn send(conn: &dyn Conn, paths: &[ZkPath], listed: &BTreeSet<ZkPath>) -> Pending<Self> {
+        let Some(first) = paths.first().cloned() else {
+            return Pending::ready(Ok(Self::default()));
+        };
+        let gets = paths.iter().cloned().map(Read::Get);
+        let reads: Vec<_> = gets.chain(listed.iter().cloned().map(Read::Children)).collect();
+        let request = Request::new(Op::ReadMany(reads.clone()), first.clone());
+        conn.call(Request { is_atomic: true, ..request }).and_then(move |reply| match reply {
+            Reply::Many(replies) if replies.len() == reads.len() => Self::parse(reads, replies),
+            _ => Err(Error::unexpected_reply(OPERATION, first)),
+        })
+    }
+
+    fn parse(reads: Vec<Read>, replies: Vec<Result<ReadReply, Error>>) -> Result<Self, Error> {
+        let mut found = Self::default();
+        for (read, reply) in reads.into_iter().zip(replies) {
+            match (read, reply) {
+                (Read::Get(path), Ok(ReadReply::Node(node))) => {
+                    found.values.push(Ok(Some(Entry::without_acl(path, node))));
+                }
+                (Read::Get(_), Err(err)) => found.values.push(value(Err(err))),
+                (Read::Children(path), Ok(ReadReply::Children(names))) => {
+                    found.lists.insert(path, names.into_iter().collect());
+                }
+                (Read::Children(_), Err(_)) => {}
+                (read, _) => return Err(Error::unexpected_reply(OPERATION, read.path())),
             }
-            (Read::Get(_), Err(err)) => values.push(value(Err(err))),
-            (Read::Children(path), Ok(ReadReply::Children(names))) => {
-                lists.insert(path, names.into_iter().collect());
+        }
+        Ok(found)
+    }
+
+    /// Whether `path` is among the children of its parent, if that parent was listed.
+    fn is_listed(&self, path: &ZkPath) -> Option<bool> {
+        Some(self.lists.get(&path.parent()?)?.contains(path.name()))
+    }
+
+    /// Returns the full directories that were read, but not listed.
+    fn unlisted_full_directories(&self) -> BTreeSet<&ZkPath> {
+        let full = self.values.iter().flatten().flatten().filter(|entry| is_full(&entry.stat));
+        full.map(|entry| &entry.path).filter(|path| !self.lists.contains_key(*path)).collect()
+    }
+}
+
+/// Turns the reads of one round into old values, and into hot paths for the next round.
+///
+/// The dirty values fix the zxid of the cut. So they are accepted before any late path is compared with it.
+struct Round<'a> {
+    scope: &'a Scope,
+    atomic: &'a AtomicRead,
+    known: &'a mut KnownNodes,
+    hot: &'a mut HotPaths,
+    /// The verdicts so far. The verdict of a parent can decide about its children.
+    verdicts: HashMap<ZkPath, Verdict>,
+    /// The paths that keep this round from being a cut.
+    unknown: Vec<ZkPath>,
+}
+
+impl<'a> Round<'a> {
+    fn new(
+        scope: &'a Scope,
+        atomic: &'a AtomicRead,
+        known: &'a mut KnownNodes,
+        hot: &'a mut HotPaths,
+    ) -> Self {
+        Round { scope, atomic, known, hot, verdicts: HashMap::new(), unknown: Vec::new() }
+    }
+
+    /// Finds changes whose effect the multi-read may show without their zxid. The cut might then precede a change
+    /// that it contains.
+    fn find_hidden_zxids(&mut self, dirty: &[ZkPath], events: &BTreeMap<ZkPath, Counts>) {
+        let is_dirty = |path: &ZkPath| dirty.binary_search(path).is_ok();
+        let unlisted = self.atomic.unlisted_full_directories();
+        for (path, counts) in events {
+            let Some(parent) = path.parent() else { continue };
+            // A deletion leaves its zxid only in the parent.
+            if counts.deleted > 0
+                && is_dirty(path)
+                && self.scope.contains(&parent)
+                && !is_dirty(&parent)
+            {
+                self.unknown.push(parent.clone());
             }
-            (Read::Children(_), Err(_)) => {}
-            (read, _) => return Err(Error::unexpected_reply(OPERATION, read.path())),
+            // A create in a full directory leaves its zxid only in the child.
+            if counts.created > 0 && unlisted.contains(&parent) {
+                self.hot.list(parent.clone());
+                self.unknown.push(parent);
+            }
         }
     }
-    Ok((values, lists))
+
+    /// Takes the `value` of `path` from the multi-read. It is `None` if no ACL fits it.
+    fn accept_dirty(&mut self, path: ZkPath, value: Option<Value>) {
+        let verdict = match &value {
+            Some(Ok(None)) => {
+                self.hot.forget(&path);
+                Verdict::Absent
+            }
+            Some(_) => Verdict::Read,
+            None => {
+                self.hot.replaced.insert(path.clone());
+                self.unknown.push(path.clone());
+                Verdict::Unknown
+            }
+        };
+        self.known.store(&path, value);
+        self.verdicts.insert(path, verdict);
+    }
+
+    /// Decides about the `late` paths, in which parents come first. Returns all paths that stay unknown.
+    fn decide_late(mut self, late: Vec<LateRead>) -> Vec<ZkPath> {
+        for read in &late {
+            // This very node existed at the multi-read, even if no stat in it shows its creation.
+            if let Some(Ok(Some(entry))) = &read.value
+                && read.counts.deleted == 0
+                && self.atomic.is_listed(&read.path) == Some(true)
+            {
+                self.known.include(entry.stat.czxid);
+            }
+        }
+        // The zxid is final now: a new value is stored only if it is not after the cut.
+        for read in late {
+            let parent = read.path.parent().unwrap_or_else(ZkPath::root);
+            let late = LatePath {
+                read: &read,
+                parent: self.verdicts.get(&parent).copied(),
+                is_listed: self.atomic.is_listed(&read.path),
+            };
+            let verdict = late.verdict(self.known.zxid);
+            match verdict {
+                Verdict::New => self.known.store(&read.path, read.value),
+                Verdict::Absent => self.known.store(&read.path, Some(Ok(None))),
+                Verdict::Old | Verdict::Read => {}
+                Verdict::Unknown => self.postpone(&read, parent),
+            }
+            self.verdicts.insert(read.path, verdict);
+        }
+        self.hot.nodes.extend(self.unknown.iter().cloned());
+        self.unknown
+    }
+
+    /// Step 3: makes later rounds read what was missing for a verdict about `read`.
+    fn postpone(&mut self, read: &LateRead, parent: ZkPath) {
+        let LateRead { path, value, counts, .. } = read;
+        match value {
+            Some(Ok(Some(entry))) if is_full(&entry.stat) => self.hot.list(path.clone()),
+            // The remembered ACL did not fit.
+            None => self.known.acls.forget(path),
+            _ => {}
+        }
+        if counts.created > 0 && counts.deleted > 0 {
+            self.hot.replaced.insert(path.clone());
+        }
+        // The next short-lived child will have another name. A list decides about that one, too.
+        if counts.deleted > 0 && self.scope.contains(&parent) {
+            self.hot.list(parent);
+        }
+        self.unknown.push(path.clone());
+    }
 }
 
 /// Which value a path had at the cut.
@@ -603,14 +803,20 @@ enum Verdict {
     Unknown,
 }
 
-/// What is known about a late path.
-struct LatePath<'a> {
-    /// What was read after the multi-read.
-    value: Option<&'a Value>,
+/// The read of a late path.
+struct LateRead {
+    path: ZkPath,
+    /// What was read after the multi-read; `None` if its ACL did not fit.
+    value: Option<Value>,
     /// Its events, from the time of its old value until after that read.
     counts: Counts,
     /// Whether it was deleted before the late paths were read, and has had no event since.
     was_deleted_before_read: bool,
+}
+
+/// All that is known about a late path.
+struct LatePath<'a> {
+    read: &'a LateRead,
     parent: Option<Verdict>,
     /// Whether the multi-read has it among the children of its parent, if it lists them.
     is_listed: Option<bool>,
@@ -618,21 +824,24 @@ struct LatePath<'a> {
 
 impl LatePath<'_> {
     fn verdict(&self, cut: i64) -> Verdict {
-        let Counts { created, deleted, set, children } = self.counts;
+        let Counts { created, deleted, set, children } = self.read.counts;
         // The multi-read may be later than the cut, but the nodes in it have not changed in between.
         if self.parent == Some(Verdict::Absent) || self.is_listed == Some(false) {
             return Verdict::Absent;
         }
-        match self.value {
+        match &self.read.value {
+            // An unreadable node has no zxids. The caller learns that it is unreadable.
             Some(Err(_)) => Verdict::New,
             Some(Ok(Some(Entry { stat, .. }))) => {
                 // A single change after the cut leaves no room for one before it.
                 let is_after_cut = |events, zxid| events == 0 || (events == 1 && zxid > cut);
                 if children > 0 && is_full(stat) {
+                    // Its `pzxid` does not date the creates.
                     Verdict::Unknown
-                } else if stat.mzxid.max(stat.pzxid) <= cut {
+                } else if last_change(stat) <= cut {
                     Verdict::New
                 } else if deleted > 0 {
+                    // An earlier node of this name may have existed at the cut.
                     Verdict::Unknown
                 } else if stat.czxid > cut {
                     Verdict::Absent
@@ -645,9 +854,13 @@ impl LatePath<'_> {
                     Verdict::Unknown
                 }
             }
-            Some(Ok(None)) if self.parent == Some(Verdict::New) && self.was_deleted_before_read => {
+            // The parent shows the deletion, and has not changed since the cut.
+            Some(Ok(None))
+                if self.parent == Some(Verdict::New) && self.read.was_deleted_before_read =>
+            {
                 Verdict::Absent
             }
+            // Its only change is a deletion, which the list or the parent places after the cut.
             Some(Ok(None))
                 if (created, deleted, set, children) == (0, 1, 0, 0)
                     && (self.is_listed == Some(true) || self.parent == Some(Verdict::Old)) =>
@@ -655,6 +868,122 @@ impl LatePath<'_> {
                 Verdict::Old
             }
             _ => Verdict::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Node;
+
+    const NONE: Counts = Counts { created: 0, deleted: 0, set: 0, children: 0 };
+    const SET: Counts = Counts { set: 1, ..NONE };
+    const CREATED: Counts = Counts { created: 1, ..NONE };
+    const DELETED: Counts = Counts { deleted: 1, ..NONE };
+
+    fn path(text: &str) -> ZkPath {
+        ZkPath::new(text).unwrap()
+    }
+
+    fn node(at: &str, czxid: i64, mzxid: i64) -> Value {
+        let stat = Stat { czxid, mzxid, pzxid: czxid, ..Stat::default() };
+        Ok(Some(Entry::without_acl(path(at), Node { data: "abc".into(), stat })))
+    }
+
+    fn late(at: &str, value: Value, counts: Counts) -> LateRead {
+        LateRead { path: path(at), value: Some(value), counts, was_deleted_before_read: false }
+    }
+
+    struct Outcome {
+        known: KnownNodes,
+        hot: HotPaths,
+        unknown: Vec<ZkPath>,
+    }
+
+    /// Runs a round in which only `/d` is dirty. It has `value`, and the events `counts` during the multi-read.
+    fn round(value: Value, counts: Counts, list: Option<&[&str]>, late: Vec<LateRead>) -> Outcome {
+        let scope = Scope { roots: vec![ZkPath::root()], excluded: Vec::new() };
+        let mut atomic = AtomicRead { values: vec![value.clone()], ..AtomicRead::default() };
+        if let Some(names) = list {
+            atomic.lists.insert(path("/d"), names.iter().map(ToString::to_string).collect());
+        }
+        let mut events = BTreeMap::from([(path("/d"), counts)]);
+        events.extend(late.iter().map(|read| (read.path.clone(), read.counts)));
+        let mut known = KnownNodes::default();
+        let mut hot = HotPaths::new(&BTreeSet::new());
+        let mut round = Round::new(&scope, &atomic, &mut known, &mut hot);
+        round.find_hidden_zxids(&[path("/d")], &events);
+        round.accept_dirty(path("/d"), Some(value));
+        let unknown = round.decide_late(late);
+        Outcome { known, hot, unknown }
+    }
+
+    #[test]
+    fn zxids_and_events_place_a_late_change_before_or_after_the_cut() {
+        for (value, counts, expected) in [
+            (node("/a", 1, 10), SET, Verdict::New),
+            (node("/a", 1, 11), SET, Verdict::Old),
+            (node("/a", 1, 11), Counts { set: 2, ..NONE }, Verdict::Unknown),
+            (node("/a", 11, 11), CREATED, Verdict::Absent),
+            (node("/a", 9, 11), Counts { set: 1, ..CREATED }, Verdict::Unknown),
+            (node("/a", 11, 11), Counts { deleted: 1, ..CREATED }, Verdict::Unknown),
+            (Ok(None), DELETED, Verdict::Unknown),
+        ] {
+            let read = late("/a", value, counts);
+            let late = LatePath { read: &read, parent: None, is_listed: None };
+            assert_eq!(late.verdict(10), expected, "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn a_late_deletion_is_decided_by_a_list_in_the_next_round() {
+        let run =
+            |list| round(node("/d", 1, 10), NONE, list, vec![late("/d/a", Ok(None), DELETED)]);
+        let first = run(None);
+        assert_eq!(first.unknown, ["/d/a"]);
+        assert!(first.hot.listed.contains(&path("/d")));
+        let before_cut = run(Some(&[]));
+        assert!(matches!(before_cut.known.values[&path("/d/a")], Ok(None)));
+        let after_cut = run(Some(&["a"]));
+        assert!(after_cut.unknown.is_empty());
+        assert!(!after_cut.known.values.contains_key(&path("/d/a")));
+    }
+
+    #[test]
+    fn a_deletion_during_the_multi_read_needs_the_parent() {
+        let outcome = round(Ok(None), DELETED, None, Vec::new());
+        assert_eq!(outcome.unknown, ["/"]);
+        assert_eq!(outcome.hot.nodes, BTreeSet::from([ZkPath::root()]));
+    }
+
+    #[test]
+    fn a_listed_create_moves_the_cut_before_any_verdict() {
+        let reads =
+            vec![late("/a", node("/a", 1, 11), SET), late("/d/b", node("/d/b", 12, 12), CREATED)];
+        let cut = round(node("/d", 1, 10), NONE, Some(&["b"]), reads).known.take_cut();
+        assert_eq!(cut.zxid, 12);
+        assert_eq!(cut.nodes.into_keys().collect::<Vec<_>>(), ["/a", "/d", "/d/b"]);
+    }
+
+    #[test]
+    fn a_path_is_dirty_until_it_has_a_value_and_its_data_counts_once() {
+        let mut known = KnownNodes::default();
+        known.store(&path("/a"), Some(node("/a", 1, 2)));
+        known.store(&path("/a"), None);
+        assert!(known.marked.contains(&path("/a")));
+        known.store(&path("/a"), Some(node("/a", 1, 3)));
+        assert!(known.marked.is_empty());
+        assert_eq!(known.bytes, 3);
+    }
+
+    #[test]
+    fn an_acl_is_read_again_after_a_create_but_not_after_a_set() {
+        let mut acls = AclCache { is_enabled: true, ..AclCache::default() };
+        acls.remember(&node("/a", 1, 1).unwrap().unwrap());
+        for (counts, requests) in [(SET, 0), (CREATED, 1)] {
+            acls.forget_replaced(&BTreeMap::from([(path("/a"), counts)]));
+            assert_eq!(acls.cost(&[path("/a")]), requests);
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use futures::future::{self, join};
-use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 
 use super::keeper::{Counters, check_counters};
 use super::origin::{Origin, Reserved};
@@ -268,7 +268,7 @@ pub fn diff<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
     aspects: Aspects,
-) -> BoxStream<'a, Result<Pair, Error>> {
+) -> impl Stream<Item = Result<Pair, Error>> + Send + Unpin + 'a {
     let aspects = aspects.common(source, target);
     pairs(source, target, aspects)
         .try_filter_map(move |pair| future::ok(pair.into_difference(aspects)))
@@ -303,7 +303,7 @@ pub fn pairs<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
     aspects: Aspects,
-) -> BoxStream<'a, Result<Pair, Error>> {
+) -> impl Stream<Item = Result<Pair, Error>> + Send + Unpin + 'a {
     stream::once(open_pairs(source, target, aspects)).try_flatten().boxed()
 }
 
@@ -324,7 +324,7 @@ fn refuse_reserved(entries: Entries<'_>, reserved: Vec<ZkPath>) -> Entries<'_> {
         }
         entry => entry,
     };
-    entries.map(check).boxed()
+    Entries::new(entries.map(check))
 }
 
 async fn open_pairs<'a>(
@@ -362,7 +362,7 @@ async fn open_pairs<'a>(
         });
     let merge = Merge {
         source: MergeSide { entries: source.fuse(), to_target: Some(to_target), head: None },
-        target: MergeSide { entries: target.boxed().fuse(), to_target: None, head: None },
+        target: MergeSide { entries: Entries::new(target).fuse(), to_target: None, head: None },
         unreadable: None,
         counters,
         only_data,

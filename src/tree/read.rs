@@ -1,29 +1,214 @@
-//! Sends any number of reads in pipelined batches, for `walk` and live views.
+//! Reads many nodes: `BatchReader` pipelines a list of reads, and `LevelWalk` follows a tree with it.
+//!
+//! A batch is one `read_many`, and has one deadline. The connection may split it into smaller multi-reads.
 
-use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use std::vec;
 
-use super::{MAX_IN_FLIGHT, READS_PER_REQUEST};
-use crate::conn::{Conn, ConnExt as _};
+use futures::future::BoxFuture;
+use futures::stream::{FuturesOrdered, StreamExt as _};
+
+use super::MAX_IN_FLIGHT;
+use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{Error, Read, ReadReply, ZkPath};
+
+/// The number of nodes whose data one multi-read returns.
+pub const NODES_PER_REQUEST: usize = 32;
+
+/// How many bytes of data may be requested at once. A slow network must deliver them within one deadline.
+pub(super) const MAX_PENDING_BYTES: usize = 4 << 20;
+
+/// Returns how many nodes of `size` bytes may be requested at once; at least one.
+pub(super) fn nodes_that_fit(size: usize) -> usize {
+    (MAX_PENDING_BYTES / size.max(1)).max(1)
+}
+
+/// How much a [`BatchReader`] requests at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Window {
+    /// The most reads in one batch.
+    pub reads: usize,
+    /// The most batches that are sent and not yet returned to the caller.
+    pub batches: usize,
+}
+
+impl Window {
+    /// For any number of reads. The connection adapts its multi-reads to the replies.
+    pub(crate) const BULK: Window = Window { reads: 1000, batches: MAX_IN_FLIGHT };
+
+    /// For a caller that limits the number of nodes itself.
+    pub(crate) const ONE_ROUND_TRIP: Window =
+        Window { reads: NODES_PER_REQUEST, batches: usize::MAX };
+
+    /// Returns the window for more data, after `nodes` nodes with `bytes` in total. It is small before the first node.
+    pub fn for_data(nodes: usize, bytes: usize) -> Window {
+        let Some(average) = bytes.checked_div(nodes) else {
+            return Window { reads: NODES_PER_REQUEST, batches: 2 };
+        };
+        let fit = nodes_that_fit(average + 1);
+        Window {
+            reads: fit.min(NODES_PER_REQUEST),
+            batches: (fit / NODES_PER_REQUEST).clamp(1, 128),
+        }
+    }
+}
+
+type Replies = Vec<Result<ReadReply, Error>>;
 
 /// The path of a read, and its reply.
 type PathReply = (ZkPath, Result<ReadReply, Error>);
 
-/// Returns the replies to `reads`, in order. An outer error means that a whole batch has failed.
-pub(crate) fn read(conn: &dyn Conn, reads: Vec<Read>) -> BoxStream<'_, Result<PathReply, Error>> {
-    // `chunks` allocates the whole batch in advance, and rejects a size of 0.
-    let batch_size = reads.len().clamp(1, READS_PER_REQUEST);
-    stream::iter(reads)
-        .chunks(batch_size)
-        .map(move |batch| read_batch(conn, batch))
-        .buffered(MAX_IN_FLIGHT)
-        .map_ok(|replies| stream::iter(replies).map(Ok))
-        .try_flatten()
-        .boxed()
+/// The result of one `read_many`.
+#[derive(Debug)]
+pub struct ReadBatch {
+    /// The paths of its reads.
+    pub paths: Vec<ZkPath>,
+    /// Their replies, or the error of the whole batch.
+    pub replies: Result<Replies, Error>,
 }
 
-async fn read_batch(conn: &dyn Conn, reads: Vec<Read>) -> Result<Vec<PathReply>, Error> {
-    let paths: Vec<ZkPath> = reads.iter().map(|read| read.path().clone()).collect();
-    let replies = conn.read_many(reads).await?;
-    Ok(paths.into_iter().zip(replies).collect())
+impl ReadBatch {
+    /// Returns each path with its reply. If the whole batch has failed, each path gets that error.
+    pub fn into_replies(self) -> impl Iterator<Item = PathReply> {
+        let for_each_path =
+            |err: Error| self.paths.iter().map(|path| Err(err.clone().at(path))).collect();
+        let replies = self.replies.unwrap_or_else(for_each_path);
+        self.paths.into_iter().zip(replies)
+    }
+}
+
+/// Sends reads in pipelined batches, and returns their replies in order. Dropping it cancels the rest.
+pub struct BatchReader<'a> {
+    send: Box<dyn Fn(Vec<Read>) -> Pending<Replies> + Send + 'a>,
+    window: Window,
+    unsent: vec::IntoIter<Read>,
+    /// All are polled together, because a connection sends the later parts of a batch only while it is polled.
+    pending: FuturesOrdered<BoxFuture<'static, ReadBatch>>,
+}
+
+impl<'a> BatchReader<'a> {
+    /// Returns a reader of `reads`. Nothing is sent yet.
+    pub fn new(conn: &'a dyn Conn, reads: Vec<Read>, window: Window) -> Self {
+        Self::with_sender(|batch| conn.read_many(batch), reads, window)
+    }
+
+    /// Like [`new`](Self::new), with `send` in place of `read_many`.
+    pub fn with_sender(
+        send: impl Fn(Vec<Read>) -> Pending<Replies> + Send + 'a,
+        reads: Vec<Read>,
+        window: Window,
+    ) -> Self {
+        BatchReader {
+            send: Box::new(send),
+            window,
+            unsent: reads.into_iter(),
+            pending: FuturesOrdered::new(),
+        }
+    }
+
+    /// Changes the window for the batches that are not sent yet.
+    pub fn set_window(&mut self, window: Window) {
+        self.window = window;
+    }
+
+    /// Fills the window, and waits for the oldest batch. Dropping the future loses no batch.
+    pub async fn next(&mut self) -> Option<ReadBatch> {
+        while self.pending.len() < self.window.batches.max(1) && self.unsent.len() > 0 {
+            let reads: Vec<Read> = self.unsent.by_ref().take(self.window.reads.max(1)).collect();
+            let paths = reads.iter().map(|read| read.path().clone()).collect();
+            let replies = (self.send)(reads);
+            self.pending
+                .push_back(Box::pin(async move { ReadBatch { paths, replies: replies.await } }));
+        }
+        self.pending.next().await
+    }
+
+    /// Returns all replies, or the error of the first batch that fails as a whole.
+    pub(crate) async fn read_to_end(mut self) -> Result<Replies, Error> {
+        let mut replies = Vec::with_capacity(self.unsent.len());
+        while let Some(batch) = self.next().await {
+            replies.extend(batch.replies?);
+        }
+        Ok(replies)
+    }
+}
+
+/// Reads a tree one level after the other. The caller adds the reads that each reply calls for.
+///
+/// It needs the fewest round trips, but memory for the paths of a whole level. `scan` goes depth first instead.
+pub(crate) struct LevelWalk<'a> {
+    level: BatchReader<'a>,
+    /// The rest of the last batch.
+    ready: vec::IntoIter<PathReply>,
+    next_level: Vec<Read>,
+}
+
+impl<'a> LevelWalk<'a> {
+    pub(crate) fn new(conn: &'a dyn Conn, first_level: impl IntoIterator<Item = Read>) -> Self {
+        LevelWalk {
+            level: BatchReader::new(conn, first_level.into_iter().collect(), Window::BULK),
+            ready: Vec::new().into_iter(),
+            next_level: Vec::new(),
+        }
+    }
+
+    /// Adds `reads` to the next level.
+    pub(crate) fn add(&mut self, reads: impl IntoIterator<Item = Read>) {
+        self.next_level.extend(reads);
+    }
+
+    /// Returns the next reply; `None` if no read is left. An outer error means that a whole batch has failed.
+    pub(crate) async fn next(&mut self) -> Result<Option<PathReply>, Error> {
+        loop {
+            if let Some(reply) = self.ready.next() {
+                return Ok(Some(reply));
+            }
+            match self.level.next().await {
+                Some(ReadBatch { replies: Err(err), .. }) => return Err(err),
+                Some(batch) => self.ready = batch.into_replies().collect::<Vec<_>>().into_iter(),
+                None if self.next_level.is_empty() => return Ok(None),
+                None => self.level.unsent = std::mem::take(&mut self.next_level).into_iter(),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::ErrorKind;
+    use crate::spy::{Spy, refuse};
+
+    fn reads(count: usize) -> Vec<Read> {
+        (0..count).map(|n| Read::Exists(ZkPath::root().child(&n.to_string()))).collect()
+    }
+
+    #[tokio::test]
+    async fn a_reader_is_at_most_one_window_ahead_of_its_caller() {
+        let spy = Spy::new(MemoryConn::new());
+        let mut reader = BatchReader::new(&spy, reads(9), Window { reads: 2, batches: 2 });
+        assert_eq!(reader.next().await.unwrap().paths, ["/0", "/1"]);
+        assert_eq!(spy.take(), ["read_many(2) /0", "read_many(2) /2"]);
+        reader.set_window(Window { reads: 3, batches: 2 });
+        assert_eq!(reader.next().await.unwrap().paths, ["/2", "/3"]);
+        assert_eq!(spy.take(), ["read_many(3) /4"]);
+        assert_eq!(reader.read_to_end().await.unwrap().len(), 5);
+    }
+
+    #[tokio::test]
+    async fn a_failed_batch_fails_each_of_its_paths_and_ends_a_walk() {
+        let spy =
+            Spy::meddling(MemoryConn::new(), |request, _| refuse(request, ErrorKind::NotSent));
+        let batch = BatchReader::new(&spy, reads(2), Window::BULK).next().await.unwrap();
+        let errors: Vec<_> = batch.into_replies().map(|(_, reply)| reply.unwrap_err()).collect();
+        assert_eq!(errors.iter().map(Error::path).collect::<Vec<_>>(), ["/0", "/1"]);
+        assert!(LevelWalk::new(&spy, reads(2)).next().await.is_err());
+    }
+
+    #[test]
+    fn the_window_for_data_shrinks_as_nodes_grow() {
+        assert_eq!(Window::for_data(10, 0), Window { reads: 32, batches: 128 });
+        assert_eq!(Window::for_data(10, 10_000_000), Window { reads: 4, batches: 1 });
+        assert_eq!(Window::for_data(1, 10_000_000), Window { reads: 1, batches: 1 });
+    }
 }

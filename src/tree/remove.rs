@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Version};
+use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Version, ZkPath};
 use crate::runtime::backoff;
 
 /// Deletes `path` and all its descendants. Returns the number of nodes that this call deleted.
@@ -48,44 +48,56 @@ pub fn remove_all(
             Err(err) => return Err(err.with_op(OPERATION)),
         }
         let mut removed = 0;
-        let mut contended = path.clone();
-        for round in 0..MAX_ATTEMPTS {
-            backoff::after_conflicts(round, Duration::MAX).await;
-            let walked = match walk_partial(conn, &path).await {
-                Ok(walked) => walked,
-                // Another client has deleted `path`.
-                Err(err) if err.kind() == ErrorKind::NoNode => return Ok(removed),
-                Err(err) => return Err(err.with_op(OPERATION)),
-            };
-            // Nodes that may not be listed can still be deleted, unless they have children.
-            let (unlistable, failed): (Vec<_>, Vec<_>) =
-                walked.failed.into_iter().partition(|err| err.kind() == ErrorKind::NoAuth);
-            if let Some(err) = failed.into_iter().next() {
-                return Err(err.with_op(OPERATION));
-            }
-            let nodes = walked.paths.into_iter().chain([path.clone()]);
-            let delete = |path| MultiOp::Delete { path, version: Version::Any };
-            let ops: Vec<MultiOp> = nodes.map(delete).collect();
-            let count = ops.len();
-            let skipped = batch::write(conn, ops, OPERATION).await?;
-            removed += count - skipped.len();
-            let not_empty: Vec<_> =
-                skipped.into_iter().filter(|one| one.kind == ErrorKind::NotEmpty).collect();
-            let has_children = |err: &Error| not_empty.iter().any(|one| one.path == err.path());
-            if let Some(err) = unlistable.into_iter().find(has_children) {
-                let why = "it has children that this client may not list";
-                return Err(err.with_op(OPERATION).with_detail(why));
-            }
-            // A node with a new child comes before its ancestors, which could not be deleted either.
-            match not_empty.into_iter().next() {
-                None => return Ok(removed),
-                Some(skipped) => contended = skipped.path,
-            }
+        match remove_with_children(conn, &path, &mut removed).await {
+            Ok(()) => Ok(removed),
+            Err(err) => Err(err.after_write_if(removed > 0)),
         }
-        let why =
-            format!("other clients created nodes below {contended} on every try; try again later");
-        Err(Error::new(OPERATION, &path, ErrorKind::Contended).with_detail(why))
     }
+}
+
+/// Deletes the subtree `path`, and counts the deleted nodes in `removed`.
+async fn remove_with_children(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    removed: &mut usize,
+) -> Result<(), Error> {
+    let mut contended = path.clone();
+    for round in 0..MAX_ATTEMPTS {
+        backoff::after_conflicts(round, Duration::MAX).await;
+        let walked = match walk_partial(conn, path).await {
+            Ok(walked) => walked,
+            // Another client has deleted `path`.
+            Err(err) if err.kind() == ErrorKind::NoNode => return Ok(()),
+            Err(err) => return Err(err.with_op(OPERATION)),
+        };
+        // Nodes that may not be listed can still be deleted, unless they have children.
+        let (unlistable, failed): (Vec<_>, Vec<_>) =
+            walked.failed.into_iter().partition(|err| err.kind() == ErrorKind::NoAuth);
+        if let Some(err) = failed.into_iter().next() {
+            return Err(err.with_op(OPERATION));
+        }
+        let nodes = walked.paths.into_iter().chain([path.clone()]);
+        let delete = |path| MultiOp::Delete { path, version: Version::Any };
+        let ops: Vec<MultiOp> = nodes.map(delete).collect();
+        let count = ops.len();
+        let skipped = batch::write(conn, ops, OPERATION).await?;
+        *removed += count - skipped.len();
+        let not_empty: Vec<_> =
+            skipped.into_iter().filter(|one| one.kind == ErrorKind::NotEmpty).collect();
+        let has_children = |err: &Error| not_empty.iter().any(|one| one.path == err.path());
+        if let Some(err) = unlistable.into_iter().find(has_children) {
+            let why = "it has children that this client may not list";
+            return Err(err.with_op(OPERATION).with_detail(why));
+        }
+        // A node with a new child comes before its ancestors, which could not be deleted either.
+        match not_empty.into_iter().next() {
+            None => return Ok(()),
+            Some(skipped) => contended = skipped.path,
+        }
+    }
+    let why =
+        format!("other clients created nodes below {contended} on every try; try again later");
+    Err(Error::new(OPERATION, path, ErrorKind::Contended).with_detail(why))
 }
 
 const OPERATION: &str = "remove_all";

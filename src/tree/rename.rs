@@ -11,10 +11,11 @@ use futures::stream::TryStreamExt as _;
 use super::batch::{Batch, attribute_error, counter_step};
 use super::diff::{Aspects, Pair, Subtree, pairs};
 use super::origin::{is_one_cell, scope_without_reserved};
+use super::read::{BatchReader, Window};
 use super::scan::Entry;
 use super::sync::{Step, SyncOptions, hidden_acl, overlap, sync};
 use super::versions::Versions;
-use super::{MAX_ATTEMPTS, READS_PER_REQUEST, ensure_path};
+use super::{MAX_ATTEMPTS, ensure_path};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, Stat, Version,
@@ -176,9 +177,9 @@ impl Move<'_> {
         self.check_deletable(protected).await?;
         // Reading a large source takes long.
         self.check_target().await?;
-        self.copy(report).await?;
-        let originals = self.verify(is_resumed, report).await?;
-        self.delete(&originals, report).await?;
+        self.copy(report).await.map_err(Error::after_write)?;
+        let originals = self.verify(is_resumed, report).await.map_err(Error::after_write)?;
+        self.delete(&originals, report).await.map_err(Error::after_write)?;
         Ok(Renamed { is_atomic: false, ..renamed })
     }
 
@@ -451,14 +452,12 @@ async fn check_unchanged(
         let counter = aspects.counters.then(|| stat.next_sequence());
         (stat.czxid, stat.mzxid, stat.aversion, counter)
     };
-    let chunks = originals.chunks(READS_PER_REQUEST);
-    let read = |chunk: &[Original]| {
-        conn.read_many(chunk.iter().map(|(path, _)| Read::Exists(path.clone())))
-    };
+    let reads = originals.iter().map(|(path, _)| Read::Exists(path.clone())).collect();
     conn.sync(first).await?;
-    let replies: Vec<_> = chunks.clone().map(read).collect();
-    for (chunk, replies) in chunks.zip(replies) {
-        for ((path, before), reply) in chunk.iter().zip(replies.await?) {
+    let mut reader = BatchReader::new(conn, reads, Window::BULK);
+    let mut originals = originals.iter();
+    while let Some(batch) = reader.next().await {
+        for (reply, (path, before)) in batch.replies?.into_iter().zip(&mut originals) {
             match reply? {
                 ReadReply::Exists(Some(now)) if state(&now) == state(before) => {}
                 ReadReply::Exists(None) => return Err(deleted(path.as_str())),

@@ -4,25 +4,24 @@
 //! the queue at the same time, and puts the replies in their places.
 
 use std::collections::VecDeque;
-use std::vec;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::{fmt, vec};
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 
 use super::MAX_ATTEMPTS;
 use super::openness::is_same_acl_version;
+use super::read::{BatchReader, MAX_PENDING_BYTES, NODES_PER_REQUEST, Window, nodes_that_fit};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, Children, Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Stat, ZkPath,
 };
 
-/// The number of nodes in one request, and in the first round.
-pub const NODES_PER_REQUEST: usize = 32;
 /// The maximum number of nodes in one round.
 const MAX_ROUND_NODES: usize = 2048;
-/// The limit of data in one round, in bytes.
-const MAX_ROUND_BYTES: usize = 4 << 20;
 
 const OPERATION: &str = "scan";
 
@@ -49,7 +48,38 @@ impl Entry {
 }
 
 /// Nodes in the order of [`walk`](super::walk). An error takes the place of a subtree.
-pub type Entries<'a> = BoxStream<'a, Result<Entry, Error>>;
+#[must_use = "nodes are read only while the stream is polled"]
+pub struct Entries<'a>(BoxStream<'a, Result<Entry, Error>>);
+
+impl<'a> Entries<'a> {
+    /// Wraps `entries`, for an implementation of [`Source`](super::Source).
+    pub fn new(entries: impl Stream<Item = Result<Entry, Error>> + Send + 'a) -> Self {
+        Entries(entries.boxed())
+    }
+
+    /// Returns the next node; `None` after the last.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future loses no node.
+    pub async fn next(&mut self) -> Option<Result<Entry, Error>> {
+        self.0.next().await
+    }
+}
+
+impl Stream for Entries<'_> {
+    type Item = Result<Entry, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(cx)
+    }
+}
+
+impl fmt::Debug for Entries<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Entries")
+    }
+}
 
 /// The options of [`scan`].
 #[derive(Clone, Debug, Default)]
@@ -75,7 +105,7 @@ impl ScanOptions {
 
     /// Also reads ACLs.
     #[must_use]
-    pub fn with_acl(mut self) -> Self {
+    pub fn including_acls(mut self) -> Self {
         self.acl = true;
         self
     }
@@ -116,7 +146,7 @@ impl ScanOptions {
 pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entries<'_> {
     match path.into_path() {
         Ok(path) => scan_all(conn, vec![path], options),
-        Err(err) => stream::iter([Err(err.with_op(OPERATION))]).boxed(),
+        Err(err) => Entries::new(stream::iter([Err(err.with_op(OPERATION))])),
     }
 }
 
@@ -125,7 +155,7 @@ pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> En
     let roots = roots.into_iter().filter(|root| !options.excludes(root));
     let queue = roots.map(|path| ScanItem::unread(path, 0)).collect();
     let scan = Scan { conn, options, queue, window: NODES_PER_REQUEST };
-    stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).fuse().boxed()
+    Entries::new(stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).fuse())
 }
 
 /// One entry in the queue of a scan.
@@ -290,7 +320,7 @@ impl Scan<'_> {
             let limit =
                 if self.options.is_background { NODES_PER_REQUEST } else { MAX_ROUND_NODES };
             let max_window = self.window.max(paths.len() * 4).min(limit);
-            self.window = (MAX_ROUND_BYTES / bytes.div_ceil(paths.len())).clamp(1, max_window);
+            self.window = nodes_that_fit(bytes.div_ceil(paths.len())).min(max_window);
         }
     }
 }
@@ -313,7 +343,7 @@ async fn read_acls<'a>(
         match reply.await {
             Ok((acl, stat)) => {
                 bytes += stat.data_length.unsigned_abs() as usize;
-                if bytes > MAX_ROUND_BYTES && !chosen.is_empty() {
+                if bytes > MAX_PENDING_BYTES && !chosen.is_empty() {
                     break;
                 }
                 chosen.push((work, Some((acl, stat))));
@@ -326,12 +356,11 @@ async fn read_acls<'a>(
 
 /// Reads `paths` in one round trip, without ACLs.
 pub async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry, Error>> {
-    let send = |chunk: &[ZkPath]| conn.read_many(chunk.iter().cloned().map(Read::Get));
-    let replies: Vec<_> = paths.chunks(NODES_PER_REQUEST).map(send).collect();
+    let reads = paths.iter().cloned().map(Read::Get).collect();
+    let mut reader = BatchReader::new(conn, reads, Window::ONE_ROUND_TRIP);
     let mut entries = Vec::with_capacity(paths.len());
-    for (chunk, replies) in paths.chunks(NODES_PER_REQUEST).zip(replies) {
-        let replies = replies.await.unwrap_or_else(|err| vec![Err(err); chunk.len()]);
-        entries.extend(chunk.iter().cloned().zip(replies).map(|(path, reply)| match reply? {
+    while let Some(batch) = reader.next().await {
+        entries.extend(batch.into_replies().map(|(path, reply)| match reply? {
             ReadReply::Node(node) => Ok(Entry::without_acl(path, node)),
             _ => Err(Error::unexpected_reply(OPERATION, path)),
         }));

@@ -1,8 +1,6 @@
 //! Reads the stats of many nodes: in batches, except for nodes with much data.
 
-use futures::stream::TryStreamExt as _;
-
-use super::read;
+use super::read::{BatchReader, Window};
 use crate::conn::{Conn, ConnExt as _, LARGE_NODE_BYTES};
 use crate::model::{Error, Read, ReadReply, Stat, ZkPath};
 
@@ -49,8 +47,7 @@ pub async fn stats_by_size(
             batch.push(Read::Exists((*path).clone()));
         }
     }
-    let batched = read(conn, batch).map_ok(|(_, reply)| reply).try_collect::<Vec<_>>();
-    let batched = batched.await;
+    let batched = BatchReader::new(conn, batch, Window::BULK).read_to_end().await;
     let mut singles = Vec::new();
     for paths in large.chunks(MAX_SINGLES_IN_FLIGHT) {
         let pending: Vec<_> = paths.iter().map(|path| conn.exists(*path)).collect();

@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 use std::future::Future;
 
-use futures::{TryFutureExt as _, TryStreamExt as _};
+use futures::TryFutureExt as _;
 
-use super::read::read;
+use super::read::LevelWalk;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, ZkPath};
 
@@ -80,20 +80,17 @@ const OPERATION: &str = "walk";
 async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked, Error> {
     let mut walked = Walked::default();
     let names = conn.children(&top).await?.names;
-    let mut level: Vec<Read> = names.iter().map(|name| Read::Children(top.child(name))).collect();
-    while !level.is_empty() {
-        let mut replies = read(conn, std::mem::take(&mut level));
-        while let Some((path, reply)) = replies.try_next().await? {
-            match reply {
-                Ok(ReadReply::Children(names)) => {
-                    level.extend(names.iter().map(|name| Read::Children(path.child(name))));
-                }
-                Ok(_) => return Err(Error::new(OPERATION, &path, ErrorKind::Unexpected)),
-                Err(err) if err.kind() == ErrorKind::NoNode => continue,
-                Err(err) => walked.failed.push(err.with_op(OPERATION)),
+    let mut levels = LevelWalk::new(conn, names.iter().map(|name| Read::Children(top.child(name))));
+    while let Some((path, reply)) = levels.next().await? {
+        match reply {
+            Ok(ReadReply::Children(names)) => {
+                levels.add(names.iter().map(|name| Read::Children(path.child(name))));
             }
-            walked.paths.push(path);
+            Ok(_) => return Err(Error::new(OPERATION, &path, ErrorKind::Unexpected)),
+            Err(err) if err.kind() == ErrorKind::NoNode => continue,
+            Err(err) => walked.failed.push(err.with_op(OPERATION)),
         }
+        walked.paths.push(path);
     }
     walked.paths.sort_unstable_by(depth_first);
     Ok(walked)

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use futures::stream::TryStreamExt as _;
-
 use super::filter::NodeFilter;
 use super::nodes::{Updates, size, sort};
 use super::options::ViewOptions;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath, if_exists};
-use crate::tree;
+use crate::tree::LevelWalk;
 
 /// The result of a read: the nodes, and the paths that failed with `NoAuth`.
 #[derive(Debug, Default)]
@@ -47,26 +45,22 @@ pub(super) async fn read_all(
 ) -> Result<FetchedNodes, Error> {
     let mut found = FetchedNodes::default();
     let mut bytes = 0;
-    let mut next = Vec::new();
-    visit(filter, filter.root.clone(), &mut next);
-    while !next.is_empty() {
-        let mut replies = tree::read(conn, std::mem::take(&mut next));
-        while let Some((path, reply)) = replies.try_next().await? {
-            match found.accept(&path, reply)? {
-                Some(ReadReply::Node(node)) => {
-                    if node.stat.num_children > 0 && filter.has_below(&path) {
-                        next.push(Read::Children(path.clone()));
-                    }
-                    bytes += size(&path, &node);
-                    found.nodes.push((path, Some(node)));
-                    check_size(filter, options, found.nodes.len(), bytes)?;
+    let mut levels = LevelWalk::new(conn, first_read(filter, filter.root.clone()));
+    while let Some((path, reply)) = levels.next().await? {
+        match found.accept(&path, reply)? {
+            Some(ReadReply::Node(node)) => {
+                if node.stat.num_children > 0 && filter.has_below(&path) {
+                    levels.add([Read::Children(path.clone())]);
                 }
-                Some(ReadReply::Children(names)) => {
-                    names.iter().for_each(|name| visit(filter, path.child(name), &mut next));
-                }
-                // Unreadable, deleted since its parent was read, or not created yet.
-                None | Some(ReadReply::Exists(_)) => {}
+                bytes += size(&path, &node);
+                found.nodes.push((path, Some(node)));
+                check_size(filter, options, found.nodes.len(), bytes)?;
             }
+            Some(ReadReply::Children(names)) => {
+                levels.add(names.iter().filter_map(|name| first_read(filter, path.child(name))));
+            }
+            // Unreadable, deleted since its parent was read, or not created yet.
+            None | Some(ReadReply::Exists(_)) => {}
         }
     }
     sort(&mut found.nodes);
@@ -82,9 +76,9 @@ pub(super) async fn read_some(
     conn: &dyn Conn,
     paths: impl IntoIterator<Item = ZkPath>,
 ) -> Result<FetchedNodes, Error> {
-    let mut replies = tree::read(conn, paths.into_iter().map(Read::Get).collect());
+    let mut replies = LevelWalk::new(conn, paths.into_iter().map(Read::Get));
     let mut found = FetchedNodes::default();
-    while let Some((path, reply)) = replies.try_next().await? {
+    while let Some((path, reply)) = replies.next().await? {
         let node = match found.accept(&path, reply)? {
             Some(ReadReply::Node(node)) => Some(node),
             _ => None,
@@ -95,12 +89,14 @@ pub(super) async fn read_some(
     Ok(found)
 }
 
-/// Adds the first read for `path`, if the view may have it or nodes below it.
-fn visit(filter: &NodeFilter, path: ZkPath, reads: &mut Vec<Read>) {
+/// Returns the first read for `path`, if the view may have it or nodes below it.
+fn first_read(filter: &NodeFilter, path: ZkPath) -> Option<Read> {
     if filter.has(&path) {
-        reads.push(Read::Get(path));
+        Some(Read::Get(path))
     } else if filter.has_below(&path) {
-        reads.push(Read::Children(path));
+        Some(Read::Children(path))
+    } else {
+        None
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::escape::escape;
 use super::syntax::{self, Parsed};
 use crate::model::{Error, ErrorKind, ZkPath};
+use crate::tree::PathFilter;
 
 /// An absolute path that may contain wildcards, such as `/zk/*/vt/tablets/{a,b}-?`.
 ///
@@ -215,6 +216,12 @@ impl PartialEq for Pattern {
 }
 
 impl Eq for Pattern {}
+
+impl From<Pattern> for PathFilter {
+    fn from(pattern: Pattern) -> Self {
+        PathFilter::new(move |path| pattern.matches(path))
+    }
+}
 
 impl FromStr for Pattern {
     type Err = Error;

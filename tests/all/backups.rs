@@ -204,7 +204,7 @@ async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
     ];
     std::fs::write(&file, lines.join("\n")).unwrap();
     let mut options = SyncOptions::default();
-    options.containers.push("**/lo*".parse().unwrap());
+    options.containers.push(tree::PathFilter::new(|path| path.name().starts_with("lo")));
     tree::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options, drop).await.unwrap();
     assert_eq!(conn.children("/a").await.unwrap().names, ["keeper", "lock", "plain"]);
     conn.quorum().advance(std::time::Duration::from_secs(200));

@@ -80,7 +80,7 @@ impl Bank {
 }
 
 async fn nodes(source: &dyn Source) -> Vec<Entry> {
-    let options = ScanOptions::default().with_acl();
+    let options = ScanOptions::default().including_acls();
     source.entries(source.scope().roots.clone(), options).try_collect().await.unwrap()
 }
 

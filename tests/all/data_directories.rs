@@ -152,7 +152,7 @@ type Nodes = Vec<(ZkPath, Option<Bytes>, Stat, Vec<Acl>)>;
 
 /// Servers rewrite `/zookeeper` at their start.
 fn options() -> ScanOptions {
-    let mut options = ScanOptions::default().with_acl();
+    let mut options = ScanOptions::default().including_acls();
     options.excluded.push(ZkPath::new("/zookeeper").unwrap());
     options
 }

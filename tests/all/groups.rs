@@ -360,3 +360,17 @@ mod real_time {
         until_list(&mut live, |list| list.found.iter().any(is_new)).await;
     }
 }
+
+#[tokio::test]
+async fn a_shared_list_is_current_without_next_and_ends_with_its_last_clone() {
+    let conn = Arc::new(MemoryConn::new());
+    let _me = Group::new(conn.quorum().connect(), "/g").join_json("a", "hunter2").await.unwrap();
+    let live = group(&conn).follow().unwrap().clone();
+    assert_eq!(live.get().failed[0].error.kind(), ErrorKind::Timeout);
+    until("the list is complete", async || live.get().failed.is_empty()).await;
+    let err = live.get().found[0].json::<u16>().unwrap_err();
+    assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, "/g/a"));
+    assert!(!format!("{err:?}").contains("hunter2"));
+    drop(live);
+    until("the task has ended", async || Arc::strong_count(&conn) == 1).await;
+}

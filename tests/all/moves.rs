@@ -47,7 +47,7 @@ async fn plant(conn: &dyn Conn, top: &str, extra: usize) {
 }
 
 async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<Acl>, u32)> {
-    let entries = tree::scan(conn, top, ScanOptions::default().with_acl()).map_ok(|entry| {
+    let entries = tree::scan(conn, top, ScanOptions::default().including_acls()).map_ok(|entry| {
         let (is_null, counter) = (null::is_null(&entry.data), entry.stat.next_sequence());
         (entry.path.as_str()[top.len()..].into(), (entry.data, is_null, entry.acl, counter))
     });

@@ -136,14 +136,14 @@ async fn bad_entries_are_errors_and_hide_no_good_ones() {
     let bad = r#"{"entries": [{"host": "x\nDATA"}, {"ipv4": "10.0.0.9"}]}"#;
     conn.create("/zk/nyc/ns/mixed", bad, Mode::Persistent).await.unwrap();
     let err = naming::read(&conn, "/zk/nyc/ns/mixed").await.unwrap_err();
-    assert_eq!((err.kind(), err.path()), (ErrorKind::Input, "/zk/nyc/ns/mixed"));
+    assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, "/zk/nyc/ns/mixed"));
     until("it", || async { zone.answer("mixed.zk.example", Kind::A) != Answer::NoName }).await;
     assert_eq!(data(&zone, "mixed.zk.example", Kind::Any).len(), 1);
     let targets = lookup(&conn, "/zk/nyc/ns/mixed").await.unwrap();
     assert_eq!((targets.len(), &*targets[0].host), (1, "10.0.0.9"));
     let newline = Service::from([Entry::host("x\ny")]);
     let err = naming::write(&conn, "/zk/nyc/ns/new", &newline, Version::Any).await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::Input, "{err}");
+    assert_eq!(err.kind(), ErrorKind::BadData, "{err}");
 }
 
 #[tokio::test]

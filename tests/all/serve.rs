@@ -380,5 +380,12 @@ fn inputs_of_the_fuzzer_do_no_harm() {
 #[tokio::test]
 async fn a_bad_tree_is_refused() {
     let err = Server::memory().with_tree(r#"{"a": 1}"#).unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::Input);
+    assert_eq!(err.kind(), ErrorKind::BadData);
+}
+
+#[tokio::test]
+async fn a_busy_port_has_its_own_error_kind() {
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let err = Server::memory().bind(other.local_addr().unwrap()).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::AddressInUse);
 }

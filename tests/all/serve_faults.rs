@@ -285,7 +285,7 @@ async fn only_the_matching_request_loses_its_reply() {
     server.lose_reply(None, "").unwrap();
     server.heal().await.unwrap();
     client.call_all([get("/b")]).await;
-    assert_eq!(server.lose_reply(None, "b").unwrap_err().kind(), ErrorKind::Input);
+    assert_eq!(server.lose_reply(None, "b").unwrap_err().kind(), ErrorKind::BadArguments);
 }
 
 #[tokio::test]
@@ -399,6 +399,6 @@ async fn senseless_settings_are_refused() {
         Server::memory().with_super_digest("super"),
         Server::memory().with_member_ports([0]),
     ] {
-        assert_eq!(options.bind("127.0.0.1:0").await.unwrap_err().kind(), ErrorKind::Input);
+        assert_eq!(options.bind("127.0.0.1:0").await.unwrap_err().kind(), ErrorKind::BadArguments);
     }
 }

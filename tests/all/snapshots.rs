@@ -53,7 +53,7 @@ impl Source for Listed {
     }
 
     fn entries(&self, _: Vec<ZkPath>, _: ScanOptions) -> Entries<'_> {
-        stream::iter(self.entries.clone()).boxed()
+        Entries::new(stream::iter(self.entries.clone()))
     }
 
     fn consistency(&self) -> Consistency {
@@ -125,7 +125,7 @@ fn dump_of(entries: &[Entry]) -> Dump {
 
 async fn dump(conn: &ZkConn, top: &str) -> Dump {
     conn.sync(top).await.unwrap();
-    let entries = tree::scan(conn, top, ScanOptions::default().with_acl());
+    let entries = tree::scan(conn, top, ScanOptions::default().including_acls());
     dump_of(&entries.map(Result::unwrap).collect::<Vec<_>>().await)
 }
 
@@ -251,10 +251,10 @@ async fn the_name_is_above_every_zxid_and_only_the_owner_can_read_the_file() {
 async fn an_error_or_a_dropped_future_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let is_empty = || fs::read_dir(dir.path()).unwrap().next().is_none();
-    let (lost, child) = (Error::new("scan", "/app/a", ErrorKind::Input), node("/app/a"));
+    let (lost, child) = (Error::new("scan", "/app/a", ErrorKind::Io), node("/app/a"));
     let last_entries = [
-        (Err(lost), ErrorKind::Input),
-        (Ok(node("/app/no/parent")), ErrorKind::Input),
+        (Err(lost), ErrorKind::Io),
+        (Ok(node("/app/no/parent")), ErrorKind::BadData),
         (Ok(Entry { acl: Vec::new(), ..child.clone() }), ErrorKind::InvalidAcl),
         (Ok(Entry { acl: vec![Acl::creator(Perms::ALL)], ..child.clone() }), ErrorKind::InvalidAcl),
         (Ok(Entry { mode: Some(Mode::Ttl(Duration::MAX)), ..child }), ErrorKind::BadArguments),

@@ -122,7 +122,7 @@ async fn eight_writers_lose_no_increment() {
                 for _ in 0..25 {
                     change::retry_change(&conn, &path, Mode::Persistent, |old| {
                         let count = old.map_or(0, |node| node.data.len());
-                        Ok::<_, Error>(Some("x".repeat(count + 1)))
+                        Ok(Some("x".repeat(count + 1)))
                     })
                     .await
                     .unwrap();

@@ -66,11 +66,11 @@ async fn a_live_value_keeps_the_last_good_value(backend: Backend) {
     node.set(&2).await.unwrap();
     assert_eq!(next(&mut live).await, Ok(2));
     conn.set(&path, "\"secret\"", Version::Any).await.unwrap();
-    assert_eq!(next(&mut live).await, Err(ErrorKind::Input));
+    assert_eq!(next(&mut live).await, Err(ErrorKind::BadData));
     assert_eq!((*live.get(), live.error().is_some()), (2, true));
     assert!(!format!("{live:?}").contains("secret"), "{live:?}");
-    assert_eq!(node.update(increment).await.unwrap_err().kind(), ErrorKind::Input);
-    assert_eq!(node.follow().await.unwrap_err().kind(), ErrorKind::Input);
+    assert_eq!(node.update(increment).await.unwrap_err().kind(), ErrorKind::BadData);
+    assert_eq!(node.follow().await.unwrap_err().kind(), ErrorKind::BadData);
     conn.delete(&path, Version::Any).await.unwrap();
     assert_eq!((next(&mut live).await, *live.get()), (Err(ErrorKind::NoNode), 2));
     node.set(&3).await.unwrap();
@@ -130,7 +130,7 @@ async fn a_write_of_the_value_in_a_stale_cache_is_not_skipped() {
         assert_eq!(node.get().await.unwrap().value, zero, "the cache is not stale before {op}");
         match op {
             "set" => drop(node.set(&zero).await.unwrap()),
-            "update" => drop(node.update(|_| Ok::<_, Error>(zero.clone())).await.unwrap()),
+            "update" => drop(node.update(|_| Ok(zero.clone())).await.unwrap()),
             _ => Semaphore::new(cached, "/value", 1).set_limit(0).await.unwrap(),
         }
         assert_eq!(other.get("/value").await.unwrap().data, zero.to_string(), "{op}");
@@ -153,7 +153,7 @@ async fn a_live_value_survives_a_panic_in_its_check() {
         Ok(())
     });
     let mut live = node.follow().await.unwrap();
-    for (data, expected) in [("0", Err(ErrorKind::Input)), ("5", Ok(5))] {
+    for (data, expected) in [("0", Err(ErrorKind::BadData)), ("5", Ok(5))] {
         conn.set("/value", data, Version::Any).await.unwrap();
         assert_eq!(next(&mut live).await, expected);
     }

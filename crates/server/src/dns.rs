@@ -60,7 +60,7 @@ impl Dns {
     ///
     /// # Errors
     ///
-    /// `Input` if the address cannot be used.
+    /// `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind(
         address: impl ToSocketAddrs,
         zones: impl IntoIterator<Item = Zone>,

@@ -111,7 +111,7 @@ impl ServedEnsemble {
         match id {
             None => Ok(0..count),
             Some(id) if (1..=count).contains(&id) => Ok(id - 1..id),
-            Some(id) => Err(Error::new("select", format!("member {id}"), ErrorKind::Input)
+            Some(id) => Err(Error::new("select", format!("member {id}"), ErrorKind::BadArguments)
                 .with_detail(format!("members are numbered from 1 to {count}"))),
         }
     }
@@ -179,7 +179,7 @@ impl ServedEnsemble {
             RequestFault::LoseReply => "lose a reply",
             RequestFault::Throttle => "throttle a request",
         };
-        Err(Error::new(action, prefix, ErrorKind::Input).with_detail(why))
+        Err(Error::new(action, prefix, ErrorKind::BadArguments).with_detail(why))
     }
 
     pub(super) async fn heal(&self) -> Result<(), Error> {

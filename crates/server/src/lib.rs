@@ -179,7 +179,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `Input` if another program has taken a port. Then no member has started.
+    /// `AddressInUse` if another program has taken a port. Then no member has started.
     pub async fn start(&self) -> Result<(), Error> {
         self.ensemble.start_again(self.ensemble.select(None)?).await
     }
@@ -198,7 +198,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `Input` if there is no such member. They are numbered from 1.
+    /// `BadArguments` if there is no such member. They are numbered from 1.
     pub async fn stop_member(&self, id: usize) -> Result<(), Error> {
         self.ensemble.stop(self.ensemble.select(Some(id))?).await;
         Ok(())
@@ -208,7 +208,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `Input` if there is no such member, or if another program has taken its port.
+    /// `BadArguments` if there is no such member, or `AddressInUse` if another program has taken its port.
     pub async fn start_member(&self, id: usize) -> Result<(), Error> {
         self.ensemble.start_again(self.ensemble.select(Some(id))?).await
     }
@@ -231,7 +231,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `Input` if `prefix` is neither empty nor starts with `/`, or if 1,000 faults are waiting for their requests.
+    /// `BadArguments` if `prefix` is neither empty nor starts with `/`, or if 1,000 faults are waiting for their requests.
     pub fn lose_reply(&self, op: Option<OpCode>, prefix: &str) -> Result<(), Error> {
         self.ensemble.plan_fault(RequestFault::LoseReply, op, prefix)
     }
@@ -274,7 +274,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `Input` if the address cannot be used.
+    /// `AddressInUse` or `Io` if the address cannot be used.
     pub async fn control(&mut self, address: impl ToSocketAddrs) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let serving = control::serve(listener, self.allowed_hosts.clone(), self.ensemble.clone());
@@ -288,7 +288,7 @@ impl ServerOptions {
     ///
     /// # Errors
     ///
-    /// `Input`, with the key and what was expected.
+    /// `BadData`, with the key and what was expected.
     pub fn with_tree(mut self, tree: impl Into<String>) -> Result<Self, Error> {
         self.tree = InitialTree::Json(tree.into().into());
         self.quorum.reset(&self.tree)?;
@@ -306,7 +306,7 @@ impl ServerOptions {
     pub async fn with_nodes(mut self, source: &dyn Source) -> Result<Self, Error> {
         let Scope { roots, excluded } =
             zkcells::unstable::tree::scope_without_reserved(source).await?;
-        let mut options = ScanOptions::default().with_acl();
+        let mut options = ScanOptions::default().including_acls();
         options.excluded = excluded;
         let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
         nodes.retain(|node| !zkcells::unstable::tree::is_above_cells(node));
@@ -446,22 +446,23 @@ impl ServerOptions {
     ///
     /// # Errors
     ///
-    /// `Input` if an address cannot be used, or a setting is invalid. `Config` for an unusable certificate.
+    /// `AddressInUse` or `Io` if an address cannot be used. `BadArguments` if a setting is invalid.
+    /// `Config` for an unusable certificate.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Server, Error> {
         let (tls, secure_ports) = self.tls.unzip();
         let secure_ports = secure_ports.unwrap_or_default();
         let needed = secure_ports.len().max(self.ports.len() + 1);
         if !(needed..=MAX_MEMBERS).contains(&self.members) {
             let why = format!("expected {needed} to {MAX_MEMBERS}, and at least one for each port");
-            return Err(Error::new("serve", "members", ErrorKind::Input).with_detail(why));
+            return Err(Error::new("serve", "members", ErrorKind::BadArguments).with_detail(why));
         }
         if self.members == 1 && self.quorum.has_local_sessions() {
             let why = "a standalone server has no local sessions; use at least 2 members";
-            return Err(Error::new("serve", "members", ErrorKind::Input).with_detail(why));
+            return Err(Error::new("serve", "members", ErrorKind::BadArguments).with_detail(why));
         }
         self.settings
             .check()
-            .map_err(|why| Error::new("serve", "", ErrorKind::Input).with_detail(why))?;
+            .map_err(|why| Error::new("serve", "", ErrorKind::BadArguments).with_detail(why))?;
         let tls = tls.as_ref().map(SecurePort::load).transpose()?;
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let listen = async |port: Option<&u16>| {

@@ -50,12 +50,11 @@ pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListen
 
 /// Converts an error of [`listen`].
 pub(super) fn listen_error(err: std::io::Error) -> Error {
-    let failed = Error::new("listen", "", ErrorKind::Input);
+    let failed = |kind| Error::new("listen", "", kind);
     match err.kind() {
-        io::ErrorKind::AddrInUse => {
-            failed.with_detail("another program has this port; choose another, or 0 for a free one")
-        }
-        _ => failed.with_cause(err),
+        io::ErrorKind::AddrInUse => failed(ErrorKind::AddressInUse)
+            .with_detail("another program has this port; choose another, or 0 for a free one"),
+        _ => failed(ErrorKind::Io).with_cause(err),
     }
 }
 

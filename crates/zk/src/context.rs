@@ -4,14 +4,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::stream;
-use futures::stream::StreamExt as _;
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::unstable::tree::{BatchReader, Window};
 use zkcells::unstable::{Reorderable, largest_request};
-use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, WithTimeout, ZkPath,
-};
+use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, WithTimeout, ZkPath};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
 use super::child::signals::SignalOwner;
@@ -22,10 +19,8 @@ use super::term::names::is_cell_list;
 use super::term::output::{Output, OutputFormat, print_error, print_error_as_typed};
 use super::term::progress::Progress;
 
-/// How many reads one request contains.
-const READS_PER_REQUEST: usize = 250;
-/// How many requests may wait for their replies at the same time.
-const MAX_IN_FLIGHT: usize = 16;
+/// The batches of `read_all`, which are also the steps of its progress.
+const WINDOW: Window = Window { reads: 250, batches: 16 };
 
 /// Whether a missing node is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -299,7 +294,7 @@ impl Context {
                 self.exit_code()
             }
             Err(Stop::Output(err)) => {
-                let write_error = Error::new("write", "standard output", ErrorKind::Input);
+                let write_error = Error::new("write", "standard output", ErrorKind::Io);
                 print_error(&write_error.with_cause(err));
                 FAILED
             }
@@ -331,28 +326,22 @@ impl Context {
         reads: Vec<Read>,
         extract: fn(ReadReply) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
-        let requests: Vec<_> =
-            reads.chunks(READS_PER_REQUEST).map(|reads| read_batch(&*self.conn, reads)).collect();
-        let progress = (requests.len() > MAX_IN_FLIGHT).then(|| Progress::new("nodes read"));
+        let progress =
+            (reads.len() > WINDOW.reads * WINDOW.batches).then(|| Progress::new("nodes read"));
         progress.iter().for_each(|progress| progress.add_total(reads.len()));
-        let (mut requests, mut replies) =
-            (stream::iter(requests).buffered(MAX_IN_FLIGHT), Vec::new());
-        while let Some(more) = requests.next().await {
-            progress.iter().for_each(|progress| progress.add(more.len()));
-            replies.extend(more);
+        let operation = reads.first().map_or("", Read::name);
+        let mut reader = BatchReader::new(&*self.conn, reads, WINDOW);
+        let mut values = Vec::new();
+        while let Some(batch) = reader.next().await {
+            if let Some(progress) = &progress {
+                progress.add(batch.paths.len());
+            }
+            values.extend(batch.into_replies().map(|(path, reply)| {
+                extract(reply?).ok_or_else(|| Error::unexpected_reply(operation, path))
+            }));
         }
-        let replies = reads.iter().zip(replies);
-        let values = replies.map(|(read, reply)| {
-            extract(reply?).ok_or_else(|| Error::unexpected_reply(read.name(), read.path()))
-        });
-        values.collect()
+        values
     }
-}
-
-async fn read_batch(conn: &dyn Conn, reads: &[Read]) -> Vec<Result<ReadReply, Error>> {
-    let replies = conn.read_many(reads.to_vec()).await;
-    replies
-        .unwrap_or_else(|err| reads.iter().map(|read| Err(err.clone().at(read.path()))).collect())
 }
 
 /// Whether `path` is the node of a cell, such as `/zk/nyc`.

@@ -78,7 +78,7 @@ fn default_events(args: &Args) -> DefaultEvents {
 }
 
 fn start_error(err: std::io::Error) -> Error {
-    Error::new("start", "", ErrorKind::Unexpected).with_cause(err)
+    Error::new("start", "", ErrorKind::Io).with_cause(err)
 }
 
 async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {

@@ -81,6 +81,10 @@ impl GlobalConn {
 
     /// Like [`init`](Self::init), with a policy for ensembles that are not empty.
     pub async fn init_with(&self, existing: Existing) -> Result<(), Error> {
+        self.set_up(existing).await.map_err(Error::after_write)
+    }
+
+    async fn set_up(&self, existing: Existing) -> Result<(), Error> {
         let cell = &self.0;
         cell.enroll(existing).await?;
         self.settled().await?;

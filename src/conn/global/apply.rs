@@ -7,8 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use futures::stream::StreamExt as _;
-
 use super::ReplicatedCell;
 use super::compare::{Nodes, Pairs, children_only_in, pair, read};
 use super::nodes::{Applied, Beat, Integrity, Position, json};

@@ -50,7 +50,7 @@ impl GlobalConn {
         path: impl IntoPath,
         found: impl FnMut(Pair) + Send,
     ) -> Result<(), Error> {
-        self.differences(ensemble, path.into_path()?, true, found).await
+        self.differences(ensemble, path.into_path()?, true, found).await.map_err(Error::after_write)
     }
 
     async fn differences(

@@ -61,10 +61,10 @@ impl GlobalConn {
                 // Clients may still act on an earlier promotion.
                 Err(err)
                     if matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::BadVersion) => {}
-                done => return done,
+                done => return done.map_err(Error::after_write),
             }
         }
-        self.promote_once(promotion).await
+        self.promote_once(promotion).await.map_err(Error::after_write)
     }
 
     async fn promote_once(&self, mut promotion: Promotion) -> Result<usize, Error> {

@@ -263,8 +263,7 @@ impl<'a> MemberSurvey<'a> {
     fn reply(&self, index: usize) -> Result<&Option<MemberState>, Error> {
         // Invariant: there is a result for each ensemble.
         self.replies[index].as_ref().map_err(|err| {
-            let is_final = !err.is_unavailable() || err.kind() == ErrorKind::AuthFailed;
-            let kind = if is_final { err.kind() } else { ErrorKind::NotSent };
+            let kind = if err.is_safe_to_retry() { ErrorKind::NotSent } else { err.kind() };
             self.cell.error(kind, format!("ensemble {}: {}", index + 1, reason(err)))
         })
     }

@@ -48,7 +48,7 @@ fn bad_json_is_rejected_with_key_and_expectation() {
         (r#"{"/a": 1, "/a": 2}"#, r#"key "/a" appears twice"#),
     ] {
         let line = line(text);
-        assert!(line.starts_with("load JSON text: cannot be used: "), "{line}");
+        assert!(line.starts_with("load JSON text: bad data: "), "{line}");
         assert!(line.contains(expected), "{line}");
     }
     let large = format!(r#"{{"/a": "{}"}}"#, "x".repeat(1 << 20));
@@ -58,7 +58,7 @@ fn bad_json_is_rejected_with_key_and_expectation() {
 #[tokio::test]
 async fn a_file_is_named_in_errors_and_in_the_connection() {
     let missing = MemoryQuorum::load("no/such/tree.json").unwrap_err();
-    assert_eq!((missing.kind(), missing.path()), (ErrorKind::Input, "no/such/tree.json"));
+    assert_eq!((missing.kind(), missing.path()), (ErrorKind::Io, "no/such/tree.json"));
     let file = std::env::temp_dir().join(format!("zkcells-{}.json", std::process::id()));
     std::fs::write(&file, r#"{"/zk/nyc/motd": "hello"}"#).unwrap();
     let conn = MemoryQuorum::load(&file).unwrap().connect();

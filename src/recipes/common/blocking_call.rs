@@ -85,6 +85,11 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         }
     }
 
+    /// Creates a wait that fails with `err`.
+    pub(crate) fn failed(err: Error) -> Self {
+        Wait::new(err.op(), &Err(err), |_| std::future::pending())
+    }
+
     /// Creates a wait that runs `work` and drops it at the limit. Errors name `op` and `path`.
     pub(crate) fn new<F>(
         op: &'static str,

@@ -3,11 +3,17 @@
 //! Each contender has a numbered node, and the lowest number is first.
 //!
 //! ```text
-//!   create own node, list ──▶ own node missing ──▶ revoked
-//!         ▲                   none before ───────▶ first: hold it
-//!         │                   others before ─────▶ watch the nearest of them
-//!         └──────────── woken, or a while later ────────────┘
+//!   create own node ◀─────────────── QueueAgain   others cannot see its name
+//!         │                              ▲
+//!         ▼                              │
+//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: rivals? ─▶ lock delay ─▶ lease ─▶ guard
+//!         │ yes                     ▲  │   │
+//!         ▼                    list │  ▼   └────▶ Missing, Refuse, GiveUp: an error
+//!      an error                    WaitFor        the nearest contender ahead
 //! ```
+//!
+//! `ContenderQueue` has the settings, and decides about each listing without I/O. A `Place` has all that is
+//! valid for only one node, so nothing is left over when a contender queues again.
 //!
 //! A wake-up is only a hint to list again. This client's node carries a random id, so a lost reply does not
 //! lead to a second node. The node is ephemeral, and is also deleted however the wait ends ([`OwnedNode`]).
@@ -108,82 +114,30 @@ impl ContenderQueue {
 
     /// Enters the queue, and waits until this client's node is first.
     async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard, Error> {
-        let dir = &limit.path;
-        let (mut waiter, mut listing) = self.enter(limit).await?;
-        let (mut early_lease, mut is_checked) = (None, false);
         loop {
-            let position = match listing {
-                Ok(children) => {
-                    if !std::mem::replace(&mut is_checked, true)
-                        && is_semaphore(&waiter, &children).await?
-                    {
-                        let why = "it is a semaphore; use `--permits` or `Semaphore`, or choose another path";
-                        return Err(refuse(waiter, why.into()).await);
-                    }
-                    let names = children.names;
-                    let own = waiter.path.name();
-                    let position = queue_position(&names, own, self.role);
-                    match self.names.check(dir, &names, own, self.role) {
-                        _ if position == QueuePosition::Missing => position,
-                        Verdict::Stay => position,
-                        Verdict::QueueAgain => {
-                            waiter.delete_node().await;
-                            (waiter, listing) = self.enter(limit).await?;
-                            (early_lease, is_checked) = (None, false);
-                            continue;
-                        }
-                        Verdict::Refuse(why) => return Err(refuse(waiter, why).await),
-                    }
-                }
-                // The directory was deleted, and this client's node with it.
-                Err(err) if err.kind() == ErrorKind::NoNode => QueuePosition::Missing,
-                Err(err) => {
-                    waiter.pause_after(err).await?;
-                    listing = waiter.conn.children(dir).await;
-                    continue;
-                }
-            };
-            match position {
-                QueuePosition::Missing => {
-                    waiter.own_node.confirm_gone();
-                    return Err(waiter.why_missing().await);
-                }
-                QueuePosition::First => {
-                    if let Some(why) = self.rivals(&waiter).await? {
-                        return Err(refuse(waiter, why).await);
-                    }
-                    if let Some(delay) = self.delay
-                        && !delay::take_over(&mut waiter, dir, delay).await?
-                    {
-                        return Err(self.leave(waiter).await);
-                    }
-                    // The node may have been leased when it was listed.
-                    let lease = match early_lease.take().filter(Lease::is_valid) {
-                        Some(lease) => lease,
-                        None => waiter.lease().await?,
-                    };
-                    let token = Token::of(&waiter.session, self.role.mode(), waiter.stat.czxid);
-                    return Ok(waiter.into_guard(lease, token));
-                }
-                QueuePosition::Behind(..) if !limit.may_wait => {
-                    return Err(self.leave(waiter).await);
-                }
-                QueuePosition::Behind(name, ahead) => {
-                    // A lease costs renewals, so a waiter keeps none.
-                    drop(early_lease.take());
-                    waiter.watch().await;
-                    let what = format!("{ahead} ahead, the next of them {name}");
-                    let woken = waiter.until_deleted(&dir.child(&name), &what).await?;
-                    let pending_listing = waiter.conn.children(dir);
-                    // A contender that is probably first checks its node in the same round trip.
-                    let pending_lease = (ahead == 1 && woken == Woken::ByEvent)
-                        .then(|| waiter.conn.lease_seen(&waiter.path, &waiter.stat));
-                    listing = pending_listing.await;
-                    early_lease = match pending_lease {
-                        Some(pending_lease) => pending_lease.await.ok(),
-                        None => None,
-                    };
-                }
+            let (waiter, listing) = self.enter(limit).await?;
+            let place = Place { queue: self, waiter, early_lease: EarlyLease::default() };
+            match place.wait_for_turn(listing).await? {
+                Turn::Granted(guard) => return Ok(guard),
+                Turn::QueueAgain => {}
+            }
+        }
+    }
+
+    /// Decides what the contender with the node `own` does after it has listed `children`. May adopt other names.
+    fn next_step(&self, limit: &WaitLimit, own: &str, children: &[String]) -> Step {
+        let position = queue_position(children, own, self.role);
+        let verdict = self.names.check(&limit.path, children, own, self.role);
+        match (position, verdict) {
+            // A contender that an operator has removed must not come back under another name.
+            (QueuePosition::Missing, _) => Step::Missing,
+            // Being first is worth nothing while others cannot see the node.
+            (_, Verdict::QueueAgain) => Step::QueueAgain,
+            (_, Verdict::Refuse(why)) => Step::Refuse(why),
+            (QueuePosition::First, Verdict::Stay) => Step::TakeTurn,
+            (QueuePosition::Behind(..), Verdict::Stay) if !limit.may_wait => Step::GiveUp,
+            (QueuePosition::Behind(nearest, ahead), Verdict::Stay) => {
+                Step::WaitFor { nearest, ahead }
             }
         }
     }
@@ -200,10 +154,7 @@ impl ContenderQueue {
                 Err(err) => waiter.pause_after(err).await?,
             }
         };
-        // Only Vitess names use the Vitess layout. Directly below the election's path they belong to a `Lock`.
-        let is_vitess = |names| names == LockNames::Vitess;
-        let mut found = children.iter().filter_map(|name| Some(ContenderName::parse(name)?.names));
-        let rival = found.find(|names| is_vitess(*names) != is_vitess(self.names.configured()));
+        let rival = rival_names(self.names.configured(), &children);
         Ok(rival.map(LockNames::name).map(|name| {
             format!(
                 "{dir} has candidates with the names of {name}, which would lead at the same time; join \
@@ -320,8 +271,235 @@ impl ContenderQueue {
     }
 }
 
+/// What a contender does after a listing.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    /// It has no contender to wait for.
+    TakeTurn,
+    /// It waits for `nearest`, the last of the `ahead` contenders before it.
+    WaitFor { nearest: String, ahead: usize },
+    /// It would have to wait, and its caller does not allow that.
+    GiveUp,
+    /// It needs a node with another name.
+    QueueAgain,
+    /// It cannot share this directory, for this reason.
+    Refuse(String),
+    /// Its node is gone.
+    Missing,
+}
+
+/// How the wait of one node has ended.
+#[allow(clippy::large_enum_variant, reason = "it is returned once, and almost always has a guard")]
+enum Turn {
+    Granted(Guard),
+    /// The node is deleted, and the contender needs another one.
+    QueueAgain,
+}
+
+/// One node in the queue, from its creation until its grant. Dropping it deletes the node.
+struct Place<'a> {
+    queue: &'a ContenderQueue,
+    waiter: Waiter,
+    early_lease: EarlyLease,
+}
+
+impl Place<'_> {
+    /// Follows the queue, starting with the `listing` that was sent together with the create.
+    async fn wait_for_turn(mut self, listing: Result<Children, Error>) -> Result<Turn, Error> {
+        let mut children = self.until_listed(listing).await?;
+        // One check is enough, because later contenders of a semaphore see this node and leave.
+        if is_semaphore(&self.waiter, &children).await? {
+            let why = "it is a semaphore; use `--permits` or `Semaphore`, or choose another path";
+            return Err(refuse(self.waiter, why.into()).await);
+        }
+        loop {
+            let own = self.waiter.path.name();
+            match self.queue.next_step(&self.waiter.limit, own, &children.names) {
+                Step::WaitFor { nearest, ahead } => {
+                    children = self.wait_for(&nearest, ahead).await?
+                }
+                Step::TakeTurn => return self.take_turn().await.map(Turn::Granted),
+                Step::QueueAgain => {
+                    self.waiter.delete_node().await;
+                    return Ok(Turn::QueueAgain);
+                }
+                Step::GiveUp => return Err(self.queue.leave(self.waiter).await),
+                Step::Refuse(why) => return Err(refuse(self.waiter, why).await),
+                Step::Missing => return Err(self.missing().await),
+            }
+        }
+    }
+
+    /// Returns `listing`, or lists again after transient errors.
+    async fn until_listed(
+        &mut self,
+        mut listing: Result<Children, Error>,
+    ) -> Result<Children, Error> {
+        loop {
+            match listing {
+                Ok(children) => return Ok(children),
+                // The directory was deleted, and this client's node with it.
+                Err(err) if err.kind() == ErrorKind::NoNode => return Err(self.missing().await),
+                Err(err) => self.waiter.pause_after(err).await?,
+            }
+            listing = self.waiter.conn.children(&self.waiter.limit.path).await;
+        }
+    }
+
+    /// Waits until `nearest` may be gone, and returns the next listing.
+    ///
+    /// Each waiter watches only its neighbour, so a release does not wake the whole queue.
+    async fn wait_for(&mut self, nearest: &str, ahead: usize) -> Result<Children, Error> {
+        self.early_lease.discard();
+        self.waiter.watch().await;
+        let waiter = &self.waiter;
+        let dir = &waiter.limit.path;
+        let what = format!("{ahead} ahead, the next of them {nearest}");
+        let woken = waiter.until_deleted(&dir.child(nearest), &what).await?;
+        // Both requests are sent before either is awaited.
+        let listing = waiter.conn.children(dir);
+        let lease = EarlyLease::is_worthwhile(ahead, woken)
+            .then(|| waiter.conn.lease_seen(&waiter.path, &waiter.stat));
+        let listing = listing.await;
+        if let Some(lease) = lease {
+            // After an error, `take_turn` asks again.
+            self.early_lease = EarlyLease(lease.await.ok());
+        }
+        self.until_listed(listing).await
+    }
+
+    /// Turns the first place into a guard.
+    async fn take_turn(self) -> Result<Guard, Error> {
+        let Place { queue, mut waiter, early_lease } = self;
+        if let Some(why) = queue.rivals(&waiter).await? {
+            return Err(refuse(waiter, why).await);
+        }
+        if let Some(delay) = queue.delay {
+            let dir = waiter.limit.path.clone();
+            if !delay::take_over(&mut waiter, &dir, delay).await? {
+                return Err(queue.leave(waiter).await);
+            }
+        }
+        // The lease is checked last, because it can be lost during the steps above.
+        let lease = match early_lease.into_valid() {
+            Some(lease) => lease,
+            None => waiter.lease().await?,
+        };
+        let token = Token::of(&waiter.session, queue.role.mode(), waiter.stat.czxid);
+        Ok(waiter.into_guard(lease, token))
+    }
+
+    /// Records that the node is gone, and returns the reason.
+    async fn missing(&mut self) -> Error {
+        self.waiter.own_node.confirm_gone();
+        self.waiter.why_missing().await
+    }
+}
+
+/// A lease that was requested together with a listing. If the node is first, the handover saves a round trip.
+#[derive(Default)]
+struct EarlyLease(Option<Lease>);
+
+impl EarlyLease {
+    /// Whether the next listing probably shows the node as first. A lease can cost a write, so a recheck takes none.
+    fn is_worthwhile(ahead: usize, woken: Woken) -> bool {
+        ahead == 1 && woken == Woken::ByEvent
+    }
+
+    /// Ends the renewals, which a contender that must wait again does not need.
+    fn discard(&mut self) {
+        self.0 = None;
+    }
+
+    fn into_valid(self) -> Option<Lease> {
+        self.0.filter(Lease::is_valid)
+    }
+}
+
+/// Returns the names of a candidate among `children` whose election layout differs from the layout of `own`.
+fn rival_names(own: LockNames, children: &[String]) -> Option<LockNames> {
+    // Only Vitess names use the Vitess layout. Directly below the election's path they belong to a `Lock`.
+    let is_vitess = |names| names == LockNames::Vitess;
+    let mut found = children.iter().filter_map(|name| Some(ContenderName::parse(name)?.names));
+    found.find(|names| is_vitess(*names) != is_vitess(own))
+}
+
 /// Leaves the queue, and returns a `BadArguments` error that says `why`.
 async fn refuse(mut waiter: Waiter, why: String) -> Error {
     waiter.delete_node().await;
     waiter.limit.error(ErrorKind::BadArguments).with_detail(why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+
+    fn name(names: LockNames, sequence: u32) -> String {
+        let stem = node_names::stem(names, LockRole::Lock, &node_names::random_id_for(names));
+        format!("{}{sequence:010}", stem.unwrap())
+    }
+
+    fn vitess(sequence: u32) -> String {
+        name(LockNames::Vitess, sequence)
+    }
+
+    fn no_limit() -> WaitLimit {
+        WaitLimit::none("acquire", ZkPath::root())
+    }
+
+    /// Returns the step of the contender with the number 5.
+    fn step(limit: &WaitLimit, children: &[String]) -> Step {
+        let conn = PrimaryAckConn::new(MemoryConn::new());
+        let queue =
+            ContenderQueue::new(conn, Ok(ZkPath::root()), LockNames::Vitess, LockRole::Lock, "");
+        queue.next_step(limit, &vitess(5), children)
+    }
+
+    #[test]
+    fn a_contender_waits_for_its_neighbour_if_it_may_wait() {
+        let mut limit = no_limit();
+        let children = [3, 5, 1, 7].map(vitess);
+        assert_eq!(step(&limit, &children), Step::WaitFor { nearest: vitess(3), ahead: 2 });
+        limit.may_wait = false;
+        assert_eq!(step(&limit, &children), Step::GiveUp);
+        assert_eq!(step(&limit, &[5, 7].map(vitess)), Step::TakeTurn);
+    }
+
+    #[test]
+    fn a_first_node_that_others_cannot_see_gets_no_turn() {
+        let mut children = vec![vitess(5), name(LockNames::Kazoo, 6)];
+        assert_eq!(step(&no_limit(), &children), Step::QueueAgain);
+        children.push(name(LockNames::Curator, 7));
+        assert!(matches!(step(&no_limit(), &children), Step::Refuse(_)));
+    }
+
+    #[test]
+    fn a_removed_contender_does_not_queue_again() {
+        assert_eq!(step(&no_limit(), &[name(LockNames::Kazoo, 6)]), Step::Missing);
+    }
+
+    #[test]
+    fn only_candidates_of_the_other_layout_are_rivals() {
+        let kazoo = [name(LockNames::Kazoo, 1)];
+        assert_eq!(rival_names(LockNames::Vitess, &kazoo), Some(LockNames::Kazoo));
+        assert_eq!(rival_names(LockNames::Curator, &kazoo), None);
+        assert_eq!(rival_names(LockNames::Vitess, &[vitess(1), "leader".into()]), None);
+    }
+
+    #[test]
+    fn only_a_woken_successor_takes_an_early_lease() {
+        assert!(EarlyLease::is_worthwhile(1, Woken::ByEvent));
+        assert!(!EarlyLease::is_worthwhile(2, Woken::ByEvent));
+        assert!(!EarlyLease::is_worthwhile(1, Woken::ForRecheck));
+    }
+
+    #[tokio::test]
+    async fn a_lost_early_lease_is_not_used() {
+        let session = MemoryConn::new().session("/").await.unwrap();
+        let (sender, lease) = Lease::channel(ZkPath::root(), session, None);
+        assert!(EarlyLease(Some(lease.clone())).into_valid().is_some());
+        drop(sender);
+        assert!(EarlyLease(Some(lease)).into_valid().is_none());
+    }
 }

@@ -1,12 +1,11 @@
 //! `Guard`: holds a lock or a leadership while its lease is valid, and releases it on drop.
 
 use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 
-use super::grant::{Grant, loss_error};
+use super::grant::{Grant, grant_methods, loss_error};
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
-use crate::model::{Error, Loss};
+use crate::model::{Error, Loss, ZkPath};
 use crate::runtime::background::sleep;
 
 /// A held lock or leadership. It lasts until the guard is released, dropped or lost.
@@ -99,7 +98,7 @@ impl Guard {
         }
         let until = self.valid_until();
         // All users of the lease see its end before the node is deleted.
-        self.held.release();
+        self.held.lease.release();
         tokio::select! {
             biased;
             removed = self.own_node.delete() => match removed {
@@ -111,6 +110,18 @@ impl Guard {
             () = sleep(until.remaining()) => Released::Unconfirmed,
         }
     }
+
+    /// The lease and the fencing token, for code that works with any kind of guard.
+    pub fn grant(&self) -> &Grant {
+        &self.held
+    }
+
+    /// This client's node.
+    pub fn path(&self) -> &ZkPath {
+        self.grant().path()
+    }
+
+    grant_methods!();
 }
 
 /// Runs `work` while `guard` is held, releases it, and returns the result of the work. The work is
@@ -150,14 +161,6 @@ pub async fn with<T>(guard: Guard, work: impl AsyncFnOnce(&Guard) -> T) -> Resul
     done
 }
 
-impl Deref for Guard {
-    type Target = Grant;
-
-    fn deref(&self) -> &Grant {
-        &self.held
-    }
-}
-
 impl Drop for Guard {
     fn drop(&mut self) {
         if self.is_moved_out {
@@ -169,7 +172,7 @@ impl Drop for Guard {
             Some(Loss::SessionEnded | Loss::Unproven) => self.own_node.forget_release_write(),
             Some(Loss::Released) | None => {}
         }
-        self.held.release();
+        self.held.lease.release();
     }
 }
 

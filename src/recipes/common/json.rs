@@ -1,7 +1,12 @@
-//! `Json`: a helper trait with which recipes encode and parse the JSON data of their nodes.
+//! JSON as node data: the trait `Json` for the records of recipes, and `encode` and `decode` for callers' values.
+
+use std::any::type_name;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::error::Category;
+
+use crate::model::{Error, ErrorKind};
 
 /// A value that a recipe keeps in a node.
 pub(crate) trait Json: Serialize + DeserializeOwned {
@@ -18,3 +23,44 @@ pub(crate) trait Json: Serialize + DeserializeOwned {
 }
 
 impl<T: Serialize + DeserializeOwned> Json for T {}
+
+/// Returns `value` as JSON, or a `BadData` error of `op` on `path`.
+pub(crate) fn encode<T: Serialize + ?Sized>(
+    op: &'static str,
+    path: &str,
+    value: &T,
+) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(value).map_err(|_| {
+        let why = format!("this {} has no JSON form; check its map keys", type_name::<T>());
+        Error::new(op, path, ErrorKind::BadData).with_detail(why)
+    })
+}
+
+/// Parses `data`, or returns a `BadData` error of `op` on `path`. The error never has the data, which may be secret.
+pub(crate) fn decode<T: DeserializeOwned>(
+    op: &'static str,
+    path: &str,
+    data: &[u8],
+) -> Result<T, Error> {
+    serde_json::from_slice(data)
+        .map_err(|err| Error::new(op, path, ErrorKind::BadData).with_detail(describe::<T>(&err)))
+}
+
+/// Explains why data is not a `T`. Serde's messages quote the data, so only their parts about `T` are used.
+fn describe<T>(err: &serde_json::Error) -> String {
+    let position = format!(" at line {} column {}", err.line(), err.column());
+    if err.classify() != Category::Data {
+        return format!("the data is not valid JSON{position}");
+    }
+    let text = err.to_string();
+    let text = text.strip_suffix(&position).unwrap_or(&text);
+    let is_mismatch = text.starts_with("invalid type: ") || text.starts_with("invalid value: ");
+    let reason = match text.rsplit_once(", expected ") {
+        Some((_, expected)) if is_mismatch => format!(": expected {expected}"),
+        _ if text.starts_with("missing field `") => format!(": {text}"),
+        _ => String::new(),
+    };
+    // Serde has no position for errors in buffered data, such as that of a tagged enum.
+    let position = if err.line() == 0 { "" } else { &position };
+    format!("the data is not a valid {}{position}{reason}", type_name::<T>())
+}

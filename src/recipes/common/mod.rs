@@ -7,7 +7,7 @@ mod delay;
 pub(super) mod directory;
 mod grant;
 mod guard;
-mod json;
+pub(super) mod json;
 mod name_choice;
 pub(super) mod node_names;
 mod owner;
@@ -26,6 +26,7 @@ pub use blocking_call::Wait;
 pub(crate) use blocking_call::WaitLimit;
 pub(crate) use contender_queue::ContenderQueue;
 pub use contenders::{Contender, contenders};
+pub(crate) use grant::grant_methods;
 pub(crate) use grant::loss_error;
 pub use grant::{Grant, GuardState};
 pub use guard::{Guard, Released, with};
@@ -40,7 +41,7 @@ pub use read_nodes::PartyInfo;
 pub(crate) use read_nodes::read_nodes;
 pub(crate) use record::GrantRecord;
 pub(crate) use retry::{
-    acquire_with_retries, is_session_over, may_be_applied, may_retry, pause_after, pause_or_reopen,
+    LONG_PAUSE, RETRY_PAUSE, acquire_with_retries, is_session_over, pause_after, pause_or_reopen,
     retry_pause,
 };
 pub use token::Token;

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::node_names::random_id;
-use super::retry::{LONG_PAUSE, is_unreachable, may_be_applied};
+use super::retry::LONG_PAUSE;
 use crate::conn::reorderable::Reorderable;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -66,7 +66,7 @@ pub(crate) async fn write_once(
                 }
                 // A failover has undone the transaction.
                 Ok(false) => {}
-                Err(err) if is_unreachable(err.kind()) => {}
+                Err(err) if err.is_unanswered() => {}
                 Err(err) => return Err(receipt.final_error(err.at_index(None))),
             },
             (ErrorKind::NotReplicated, _) => return Err(err),
@@ -79,7 +79,7 @@ pub(crate) async fn write_once(
                 receipt.may_exist = false;
                 return Err(err.at_index(index.and_then(|index| index.checked_sub(1))));
             }
-            (kind, _) if is_unreachable(kind) => {}
+            _ if err.is_unanswered() => {}
             _ => return Err(receipt.final_error(err)),
         }
         sleep(pauses.next_delay()).await;
@@ -112,7 +112,7 @@ impl Receipt {
     /// Returns `OutcomeUnknown` if a copy of the transaction is unaccounted for, and otherwise `err`.
     pub(crate) fn final_error(&self, err: Error) -> Error {
         match self.lost_copies.last() {
-            Some(unknown) if !may_be_applied(err.kind()) => unknown.clone().with_cause(err),
+            Some(unknown) if !err.may_have_applied() => unknown.clone().with_cause(err),
             _ => err,
         }
     }

@@ -1,4 +1,4 @@
-//! The retry policy of recipes: which errors are transient, and how long to pause before a retry.
+//! The retry policy of recipes: which errors a waiter outlasts, and how long to pause before a retry.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
 /// The pause before a retry after a transient error.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The pause after an error that needs a change elsewhere, such as another ACL.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after an error that needs a change elsewhere, such as another ACL, and for retries that are not urgent.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pauses after failed attempts to acquire.
@@ -20,33 +20,11 @@ pub(crate) fn is_session_over(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::SessionExpired | ErrorKind::Closed | ErrorKind::UnknownCell)
 }
 
-/// Whether the write may have been applied in spite of the error.
-pub(crate) fn may_be_applied(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::OutcomeUnknown | ErrorKind::NotReplicated | ErrorKind::Contended)
-}
-
-/// Whether the error means that no server replied.
-pub(crate) fn is_unreachable(kind: ErrorKind) -> bool {
-    matches!(
-        kind,
-        ErrorKind::NotSent
-            | ErrorKind::Timeout
-            | ErrorKind::ConnectionLoss
-            | ErrorKind::OutcomeUnknown
-    )
-}
-
-/// Whether a new attempt to acquire makes sense after the error.
-pub(crate) fn may_retry(kind: ErrorKind) -> bool {
-    is_unreachable(kind)
-        || matches!(kind, ErrorKind::SessionExpired | ErrorKind::Revoked | ErrorKind::Contended)
-}
-
-/// The pause before a retry, if the error is transient.
-pub(crate) fn retry_pause(kind: ErrorKind) -> Option<Duration> {
-    match kind {
+/// The pause before a retry in the same session, if that can help.
+pub(crate) fn retry_pause(err: &Error) -> Option<Duration> {
+    match err.kind() {
         ErrorKind::TooManyWatches => Some(LONG_PAUSE),
-        kind => is_unreachable(kind).then_some(RETRY_PAUSE),
+        _ => err.is_unanswered().then_some(RETRY_PAUSE),
     }
 }
 
@@ -68,7 +46,7 @@ where
             Err(err) if err.kind() == ErrorKind::SessionExpired => {
                 pause_or_reopen(conn, err).await?;
             }
-            Err(err) if may_retry(err.kind()) => sleep(pauses.next_delay()).await,
+            Err(err) if err.is_transient() => sleep(pauses.next_delay()).await,
             acquired => return acquired,
         }
     }
@@ -80,7 +58,7 @@ where
 ///
 /// `err`, if it is not transient.
 pub(crate) async fn pause_after(err: Error) -> Result<(), Error> {
-    let Some(pause) = retry_pause(err.kind()) else { return Err(err) };
+    let Some(pause) = retry_pause(&err) else { return Err(err) };
     sleep(pause).await;
     Ok(())
 }

@@ -9,7 +9,7 @@ use tracing::warn;
 use super::blocking_call::WaitLimit;
 
 use super::read_nodes::read_nodes;
-use super::retry::{may_be_applied, pause_after};
+use super::retry::pause_after;
 use super::watched_read;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -61,7 +61,7 @@ pub(crate) async fn try_reset(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Resu
     let Err(err) = replace(conn, dir, count).await else { return Ok(()) };
     match err.kind() {
         ErrorKind::NoNode | ErrorKind::NotEmpty | ErrorKind::BadVersion => Ok(()),
-        kind if may_be_applied(kind) => Ok(()),
+        _ if err.may_have_applied() => Ok(()),
         ErrorKind::SequenceExhausted | ErrorKind::Closed => Err(err),
         _ if err.is_unavailable() => Err(err),
         kind => Err(used_up(dir, &format!("this client cannot replace the directory ({kind})"))),

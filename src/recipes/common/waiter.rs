@@ -11,7 +11,7 @@ use super::blocking_call::WaitLimit;
 use super::grant::{Grant, loss_error};
 use super::guard::Guard;
 use super::primary_ack::PrimaryAckConn;
-use super::retry::{LONG_PAUSE, is_session_over, is_unreachable, retry_pause};
+use super::retry::{LONG_PAUSE, is_session_over, retry_pause};
 use super::token::Token;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
@@ -19,6 +19,7 @@ use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Deadline, Error, ErrorKind, Lease, Op, Reply, Request, Session, Stat, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
+use crate::runtime::backoff;
 
 /// The pause before a retry when no server replied.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
@@ -64,9 +65,7 @@ where
             (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, end))) => {
                 return Err(end.clone());
             }
-            (kind, ended)
-                if is_unreachable(kind) && (ended.is_some() || limit.deadline.is_some()) =>
-            {
+            (_, ended) if err.is_unanswered() && (ended.is_some() || limit.deadline.is_some()) => {
                 limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
                 sleep(UNREACHABLE_PAUSE).await;
             }
@@ -238,7 +237,7 @@ impl Waiter {
             ErrorKind::NoAuth if err.op() == "exists" => LONG_PAUSE,
             // The directory is gone, and this client's node with it.
             ErrorKind::NoNode => return Err(self.why_missing().await),
-            kind => retry_pause(kind).ok_or(err)?,
+            _ => retry_pause(&err).ok_or(err)?,
         };
         self.pause(pause).await
     }
@@ -300,5 +299,5 @@ pub(crate) async fn wait_for_session(
 
 /// How long to wait at most for an event before reading again: about a session timeout.
 pub(crate) fn recheck_interval(session: &Session) -> Duration {
-    session.timeout().mul_f64(0.75 + fastrand::f64() / 2.0)
+    backoff::about(session.timeout())
 }

@@ -10,6 +10,7 @@ use super::waiter::recheck_interval;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{Children, Error, ErrorKind, EventKind, Node, Session, Stat, Watch, ZkPath};
 use crate::runtime::background::sleep;
+use crate::runtime::backoff;
 
 /// A trigger for the next read: a watch, or a timer.
 #[derive(Debug)]
@@ -28,7 +29,7 @@ impl Hint {
             Hint::Watch(watch) => Some(watch.await.kind),
             Hint::Poll => {
                 // The jitter spreads the reads of many waiters.
-                sleep(LONG_PAUSE.mul_f64(0.75 + fastrand::f64() / 2.0)).await;
+                sleep(backoff::about(LONG_PAUSE)).await;
                 None
             }
         }

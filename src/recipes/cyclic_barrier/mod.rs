@@ -132,7 +132,7 @@ impl CyclicBarrier {
     /// - `Disagreement` if waiting parties specify a different number of parties or failure tolerance.
     /// - `SessionExpired`, unless failures are tolerated.
     /// - `Revoked` if another client deleted the barrier or overwrote the arrival.
-    /// - `BadArguments` for zero parties. `Unexpected` if the node holds something else. Any error from writing
+    /// - `BadArguments` for zero parties. `BadData` if the node holds something else. Any error from writing
     ///   the arrival.
     /// - `OutcomeUnknown` if a reply was lost and the state no longer shows the arrival: another generation
     ///   has opened since, or 64 were broken.
@@ -149,12 +149,18 @@ impl CyclicBarrier {
             let mut party = None;
             let waited = async { party.insert(Party::new(self, limit).await?).run().await };
             let err = tokio::select! {
-                biased;
-                opened = waited => return opened,
-                err = end => err,
-            };
+                            biased;
+                            opened = waited => {
+            let has_arrived = party.as_ref().is_some_and(Party::may_have_arrived);
+            return opened.map_err(|err| err.after_write_if(has_arrived));
+            }
+                            err = end => err,
+                        };
             match party {
-                Some(party) => party.give_up(err).await,
+                Some(party) => {
+                    let has_arrived = party.may_have_arrived();
+                    party.give_up(err).await.map_err(|err| err.after_write_if(has_arrived))
+                }
                 None => Err(err),
             }
         })
@@ -180,7 +186,7 @@ impl CyclicBarrier {
             // If the generation to reset is over, the current parties came later.
             (*first.get_or_insert(now) == now).then(|| state.reset(&why).with_settings_of(self))
         });
-        reset.await.map(drop).map_err(|err| err.with_op(OP))
+        reset.await.map(drop).map_err(|err| err.with_op(OP).after_write_if(first.is_some()))
     }
 
     /// Whether the barrier is broken. The death of a party shows only after another party has detected it.
@@ -227,7 +233,7 @@ impl CyclicBarrier {
             return Ok(CyclicState::new(self));
         }
         CyclicState::parse(&node.data).ok_or_else(|| {
-            Error::new(OP, path, ErrorKind::Unexpected)
+            Error::new(OP, path, ErrorKind::BadData)
                 .with_detail("the node holds something other than a cyclic barrier")
         })
     }

@@ -245,6 +245,11 @@ impl Party {
         })
     }
 
+    /// Whether other parties may have counted this one.
+    pub(super) fn may_have_arrived(&self) -> bool {
+        self.arrived.is_some()
+    }
+
     fn party_path(&self, arrival: &Arrival) -> ZkPath {
         self.limit.path.child(&arrival.node_name())
     }
@@ -363,11 +368,9 @@ impl Party {
         loop {
             let ended = async {
                 match self.break_generation(&why).await {
-                    // After `Unexpected` or `NoAuth` the state cannot be written. The node is deleted anyway,
+                    // After `BadData` or `NoAuth` the state cannot be written. The node is deleted anyway,
                     // so that other parties see that this one is gone.
-                    Err(err)
-                        if !matches!(err.kind(), ErrorKind::Unexpected | ErrorKind::NoAuth) =>
-                    {
+                    Err(err) if !matches!(err.kind(), ErrorKind::BadData | ErrorKind::NoAuth) => {
                         Err(err)
                     }
                     _ => self.barrier.conn.delete(self.party_path(&self.own), Version::Any).await,

@@ -4,7 +4,6 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +11,10 @@ use super::round::Round;
 use super::{DoubleBarrier, READY};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
-use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Version};
+use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Version, ZkPath};
 use crate::recipes::common::{
-    Grant, Guard, PrimaryAckConn, Wait, WaitLimit, is_session_over, loss_error, pause_after,
-    pause_or_reopen, watched_read,
+    Grant, Guard, PrimaryAckConn, Wait, WaitLimit, grant_methods, is_session_over, loss_error,
+    pause_after, pause_or_reopen, watched_read,
 };
 use crate::runtime::background::{or_pending, sleep};
 
@@ -81,6 +80,18 @@ impl Inside {
             Leaver { conn, round, non_members, limit, held, own_node }.leave().await
         })
     }
+
+    /// The lease and the fencing token, for code that works with any kind of guard.
+    pub fn grant(&self) -> &Grant {
+        self.guard.grant()
+    }
+
+    /// This party's node.
+    pub fn path(&self) -> &ZkPath {
+        self.grant().path()
+    }
+
+    grant_methods!();
 }
 
 impl Leaver {
@@ -275,14 +286,6 @@ impl Leaver {
         }
         let over = self.held.session().state().is_over();
         loss_error(OP, self.held.path(), if over { Loss::SessionEnded } else { Loss::Deleted })
-    }
-}
-
-impl Deref for Inside {
-    type Target = Guard;
-
-    fn deref(&self) -> &Guard {
-        &self.guard
     }
 }
 

@@ -19,8 +19,6 @@
 mod observe;
 mod run;
 
-use std::time::Duration;
-
 use futures_core::Stream;
 use serde::{Deserialize, Serialize};
 
@@ -31,13 +29,11 @@ use crate::conn::Conn;
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath};
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LockNames, LockRole, NameChoice, Owner, PrimaryAckConn,
-    Token, Wait, contenders,
+    RETRY_PAUSE, Token, Wait, contenders,
 };
 use crate::runtime::background::sleep;
 
 const OP: &str = "campaign";
-/// The pause after a failed write of `leader`.
-const ANNOUNCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An election at a path.
 ///
@@ -293,9 +289,7 @@ impl Election {
             match err.kind() {
                 ErrorKind::NoNode if !missing => missing = true,
                 ErrorKind::NodeExists if missing => missing = false,
-                ErrorKind::NotSent | ErrorKind::OutcomeUnknown | ErrorKind::ConnectionLoss => {
-                    sleep(ANNOUNCE_RETRY_PAUSE).await;
-                }
+                _ if err.is_unanswered() => sleep(RETRY_PAUSE).await,
                 _ => return Err(err),
             }
         }

@@ -5,14 +5,13 @@ use std::time::Duration;
 use super::{Leader, LeaderRecord};
 use crate::model::{Error, ZkPath, if_exists};
 use crate::recipes::common::{
-    Contender, Hint, Json, LockMode, PrimaryAckConn, Token, contenders, watched_read,
+    Contender, Hint, Json, LONG_PAUSE, LockMode, PrimaryAckConn, Token, contenders, watched_read,
 };
 use crate::runtime::background::sleep;
+use crate::runtime::backoff;
 
 /// How long an observer waits for a watch before it reads again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The pause after a failed read.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// An observer of an election.
 #[derive(Debug)]
@@ -37,7 +36,7 @@ impl Observer {
     /// Returns the current leader on the first call, and afterwards waits for the next change.
     pub(super) async fn next(&mut self) -> Result<Option<Leader>, Error> {
         if std::mem::take(&mut self.failed) {
-            sleep(RETRY_PAUSE).await;
+            sleep(LONG_PAUSE).await;
         }
         loop {
             let mut hints = Vec::new();
@@ -53,7 +52,7 @@ impl Observer {
             tokio::select! {
                 () = watched_read::any_due(hints) => {}
                 // A lost watch delays an observer by this time at most.
-                () = sleep(RECHECK_INTERVAL.mul_f64(0.75 + fastrand::f64() / 2.0)) => {}
+                () = sleep(backoff::about(RECHECK_INTERVAL)) => {}
             }
         }
     }

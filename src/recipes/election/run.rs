@@ -1,15 +1,15 @@
 //! `Election::run`: campaigns in a loop, and runs the caller's task whenever this process leads.
 
 use std::future::Future;
-use std::ops::{ControlFlow, Deref};
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
 use super::{Election, OP};
-use crate::model::{Error, ErrorKind};
-use crate::recipes::common::{Grant, Guard, acquire_with_retries};
+use crate::model::{Error, ZkPath};
+use crate::recipes::common::{Grant, Guard, acquire_with_retries, grant_methods};
 
 /// The handle to the leadership that the task of [`Election::run`] gets. Clones do not delay resigning.
 #[derive(Clone, Debug)]
@@ -31,14 +31,18 @@ impl Leadership {
         // Without a sender, the run was dropped.
         let _ = stop.wait_for(|stop| *stop).await;
     }
-}
 
-impl Deref for Leadership {
-    type Target = Grant;
-
-    fn deref(&self) -> &Grant {
+    /// The lease and the fencing token, for code that works with any kind of guard.
+    pub fn grant(&self) -> &Grant {
         &self.held
     }
+
+    /// This candidate's node.
+    pub fn path(&self) -> &ZkPath {
+        self.grant().path()
+    }
+
+    grant_methods!();
 }
 
 impl Election {
@@ -51,10 +55,12 @@ impl Election {
     /// [`Grant::multi`](crate::recipes::Grant::multi). If the task returns `Continue`, the run resigns and
     /// campaigns again.
     ///
+    /// Returns the value of `Break`, or `None` if `stop` has ended the run. Either way, the task has returned.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
     /// use std::future::pending;
-    /// use std::ops::{ControlFlow, Deref};
+    /// use std::ops::ControlFlow;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::Election;
     /// let election = Election::new(MemoryConn::new(), "/app/election");
@@ -64,14 +70,13 @@ impl Election {
     ///         ControlFlow::Break(42)
     ///     })
     ///     .await?;
-    /// assert_eq!(answer, 42);
+    /// assert_eq!(answer, Some(42));
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     ///
-    /// `Cancelled` after `stop`, once the task has returned. After a transient error, the run pauses and
-    /// campaigns again. Other errors end the run, such as `NoAuth`.
+    /// After a transient error, the run pauses and campaigns again. Other errors end the run, such as `NoAuth`.
     ///
     /// # Cancel safety
     ///
@@ -82,27 +87,26 @@ impl Election {
         &self,
         stop: impl Future<Output = ()>,
         mut task: impl FnMut(Leadership) -> F,
-    ) -> Result<T, Error>
+    ) -> Result<Option<T>, Error>
     where
         F: Future<Output = ControlFlow<T>>,
     {
-        let path = self.path.clone().map_err(|err| err.with_op(OP))?;
-        let cancelled = || Error::new(OP, &path, ErrorKind::Cancelled);
+        self.path.clone().map_err(|err| err.with_op(OP))?;
         let mut stop = pin!(stop);
         loop {
             let leader = tokio::select! {
                 biased;
-                () = &mut stop => return Err(cancelled()),
+                () = &mut stop => return Ok(None),
                 leader = acquire_with_retries(&self.queue.conn, || self.campaign()) => leader?,
             };
             let (ended, interrupted) = lead(&leader, &mut task, stop.as_mut()).await;
             // The task's result is returned even if the release fails.
             let _ = leader.release().await;
             if let ControlFlow::Break(answer) = ended {
-                return Ok(answer);
+                return Ok(Some(answer));
             }
             if interrupted {
-                return Err(cancelled());
+                return Ok(None);
             }
         }
     }

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 
@@ -196,8 +197,7 @@ async fn a_stopped_run_returns_only_after_its_task() {
             ControlFlow::Continue(())
         }
     });
-    let err = run.await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::Cancelled);
+    assert_eq!(run.await.unwrap(), None);
     assert_eq!(ended.load(Ordering::SeqCst), 1);
     assert!(conn.children("/app/election/candidates").await.unwrap().names.is_empty());
 }

@@ -30,13 +30,11 @@ use self::task::{PidTask, Write};
 use crate::conn::Conn;
 use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, ZkPath};
 use crate::recipes::common::{
-    Grant, Json, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, may_retry, random_id,
+    Grant, Json, Owner, PrimaryAckConn, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
 const OP: &str = "pid_node";
-/// The pause before a write of the contents is retried.
-const WRITE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The policy for a path that already has the node of another process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -248,16 +246,21 @@ impl PidGuard {
 
     /// Sets the contents of this node and of later ones. Retries transient errors, and waits while away.
     pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<(), Error> {
+        let mut is_in_doubt = false;
         loop {
             let (done, result) = oneshot::channel();
             if self.writes.send(Write { contents: contents.clone(), done }).await.is_err() {
-                return Err(limit.error(ErrorKind::Revoked).with_detail("the membership is lost"));
+                let err = limit.error(ErrorKind::Revoked).with_detail("the membership is lost");
+                return Err(err.after_write_if(is_in_doubt));
             }
             match result.await {
-                Ok(Err(err)) if may_retry(err.kind()) => sleep(WRITE_PAUSE).await,
-                Ok(written) => return written,
+                Ok(Err(err)) if err.is_transient() => {
+                    is_in_doubt |= err.may_have_applied();
+                    sleep(RETRY_PAUSE).await;
+                }
+                Ok(written) => return written.map_err(|err| err.after_write_if(is_in_doubt)),
                 // The node was lost during the write.
-                Err(_) => {}
+                Err(_) => is_in_doubt = true,
             }
         }
     }

@@ -17,10 +17,10 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Grant, Guard, Hint, LockMode, Owner, PrimaryAckConn, Released, Token, WaitLimit, Waiter,
-    directory, may_be_applied, watched_read, with_long_timeout,
+    directory, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
-use crate::runtime::backoff::Backoff;
+use crate::runtime::backoff::{self, Backoff};
 
 /// The pauses after failed attempts.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -111,7 +111,7 @@ impl PidTask {
                 self.guard = None;
             }
             if loss == Loss::SessionEnded {
-                sleep(self.node.jitter.mul_f64(fastrand::f64())).await;
+                sleep(backoff::up_to(self.node.jitter)).await;
             }
         }
     }
@@ -124,7 +124,7 @@ impl PidTask {
                 return Ok(guard.held().clone());
             }
             match self.attempt().await {
-                Err(PidLoss::Failed(err)) if self.should_retry(err.kind()) => {
+                Err(PidLoss::Failed(err)) if self.should_retry(&err) => {
                     sleep(pauses.next_delay()).await;
                 }
                 attempted => attempted?,
@@ -134,14 +134,10 @@ impl PidTask {
 
     /// Whether another attempt makes sense after the error. Unreachable servers are only waited for with a
     /// deadline, or if they were reachable before.
-    fn should_retry(&self, kind: ErrorKind) -> bool {
-        match kind {
+    fn should_retry(&self, err: &Error) -> bool {
+        match err.kind() {
             ErrorKind::SessionExpired | ErrorKind::Revoked | ErrorKind::OutcomeUnknown => true,
-            ErrorKind::NotSent
-            | ErrorKind::Timeout
-            | ErrorKind::ConnectionLoss
-            | ErrorKind::Contended
-            | ErrorKind::UnknownCell => {
+            kind if err.is_transient() || kind == ErrorKind::UnknownCell => {
                 self.own_node_id.is_some() || self.waited || self.limit.deadline.is_some()
             }
             _ => false,
@@ -234,7 +230,7 @@ impl PidTask {
             }
             let written = self.write_contents(held, &contents).await;
             // After a lost reply the guard writes again, so the new contents are not another client's.
-            if written.as_ref().err().is_none_or(|err| may_be_applied(err.kind())) {
+            if written.as_ref().err().is_none_or(|err| err.may_have_applied()) {
                 self.node.contents = contents;
             }
             // The caller may have stopped waiting.
@@ -306,7 +302,7 @@ impl PidTask {
             Ok(waiter) => return self.hold(waiter).await,
             Err(err) => err,
         };
-        self.is_create_in_doubt |= may_be_applied(err.kind());
+        self.is_create_in_doubt |= err.may_have_applied();
         match (err.kind(), path.parent()) {
             (ErrorKind::NoNode, Some(dir)) if other.is_none() => {
                 let data = if self.node.is_member { directory::GROUP_MARKER } else { "" };

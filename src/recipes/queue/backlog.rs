@@ -24,6 +24,7 @@ use crate::model::{
 };
 use crate::recipes::common::watched_read::{self, Hint};
 use crate::runtime::background::{or_pending, sleep};
+use crate::runtime::backoff;
 
 /// The pause between two listings of a lane, for each name in its copy. It bounds the share of time spent listing.
 const RELIST_PAUSE_PER_ITEM: Duration = Duration::from_micros(20);
@@ -42,7 +43,7 @@ const SHORT_LANE: usize = 256;
 pub(super) type Stale = Shared<BoxFuture<'static, ()>>;
 
 fn stale(hint: Option<Hint>) -> Stale {
-    let recheck = Deadline::after(RECHECK_AFTER.mul_f64(0.75 + fastrand::f64() / 2.0));
+    let recheck = Deadline::after(backoff::about(RECHECK_AFTER));
     let due = async move {
         tokio::select! {
             _ = or_pending(hint.map(Hint::due)) => {}

@@ -5,7 +5,6 @@
 //! of workers that died, and the data need not be written again.
 
 use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,8 +23,8 @@ use crate::model::{
     Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::{
-    Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, is_session_over,
-    may_be_applied, pause_after, random_id,
+    Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, grant_methods,
+    is_session_over, pause_after, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 
@@ -242,14 +241,18 @@ impl Claim {
         (self.data, self.rest) = (first, rest);
         true
     }
-}
 
-impl Deref for Claim {
-    type Target = Grant;
-
-    fn deref(&self) -> &Grant {
+    /// The lease and the fencing token, for code that works with any kind of guard.
+    pub fn grant(&self) -> &Grant {
         &self.guard.grant
     }
+
+    /// The node of the claim, not of its item.
+    pub fn path(&self) -> &ZkPath {
+        self.grant().path()
+    }
+
+    grant_methods!();
 }
 
 impl fmt::Debug for Claim {
@@ -325,7 +328,7 @@ impl Attempt {
         let early = (!is_contended).then(read);
         let is_confirmed = match written.await {
             Ok(_) => true,
-            Err(err) if may_be_applied(err.kind()) => false,
+            Err(err) if err.may_have_applied() => false,
             Err(err) => return Err(err),
         };
         let mut found =

@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt as _, try_join_all};
 
 use super::Queue;
+use crate::runtime::backoff;
 
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
@@ -93,11 +94,11 @@ impl IdlePlace {
         }
         if self.is_watcher {
             changed.await;
-            sleep(HEAD_START.mul_f64(1.0 + fastrand::f64())).await;
+            sleep(backoff::between(HEAD_START, 2 * HEAD_START)).await;
             return Ok(());
         }
         self.read_line().await?;
-        let pause = self.longest_pause.mul_f64(fastrand::f64());
+        let pause = backoff::up_to(self.longest_pause);
         let mut overdue = pin!(changed.then(|_| sleep(pause)));
         while let Some(ahead_left) = &mut self.ahead_left {
             tokio::select! {

@@ -11,7 +11,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Version, ZkPath, if_exists};
-use crate::recipes::common::{ContenderName, may_be_applied};
+use crate::recipes::common::ContenderName;
 use crate::tree;
 
 /// The priority of an item that names none. It is Kazoo's default too.
@@ -314,7 +314,12 @@ impl Dirs {
 pub(super) async fn create_dir(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Result<(), Error> {
     let options = CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec());
     match tree::create_all(conn, dir, "", options).await {
-        Err(err) if err.kind() != ErrorKind::NodeExists && !may_be_applied(err.kind()) => Err(err),
+        Err(err)
+            if !matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::Contended)
+                && !err.may_have_applied() =>
+        {
+            Err(err)
+        }
         _ => Ok(()),
     }
 }

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, select_all};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, OnceCell, watch};
 use tracing::warn;
@@ -43,9 +44,7 @@ use self::layout::Dirs;
 pub use self::layout::QueueLayout;
 pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
-use super::common::{
-    PrimaryAckConn, Wait, WaitLimit, may_retry, pause_or_reopen, wait_for_session,
-};
+use super::common::{PrimaryAckConn, Wait, WaitLimit, pause_or_reopen, wait_for_session};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, Session, ZkPath};
 use crate::runtime::background::sleep;
@@ -207,6 +206,30 @@ impl Queue {
         self.put_all([item])
     }
 
+    /// Like [`put`](Self::put), with `value` as JSON. For a priority, a delay or a batch, use [`NewItem::json`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// let queue = zkcells::recipes::Queue::new(zkcells::MemoryConn::new(), "/resize");
+    /// queue.put_json(&[640, 480]).await?;
+    /// let (size, claim) = queue.take_json::<[u32; 2]>().await?;
+    /// assert_eq!(size, [640, 480]);
+    /// claim.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// JSON has `null` for NaN and infinity, so [`take_json`](Self::take_json) sets an item with such an `f64` aside.
+    ///
+    /// # Errors
+    ///
+    /// `BadData` if `value` has no JSON form. The other errors and cancel safety are the same as for `put`.
+    pub fn put_json<T: Serialize + ?Sized>(&self, value: &T) -> Wait<'_, ()> {
+        match NewItem::json(value) {
+            Ok(item) => self.put(item),
+            Err(err) => Wait::failed(err.at(self.path.as_ref().map_or("", ZkPath::as_str))),
+        }
+    }
+
     /// Stores all `items` in one transaction, or none. They are at most 1,000, and 1 MiB with their paths.
     ///
     /// Errors and cancel safety are the same as for [`put`](Self::put).
@@ -353,7 +376,7 @@ impl Queue {
         use ErrorKind::{NoAuth, NotEmpty, NotReplicated, QuotaExceeded, TooLarge};
         let item = claim.ticket.item.clone();
         let warning = match claim.set_aside().await {
-            Err(err) if may_retry(err.kind()) => return Ok(()),
+            Err(err) if err.is_transient() => return Ok(()),
             Err(err) if matches!(err.kind(), NoAuth | NotEmpty | QuotaExceeded | TooLarge) => {
                 self.shared.local.send_modify(|local| _ = local.stuck.insert(item.name().into()));
                 format!("{reason}, and is skipped because it cannot be set aside: {err}")
@@ -434,7 +457,7 @@ enum Standing {
 impl Standing {
     /// Returns the standing after an error of the line. The take goes on without it.
     fn after(err: &Error) -> Standing {
-        if may_retry(err.kind()) || err.kind() == ErrorKind::NoNode {
+        if err.is_transient() || err.kind() == ErrorKind::NoNode {
             Standing::New
         } else {
             Standing::Refused
@@ -519,7 +542,7 @@ impl Take<'_> {
     /// Waits for one of the `reasons` to look again, and for this worker's turn.
     async fn wait(&mut self, reasons: Vec<BoxFuture<'static, ()>>) {
         let pause = IDLE_PAUSES.get(self.waits).unwrap_or(&MAX_IDLE_PAUSE);
-        let pause = sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+        let pause = sleep(backoff::between(*pause / 2, *pause));
         let quiet = Deadline::after(2 * MAX_IDLE_PAUSE);
         let changed = join(pause, select_all(reasons));
         match &mut self.standing {

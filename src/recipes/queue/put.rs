@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
+use serde::Serialize;
 
 use super::layout::{Dirs, create_dir};
 use super::{MAX_BATCH, Queue};
@@ -15,7 +16,7 @@ use crate::model::{
 use crate::recipes::common::receipt::{Receipt, sweep, write_once};
 use crate::recipes::common::sequence_reset::{try_reset, used_up};
 use crate::recipes::common::watched_read::{self, wait_for_change};
-use crate::recipes::common::{WaitLimit, pause_after};
+use crate::recipes::common::{WaitLimit, json, pause_after};
 use crate::runtime::backoff;
 
 const MAX_PRIORITY: u16 = 999;
@@ -55,6 +56,15 @@ impl NewItem {
             delay: Duration::ZERO,
             replaces: None,
         }
+    }
+
+    /// Returns an item with `value` as JSON, for [`Queue::take_json`].
+    ///
+    /// # Errors
+    ///
+    /// `BadData` if `value` has no JSON form.
+    pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, Error> {
+        json::encode("put", "", value).map(NewItem::new)
     }
 
     /// Sets the priority, from 0 to 999. Lower numbers are taken first; the default is 100.

@@ -79,7 +79,7 @@ async fn check_held(claims: &[Claim]) -> Result<(), Error> {
     // Other libraries' item names repeat if their directory is deleted and created again.
     let foreign = claims.iter().filter(|claim| !claim.site.dirs.is_native());
     let reads: Vec<_> =
-        foreign.map(|claim| (claim, claim.conn.exists(&claim.ticket.item))).collect();
+        foreign.map(|claim| (claim, claim.grant().conn.exists(&claim.ticket.item))).collect();
     for (claim, item) in reads {
         if item.await?.is_none_or(|item| item.czxid != claim.stat.czxid) {
             return Err(changed_by_others(claim.ticket.item.as_str()));
@@ -158,5 +158,5 @@ async fn was_applied(claim: &Claim, receipt: Option<&Receipt>) -> Result<bool, E
     // If the session still commits, no worker got the item through its expiry.
     let mark = claim.site.dirs.claims.child(&random_id());
     let write = Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any);
-    claim.conn.clone().with_ack(Ack::Replicas).multi(write).await.map(|_| true)
+    claim.grant().conn.clone().with_ack(Ack::Replicas).multi(write).await.map(|_| true)
 }

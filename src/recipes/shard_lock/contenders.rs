@@ -64,7 +64,7 @@ impl ShardContender {
 ///
 /// # Errors
 ///
-/// The errors of `children`, except `NoNode`: a missing path has no contenders. `Unexpected` if a group's data
+/// The errors of `children`, except `NoNode`: a missing path has no contenders. `BadData` if a group's data
 /// is not a list. A worker whose data may not be read has no owner.
 pub async fn shard_contenders(
     conn: &dyn Conn,

@@ -62,7 +62,7 @@ impl GroupNodes {
     ///
     /// # Errors
     ///
-    /// `Unexpected` if the sequence counter has overflowed.
+    /// `SequenceExhausted` if the sequence counter has overflowed.
     pub(super) fn of(path: &ZkPath, names: &[String]) -> Result<Self, Error> {
         let mut nodes = GroupNodes::default();
         for name in names {
@@ -124,7 +124,7 @@ impl GroupsView {
     ///
     /// # Errors
     ///
-    /// The errors of the reads. `Unexpected` if a group's data is not a list.
+    /// The errors of the reads. `BadData` if a group's data is not a list.
     pub(super) async fn of(
         conn: &dyn Conn,
         base: &ZkPath,
@@ -279,7 +279,7 @@ impl Drop for GroupCleanup {
         // Without a background thread, the next worker does it, too.
         let _ = BACKGROUND.spawn(async move {
             while let Err(err) = GroupCleanup::run(&conn, &group).await
-                && retry_pause(err.kind()).is_some()
+                && retry_pause(&err).is_some()
             {
                 sleep(pauses.next_delay()).await;
             }

@@ -26,7 +26,7 @@ use crate::model::{
     CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, Session, Version, ZkPath,
 };
 use crate::recipes::common::{
-    Json, Owner, PrimaryAckConn, WaitLimit, Waiter, may_be_applied, node_names, wait_for_session,
+    Json, Owner, PrimaryAckConn, WaitLimit, Waiter, node_names, wait_for_session,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff;
@@ -128,7 +128,7 @@ impl ShardLock {
                 ErrorKind::NoNode => self.check_parent(&conn, base).await?,
                 ErrorKind::SessionExpired if attempt == 0 => {}
                 // The connection deletes the node, if there is one. The next node has another id.
-                kind if may_be_applied(kind) && !retry_until.is_past() => {}
+                _ if err.may_have_applied() && !retry_until.is_past() => {}
                 _ => return Err(err),
             }
         }

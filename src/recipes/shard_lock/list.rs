@@ -13,13 +13,13 @@ use crate::model::{Error, ErrorKind, Node, ZkPath};
 ///
 /// # Errors
 ///
-/// `Unexpected` if the data is not a member list.
+/// `BadData` if the data is not a member list, and `SequenceExhausted` if it has a negative number.
 pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>, Error> {
     let data = &node.data;
     if data.is_empty() {
         return Ok(None);
     }
-    let bad = |why: String| Error::new(OP, path, ErrorKind::Unexpected).with_detail(why);
+    let bad = |why: String| Error::new(OP, path, ErrorKind::BadData).with_detail(why);
     // Read as int32, digits and commas give numbers of at least 741092396, which no group reaches.
     if data.iter().all(|byte| byte.is_ascii_digit() || *byte == b',') {
         return Err(bad(
@@ -81,7 +81,9 @@ mod tests {
         ] {
             let err = read(bytes).unwrap_err();
             let group = "/sys/group-0000000002";
-            assert_eq!((err.kind(), err.path()), (ErrorKind::Unexpected, group), "{err}");
+            let kind =
+                if why == "used up" { ErrorKind::SequenceExhausted } else { ErrorKind::BadData };
+            assert_eq!((err.kind(), err.path()), (kind, group), "{err}");
             assert!(err.to_string().contains(why), "{err}");
         }
     }

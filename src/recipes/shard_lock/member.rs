@@ -385,6 +385,6 @@ impl GroupMember<'_> {
 
 /// The error for a member node that is not ephemeral, as in a copied tree. It would block the lock forever.
 fn no_session_error(member: &ZkPath) -> Error {
-    Error::new(OP, member, ErrorKind::Unexpected)
+    Error::new(OP, member, ErrorKind::BadData)
         .with_detail("the node is not ephemeral, so it never expires; delete it")
 }

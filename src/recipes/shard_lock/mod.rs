@@ -179,7 +179,7 @@ impl ShardLock {
     /// # Errors
     ///
     /// `NoNode` if the parent of the path does not exist. `Revoked` if another client deletes this worker's
-    /// node. `Unexpected`, with the node, if a group's data is not a list, or a member has no session.
+    /// node. `BadData`, with the node, if a group's data is not a list, or a member has no session.
     /// `Contended` after a hundred conflicts, which happens if hundreds of workers join at once under a Node.js
     /// leader. Errors from creating this worker's node, such as `NoAuth`, or `NotSent` if no server is
     /// reachable. Once the node exists, unreachable servers do not end the wait.

@@ -3,7 +3,6 @@
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
-use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{Fuse, FusedFuture as _};
@@ -11,12 +10,9 @@ use futures::future::{Fuse, FusedFuture as _};
 use super::guard::ShardGuard;
 use super::shard::{Shard, StopSignal};
 use super::{OP, ShardLock};
-use crate::model::{Error, ErrorKind};
-use crate::recipes::common::{acquire_with_retries, may_retry};
+use crate::model::Error;
+use crate::recipes::common::{RETRY_PAUSE, acquire_with_retries};
 use crate::runtime::background::sleep;
-
-/// The pause after a failed check.
-const CHECK_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl ShardLock {
     /// Acquires a range, does `work` on it, and starts again while a reshard is requested. Users of the Node.js
@@ -26,7 +22,7 @@ impl ShardLock {
     ///
     /// - `Break(value)`: it is done, unless another worker left its part unfinished. If a reshard is
     ///   requested, because a worker crashed, released early or joined, the range is acknowledged, and the work
-    ///   runs on another range. Otherwise the range is acknowledged, and the run returns `value`.
+    ///   runs on another range. Otherwise the range is acknowledged, and the run returns `Some(value)`.
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
     ///
@@ -69,10 +65,12 @@ impl ShardLock {
     /// If a worker crashes after all others have finished, its part stays undone. To avoid that, keep one
     /// worker running, or check the rows after the run.
     ///
+    /// Returns `None` if `stop` completed before the work was done. By then the work has ended and the range is
+    /// released.
+    ///
     /// # Errors
     ///
-    /// `Cancelled` if `stop` completed before the work was done. By then the work has ended and the range is
-    /// released. After transient errors the run acquires again, with a pause. Other errors end it, such as
+    /// After transient errors the run acquires again, with a pause. Other errors end it, such as
     /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first.
     /// `SessionExpired` if the connection is bound to a session that has ended.
     ///
@@ -83,10 +81,11 @@ impl ShardLock {
         &self,
         stop: impl Future<Output = ()>,
         mut work: impl FnMut(Shard) -> F,
-    ) -> Result<T, Error>
+    ) -> Result<Option<T>, Error>
     where
         F: Future<Output = ControlFlow<T>>,
     {
+        self.path.clone().map_err(|err| err.with_op(OP))?;
         let mut stop = pin!(stop.fuse());
         while !stop.is_terminated() {
             let guard = tokio::select! {
@@ -95,11 +94,10 @@ impl ShardLock {
                 guard = acquire_with_retries(&self.conn, || self.acquire()) => guard?,
             };
             if let Some(answer) = self.work_on(guard, &mut work, stop.as_mut()).await? {
-                return Ok(answer);
+                return Ok(Some(answer));
             }
         }
-        let path = self.path.clone().map_err(|err| err.with_op(OP))?;
-        Err(Error::new(OP, &path, ErrorKind::Cancelled))
+        Ok(None)
     }
 
     /// Works on one range until it is released. Returns the result if all work is done.
@@ -174,7 +172,7 @@ async fn run_work_once<T, F: Future<Output = ControlFlow<T>>>(
 async fn is_reshard_requested(guard: &ShardGuard) -> Result<bool, Error> {
     loop {
         match guard.check().await {
-            Err(err) if guard.is_valid() && may_retry(err.kind()) => sleep(CHECK_RETRY_PAUSE).await,
+            Err(err) if guard.is_valid() && err.is_transient() => sleep(RETRY_PAUSE).await,
             checked => return checked,
         }
     }

@@ -40,9 +40,8 @@ fn number_of(text: &str) -> Option<Option<i32>> {
 
 /// Returns the error for a sequence counter that has overflowed.
 pub(super) fn overflow_error(path: &ZkPath) -> Error {
-    Error::new(OP, path, ErrorKind::Unexpected).with_detail(
-        "numbers are used up; delete the path of the shard lock while it is not in use",
-    )
+    Error::new(OP, path, ErrorKind::SequenceExhausted)
+        .with_detail("delete the path of the shard lock while it is not in use")
 }
 
 #[cfg(test)]

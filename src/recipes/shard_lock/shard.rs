@@ -1,7 +1,6 @@
 //! `Shard`: the range of [0, 1) that a `ShardLock` worker holds, and the checks for a requested reshard.
 
 use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +9,7 @@ use tokio::sync::watch;
 use super::groups::{GroupNodes, GroupsView};
 use crate::conn::ConnExt;
 use crate::model::{Error, ErrorKind, ZkPath};
-use crate::recipes::common::{Grant, is_session_over, pause_after, watched_read};
+use crate::recipes::common::{Grant, grant_methods, is_session_over, pause_after, watched_read};
 use crate::runtime::background::or_pending;
 
 /// One of several equal ranges.
@@ -249,14 +248,13 @@ impl Shard {
             result => result.map_err(|err| err.with_op("check")),
         }
     }
-}
 
-impl Deref for Shard {
-    type Target = Grant;
-
-    fn deref(&self) -> &Grant {
+    /// The lease and the fencing token, for code that works with any kind of guard.
+    pub fn grant(&self) -> &Grant {
         &self.held
     }
+
+    grant_methods!();
 }
 
 impl fmt::Debug for Shard {

@@ -9,6 +9,7 @@ pub(crate) mod writer;
 use futures::stream::StreamExt as _;
 
 use self::writer::{Needs, SyncWriter, VersionRaise};
+use super::PathFilter;
 use super::diff::{Aspects, Pair, Source, Subtree, compared_scope, pairs};
 use super::openness::{is_more_open, is_open, may_replace, reveals};
 use super::origin::Reserved;
@@ -31,10 +32,10 @@ pub struct SyncOptions {
     pub keep_extra: bool,
     /// Whether steps are only reported, and nothing is written. Default: no.
     pub dry_run: bool,
-    /// New nodes are containers if their path in the target matches one of these patterns.
-    pub containers: Vec<glob::Pattern>,
-    /// Versions are also raised if the path in the target matches one of these patterns.
-    pub versions_of: Vec<glob::Pattern>,
+    /// New nodes are containers if their path in the target matches one of these filters.
+    pub containers: Vec<PathFilter>,
+    /// Versions are also raised if the path in the target matches one of these filters.
+    pub versions_of: Vec<PathFilter>,
     /// The ACL of new nodes if ACLs are not copied. Default: the connection's default ACL.
     pub acl: Vec<Acl>,
     /// Whether ACLs are copied only where the copy would otherwise be more open than its source.
@@ -129,6 +130,7 @@ pub async fn sync(
     let reserved = Reserved::find(Some(target.conn), &scope).await;
     scope.excluded.extend(reserved.map_err(|err| err.with_op(OPERATION))?.subtrees);
     overlap::check(source, target, options).await?;
+    let mut has_written = false;
     loop {
         let mut pass = Pass {
             writer: SyncWriter::new(target.conn, options, &mut report),
@@ -145,8 +147,9 @@ pub async fn sync(
         // Even after an error, so that all confirmed writes are reported.
         let flushed = pass.writer.flush().await;
         let deleted = done.and_then(|deleted| flushed.map(|()| deleted));
-        if deleted.map_err(|err| err.with_op(OPERATION))? < MAX_DELETES_PER_PASS || options.dry_run
-        {
+        has_written |= pass.writer.has_written();
+        let deleted = deleted.map_err(|err| err.with_op(OPERATION).after_write_if(has_written))?;
+        if deleted < MAX_DELETES_PER_PASS || options.dry_run {
             return Ok(());
         }
     }
@@ -347,7 +350,7 @@ impl Pass<'_> {
     fn version_raise(&self, pair: &Pair) -> Option<VersionRaise> {
         let source = pair.source.as_ref().filter(|_| self.has_versions)?;
         let is_wanted = self.options.aspects.versions.include(source)
-            || matches_any(&self.options.versions_of, &pair.path);
+            || self.options.versions_of.iter().any(|filter| filter.matches(&pair.path));
         let version = pair.target.as_ref().map_or(0, |target| target.stat.version.cast_unsigned());
         let from = version.saturating_add(pair.data_differs().into());
         let to = source.stat.version.cast_unsigned();
@@ -380,8 +383,8 @@ impl Pass<'_> {
             Some(parent) => parent.counter_lag = parent.counter_lag.saturating_sub(1),
             None => self.writer.create_ancestors(&path).await?,
         }
-        let is_container =
-            source.stat.is_container() || matches_any(&self.options.containers, &path);
+        let is_container = source.stat.is_container()
+            || self.options.containers.iter().any(|filter| filter.matches(&path));
         let mode = if is_container { Mode::Container } else { source.mode.unwrap_or_default() };
         let acl = if source.acl.is_empty() { self.options.acl.clone() } else { source.acl };
         let extra_entry = self.writer.missing_permissions(&path, &acl, needs).await?;
@@ -424,13 +427,6 @@ impl Pass<'_> {
         }
         Ok(())
     }
-}
-
-/// Whether `path` matches one of `patterns`, in which `*` stays within a name.
-pub fn matches_any(patterns: &[glob::Pattern], path: &ZkPath) -> bool {
-    let by_name =
-        glob::MatchOptions { require_literal_separator: true, ..glob::MatchOptions::new() };
-    patterns.iter().any(|pattern| pattern.matches_with(path.as_str(), by_name))
 }
 
 /// Returns why the source of `pair` cannot be copied, or `None` if it can.

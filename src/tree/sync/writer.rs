@@ -56,6 +56,8 @@ pub(super) struct SyncWriter<'a> {
     missing_permissions: HashMap<(Vec<Acl>, Needs), Option<Acl>>,
     /// Whether the target has accepted a TTL node. Until then, such nodes are created one by one.
     has_ttl_nodes: bool,
+    /// Whether a write was sent.
+    has_written: bool,
 }
 
 impl<'a> SyncWriter<'a> {
@@ -74,7 +76,18 @@ impl<'a> SyncWriter<'a> {
             acls: Vec::new(),
             missing_permissions: HashMap::new(),
             has_ttl_nodes: false,
+            has_written: false,
         }
+    }
+
+    pub(super) fn has_written(&self) -> bool {
+        self.has_written
+    }
+
+    /// Records that a write is sent, and returns the connection for it.
+    fn begin_write(&mut self) -> &'a dyn Conn {
+        self.has_written = true;
+        self.conn
     }
 
     pub(super) fn report(&mut self, step: Step) {
@@ -100,7 +113,7 @@ impl<'a> SyncWriter<'a> {
             && !self.has_ttl_nodes
         {
             self.flush().await?;
-            match create_large(self.conn, path, data, options).await {
+            match create_large(self.begin_write(), path, data, options).await {
                 Ok(()) => {
                     self.has_ttl_nodes = true;
                     self.report(step);
@@ -122,9 +135,9 @@ impl<'a> SyncWriter<'a> {
         self.flush().await?;
         let written = match op {
             MultiOp::Create { path, data, options } => {
-                create_large(self.conn, &path, &data, &options).await
+                create_large(self.begin_write(), &path, &data, &options).await
             }
-            op => self.conn.call(to_request(op)).await.map(drop),
+            op => self.begin_write().call(to_request(op)).await.map(drop),
         };
         match written {
             Ok(()) => self.report(step),
@@ -177,7 +190,7 @@ impl<'a> SyncWriter<'a> {
             let last = (to - 1).min(version.saturating_add(empty_steps));
             if last == version && data.len() > MAX_BATCHED_WRITE {
                 self.flush().await?;
-                self.conn.call(to_request(set(last, data.clone()))).await?;
+                self.begin_write().call(to_request(set(last, data.clone()))).await?;
             } else {
                 let steps = (version..last).map(|version| set(version, Bytes::new()));
                 self.push(steps.chain([set(last, data.clone())]).collect::<Vec<_>>()).await?;
@@ -203,7 +216,7 @@ impl<'a> SyncWriter<'a> {
             return Ok(());
         }
         let version = Version::Exact(node.stat.aversion);
-        self.conn.set_acl(&node.path, [&node.acl, acl].concat(), version).await.map(drop)
+        self.begin_write().set_acl(&node.path, [&node.acl, acl].concat(), version).await.map(drop)
     }
 
     /// Replaces the ACL of `node` by `acl` and an entry for this session.
@@ -214,7 +227,8 @@ impl<'a> SyncWriter<'a> {
             return Ok(true);
         }
         let acl = [acl, &[Acl::creator(Perms::ALL)]].concat();
-        match self.conn.set_acl(&node.path, acl, Version::Exact(node.stat.aversion)).await {
+        match self.begin_write().set_acl(&node.path, acl, Version::Exact(node.stat.aversion)).await
+        {
             Err(err) if err.kind() == ErrorKind::InvalidAcl => Ok(false),
             set => set.map(|_| true),
         }
@@ -282,6 +296,7 @@ impl<'a> SyncWriter<'a> {
     pub(super) async fn flush(&mut self) -> Result<(), Error> {
         self.send();
         self.await_replies(0).await?;
+        self.has_written |= !self.acls.is_empty();
         let conn = self.conn;
         let acls = self.acls.drain(..).map(|(path, acl)| {
             let request = Request::new(Op::SetAcl { acl, version: Version::Any }, path.clone());
@@ -315,6 +330,7 @@ impl<'a> SyncWriter<'a> {
     fn send(&mut self) {
         let ops = std::mem::take(&mut self.batch).ops;
         if !ops.is_empty() {
+            self.has_written |= !ops.is_empty();
             self.sent.push_back((send_batch(self.conn, ops), std::mem::take(&mut self.steps)));
         }
     }

@@ -250,7 +250,7 @@ async fn a_deleted_node_breaks_the_barrier(b: Backend) {
     let waits = join_all((0..3).map(|_| ours.wait()));
     assert!(soon("the next", waits).await.into_iter().all(|one| one.is_ok()));
     conn.set(&path, "something else", Version::Any).await.unwrap();
-    assert_eq!(ours.wait().await.unwrap_err().kind(), ErrorKind::Unexpected);
+    assert_eq!(ours.wait().await.unwrap_err().kind(), ErrorKind::BadData);
     assert_eq!(conn.get(&path).await.unwrap().data, "something else");
 }
 

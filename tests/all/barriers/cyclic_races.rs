@@ -200,6 +200,6 @@ async fn the_last_possible_generation_is_refused() {
     let last = state.replace("\"generation\":1", &format!("\"generation\":{}", u64::MAX));
     assert_ne!(last, state);
     conn.set("/phase", last, Version::Any).await.unwrap();
-    assert_eq!(barrier.wait().await.unwrap_err().kind(), ErrorKind::Unexpected);
-    assert_eq!(barrier.reset().await.unwrap_err().kind(), ErrorKind::Unexpected);
+    assert_eq!(barrier.wait().await.unwrap_err().kind(), ErrorKind::BadData);
+    assert_eq!(barrier.reset().await.unwrap_err().kind(), ErrorKind::BadData);
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::{sleep, timeout};
-use zkcells::recipes::{Election, Guard, Lock, LockNames, RwLock};
+use zkcells::recipes::{Election, Grant, Lock, LockNames, RwLock};
 use zkcells::{CellName, Cells, ConnExt as _, Mode, ZkConn};
 use zkcells_server::Gateway;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -115,7 +115,7 @@ impl Counter {
     pub async fn contend(&self, client: &str, lock: &Lock, times: usize) {
         for _ in 0..times {
             let guard = lock.acquire().await.unwrap();
-            self.count(client, &guard).await;
+            self.count(client, guard.grant()).await;
             guard.release().await;
         }
     }
@@ -124,7 +124,7 @@ impl Counter {
     pub async fn write(&self, client: &str, lock: &RwLock, times: usize) {
         for _ in 0..times {
             let guard = lock.write().await.unwrap();
-            self.count(client, &guard).await;
+            self.count(client, guard.grant()).await;
             guard.release().await;
         }
     }
@@ -141,7 +141,7 @@ impl Counter {
         }
     }
 
-    async fn count(&self, client: &str, guard: &Guard) {
+    async fn count(&self, client: &str, guard: &Grant) {
         let start = now();
         let value = self.value() + 1;
         sleep(Duration::from_micros(fastrand::u64(..1000))).await;
@@ -264,7 +264,7 @@ pub async fn mixed_latches() {
     let leads = async {
         for _ in 0..TIMES {
             let leader = election.campaign().await.unwrap();
-            counter.count("elected", &leader).await;
+            counter.count("elected", leader.grant()).await;
             leader.release().await;
         }
     };

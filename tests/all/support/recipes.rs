@@ -16,8 +16,8 @@ use futures::future::BoxFuture;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{
-    Claim, Election, Grant, Group, Guard, Lock, Membership, PidGuard, PidNode, PidPolicy, PidState,
-    Queue, QueueLock, Released, ShardGuard, ShardLock, Token,
+    Claim, Election, Group, Guard, Lock, Membership, PidGuard, PidNode, PidPolicy, PidState, Queue,
+    QueueLock, Released, ShardGuard, ShardLock, Token,
 };
 use zkcells::{Conn, CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Pending, ZkPath, tree};
 

@@ -20,16 +20,16 @@ pub(super) fn scan_with_base<'a>(
     mut options: ScanOptions,
     base: &'a Archive,
 ) -> Entries<'a> {
-    let saved = base.read(base.scope.roots.clone(), ScanOptions::default().with_acl());
+    let saved = base.read(base.scope.roots.clone(), ScanOptions::default().including_acls());
     // If the base can no longer be read, the ACLs come from the servers.
     let mut saved = saved.filter_map(Result::ok).peekable();
     options.acl = false;
-    scan_all(conn, roots, options)
+    let entries = scan_all(conn, roots, options)
         .map(move |entry| entry.map(|entry| Entry { acl: saved_acl(&mut saved, &entry), ..entry }))
         .ready_chunks(CHUNK_NODES)
         .then(move |chunk| add_missing_acls(conn, chunk))
-        .flat_map(stream::iter)
-        .boxed()
+        .flat_map(stream::iter);
+    Entries::new(entries)
 }
 
 /// Returns the ACL of `node` in `saved`, or an empty list unless it is surely the current one.
@@ -60,7 +60,7 @@ async fn add_missing_acls(
                     Some(Ok(Entry { acl, ..entry }))
                 }
                 Ok(_) => {
-                    let options = ScanOptions::default().with_max_depth(0).with_acl();
+                    let options = ScanOptions::default().with_max_depth(0).including_acls();
                     scan(conn, entry.path, options).next().await
                 }
                 Err(err) => Some(Err(err)),

@@ -168,7 +168,7 @@ impl<'a> Cut<'a> {
     ///
     /// # Errors
     ///
-    /// `NoNode` for a missing root, `Contended` if a root is deleted meanwhile, `Input` if the temporary file
+    /// `NoNode` for a missing root, `Contended` if a root is deleted meanwhile, `Io` if the temporary file
     /// cannot be written, and the error of a cell that becomes unreachable.
     ///
     /// # Cancel safety
@@ -543,7 +543,7 @@ impl ChildCounter {
 }
 
 fn spool_error(err: io::Error) -> Error {
-    Error::new(OPERATION, std::env::temp_dir().to_string_lossy(), ErrorKind::Input)
+    Error::new(OPERATION, std::env::temp_dir().to_string_lossy(), ErrorKind::Io)
         .with_detail(format!("{err}; set TMPDIR to a directory with room for a copy of the tree"))
 }
 
@@ -557,7 +557,7 @@ impl Source for Cut<'_> {
         let all = 0..spool.end();
         let nodes = self.merged(vec![all], &self.changes, &self.scope.roots);
         let nodes = nodes.map(|node| node.map_err(spool_error));
-        stream::iter(select(nodes, roots, options)).boxed()
+        Entries::new(stream::iter(select(nodes, roots, options)))
     }
 
     fn conn(&self) -> Option<&dyn Conn> {

@@ -289,7 +289,10 @@ impl<'a> BackupReader<'a> {
     /// Returns the next node, or `None` at a valid end.
     pub(super) fn next(&mut self) -> io::Result<Option<Saved>> {
         let number = self.nodes + 2;
-        self.read().map_err(|err| io::Error::other(format!("line {number}: {err}")))
+        self.read().map_err(|err| match err.raw_os_error() {
+            Some(_) => err,
+            None => io::Error::other(format!("line {number}: {err}")),
+        })
     }
 
     fn read(&mut self) -> io::Result<Option<Saved>> {

@@ -32,7 +32,6 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use futures::stream;
-use futures::stream::StreamExt as _;
 use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
 use zkcells::unstable::tree::{depth_first, hidden_acl, is_mount};
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
@@ -73,7 +72,7 @@ pub struct BackupOptions {
 ///
 /// # Errors
 ///
-/// `Input` if `to` fails, and the errors of [`Cut::take`].
+/// `Io` if `to` fails, and the errors of [`Cut::take`].
 ///
 /// # Cancel safety
 ///
@@ -136,7 +135,7 @@ async fn write_lines(
 }
 
 fn write_error(err: io::Error) -> Error {
-    Error::new("backup", "output", ErrorKind::Input).with_cause(err)
+    Error::new("backup", "output", ErrorKind::Io).with_cause(err)
 }
 
 /// A backup in a file, which was checked from its first line to its last.
@@ -156,7 +155,7 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// `Input` if the file cannot be read, is damaged or incomplete, or has a newer version.
+    /// `Io` if the file cannot be read. `BadData` if it is damaged or incomplete, or has a newer version.
     pub fn open(name: impl AsRef<Path>) -> Result<Self, Error> {
         let mut archive = Archive::open_unchecked(name.as_ref())?;
         let mut count = || {
@@ -260,7 +259,7 @@ impl Source for Archive {
     }
 
     fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
-        stream::iter(self.read(roots, options)).boxed()
+        Entries::new(stream::iter(self.read(roots, options)))
     }
 
     fn consistency(&self) -> Consistency {
@@ -285,5 +284,10 @@ impl Source for Archive {
 }
 
 fn read_error(name: &Path, err: &io::Error) -> Error {
-    Error::new("restore", name.to_string_lossy(), ErrorKind::Input).with_detail(err.to_string())
+    Error::new("restore", name.to_string_lossy(), read_error_kind(err)).with_detail(err.to_string())
+}
+
+/// Returns `Io` if the operating system could not read a file, and `BadData` if a decoder rejected its content.
+pub(crate) fn read_error_kind(err: &io::Error) -> ErrorKind {
+    if err.raw_os_error().is_some() { ErrorKind::Io } else { ErrorKind::BadData }
 }

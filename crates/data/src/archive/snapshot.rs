@@ -24,10 +24,9 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use bytes::Bytes;
-use futures::stream::StreamExt as _;
 use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{Consistency, Entry, ScanOptions, Source};
-use zkcells::unstable::tree::{hidden_acl, is_above_cells, matches_any, scope_without_reserved};
+use zkcells::tree::{Consistency, Entry, PathFilter, ScanOptions, Source};
+use zkcells::unstable::tree::{hidden_acl, is_above_cells, scope_without_reserved};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
@@ -55,8 +54,8 @@ pub struct SnapshotOptions {
     pub target: Option<ZkPath>,
     /// Whether all nodes are open to all clients, whatever their ACLs. This raises each `aversion`. Default: no.
     pub no_acl: bool,
-    /// Nodes become containers if their new path matches one of these patterns.
-    pub containers: Vec<glob::Pattern>,
+    /// Nodes become containers if their new path matches one of these filters.
+    pub containers: Vec<PathFilter>,
 }
 
 /// What [`write_snapshot`] has written.
@@ -101,7 +100,7 @@ pub struct WrittenSnapshot {
 ///
 /// # Errors
 ///
-/// - `Input` if `data_dir` contains anything but `lost+found`, or cannot be written.
+/// - `Io` if `data_dir` contains anything but `lost+found`, or cannot be written.
 /// - `InvalidAcl` if `source` has no ACLs, unless [`SnapshotOptions::no_acl`] is set.
 /// - `BadArguments` if no node is left to write, or if a node would replace one of the servers' own.
 /// - The errors of `source`, other than `NoAuth`.
@@ -277,7 +276,7 @@ impl<'a> TreeWriter<'a> {
         }
         let is_container = entry.mode == Some(Mode::Container)
             || entry.stat.is_container()
-            || matches_any(&self.options.containers, path);
+            || self.options.containers.iter().any(|filter| filter.matches(path));
         let may_vanish = !path.is_root() && !self.reserved.contains(path);
         Ok(if is_container && may_vanish { CONTAINER_OWNER } else { 0 })
     }
@@ -322,12 +321,12 @@ fn checked_acl(entry: &Entry) -> Result<&[Acl], Error> {
 }
 
 fn out_of_order(path: &ZkPath) -> Error {
-    Error::new(OPERATION, path, ErrorKind::Input)
+    Error::new(OPERATION, path, ErrorKind::BadData)
         .with_detail("it does not follow a persistent parent in the source")
 }
 
 fn file_error(dir: &Path, err: &io::Error) -> Error {
-    Error::new(OPERATION, dir.to_string_lossy(), ErrorKind::Input).with_detail(err.to_string())
+    Error::new(OPERATION, dir.to_string_lossy(), ErrorKind::Io).with_detail(err.to_string())
 }
 
 /// Creates `dir`, or checks that it is empty. Servers would prefer a newer snapshot, and replay old logs.

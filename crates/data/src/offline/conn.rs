@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use futures::stream;
-use futures::stream::StreamExt as _;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
@@ -143,7 +142,7 @@ impl Source for OfflineConn {
         let subtrees = roots
             .into_iter()
             .flat_map(move |root| self.clone().into_subtree(root, options.clone()));
-        stream::iter(subtrees).boxed()
+        Entries::new(stream::iter(subtrees))
     }
 
     fn consistency(&self) -> Consistency {

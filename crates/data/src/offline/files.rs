@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use zkcells::Error;
 
-use super::input::file_error;
+use super::input::{file_error, read_error};
 
 /// A snapshot or log, with the zxid in its name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,8 +33,8 @@ impl NumberedFile {
     pub(super) fn list(directory: &Path, kind: &str) -> Result<Vec<Self>, Error> {
         let directory = &files_directory(directory);
         let mut files = Vec::new();
-        for entry in fs::read_dir(directory).map_err(|err| file_error(directory, err))? {
-            let path = entry.map_err(|err| file_error(directory, err))?.path();
+        for entry in fs::read_dir(directory).map_err(|err| read_error(directory, &err))? {
+            let path = entry.map_err(|err| read_error(directory, &err))?.path();
             match NumberedFile::new(&path, kind) {
                 // Opening a pipe would block.
                 Some(_) if !path.is_file() => {

@@ -14,7 +14,7 @@ use super::{OfflineOptions, Point};
 
 /// The transactions in the logs of a data directory, oldest first.
 ///
-/// A damaged record or a gap is an `Input` error in its place, and iteration continues with the next log.
+/// A damaged record or a gap is a `BadData` error in its place, and iteration continues with the next log.
 /// Logs can have transactions that were never committed: see [`Transaction::is_doubtful`].
 ///
 /// ```no_run
@@ -49,7 +49,7 @@ impl History {
     ///
     /// # Errors
     ///
-    /// `Input` if there is no log.
+    /// `BadData` if there is no log.
     pub fn open(directory: impl AsRef<Path>, options: &OfflineOptions) -> Result<Self, Error> {
         // Snapshots only help to find gaps, so the logs are shown even if they cannot be listed.
         let snapshots = NumberedFile::list(directory.as_ref(), "snapshot").unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Reads the fields of ZooKeeper's files, and never allocates more than the bytes that are really there.
 
+use crate::archive::read_error_kind;
 use std::fmt::Display;
 use std::fs::File;
 use std::io;
@@ -18,9 +19,14 @@ pub(super) const MAX_FIELD_BYTES: usize = 256 << 20;
 const MAX_BLOCK_BYTES: usize = 4 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Returns the error about `file`.
+/// Returns the error for a failed read of `file`.
+pub(super) fn read_error(file: &Path, err: &io::Error) -> Error {
+    Error::new("read", file.to_string_lossy(), read_error_kind(err)).with_detail(err.to_string())
+}
+
+/// Returns the error about the content of `file`.
 pub(super) fn file_error(file: &Path, why: impl Display) -> Error {
-    Error::new("read", file.to_string_lossy(), ErrorKind::Input).with_detail(why.to_string())
+    Error::new("read", file.to_string_lossy(), ErrorKind::BadData).with_detail(why.to_string())
 }
 
 pub(super) fn invalid(why: impl Into<String>) -> io::Error {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use zkcells::{Acl, Error, Mode, ZkPath, null};
 
 use super::files::NumberedFile;
-use super::input::{Fields, Input, file_error, invalid};
+use super::input::{Fields, Input, file_error, invalid, read_error};
 
 const MAGIC: &[u8] = b"ZKLG";
 const END_MARK: u8 = 0x42;
@@ -346,8 +346,9 @@ impl Logs {
                         return Ok(None);
                     };
                     let input = open(&path);
-                    let input =
-                        input.map_err(|err| file_error(&path, format!("offset 0: {err}")))?;
+                    let input = input.map_err(|err| {
+                        read_error(&path, &err).with_detail(format!("offset 0: {err}"))
+                    })?;
                     (path, input)
                 }
             };

@@ -20,7 +20,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 use std::{fmt, io, iter};
 
-use futures::{FutureExt as _, StreamExt as _};
+use futures::FutureExt as _;
 use zkcells::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
@@ -115,7 +115,8 @@ impl OfflineConn {
     ///
     /// # Errors
     ///
-    /// `Input`, with file and offset, if a file is damaged or foreign, or if transactions or an ACL are missing.
+    /// `Io` if a file cannot be read.
+    /// `BadData`, with file and offset, if a file is damaged or foreign, or if transactions or an ACL are missing.
     /// Also if the files cannot give the tree at `options.at`, or if a file comes with options.
     pub fn open(name: impl AsRef<Path>, options: &OfflineOptions) -> Result<Self, Error> {
         let name = name.as_ref();
@@ -127,7 +128,8 @@ impl OfflineConn {
             };
             Saved { warnings: replayed.warnings, ..Saved::new(name, replayed.store, consistency) }
         } else if *options != OfflineOptions::default() {
-            return Err(file_error(name, "--at and --log-dir need a data directory"));
+            let err = Error::new("read", name.to_string_lossy(), ErrorKind::BadArguments);
+            return Err(err.with_detail("--at and --log-dir need a data directory"));
         } else if is_snapshot(name) {
             Saved::of_snapshot(name)?
         } else {
@@ -183,7 +185,8 @@ impl Saved {
     fn of_backup(name: &Path) -> Result<Self, Error> {
         let archive = Archive::open(name)?;
         let (mut store, scope) = (Store::new(), archive.scope().clone());
-        let mut entries = archive.entries(scope.roots.clone(), ScanOptions::default().with_acl());
+        let mut entries =
+            archive.entries(scope.roots.clone(), ScanOptions::default().including_acls());
         // An archive reads with blocking calls, so its stream is always ready.
         for entry in iter::from_fn(|| entries.next().now_or_never().flatten()) {
             let added = match entry {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use zkcells::{Acl, Error};
 
-use super::input::{Fields as _, Input, file_error, invalid};
+use super::input::{Fields as _, Input, file_error, invalid, read_error};
 use super::store::{AclId, Meta, NodeId, ROOT, Store, UNKNOWN_ACL};
 
 pub(super) const MAGIC: &[u8] = b"ZKSN";
@@ -58,11 +58,12 @@ impl Snapshot {
     }
 
     pub(super) fn read(file: &Path) -> Result<Self, Error> {
-        let mut input = Input::unpack(file).map_err(|err| file_error(file, err))?;
+        let mut input = Input::unpack(file).map_err(|err| read_error(file, &err))?;
         let mut snapshot = Snapshot::new(file);
         match snapshot.read_all(&mut input) {
             Ok(()) => Ok(snapshot),
-            Err(err) => Err(file_error(file, format!("{}: {err}", input.place(input.offset())))),
+            Err(err) => Err(read_error(file, &err)
+                .with_detail(format!("{}: {err}", input.place(input.offset())))),
         }
     }
 

@@ -131,7 +131,7 @@ impl Dir {
 }
 
 fn entries(conn: &OfflineConn) -> Vec<Entry> {
-    let entries = conn.entries(vec![ZkPath::root()], ScanOptions::default().with_acl());
+    let entries = conn.entries(vec![ZkPath::root()], ScanOptions::default().including_acls());
     entries.try_collect().now_or_never().unwrap().unwrap()
 }
 
@@ -457,7 +457,7 @@ proptest! {
         let dir = Dir::new().file("snapshot.1", &snapshot).file("log.2", &log_of(parts));
         match at.map_or_else(|| dir.open(), |zxid| dir.at(zxid)) {
             Ok(conn) => prop_assert!(entries(&conn).len() <= 5),
-            Err(err) => prop_assert!(err.kind() == ErrorKind::Input && !err.to_string().contains('\n')),
+            Err(err) => prop_assert!(err.kind() == ErrorKind::BadData && !err.to_string().contains('\n')),
         }
         prop_assert!(History::open(dir.0.path(), &OfflineOptions::default()).unwrap().count() <= 8);
     }
@@ -473,7 +473,7 @@ async fn a_backup_is_served_read_only_and_invents_no_acl() {
     assert_eq!(conn.get("/top/app/motd").await.unwrap().data, "hello");
     assert_eq!(conn.children("/top").await.unwrap().names, ["app"]);
     assert_eq!(conn.acl("/top").await.unwrap().0, []);
-    let mut whole = conn.entries(vec![ZkPath::root()], ScanOptions::default().with_acl());
+    let mut whole = conn.entries(vec![ZkPath::root()], ScanOptions::default().including_acls());
     assert_eq!(whole.next().await.unwrap().unwrap_err().kind(), ErrorKind::NoAuth);
     let created = conn.create("/new", "", Mode::Persistent).await.unwrap_err();
     let deleted = conn.delete("/top/app/motd", Version::Any).await.unwrap_err();

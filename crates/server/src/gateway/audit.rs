@@ -52,7 +52,7 @@ fn open(path: &Path) -> Result<Box<dyn Write + Send>, Error> {
     match files::options_with_mode(0o640).append(true).create(true).open(path) {
         Ok(file) => Ok(Box::new(file)),
         Err(err) => {
-            let failed = Error::new("open", path.to_string_lossy(), ErrorKind::Input);
+            let failed = Error::new("open", path.to_string_lossy(), ErrorKind::Io);
             Err(failed.with_detail("the audit log cannot be opened").with_cause(err))
         }
     }
@@ -82,9 +82,7 @@ impl AuditLog {
             (backlog.clone(), std::thread::Builder::new().name("zkcells-audit".into()));
         match thread.spawn(move || own.write_until_closed(file, &name)) {
             Ok(_) => Ok(AuditLog(backlog)),
-            Err(err) => {
-                Err(Error::new("start", "the audit log", ErrorKind::Unexpected).with_cause(err))
-            }
+            Err(err) => Err(Error::new("start", "the audit log", ErrorKind::Io).with_cause(err)),
         }
     }
 

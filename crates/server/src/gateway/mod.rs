@@ -157,7 +157,7 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `UnknownCell`, or `Input` if the address cannot be used.
+    /// `UnknownCell`; `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind_cell(
         &mut self,
         cell: &CellName,
@@ -193,7 +193,7 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `Input` if the address cannot be used.
+    /// `AddressInUse` or `Io` if the address cannot be used.
     pub async fn http(
         &mut self,
         address: impl ToSocketAddrs,
@@ -224,7 +224,7 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `Input` if the address cannot be used.
+    /// `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind_metrics(
         &mut self,
         address: impl ToSocketAddrs,
@@ -316,7 +316,7 @@ impl GatewayOptions {
     /// # Errors
     ///
     /// `UnknownCell` for the cell of [`with_root`](Self::with_root), `Config` for an invalid HTTP login or
-    /// certificate, or `Input` if the address cannot be used.
+    /// certificate, or `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         if let Some(root) = &mut self.root {
             *root = self.cells.cell(root)?.name;

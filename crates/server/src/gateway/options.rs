@@ -127,7 +127,7 @@ impl GatewayOptions {
     ///
     /// A line has the client's address and identities, its session id and the cell's, the path and the result, but
     /// never data. It is written after the reply has arrived, so `kill -9` can lose the last lines.
-    /// [`Gateway::reload`](super::Gateway::reload) opens the file again, and [`bind`](Self::bind) fails with `Input`
+    /// [`Gateway::reload`](super::Gateway::reload) opens the file again, and [`bind`](Self::bind) fails with `Io`
     /// if it cannot be opened.
     pub fn with_audit_log(mut self, path: impl Into<PathBuf>) -> Self {
         self.audit_log = Some(path.into());
@@ -271,7 +271,7 @@ impl GatewayOptions {
     /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid. |
     /// | `Config` | The cell admits only clients with a certificate, but the gateway demands none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
-    /// | `Input` | The audit log cannot be opened. |
+    /// | `Io` | The audit log cannot be opened. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
     /// The check reads the ACL of every node, which takes a few seconds for 100,000 nodes.

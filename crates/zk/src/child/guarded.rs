@@ -77,8 +77,9 @@ pub(crate) async fn run_and_report(
     let environment = vec![("ZK_LOCK_PATH", display_name(path))];
     let job = Job { args, environment, input: None };
     // The first poll of `supervise` starts the command, or fails.
-    let supervised = supervise(context, path, &guard, job, &mut signals);
-    let (Ended { code, lost, .. }, ()) = try_join(supervised, on_start(&guard).map(Ok)).await?;
+    let supervised = supervise(context, path, guard.grant(), job, &mut signals);
+    let (Ended { code, lost, .. }, ()) =
+        try_join(supervised, on_start(guard.grant()).map(Ok)).await?;
     let session = guard.session().clone();
     let released = guard.release().await;
     if lost.is_some() {
@@ -120,7 +121,7 @@ pub(crate) struct Ended {
 }
 
 pub(crate) fn start_error(path: &ZkPath, cause: std::io::Error) -> Error {
-    let err = Error::new("", path, ErrorKind::Unexpected).with_cause(cause);
+    let err = Error::new("", path, ErrorKind::Io).with_cause(cause);
     err.with_detail("the command cannot be started")
 }
 
@@ -164,7 +165,7 @@ pub(crate) async fn supervise(
     let scope = if lost.is_some() { KillScope::AllDescendants } else { KillScope::Group };
     let (code, has_exited) = group.finish(scope).await;
     if !has_exited {
-        let err = Error::new("", path, ErrorKind::Unexpected);
+        let err = Error::new("", path, ErrorKind::Io);
         context.print(err.with_detail("some of the command's processes could not be killed"));
     }
     Ok(Ended { code: code.unwrap_or(FAILED), lost, signal })

@@ -138,7 +138,7 @@ pub(crate) async fn run(
     let mut earlier = None;
     let acquire_if_due = async {
         let guard = acquire.await?;
-        earlier = claim(&guard, &record, period).await?;
+        earlier = claim(guard.grant(), &record, period).await?;
         if earlier.is_none() {
             return Ok(guard);
         }
@@ -170,7 +170,7 @@ async fn claim(lock: &Grant, record: &ZkPath, period: Duration) -> Result<Option
     // The token is unique, so a record with it shows that a write with a lost reply was applied.
     let owner = Owner::here(&lock.token().to_string());
     match with_retries(lock, || try_claim(lock, record, period, &owner)).await {
-        Err(err) if is_transient(&err) => Err(err
+        Err(err) if is_undecided(&err) => Err(err
             .with_detail("the command was not run, and further attempts in this period may fail")),
         claimed => claimed,
     }
@@ -183,7 +183,7 @@ where
 {
     for _ in 1..MAX_ATTEMPTS {
         match attempt().await {
-            Err(err) if is_transient(&err) && lock.is_valid() => sleep(RETRY_PAUSE).await,
+            Err(err) if is_undecided(&err) && lock.is_valid() => sleep(RETRY_PAUSE).await,
             done => return done,
         }
     }
@@ -229,7 +229,7 @@ async fn try_claim(
         Some(node) => {
             let last = LastRun::from_json(&node.data).ok_or_else(|| {
                 let why = "it is not a record of --once-per; delete it to allow the next run";
-                Error::new("", record, ErrorKind::Input).with_detail(why)
+                Error::new("", record, ErrorKind::BadData).with_detail(why)
             })?;
             if last.owner == *owner {
                 return Ok(None);
@@ -241,7 +241,7 @@ async fn try_claim(
                     "the run of {} {doubt}; the command was not run now; delete this node to allow it",
                     time(last.run_ms, "%F %T")
                 );
-                return Err(Error::new("", record, ErrorKind::Input).with_detail(why));
+                return Err(Error::new("", record, ErrorKind::BadData).with_detail(why));
             }
             let data = run_from(last.next_period(now, period));
             Multi::new().set(record, data, Version::Exact(node.stat.version))
@@ -250,10 +250,11 @@ async fn try_claim(
     lock.multi_on_primary(write).await.map(|_| None).map_err(|err| err.at_index(None))
 }
 
-fn is_transient(err: &Error) -> bool {
-    use ErrorKind::{BadVersion, Contended, NoNode, NodeExists, OutcomeUnknown};
-    err.is_unavailable()
-        || matches!(err.kind(), OutcomeUnknown | Contended | BadVersion | NodeExists | NoNode)
+/// Whether `err` leaves open who has the period, so that the record must be read again.
+fn is_undecided(err: &Error) -> bool {
+    let is_conflict =
+        matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NodeExists | ErrorKind::NoNode);
+    is_conflict || err.is_unavailable() || err.may_have_applied()
 }
 
 #[cfg(test)]
@@ -270,9 +271,9 @@ mod tests {
 
     async fn is_due(guard: Guard) -> bool {
         let record = ZkPath::new("/job/once-per").unwrap();
-        let last = claim(&guard, &record, HOUR).await.unwrap();
+        let last = claim(guard.grant(), &record, HOUR).await.unwrap();
         if last.is_none() {
-            confirm_start(&guard, &record).await.unwrap();
+            confirm_start(guard.grant(), &record).await.unwrap();
         }
         guard.release().await;
         last.is_none()
@@ -388,7 +389,7 @@ mod tests {
         copy.quorum().advance(later);
         let data = original.get(&record).await.unwrap().data;
         zkcells::tree::create_all(&copy, &record, data, Mode::Persistent).await.unwrap();
-        claim(&Lock::new(copy, "/job").acquire().await.unwrap(), &record, HOUR).await
+        claim(Lock::new(copy, "/job").acquire().await.unwrap().grant(), &record, HOUR).await
     }
 
     #[tokio::test]
@@ -408,8 +409,8 @@ mod tests {
     async fn a_run_that_may_not_have_started_is_an_error() {
         let lock = Lock::new(MemoryConn::new(), "/job");
         let record = ZkPath::new("/job/once-per").unwrap();
-        claim(&lock.acquire().await.unwrap(), &record, HOUR).await.unwrap();
-        let err = claim(&lock.acquire().await.unwrap(), &record, HOUR).await.unwrap_err();
+        claim(lock.acquire().await.unwrap().grant(), &record, HOUR).await.unwrap();
+        let err = claim(lock.acquire().await.unwrap().grant(), &record, HOUR).await.unwrap_err();
         assert!(err.to_string().contains("may not have started"), "{err}");
     }
 

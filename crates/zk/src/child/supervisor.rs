@@ -15,7 +15,7 @@ pub(crate) fn run(args: SuperviseArgs) -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let done = runtime.and_then(|runtime| runtime.block_on(supervise(args, report_spawn_error)));
     done.map(|code| code.unwrap_or(FAILED)).unwrap_or_else(|err| {
-        print_error(&Error::new("supervise", "", ErrorKind::Unexpected).with_cause(err));
+        print_error(&Error::new("supervise", "", ErrorKind::Io).with_cause(err));
         FAILED
     })
 }
@@ -27,6 +27,6 @@ pub(crate) fn report_spawn_error(program: &OsStr, err: io::Error) -> u8 {
         _ => NOT_EXECUTABLE,
     };
     let program = program.to_string_lossy().into_owned();
-    print_error(&Error::new("run", program, ErrorKind::Input).with_cause(err));
+    print_error(&Error::new("run", program, ErrorKind::Io).with_cause(err));
     code
 }

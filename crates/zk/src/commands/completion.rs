@@ -64,7 +64,7 @@ pub(crate) fn run(args: &CompletionArgs, command: Command) -> Result<(), Error> 
         None => script.replace("PROGRAM", program()),
     };
     let written = std::io::stdout().write_all(text.as_bytes());
-    written.map_err(|err| Error::new("write", "standard output", ErrorKind::Input).with_cause(err))
+    written.map_err(|err| Error::new("write", "standard output", ErrorKind::Io).with_cause(err))
 }
 
 /// Returns the completions of the last word of `line`, one per line.

@@ -383,7 +383,7 @@ impl CopyWriter<'_> {
         }
         let (mut acl, stat) = conn.acl(path).await?;
         if !copy.stat.is_some_and(|before| is_same_acl_version(&before, &stat)) {
-            let options = ScanOptions::default().with_max_depth(0).with_acl();
+            let options = ScanOptions::default().with_max_depth(0).including_acls();
             let entry = tree::scan(conn, path, options).next().await;
             let entry = entry.ok_or_else(|| Error::unexpected_reply("get", path))??;
             (copy.data, acl) = (entry.data, entry.acl);

@@ -153,7 +153,7 @@ async fn print_entries(context: &mut Context, path: &ZkPath, shows_path: bool) -
     let Some(node) = context.check(Missing::Report, read) else { return Ok(()) };
     let (service, bad) = Service::parse(&node.data);
     for why in bad {
-        context.report(Error::new("", path, ErrorKind::Input).with_detail(why));
+        context.report(Error::new("", path, ErrorKind::BadData).with_detail(why));
     }
     let mut rows = Vec::new();
     for entry in &service.entries {
@@ -188,7 +188,7 @@ async fn print_entries(context: &mut Context, path: &ZkPath, shows_path: bool) -
 async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let guard = naming::register(context.conn.clone(), &path, args.entry).await?;
-    let failed = |err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err);
+    let failed = |err| Error::new("", &path, ErrorKind::Io).with_cause(err);
     let mut signals = Signals::new().map_err(failed)?;
     if !context.signal_owner.claim(SignalHandler::Subcommand) {
         // The process is already exiting, and drops this future.

@@ -231,5 +231,5 @@ impl Drop for Draft {
 }
 
 fn file_error(file: &Path, err: io::Error) -> Error {
-    Error::new("", file.display().to_string(), ErrorKind::Input).with_cause(err)
+    Error::new("", file.display().to_string(), ErrorKind::Io).with_cause(err)
 }

@@ -38,8 +38,8 @@ pub(crate) struct ElockArgs {
 pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let (conn, lease) = create(context, &path, args.timeout).await?;
-    let mut signals = Signals::new()
-        .map_err(|err| Error::new("", &path, ErrorKind::Unexpected).with_cause(err))?;
+    let mut signals =
+        Signals::new().map_err(|err| Error::new("", &path, ErrorKind::Io).with_cause(err))?;
     if !context.signal_owner.claim(SignalHandler::Subcommand) {
         // The process is already exiting, and drops this future.
         std::future::pending::<()>().await;

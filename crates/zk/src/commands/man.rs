@@ -23,7 +23,7 @@ pub(crate) fn run(ManArgs { directory }: &ManArgs, command: Command) -> Result<(
     let mut command = command.name(options::program()).disable_help_subcommand(true);
     command.build();
     std::fs::create_dir_all(directory).and_then(|()| write(&command, directory)).map_err(|err| {
-        Error::new("man", directory.display().to_string(), ErrorKind::Input).with_cause(err)
+        Error::new("man", directory.display().to_string(), ErrorKind::Io).with_cause(err)
     })
 }
 

@@ -320,7 +320,7 @@ async fn put_lines(
     for number in 1.. {
         let (mut line, mut limited) = (Vec::new(), (&mut input).take(max_bytes as u64 + 1));
         let read = limited.read_until(b'\n', &mut line).await;
-        if read.map_err(|err| failed(ErrorKind::Input).with_cause(err))? == 0 {
+        if read.map_err(|err| failed(ErrorKind::Io).with_cause(err))? == 0 {
             break;
         }
         line.pop_if(|last| *last == b'\n');
@@ -513,19 +513,10 @@ async fn next_claim(
         let taken =
             if args.until_empty { queue.try_take().await } else { queue.take().await.map(Some) };
         match taken {
-            Err(err) if is_transient(&err) => context.print(err),
+            Err(err) if err.is_transient() => context.print(err),
             taken => return taken,
         }
         sleep(OUTAGE_PAUSE).await;
-    }
-}
-
-/// Whether a worker continues after `err`.
-fn is_transient(err: &Error) -> bool {
-    match err.kind() {
-        ErrorKind::AuthFailed => false,
-        ErrorKind::Revoked | ErrorKind::OutcomeUnknown => true,
-        _ => err.is_unavailable(),
     }
 }
 
@@ -545,7 +536,7 @@ async fn process(
     let input = input_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
     let job = Job { args: &args.run, environment, input: Some(input) };
     let Ended { code, lost, mut signal } =
-        guarded::supervise(context, claim.path(), &claim, job, signals).await?;
+        guarded::supervise(context, claim.path(), claim.grant(), job, signals).await?;
     let name = display_name(claim.name());
     let report = |consequence: &str| {
         let path = display_name(path);
@@ -588,7 +579,7 @@ async fn process(
             context.print(err);
             Next::Finished
         }
-        Err(err) if is_transient(&err) => {
+        Err(err) if err.is_transient() => {
             context.print(err);
             Next::Again
         }

@@ -277,7 +277,7 @@ pub(crate) async fn run(
 ) -> Result<u8, Error> {
     if let Some(program) = args.command.first() {
         return exec_with_server(program, &args)
-            .map_err(|err| Error::new("serve", "", ErrorKind::Unexpected).with_cause(err));
+            .map_err(|err| Error::new("serve", "", ErrorKind::Io).with_cause(err));
     }
     // Before anything else: the parent may exit at any time.
     let parent = Parent::current();
@@ -304,8 +304,7 @@ pub(crate) async fn run(
 }
 
 fn listen_for(kind: Signal) -> Result<Listener, Error> {
-    Listener::new(kind)
-        .map_err(|err| Error::new("signal", "", ErrorKind::Unexpected).with_cause(err))
+    Listener::new(kind).map_err(|err| Error::new("signal", "", ErrorKind::Io).with_cause(err))
 }
 
 /// SIGTERM and SIGINT.
@@ -319,7 +318,7 @@ impl StopSignals {
 
 fn print(lines: &str) -> Result<(), Error> {
     let written = std::io::stdout().write_all(lines.as_bytes());
-    written.map_err(|err| Error::new("write", "standard output", ErrorKind::Input).with_cause(err))
+    written.map_err(|err| Error::new("write", "standard output", ErrorKind::Io).with_cause(err))
 }
 
 /// Names `address` in the error of a listener.
@@ -380,7 +379,7 @@ async fn run_gateway(
     let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
     let main_port = main_ports.next().map_or(2181, |port| port.number);
     if main_ports.next().is_some() {
-        let err = Error::new("serve", "--port", ErrorKind::Input);
+        let err = Error::new("serve", "--port", ErrorKind::BadArguments);
         return Err(err.with_detail(
             "only one port can serve all cells; name a cell for the others: nyc=2182",
         ));
@@ -456,7 +455,7 @@ fn reload(gateway: &Gateway) {
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
 fn notify_systemd(state: ServiceState) {
     if let Err(err) = systemd::notify(state) {
-        let err = Error::new("notify", "systemd", ErrorKind::Unexpected).with_cause(err);
+        let err = Error::new("notify", "systemd", ErrorKind::Io).with_cause(err);
         log_problem("systemd was not notified", &err);
     }
 }
@@ -473,7 +472,7 @@ async fn run_memory(
     stop: &mut StopSignals,
 ) -> Result<u8, Error> {
     if args.port.iter().any(|port| port.cell.is_some()) {
-        let err = Error::new("serve", "--port", ErrorKind::Input);
+        let err = Error::new("serve", "--port", ErrorKind::BadArguments);
         return Err(err.with_detail("an in-memory server has no cells"));
     }
     let mut ports = args.port.iter().map(|port| port.number);

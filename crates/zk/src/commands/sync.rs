@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use futures::future::join_all;
-use futures::stream::StreamExt as _;
 use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{Aspects, Origin, Place, ScanOptions, Scope, Source as _, SyncOptions};
+use zkcells::tree::{
+    Aspects, Origin, PathFilter, Place, ScanOptions, Scope, Source as _, SyncOptions,
+};
 use zkcells::unstable::tree::{Reserved, common_scope, compared_scope, some_of};
 use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::archive::SnapshotOptions;
@@ -112,8 +113,8 @@ struct SyncFlags {
     #[arg(long)]
     keep: bool,
     /// Create nodes as containers if their new path matches, such as '**/locks/*'
-    #[arg(long, value_name = "GLOB")]
-    container: Vec<glob::Pattern>,
+    #[arg(long, value_name = "GLOB", value_parser = parse_glob)]
+    container: Vec<PathFilter>,
     /// Allow a subtree or a chroot to replace a whole cell or ensemble
     #[arg(long)]
     force_top: bool,
@@ -121,8 +122,8 @@ struct SyncFlags {
     #[arg(long)]
     open_temporarily: bool,
     /// Also raise the versions of nodes whose new path matches, such as '**/epoch'
-    #[arg(long, value_name = "GLOB")]
-    version_of: Vec<glob::Pattern>,
+    #[arg(long, value_name = "GLOB", value_parser = parse_glob)]
+    version_of: Vec<PathFilter>,
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
@@ -464,4 +465,12 @@ async fn apply(
 /// Whether `path` is a whole ensemble, all cells, or one cell.
 fn is_top(path: &ZkPath) -> bool {
     matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
+}
+
+/// Parses a glob, in which `*` stays within a name and `**` stands for any number of levels.
+fn parse_glob(text: &str) -> Result<PathFilter, glob::PatternError> {
+    let pattern = glob::Pattern::new(text)?;
+    let by_name =
+        glob::MatchOptions { require_literal_separator: true, ..glob::MatchOptions::new() };
+    Ok(PathFilter::new(move |path| pattern.matches_with(path.as_str(), by_name)))
 }

@@ -176,8 +176,9 @@ fn authorization(args: &TopArgs) -> Result<Option<HeaderValue>, String> {
 
 pub(super) async fn run(context: &mut Context, args: TopArgs) -> Result<(), Stop> {
     let tls = context.cells.cell(&CellName::local()).ok().and_then(|cell| cell.tls);
-    let failed = |host: &str, why| Error::new("top", host, ErrorKind::Input).with_detail(why);
-    let source = Source::new(&args, tls).map_err(|why| failed("", why))?;
+    let failed = |host: &str, why| Error::new("top", host, ErrorKind::Io).with_detail(why);
+    let source = Source::new(&args, tls)
+        .map_err(|why| Error::new("top", "", ErrorKind::BadArguments).with_detail(why))?;
     let mut has_report = false;
     loop {
         let fetched = tokio::time::timeout(context.timeout, source.fetch()).await;

@@ -6,7 +6,6 @@ use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::path::PathBuf;
 
 use futures::future::join_all;
-use futures::stream::StreamExt as _;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
 use zkcells::tree::{Entry, ScanOptions, Scope, Source as _};
@@ -151,7 +150,11 @@ fn modified(entry: &Entry) -> Option<zip::DateTime> {
 
 pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), Stop> {
     let (top, max_bytes) = (target::literal(&args.path)?, context.max_node_size());
-    let failed = |err| file_error(&args.file, err);
+    let failed = |err: io::Error| {
+        let kind = if err.raw_os_error().is_some() { ErrorKind::Io } else { ErrorKind::BadData };
+        let why = err.to_string();
+        Error::new("", file_error(&args.file, err).path(), kind).with_detail(why)
+    };
     let file = BufReader::new(File::open(&args.file).map_err(failed)?);
     let mut archive = ZipArchive::new(file).map_err(|err| failed(err.into()))?;
     let count = archive.len();

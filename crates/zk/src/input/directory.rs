@@ -11,7 +11,6 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use futures::stream;
-use futures::stream::StreamExt as _;
 use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
 use zkcells::unstable::tree::depth_first;
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
@@ -134,10 +133,10 @@ impl Source for Directory {
         };
         // Before the first node, so that a copy fails before its first write.
         if let Some((_, err)) = self.problems.iter().find(|(path, _)| is_wanted(path)) {
-            return stream::iter([Err(err.clone())]).boxed();
+            return Entries::new(stream::iter([Err(err.clone())]));
         }
         let nodes = self.nodes.iter().filter(move |(path, _)| is_wanted(path));
-        stream::iter(nodes.map(|(path, file)| self.read(path, file.as_deref()))).boxed()
+        Entries::new(stream::iter(nodes.map(|(path, file)| self.read(path, file.as_deref()))))
     }
 
     fn has_stats(&self) -> bool {
@@ -252,7 +251,7 @@ fn write_file(
 }
 
 fn unusable(file: &Path, why: &str) -> Error {
-    Error::new("", file.to_string_lossy(), ErrorKind::Input).with_detail(why)
+    Error::new("", file.to_string_lossy(), ErrorKind::Io).with_detail(why)
 }
 
 #[cfg(test)]

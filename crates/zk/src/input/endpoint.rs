@@ -128,7 +128,7 @@ async fn read<R: AsyncRead + Unpin>(
 }
 
 fn io_error(name: &str, err: io::Error) -> Error {
-    Error::new("", address::safe_file_name(name), ErrorKind::Input).with_cause(err)
+    Error::new("", address::safe_file_name(name), ErrorKind::Io).with_cause(err)
 }
 
 #[cfg(test)]

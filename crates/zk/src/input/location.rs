@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use futures::{FutureExt as _, StreamExt as _, stream};
+use futures::{FutureExt as _, stream};
 use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::{
     Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
@@ -255,7 +255,7 @@ impl Source for Location {
             Store::Directory(directory) => directory.entries(roots, options),
             Store::Offline(conn) => {
                 match roots.iter().find_map(|root| unsaved_ancestor(conn, root)) {
-                    Some(err) => stream::iter([Err(err)]).boxed(),
+                    Some(err) => Entries::new(stream::iter([Err(err)])),
                     None => conn.entries(roots, options),
                 }
             }

@@ -84,7 +84,7 @@ impl MemoryArgs {
         };
         let users = self.sasl_users.as_deref().map(read_sasl_users).transpose();
         let users = users.map_err(|why| {
-            Error::new("serve", "--sasl-users", ErrorKind::Input).with_detail(why)
+            Error::new("serve", "--sasl-users", ErrorKind::Config).with_detail(why)
         })?;
         let options = users.into_iter().flatten().fold(options, ServerOptions::with_sasl_user);
         let options = self.super_digest.iter().fold(options, ServerOptions::with_super_digest);
@@ -144,6 +144,6 @@ async fn load_tree(name: &Path, files: &OfflineOptions) -> Result<ServerOptions,
         return Server::memory().with_nodes(&tree).await;
     }
     Server::memory().with_tree(std::fs::read_to_string(name).map_err(|err| {
-        Error::new("serve", name.display().to_string(), ErrorKind::Input).with_cause(err)
+        Error::new("serve", name.display().to_string(), ErrorKind::Io).with_cause(err)
     })?)
 }

@@ -114,5 +114,5 @@ fn resolved(name: &Path) -> io::Result<PathBuf> {
 
 pub(crate) fn file_error(name: &Path, err: io::Error) -> Error {
     let name = address::safe_file_name(&name.to_string_lossy());
-    Error::new("", name, ErrorKind::Input).with_detail(err.to_string())
+    Error::new("", name, ErrorKind::Io).with_detail(err.to_string())
 }

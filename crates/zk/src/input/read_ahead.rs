@@ -2,62 +2,50 @@
 //!
 //! Reads are pipelined, results keep the order of the paths, and memory is bounded.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::task::JoinHandle;
-use zkcells::{Conn, ConnExt as _, Error, Node, Read, ReadReply, ZkPath};
-
-/// The maximum number of nodes that one request reads.
-const MAX_NODES_PER_REQUEST: usize = 32;
-/// How many requests may be pending.
-const MAX_IN_FLIGHT: usize = 128;
-
-/// How many requests may be pending while the size of the nodes is unknown.
-const INITIAL_IN_FLIGHT: usize = 2;
-
-/// How many bytes may be requested at once, estimated from the nodes so far. A slow network must deliver
-/// them within the deadline of a request.
-const MAX_PENDING_BYTES: usize = 4 << 20;
+use tokio::task::JoinSet;
+use zkcells::unstable::tree::{BatchReader, Window};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Pending, Read, ReadReply, ZkPath};
 
 /// How many bytes may wait for the output. A reply beyond that is dropped and requested again.
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
-type Replies = Vec<Result<Node, Error>>;
+/// The error of a batch whose replies were dropped.
+const DROPPED: ErrorKind = ErrorKind::Cancelled;
+
+type Replies = Vec<Result<ReadReply, Error>>;
 
 /// Returns the data of many nodes, one after the other.
 pub(crate) struct ReadAhead {
     conn: Arc<dyn Conn>,
+    reader: BatchReader<'static>,
     /// Replies that `next` returns without waiting.
     ready: std::vec::IntoIter<Result<Node, Error>>,
-    /// Paths that are not requested yet.
-    paths: VecDeque<ZkPath>,
-    pending: VecDeque<(Vec<ZkPath>, ReadTask)>,
-    /// The bytes of the replies that finished tasks in `pending` hold.
+    /// The bytes of the replies that have arrived, and that `reader` has not returned yet.
     buffered: Arc<AtomicUsize>,
-    /// The number and the total size of the nodes read so far.
-    totals: (usize, usize),
-}
-
-/// A pending request. Its result is the replies and their size, or `None` if the buffer was full.
-struct ReadTask(JoinHandle<Option<(Replies, usize)>>);
-
-impl Drop for ReadTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    nodes_read: usize,
+    bytes_read: usize,
 }
 
 impl ReadAhead {
     pub(crate) fn new(conn: Arc<dyn Conn>, paths: impl IntoIterator<Item = ZkPath>) -> Self {
+        let buffered = Arc::<AtomicUsize>::default();
+        let send = {
+            let conn = conn.clone();
+            let buffered = buffered.clone();
+            move |reads: Vec<Read>| buffer(conn.read_many(reads), buffered.clone())
+        };
+        let reads = paths.into_iter().map(Read::Get).collect();
+        let reader = BatchReader::with_sender(send, reads, Window::for_data(0, 0));
         ReadAhead {
             conn,
+            reader,
             ready: Vec::new().into_iter(),
-            paths: paths.into_iter().collect(),
-            pending: VecDeque::new(),
-            buffered: Arc::default(),
-            totals: (0, 0),
+            buffered,
+            nodes_read: 0,
+            bytes_read: 0,
         }
     }
 
@@ -69,74 +57,51 @@ impl ReadAhead {
         self.ready.next()
     }
 
-    async fn next_replies(&mut self) -> Option<Replies> {
-        let (nodes, requests) = self.bounds();
-        while self.pending.len() < requests && !self.paths.is_empty() {
-            let paths: Vec<ZkPath> = self.paths.drain(..nodes.min(self.paths.len())).collect();
-            let task = self.start(paths.clone());
-            self.pending.push_back((paths, task));
+    async fn next_replies(&mut self) -> Option<Vec<Result<Node, Error>>> {
+        let mut batch = self.reader.next().await?;
+        self.buffered.fetch_sub(batch.replies.as_ref().map_or(0, size), Ordering::Relaxed);
+        if batch.replies.as_ref().is_err_and(|err| err.kind() == DROPPED) {
+            // These replies are returned at once, so they need no room in the buffer.
+            batch.replies = self.conn.read_many(batch.paths.iter().cloned().map(Read::Get)).await;
         }
-        let (paths, mut task) = self.pending.pop_front()?;
-        let (replies, bytes) = match (&mut task.0).await {
-            Ok(Some((replies, bytes))) => {
-                self.buffered.fetch_sub(bytes, Ordering::Relaxed);
-                (replies, bytes)
-            }
-            // The buffer was full. These replies are returned at once, so they need no room in it.
-            Ok(None) | Err(_) => {
-                let replies = read(&*self.conn, paths).await;
-                let bytes = size(&replies);
-                (replies, bytes)
-            }
-        };
-        self.totals = (self.totals.0 + replies.len(), self.totals.1 + bytes);
-        Some(replies)
+        self.nodes_read += batch.paths.len();
+        self.bytes_read += batch.replies.as_ref().map_or(0, size);
+        self.reader.set_window(Window::for_data(self.nodes_read, self.bytes_read));
+        let nodes = batch.into_replies().map(|(path, reply)| match reply? {
+            ReadReply::Node(node) => Ok(node),
+            _ => Err(Error::unexpected_reply("get", path)),
+        });
+        Some(nodes.collect())
     }
+}
 
-    /// Returns how many nodes a request reads, and how many requests may be pending.
-    fn bounds(&self) -> (usize, usize) {
-        let (nodes, bytes) = self.totals;
-        if nodes == 0 {
-            return (MAX_NODES_PER_REQUEST, INITIAL_IN_FLIGHT);
+/// Adds `replies` to `buffered`, or drops them if they do not fit. A task does that, even while the output blocks.
+fn buffer(replies: Pending<Replies>, buffered: Arc<AtomicUsize>) -> Pending<Replies> {
+    // Dropping the set aborts its task.
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let replies = replies.await?;
+        let bytes = size(&replies);
+        if buffered.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_BUFFERED_BYTES {
+            buffered.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(DROPPED.into());
         }
-        let fit = MAX_PENDING_BYTES / (bytes / nodes + 1);
-        (fit.clamp(1, MAX_NODES_PER_REQUEST), (fit / MAX_NODES_PER_REQUEST).clamp(1, MAX_IN_FLIGHT))
-    }
-
-    fn start(&self, paths: Vec<ZkPath>) -> ReadTask {
-        let replies = read(&*self.conn, paths);
-        let buffered = self.buffered.clone();
-        ReadTask(tokio::spawn(async move {
-            let replies = replies.await;
-            let bytes = size(&replies);
-            if buffered.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_BUFFERED_BYTES {
-                buffered.fetch_sub(bytes, Ordering::Relaxed);
-                return None;
-            }
-            Some((replies, bytes))
-        }))
-    }
+        Ok(replies)
+    });
+    Pending::new(async move {
+        match task.join_next().await {
+            Some(Ok(replies)) => replies,
+            _ => Err(DROPPED.into()),
+        }
+    })
 }
 
 fn size(replies: &Replies) -> usize {
-    replies.iter().flatten().map(|node| node.data.len()).sum()
-}
-
-/// Reads `paths` in one request, which is sent before this function returns.
-fn read(conn: &dyn Conn, paths: Vec<ZkPath>) -> impl Future<Output = Replies> + Send + use<> {
-    let replies = conn.read_many(paths.iter().cloned().map(Read::Get));
-    async move {
-        let unexpected = |path| Err(Error::unexpected_reply("get", path));
-        match replies.await {
-            Ok(replies) => std::iter::zip(replies, &paths)
-                .map(|(answer, path)| match answer? {
-                    ReadReply::Node(node) => Ok(node),
-                    _ => unexpected(path),
-                })
-                .collect(),
-            Err(err) => paths.iter().map(|path| Err(err.clone().at(path))).collect(),
-        }
-    }
+    let data_size = |reply: &ReadReply| match reply {
+        ReadReply::Node(node) => node.data.len(),
+        _ => 0,
+    };
+    replies.iter().flatten().map(data_size).sum()
 }
 
 #[cfg(test)]
@@ -145,6 +110,9 @@ mod tests {
     use zkcells::{MemoryConn, Mode, tree};
 
     use super::*;
+    use zkcells::unstable::tree::NODES_PER_REQUEST;
+
+    const INITIAL_IN_FLIGHT: usize = 2;
 
     async fn nodes(sizes: impl Iterator<Item = usize>) -> (MemoryConn, Vec<ZkPath>) {
         let conn = MemoryConn::new();
@@ -161,16 +129,13 @@ mod tests {
         let (conn, paths) = nodes((0..2000).map(|n| n % 7)).await;
         let spy = Arc::new(Spy::new(conn));
         let mut ahead = ReadAhead::new(spy.clone(), paths);
-        assert_eq!(ahead.next_replies().await.unwrap().len(), MAX_NODES_PER_REQUEST);
+        assert_eq!(ahead.next_replies().await.unwrap().len(), NODES_PER_REQUEST);
         assert_eq!(spy.take().len(), INITIAL_IN_FLIGHT);
-        let mut sizes: Vec<usize> = (0..MAX_NODES_PER_REQUEST).map(|n| n % 7).collect();
+        let mut sizes: Vec<usize> = (0..NODES_PER_REQUEST).map(|n| n % 7).collect();
         sizes.extend(
             ahead.next_replies().await.unwrap().iter().flatten().map(|node| node.data.len()),
         );
-        assert_eq!(
-            spy.take().len(),
-            2000_usize.div_ceil(MAX_NODES_PER_REQUEST) - INITIAL_IN_FLIGHT
-        );
+        assert_eq!(spy.take().len(), 2000_usize.div_ceil(NODES_PER_REQUEST) - INITIAL_IN_FLIGHT);
         while let Some(replies) = ahead.next_replies().await {
             sizes.extend(replies.iter().flatten().map(|node| node.data.len()));
         }
@@ -185,7 +150,7 @@ mod tests {
         let mut seen = Vec::new();
         while let Some(replies) = ahead.next_replies().await {
             // Simulates a slow output: all pending replies arrive meanwhile.
-            while ahead.pending.iter().any(|(_, task)| !task.0.is_finished()) {
+            while tokio::runtime::Handle::current().metrics().num_alive_tasks() > 0 {
                 tokio::task::yield_now().await;
             }
             assert!(ahead.buffered.load(Ordering::Relaxed) <= MAX_BUFFERED_BYTES);

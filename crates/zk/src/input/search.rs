@@ -109,10 +109,12 @@ impl<'a> SubtreeSearch<'a> {
         for top in self.waiting.by_ref().take(MAX_CONCURRENT_SCANS) {
             let (root, options) = (top.path.clone(), self.options.clone());
             let mut entries = match self.offline.clone() {
-                Some(offline) => stream::iter(offline.into_subtree(root, options)).boxed(),
+                Some(offline) => Entries::new(stream::iter(offline.into_subtree(root, options))),
                 None => scan(self.conn, root, options),
             };
-            starts.push(async { (top, stream::iter(entries.next().await).chain(entries).boxed()) });
+            starts.push(async {
+                (top, Entries::new(stream::iter(entries.next().await).chain(entries)))
+            });
         }
         self.started = join_all(starts).await;
         self.started.reverse();

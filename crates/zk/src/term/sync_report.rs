@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures::stream::StreamExt as _;
 use indicatif::DecimalBytes;
 use zkcells::tree::{Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions};
 use zkcells::{Error, ErrorKind, ZkPath, tree};
@@ -63,7 +62,7 @@ impl GuardArgs {
                 "the source is inconsistent: {why}; a copy needs --allow-inconsistent"
             ));
         } else {
-            let err = Error::new("", source.scope().top(), ErrorKind::Input);
+            let err = Error::new("", source.scope().top(), ErrorKind::BadData);
             return Err(err.with_detail(format!(
                 "the source is inconsistent: {why}; nothing was changed; add --allow-inconsistent to copy it anyway"
             )));

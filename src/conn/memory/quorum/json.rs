@@ -16,9 +16,9 @@ use crate::model::{
 ///
 /// # Errors
 ///
-/// `Input`, with the source, the key and what was expected.
+/// `BadData`, with the source, the key and what was expected.
 pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>, Error> {
-    let fail = |detail: String| Error::new("load", source, ErrorKind::Input).with_detail(detail);
+    let fail = |detail: String| Error::new("load", source, ErrorKind::BadData).with_detail(detail);
     let expected = "expected an object of paths and values, as in {\"/zk/nyc/motd\": \"hello\"}";
     let entries: JsonEntries = serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|err| fail(format!("{err}; {expected}")))?;

@@ -84,7 +84,7 @@ impl MemoryQuorum {
     ///
     /// # Errors
     ///
-    /// `Input`, with the key and what was expected.
+    /// `BadData`, with the key and what was expected.
     pub fn from_json(text: &str) -> Result<Self, Error> {
         Self::from_text(None, text, "JSON text")
     }
@@ -93,12 +93,12 @@ impl MemoryQuorum {
     ///
     /// # Errors
     ///
-    /// `Input`, with the file, the key and what was expected.
+    /// `Io` if the file cannot be read. `BadData`, with the file, the key and what was expected.
     pub fn load(file: impl AsRef<Path>) -> Result<Self, Error> {
         let file = file.as_ref();
         let source = file.display().to_string();
         let text = std::fs::read_to_string(file).map_err(|err| {
-            Error::new("load", source.as_str(), ErrorKind::Input)
+            Error::new("load", source.as_str(), ErrorKind::Io)
                 .with_detail(
                     "expected a readable file with JSON such as {\"/zk/nyc/motd\": \"hello\"}",
                 )
@@ -168,7 +168,7 @@ impl MemoryQuorum {
         let quorum = Self::with_name(file);
         quorum.state().fill(nodes).map_err(|err| {
             let detail = format!("key {:?}: {err}", err.path());
-            Error::new("load", source, ErrorKind::Input).with_detail(detail)
+            Error::new("load", source, ErrorKind::BadData).with_detail(detail)
         })?;
         Ok(quorum)
     }

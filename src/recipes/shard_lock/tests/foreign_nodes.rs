@@ -32,7 +32,7 @@ async fn bad_group_data_is_an_error_that_names_the_node() {
     conn.set(&group, "0,1,2", Version::Any).await.unwrap();
     let (_other, second) = worker(&quorum);
     let err = second.acquire().await.unwrap_err();
-    assert_eq!((err.kind(), err.path()), (ErrorKind::Unexpected, group.as_str()));
+    assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, group.as_str()));
     assert!(err.to_string().contains("text format"), "{err}");
     let err = second.contenders().await.unwrap_err();
     assert_eq!(err.op(), "contenders");
@@ -293,7 +293,7 @@ async fn a_member_without_a_session_is_reported() {
         // After the leader has failed, the next member leads.
         for failed in [one, other] {
             let err = failed.unwrap_err();
-            assert_eq!((err.kind(), err.path()), (ErrorKind::Unexpected, copied.as_str()));
+            assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, copied.as_str()));
             assert!(err.to_string().contains("delete it"), "{err}");
         }
         assert!(conn.get(group).await.unwrap().data.is_empty(), "it is listed");

@@ -30,7 +30,7 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
             }
         }
     });
-    assert_eq!(turns.await.unwrap(), 2);
+    assert_eq!(turns.await.unwrap(), Some(2));
     let seen = std::mem::take(&mut *seen.lock());
     let of: Vec<usize> = seen.iter().map(|(of, _)| *of).collect();
     assert_eq!(of, [1, 2], "once on each range");
@@ -76,7 +76,7 @@ async fn a_run_ends_when_no_part_is_left() {
     assert_eq!(crashed.unwrap_err().kind(), ErrorKind::Closed);
     let done = done.lock();
     assert!(done.iter().all(|times| *times > 0), "{done:?}");
-    assert_eq!(stayed.unwrap(), 1, "the result comes from the last range");
+    assert_eq!(stayed.unwrap(), Some(1), "the result comes from the last range");
 }
 
 /// The work may have left rows when it was asked to stop.
@@ -193,7 +193,7 @@ async fn work_that_never_waits_runs_once_and_hides_no_stop() {
         drop(stop);
         spy.take().len()
     });
-    assert_eq!(ended.expect("it goes on").unwrap_err().kind(), ErrorKind::Cancelled);
+    assert_eq!(ended.expect("it goes on").unwrap(), None);
     assert_eq!(turns, 1);
     assert!(asked < 20, "{asked} requests");
 }
@@ -217,7 +217,7 @@ async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
     });
     let (ran, stays) =
         tokio::task::unconstrained(futures::future::join(run, second.acquire())).await;
-    assert_eq!(ran.unwrap_err().kind(), ErrorKind::Cancelled);
+    assert_eq!(ran.unwrap(), None);
     assert_eq!(ended.load(Ordering::SeqCst), 1);
     assert!(stays.unwrap().check().await.unwrap());
 }
@@ -243,11 +243,7 @@ async fn a_stopped_run_is_not_done_if_its_work_saw_the_signal() {
         let (ran, stays) =
             tokio::task::unconstrained(futures::future::join(run, second.acquire())).await;
         assert_eq!(stays.unwrap().check().await.unwrap(), knows);
-        if knows {
-            assert_eq!(ran.unwrap_err().kind(), ErrorKind::Cancelled)
-        } else {
-            assert_eq!(ran.unwrap(), 7)
-        }
+        if knows { assert_eq!(ran.unwrap(), None) } else { assert_eq!(ran.unwrap(), Some(7)) }
     }
 }
 
@@ -275,7 +271,7 @@ async fn a_run_that_cannot_check_for_a_reshard_fails() {
         stays
     });
     let err = ran.expect("the run ends").unwrap_err();
-    assert_eq!((err.kind(), err.path()), (ErrorKind::Unexpected, "/sys/group-0000000009"), "{err}");
+    assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, "/sys/group-0000000009"), "{err}");
     conn.delete("/sys/group-0000000009", Version::Any).await.unwrap();
     assert!(stays.count() == 2 && stays.check().await.unwrap(), "the other worker left no ack");
 }

@@ -19,7 +19,10 @@ fn refused_but_applied(
         if !joins || count.swap(0, Ordering::SeqCst) == 0 {
             return None;
         }
-        let (answer, err) = (inner.call(request.clone()), request.error(kind));
+        let (answer, err) = (
+            inner.call(request.clone()),
+            request.error(kind).after_write_if(kind == ErrorKind::Contended),
+        );
         Some(Pending::new(async move {
             drop(answer.await);
             Err(err)

@@ -83,7 +83,7 @@ pub async fn overwritten(rig: BarrierRig) {
     rig.third.set(&rig.path, "something else", Version::Any).await.unwrap();
     parties.push(rig.start(&rig.third, "z"));
     for party in parties {
-        failed(party, ErrorKind::Unexpected).await;
+        failed(party, ErrorKind::BadData).await;
     }
     rig.until_no_nodes().await;
 }

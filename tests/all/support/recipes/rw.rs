@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use zkcells::recipes::{Grant, Guard, Released, RwLock, Token, WriteGuard};
+use zkcells::recipes::{Guard, Released, RwLock, Token, WriteGuard};
 use zkcells::{Conn, Deadline, Loss, ZkPath};
 
 use super::{Acquire, AnyGuard, Recipe, TryAcquire, boxed};

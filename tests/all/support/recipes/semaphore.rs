@@ -1,13 +1,12 @@
 //! [`Semaphore`] as a recipe: each contender takes two of three permits, so the holders exclude each other.
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Grant, Guard, LockMode, Released, Semaphore, SemaphoreLayout, Token};
+use zkcells::recipes::{Guard, LockMode, Released, Semaphore, SemaphoreLayout, Token};
 use zkcells::{Conn, Deadline, Loss, ZkPath};
 
 use super::{Acquire, AnyGuard, Recipe, TryAcquire, boxed};
@@ -20,7 +19,7 @@ struct SolePermit(Guard, Token);
 
 impl SolePermit {
     fn boxed(guard: Guard) -> Box<dyn AnyGuard> {
-        let shared = Grant::token(&guard);
+        let shared = guard.token();
         let token = Token::new(shared.cell(), shared.epoch(), LockMode::Exclusive, shared.zxid());
         boxed(SolePermit(guard, token))
     }
@@ -40,7 +39,7 @@ impl AnyGuard for SolePermit {
         self.0.path()
     }
     fn lost(&self) -> BoxFuture<'_, Loss> {
-        self.0.deref().lost().boxed()
+        self.0.lost().boxed()
     }
     fn release(self: Box<Self>) -> BoxFuture<'static, Released> {
         self.0.release().boxed()

@@ -174,7 +174,7 @@ fn error_reply(err: &Error) -> Failure {
         ErrorKind::BadPath
         | ErrorKind::BadPattern
         | ErrorKind::BadArguments
-        | ErrorKind::Input
+        | ErrorKind::BadData
         | ErrorKind::NoChildrenForEphemerals => StatusCode::BAD_REQUEST,
         ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::SERVICE_UNAVAILABLE,

@@ -240,7 +240,7 @@ pub(super) async fn search(
             .ok_or_else(|| {
                 let why = format!("expected a text of at most {MAX_SEARCH_TEXT} bytes");
                 error_reply(
-                    &Error::new("search", query.pattern.as_str(), ErrorKind::Input)
+                    &Error::new("search", query.pattern.as_str(), ErrorKind::BadArguments)
                         .with_detail(why),
                 )
             })

@@ -1,0 +1,38 @@
+//! `PathFilter`: selects the nodes to which an option of a copy applies.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::model::ZkPath;
+
+/// A rule that selects nodes by their paths: a [`Pattern`](crate::wildcard::Pattern), or any function.
+///
+/// ```
+/// use zkcells::tree::{PathFilter, SyncOptions};
+/// use zkcells::wildcard::Pattern;
+/// let mut options = SyncOptions::default();
+/// options.containers.push(Pattern::new("/app/locks/*")?.into());
+/// options.versions_of.push(PathFilter::new(|path| path.name() == "epoch"));
+/// assert!(options.containers[0].matches(&"/app/locks/backup".parse()?));
+/// # Ok::<(), zkcells::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct PathFilter(Arc<dyn Fn(&ZkPath) -> bool + Send + Sync>);
+
+impl PathFilter {
+    /// Selects the paths for which `matches` returns `true`.
+    pub fn new(matches: impl Fn(&ZkPath) -> bool + Send + Sync + 'static) -> Self {
+        PathFilter(Arc::new(matches))
+    }
+
+    /// Whether `path` is selected.
+    pub fn matches(&self, path: &ZkPath) -> bool {
+        (self.0)(path)
+    }
+}
+
+impl fmt::Debug for PathFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PathFilter")
+    }
+}
